@@ -239,7 +239,7 @@ mod tests {
         assert_eq!(m.get_many::<String>("peers").map(|p| p.count()), Some(2));
         let m = run(
             "node_name = \"a\"\nheartbeat = \"5s\"",
-            &["--heartbeat", "7s"],
+            &["--heartbeat-interval", "7s"],
         )
         .expect("good");
         assert_eq!(

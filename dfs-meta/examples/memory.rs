@@ -1,9 +1,9 @@
-//! What a file costs a metadata node: `scripts/meta-memory.sh [FILES]`.
+//! Measures the per-file memory cost of the metadata state: `scripts/meta-memory.sh [FILES]`.
 //!
-//! It makes files of one chunk through the real state machine, in directories of a thousand, and prints
-//! the growth of the process for each file, the rates of commands, and how long a snapshot takes to write and to read back.
-//! A process of its own reads the snapshot, so that its figure of memory is that of a node after a start. With a second argument the
-//! state is also kept there, as a backup from which a real node can be made.
+//! Creates single-chunk files through the real state machine, 1,000 per directory, and prints the
+//! memory per file, the command throughput, and the time to write and read a snapshot. The snapshot
+//! is read in a child process, so that its memory usage is that of a freshly started node. With a
+//! second argument, the state is also saved to that path as a backup.
 
 use std::{
     fs::File,
@@ -16,10 +16,10 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use dfs_common::{ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid, checksum::sha256, node::NodeLiveness};
 use dfs_daemon::backup;
-use dfs_meta::fsm::{Batch, Command, CommittedChunk, Op, Reply, Settings, State};
+use dfs_meta::fsm::{CommandBatch, Command, CommittedChunk, FsOp, CommandReply, ClusterSettings, MetaState};
 
 const PER_DIRECTORY: u64 = 1000;
-/// Commands that the leader gathers into one entry under load.
+/// Typical number of commands per log entry under load.
 const BATCH: usize = 64;
 const NODES: u32 = 6;
 const SESSION: SessionId = SessionId(1);
@@ -45,39 +45,39 @@ fn files(text: Option<&String>) -> Result<u64> {
         .context("usage: memory [FILES [BACKUP]]")?;
     ensure!(
         files >= PER_DIRECTORY,
-        "at least {PER_DIRECTORY} files, or the figure means nothing"
+        "a meaningful result needs at least {PER_DIRECTORY} files"
     );
     Ok(files)
 }
 
-/// Resident bytes of this process.
-fn resident() -> Result<u64> {
+/// Returns the resident set size of this process in bytes.
+fn resident_bytes() -> Result<u64> {
     let statm = std::fs::read_to_string("/proc/self/statm")?;
     let pages: u64 = statm.split(' ').nth(1).context("statm")?.parse()?;
     Ok(pages * 4096)
 }
 
-/// Seconds that this process has had a processor.
-fn on_processor() -> Result<f64> {
+/// Returns the CPU time of this process in seconds.
+fn cpu_seconds() -> Result<f64> {
     let text = std::fs::read_to_string("/proc/self/schedstat")?;
     let ns: f64 = text.split(' ').next().context("schedstat")?.parse()?;
     Ok(ns / 1e9)
 }
 
-/// Applies commands as the leader would: gathered, with a clock that runs.
-struct Machine {
-    state: State,
+/// Applies commands in batches with an advancing clock, as the leader does.
+struct Driver {
+    state: MetaState,
     now_ns: i64,
     seq: u64,
     commands: Vec<Command>,
     applied: u64,
 }
 
-impl Machine {
+impl Driver {
     fn new() -> Result<Self> {
         let now_ns = 1_700_000_000_000_000_000;
         let mut machine = Self {
-            state: State::default(),
+            state: MetaState::default(),
             now_ns,
             seq: 0,
             commands: Vec::new(),
@@ -85,7 +85,7 @@ impl Machine {
         };
         machine.push(Command::InitCluster {
             cluster_id: ClusterId([1; 16]),
-            settings: Settings::default(),
+            settings: ClusterSettings::default(),
         })?;
         for n in 1..=NODES {
             machine.push(Command::RegisterNode {
@@ -114,7 +114,7 @@ impl Machine {
         }
     }
 
-    fn mutate(&mut self, op: Op) -> Result<()> {
+    fn mutate(&mut self, op: FsOp) -> Result<()> {
         self.seq += 1;
         self.push(Command::Mutate {
             session: SESSION,
@@ -128,13 +128,13 @@ impl Machine {
         self.now_ns += 3_000_017;
         let commands = std::mem::take(&mut self.commands);
         self.applied += commands.len() as u64;
-        for outcome in self.state.apply(&Batch {
+        for outcome in self.state.apply(&CommandBatch {
             now_ns: self.now_ns,
             entropy: 0,
             commands,
         }) {
-            if let Err(refusal) = outcome {
-                bail!("{refusal}");
+            if let Err(error) = outcome {
+                bail!("{error}");
             }
         }
         Ok(())
@@ -144,7 +144,7 @@ impl Machine {
         self.flush()?;
         self.seq += 1;
         let name = format!("directory-{number:06}").into_bytes();
-        let op = Op::Mkdir {
+        let op = FsOp::Mkdir {
             parent: InodeId::ROOT,
             name,
             mode: 0o755,
@@ -159,14 +159,14 @@ impl Machine {
         };
         match self
             .state
-            .apply(&Batch {
+            .apply(&CommandBatch {
                 now_ns: self.now_ns,
                 entropy: 0,
                 commands: vec![command],
             })
             .pop()
         {
-            Some(Ok(Reply::Mutated {
+            Some(Ok(CommandReply::Mutated {
                 attr: Some(attr), ..
             })) => Ok(attr.ino),
             other => bail!("{other:?}"),
@@ -176,7 +176,7 @@ impl Machine {
     fn file(&mut self, parent: InodeId, number: u64) -> Result<()> {
         let hash = sha256(&number.to_be_bytes());
         let file_id = FileId(std::array::from_fn(|i| hash[i]));
-        self.mutate(Op::Create {
+        self.mutate(FsOp::Create {
             parent,
             name: name(number),
             mode: 0o644,
@@ -191,14 +191,14 @@ impl Machine {
             length: 4096,
             sha256: hash,
             replicas: (0..3).map(|i| NodeId((first + i) % NODES + 1)).collect(),
-            slots: 1,
+            hole_run: 1,
         };
-        self.mutate(Op::CommitFile {
+        self.mutate(FsOp::CommitFile {
             file_id,
             size: 4096,
             chunks: vec![chunk],
-            set: SetAttr::default(),
-            done: true,
+            attrs: SetAttr::default(),
+            release_lease: true,
         })
     }
 }
@@ -208,29 +208,29 @@ fn name(number: u64) -> Vec<u8> {
 }
 
 fn measure(files: u64, keep: Option<&Path>) -> Result<()> {
-    let before = resident()?;
-    let mut machine = Machine::new()?;
+    let before = resident_bytes()?;
+    let mut machine = Driver::new()?;
     let started = Instant::now();
     let mut parents = Vec::new();
     for number in 0..files {
         if number % PER_DIRECTORY == 0 {
             parents.push(machine.directory(number / PER_DIRECTORY)?);
         }
-        let parent = *parents.last().context("made above")?;
+        let parent = *parents.last().context("a directory was created")?;
         machine.file(parent, number)?;
     }
     machine.flush()?;
     let elapsed = started.elapsed();
-    let busy = on_processor()?;
-    let grown = resident()? - before;
+    let busy = cpu_seconds()?;
+    let grown = resident_bytes()? - before;
     println!(
         "{:<44} {:>10}",
-        format!("memory for each of {files} files, bytes"),
+        format!("memory per file ({files} files), bytes"),
         grown / files
     );
-    rate("commands that make files", machine.applied, elapsed);
+    rate("file creation commands", machine.applied, elapsed);
     rate(
-        "  of time on a processor",
+        "  by CPU time",
         machine.applied,
         Duration::from_secs_f64(busy),
     );
@@ -249,21 +249,21 @@ fn measure(files: u64, keep: Option<&Path>) -> Result<()> {
     machine.push(Command::SetTrashRetention {
         retention_ns: DAY_NS,
     })?;
-    let before = resident()?;
+    let before = resident_bytes()?;
     let started = Instant::now();
     remove(&mut machine, &parents, some..2 * some)?;
     rate("removals into the trash", some, started.elapsed());
-    let grown = resident()?.saturating_sub(before);
+    let grown = resident_bytes()?.saturating_sub(before);
     println!(
         "{:<44} {:>10}",
-        "memory for each entry of the trash, bytes",
+        "memory per trash entry, bytes",
         grown / some
     );
     Ok(())
 }
 
-/// Recounts every chunk on a node. Everything else waits during each of the commands.
-fn lose_node(machine: &mut Machine) -> Result<()> {
+/// Measures the reclassification after a node failure. Each command blocks all other mutations.
+fn lose_node(machine: &mut Driver) -> Result<()> {
     let held = machine
         .state
         .node(NodeId(1))
@@ -285,10 +285,10 @@ fn lose_node(machine: &mut Machine) -> Result<()> {
             machine.push(command)?;
             machine.flush()?;
             longest = longest.max(begun.elapsed());
-            if !machine.state.is_recounting() {
+            if !machine.state.is_reclassifying() {
                 break;
             }
-            command = Command::Recount;
+            command = Command::Reclassify;
         }
         println!(
             "{:<44} {:>10.2}",
@@ -297,17 +297,17 @@ fn lose_node(machine: &mut Machine) -> Result<()> {
         );
         println!(
             "{:<44} {:>10.3}",
-            "  longest command of these, s",
+            "  slowest command, s",
             longest.as_secs_f64()
         );
     }
     Ok(())
 }
 
-fn remove(machine: &mut Machine, parents: &[InodeId], numbers: std::ops::Range<u64>) -> Result<()> {
+fn remove(machine: &mut Driver, parents: &[InodeId], numbers: std::ops::Range<u64>) -> Result<()> {
     for number in numbers {
         let parent = parents[usize::try_from(number / PER_DIRECTORY)?];
-        machine.mutate(Op::Unlink {
+        machine.mutate(FsOp::Unlink {
             parent,
             name: name(number),
         })?;
@@ -323,19 +323,19 @@ fn rate(what: &str, count: u64, elapsed: Duration) {
     );
 }
 
-fn snapshot(state: &State, path: &Path, files: u64) -> Result<()> {
+fn snapshot(state: &MetaState, path: &Path, files: u64) -> Result<()> {
     let started = Instant::now();
     let mut file = BufWriter::with_capacity(1 << 20, File::create(path)?);
     state.write_snapshot(&mut file)?;
     file.flush()?;
     println!(
         "{:<44} {:>10.2}",
-        "snapshot written in, s",
+        "snapshot write time, s",
         started.elapsed().as_secs_f64()
     );
     println!(
         "{:<44} {:>10}",
-        "snapshot for each file, bytes",
+        "snapshot size per file, bytes",
         std::fs::metadata(path)?.len() / files
     );
     let mut child = Process::new(std::env::current_exe()?);
@@ -348,9 +348,9 @@ fn snapshot(state: &State, path: &Path, files: u64) -> Result<()> {
     Ok(())
 }
 
-/// As a metadata node would have written it.
-fn backup(machine: &Machine, path: &Path) -> Result<()> {
-    let settings = Settings::default();
+/// Writes the state in the backup format.
+fn backup(machine: &Driver, path: &Path) -> Result<()> {
+    let settings = ClusterSettings::default();
     let counters = machine.state.counters();
     let head = backup::BackupHeader {
         cluster_id: ClusterId([1; 16]).to_string(),
@@ -374,23 +374,23 @@ fn backup(machine: &Machine, path: &Path) -> Result<()> {
 }
 
 fn load(path: &Path, files: u64) -> Result<()> {
-    let before = resident()?;
+    let before = resident_bytes()?;
     let started = Instant::now();
-    let state = State::read_snapshot(&mut BufReader::with_capacity(1 << 20, File::open(path)?))?;
+    let state = MetaState::read_snapshot(&mut BufReader::with_capacity(1 << 20, File::open(path)?))?;
     println!(
         "{:<44} {:>10.2}",
-        "snapshot read in, s",
+        "snapshot read time, s",
         started.elapsed().as_secs_f64()
     );
     println!(
         "{:<44} {:>10.2}",
-        "  of these on a processor, s",
-        on_processor()?
+        "  CPU time, s",
+        cpu_seconds()?
     );
-    let grown = resident()? - before;
+    let grown = resident_bytes()? - before;
     println!(
         "{:<44} {:>10}",
-        "memory for each file after a start, bytes",
+        "memory per file after restart, bytes",
         grown / files
     );
     ensure!(state.counters().chunks == files, "{:?}", state.counters());

@@ -1,4 +1,4 @@
-//! The command line of `dfs-meta`: flag over environment over TOML file over default.
+//! Configuration of `dfs-meta`. Precedence: flag, environment variable, TOML file, default.
 
 use std::{
     collections::HashSet, ffi::OsString, net::SocketAddr, path::PathBuf, str::FromStr,
@@ -15,15 +15,15 @@ use crate::{
     raft::{self, Member},
 };
 
-/// Smallest file of the log, in bytes: a handful of commands.
+/// Minimum size of a log file in bytes.
 const LOG_FILE_SIZE_MIN: u64 = 64 << 10;
-/// Largest, in bytes: so much is read at once at the start.
+/// Maximum size of a log file in bytes. A whole file is read into memory at startup.
 const LOG_FILE_SIZE_MAX: u64 = 1 << 30;
 
 /// One entry of `--peers`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
-    /// Its name.
+    /// Node name.
     pub name: String,
     /// `host:port`.
     pub address: String,
@@ -43,20 +43,21 @@ impl FromStr for Peer {
     }
 }
 
-/// A metadata node of dfs: keeps the file tree and knows where the chunks are.
+/// The dfs metadata server: stores the namespace and the replica locations
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "dfs-meta",
     version,
-    after_help = "Offline commands, each with its own --help: `dfs-meta restore` creates a data directory from a backup, \
-                  `dfs-meta rescue` makes the last surviving node the only member."
+    after_help = "Offline commands, each with its own --help: `dfs-meta restore` creates a data directory \
+     from a backup, and `dfs-meta rescue` turns the last surviving node into a single-node \
+     cluster."
 )]
 pub struct Config {
     /// TOML file with values for these options
     #[arg(long, env = "DFS_META_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Name of this node, unique in the cluster; a trailing number (as in `meta-2`) becomes its Raft id and must be at
-    /// least 1; otherwise the id is a hash of the name
+    /// Unique name of this node; a numeric suffix (as in `meta-2`, at least 1) is its Raft id,
+    /// otherwise the id is a hash of the name
     #[arg(
         long,
         env = "DFS_META_NAME",
@@ -70,7 +71,7 @@ pub struct Config {
     /// Address at which clients and other nodes reach this node [default: the listen address]
     #[arg(long, env = "DFS_META_ADVERTISE", value_name = "HOST:PORT")]
     pub advertise: Option<String>,
-    /// Directory for the log and snapshots; each node needs its own
+    /// Directory for the Raft log and snapshots; one per node
     #[arg(long, env = "DFS_META_DATA_DIR", value_name = "DIR")]
     pub data_dir: PathBuf,
     /// All metadata nodes, including this one: 1, 3 or 5 [default: only this one]
@@ -81,8 +82,8 @@ pub struct Config {
         value_name = "NAME=HOST:PORT,..."
     )]
     pub peers: Vec<Peer>,
-    /// Metadata nodes of an existing cluster; `dfsctl meta add` then adds this node to it. It never forms a cluster
-    /// itself
+    /// Addresses of an existing cluster; the node waits for `dfsctl meta add` instead of
+    /// bootstrapping a cluster
     #[arg(
         long,
         env = "DFS_META_JOIN",
@@ -91,15 +92,15 @@ pub struct Config {
         conflicts_with = "peers"
     )]
     pub join: Vec<String>,
-    /// Copies of each chunk, used when the cluster is formed; `dfsctl replication set` changes it later
+    /// Initial replication factor; change it later with `dfsctl replication set`
     #[arg(long, env = "DFS_META_REPLICATION", default_value_t = 3, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..=16))]
     pub replication: u32,
-    /// Copies that must be durable before a write is acknowledged, used like --replication [default: a majority]
+    /// Initial number of durable replicas required to acknowledge a write [default: a majority]
     #[arg(long, env = "DFS_META_WRITE_QUORUM", value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..=16))]
     pub write_quorum: Option<u32>,
-    /// Chunk size, 64K to 64M; fixed when the cluster is formed
+    /// Chunk size, 64K to 64M; fixed when the cluster is created
     #[arg(
         long,
         env = "DFS_META_CHUNK_SIZE",
@@ -107,31 +108,31 @@ pub struct Config {
         value_name = "SIZE"
     )]
     pub chunk_size: ByteSize,
-    /// How often storage nodes report
+    /// Interval between storage node heartbeats
     #[arg(
         long,
-        env = "DFS_META_HEARTBEAT",
+        env = "DFS_META_HEARTBEAT_INTERVAL",
         default_value = "3s",
         value_name = "TIME"
     )]
-    pub heartbeat: HumanDuration,
-    /// Silence after which a storage node is avoided
+    pub heartbeat_interval: HumanDuration,
+    /// Time without a heartbeat after which a storage node is suspect and is avoided
     #[arg(
         long,
-        env = "DFS_META_SUSPECT",
+        env = "DFS_META_SUSPECT_TIMEOUT",
         default_value = "10s",
         value_name = "TIME"
     )]
-    pub suspect: HumanDuration,
-    /// Silence after which the copies on a storage node count as lost
+    pub suspect_timeout: HumanDuration,
+    /// Time without a heartbeat after which a storage node is dead and its replicas are re-created
     #[arg(
         long,
-        env = "DFS_META_DEAD",
+        env = "DFS_META_DEAD_TIMEOUT",
         default_value = "30s",
         value_name = "TIME"
     )]
-    pub dead: HumanDuration,
-    /// How often the metadata leader sends heartbeats to the other metadata nodes
+    pub dead_timeout: HumanDuration,
+    /// Interval between Raft heartbeats
     #[arg(
         long,
         env = "DFS_META_RAFT_HEARTBEAT",
@@ -139,31 +140,32 @@ pub struct Config {
         value_name = "TIME"
     )]
     pub raft_heartbeat: HumanDuration,
-    /// Shortest silence of the leader after which another node stands for election
+    /// Minimum Raft election timeout
     #[arg(
         long,
-        env = "DFS_META_ELECTION_MIN",
+        env = "DFS_META_ELECTION_TIMEOUT_MIN",
         default_value = "400ms",
         value_name = "TIME"
     )]
-    pub election_min: HumanDuration,
-    /// Longest silence of the leader after which another node stands for election
+    pub election_timeout_min: HumanDuration,
+    /// Maximum Raft election timeout
     #[arg(
         long,
-        env = "DFS_META_ELECTION_MAX",
+        env = "DFS_META_ELECTION_TIMEOUT_MAX",
         default_value = "800ms",
         value_name = "TIME"
     )]
-    pub election_max: HumanDuration,
-    /// Least number of log entries between two snapshots; from a million files on there are more
+    pub election_timeout_max: HumanDuration,
+    /// Minimum number of log entries between snapshots; scaled up beyond a million files
     #[arg(long, env = "DFS_META_SNAPSHOT_THRESHOLD", default_value_t = 8192, value_name = "N",
           value_parser = clap::value_parser!(u64).range(100..))]
     pub snapshot_threshold: u64,
-    /// Log entries kept after a snapshot, so that a metadata node that was briefly away can catch up without one
-    #[arg(long, env = "DFS_META_LOG_KEEP", default_value_t = 100_000, value_name = "N",
+    /// Log entries retained after a snapshot, so that a lagging follower can catch up without a
+    /// snapshot transfer
+    #[arg(long, env = "DFS_META_LOG_RETAIN_ENTRIES", default_value_t = 100_000, value_name = "N",
           value_parser = clap::value_parser!(u64).range(10..))]
-    pub log_keep: u64,
-    /// Size at which a new log file is started, 64K to 1G; purged entries free space one whole file at a time
+    pub log_retain_entries: u64,
+    /// Size of a Raft log file, 64K to 1G; the log is purged in whole files
     #[arg(
         long,
         env = "DFS_META_LOG_FILE_SIZE",
@@ -171,7 +173,7 @@ pub struct Config {
         value_name = "SIZE"
     )]
     pub log_file_size: ByteSize,
-    /// Silence after which a client's session ends
+    /// Time without a renewal after which a client session expires
     #[arg(
         long,
         env = "DFS_META_SESSION_LEASE",
@@ -179,7 +181,8 @@ pub struct Config {
         value_name = "TIME"
     )]
     pub session_lease: HumanDuration,
-    /// Minimum time before the space of replaced or removed content is freed; longer while a client has it open
+    /// Grace period before replaced or deleted data is garbage-collected; extended while a client
+    /// has it open
     #[arg(
         long,
         env = "DFS_META_GC_GRACE",
@@ -187,8 +190,8 @@ pub struct Config {
         value_name = "TIME"
     )]
     pub gc_grace: HumanDuration,
-    /// How long removed and replaced content can be restored; 0 keeps nothing. Used when the cluster is formed; `dfsctl
-    /// trash retention` changes it later
+    /// Initial trash retention, 0 to disable the trash; change it later with `dfsctl trash
+    /// retention`
     #[arg(
         long,
         env = "DFS_META_TRASH_RETENTION",
@@ -196,7 +199,7 @@ pub struct Config {
         value_name = "TIME"
     )]
     pub trash_retention: HumanDuration,
-    /// How long storage nodes must have been stable before a surplus copy is deleted
+    /// How long storage nodes must be stable before an excess replica is deleted
     #[arg(
         long,
         env = "DFS_META_TRIM_GRACE",
@@ -204,32 +207,32 @@ pub struct Config {
         value_name = "TIME"
     )]
     pub trim_grace: HumanDuration,
-    /// How long a chunk that belongs to no file is kept in case its writer still publishes it; at least twice
-    /// --session-lease
+    /// Grace period before an orphan chunk is deleted, in case its writer still commits it; at
+    /// least twice --session-lease
     #[arg(
         long,
-        env = "DFS_META_UNKNOWN_GRACE",
+        env = "DFS_META_ORPHAN_GRACE",
         default_value = "10m",
         value_name = "TIME"
     )]
-    pub unknown_grace: HumanDuration,
-    /// Delay after a leader change before full inventories are requested; the requests are spread over the same length
-    /// of time again
+    pub orphan_grace: HumanDuration,
+    /// Delay after a leader change before full chunk reports are requested; the requests are spread
+    /// over an equally long period
     #[arg(
         long,
-        env = "DFS_META_INVENTORY_DELAY",
+        env = "DFS_META_CHUNK_REPORT_DELAY",
         default_value = "2m",
         value_name = "TIME"
     )]
-    pub inventory_delay: HumanDuration,
-    /// Threads for network and protocol; raise this only if one thread cannot keep up
+    pub chunk_report_delay: HumanDuration,
+    /// Number of network worker threads; increase it only if one thread is saturated
     #[arg(long, env = "DFS_META_WORKER_THREADS", default_value_t = 1, value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub worker_threads: u16,
-    /// Address on which Prometheus can fetch metrics, as http://IP:PORT/metrics [default: none]
-    #[arg(long, env = "DFS_META_METRICS", value_name = "IP:PORT")]
-    pub metrics: Option<SocketAddr>,
-    /// Log filter, in the syntax of the Rust crate tracing-subscriber
+    /// Serve Prometheus metrics at http://IP:PORT/metrics [default: disabled]
+    #[arg(long, env = "DFS_META_METRICS_LISTEN", value_name = "IP:PORT")]
+    pub metrics_listen: Option<SocketAddr>,
+    /// Log filter, in tracing-subscriber's EnvFilter syntax
     #[arg(
         long,
         env = "DFS_META_LOG",
@@ -246,17 +249,17 @@ fn default_listen() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], dfs_common::ports::META))
 }
 
-/// The command, for documentation and its tests.
+/// Returns the clap definition, from which the reference documentation is generated.
 #[must_use]
 pub fn command() -> clap::Command {
     Config::command()
 }
 
 impl Config {
-    /// Reads the configuration from `args`, the environment and the file they name.
+    /// Loads the configuration from `args`, the environment and the configuration file.
     ///
     /// # Errors
-    /// A mistake, or a call for help; [`ParseError::exit`] tells the user.
+    /// Invalid configuration, or a request for help. [`ParseError::exit`] prints either.
     pub fn load(args: impl IntoIterator<Item = OsString>) -> Result<Self, ParseError> {
         let config = Self::from_arg_matches(&parse(command(), args)?)?;
         config
@@ -265,7 +268,7 @@ impl Config {
         Ok(config)
     }
 
-    /// The address that others use.
+    /// Returns the address at which clients and peers reach this node.
     #[must_use]
     pub fn advertised(&self) -> String {
         self.advertise
@@ -273,7 +276,7 @@ impl Config {
             .unwrap_or_else(|| self.listen.to_string())
     }
 
-    /// Settings of the consensus group.
+    /// Returns the Raft settings.
     #[must_use]
     pub fn raft(&self) -> raft::RaftSettings {
         let member = |name: &str, address: String| Member {
@@ -296,15 +299,15 @@ impl Config {
             join: self.join.clone(),
             data_dir: self.data_dir.clone(),
             heartbeat_interval: self.raft_heartbeat.0,
-            election_timeout_min: self.election_min.0,
-            election_timeout_max: self.election_max.0,
+            election_timeout_min: self.election_timeout_min.0,
+            election_timeout_max: self.election_timeout_max.0,
             snapshot_threshold: self.snapshot_threshold,
-            log_retain_entries: self.log_keep,
+            log_retain_entries: self.log_retain_entries,
             log_segment_bytes: self.log_file_size.0,
             log_bytes_max: raft::LOG_BYTES_MAX,
-            feature_version_max: fsm::RULES,
+            feature_version_max: fsm::FEATURE_VERSION_MAX,
             trash_retention: self.trash_retention.0,
-            cluster: fsm::Settings {
+            cluster: fsm::ClusterSettings {
                 chunk_size: u32::try_from(self.chunk_size.0).unwrap_or(CHUNK_SIZE_MAX),
                 replication: self.replication,
                 write_quorum: self.write_quorum.unwrap_or(self.replication / 2 + 1),
@@ -312,17 +315,17 @@ impl Config {
         }
     }
 
-    /// Settings of the control loops.
+    /// Returns the settings of the leader's background tasks.
     #[must_use]
     pub fn control(&self) -> leader::LeaderSettings {
         let settings = leader::LeaderSettings {
-            heartbeat: self.heartbeat.0,
-            suspect: self.suspect.0,
-            dead: self.dead.0,
+            heartbeat: self.heartbeat_interval.0,
+            suspect: self.suspect_timeout.0,
+            dead: self.dead_timeout.0,
             gc_grace: self.gc_grace.0,
             trim_grace: self.trim_grace.0,
-            orphan_grace: self.unknown_grace.0,
-            full_report_delay: self.inventory_delay.0,
+            orphan_grace: self.orphan_grace.0,
+            full_report_delay: self.chunk_report_delay.0,
             ..leader::LeaderSettings::default()
         };
         settings.with_session_lease(self.session_lease.0)
@@ -340,7 +343,7 @@ impl Config {
             .filter(|quorum| *quorum > self.replication)
         {
             return Err(format!(
-                "--write-quorum {quorum} is more than --replication {}",
+                "--write-quorum {quorum} exceeds --replication {}",
                 self.replication
             ));
         }
@@ -356,21 +359,21 @@ impl Config {
                 self.log_file_size
             ));
         }
-        if self.heartbeat.0.is_zero() || self.suspect.0 < self.heartbeat.0 * 2 {
+        if self.heartbeat_interval.0.is_zero() || self.suspect_timeout.0 < self.heartbeat_interval.0 * 2 {
             return Err(format!(
-                "--suspect {} must be at least twice --heartbeat {}",
-                self.suspect, self.heartbeat
+                "--suspect-timeout {} must be at least twice --heartbeat-interval {}",
+                self.suspect_timeout, self.heartbeat_interval
             ));
         }
-        if self.dead.0 <= self.suspect.0 {
+        if self.dead_timeout.0 <= self.suspect_timeout.0 {
             return Err(format!(
-                "--dead {} must be longer than --suspect {}",
-                self.dead, self.suspect
+                "--dead-timeout {} must be longer than --suspect-timeout {}",
+                self.dead_timeout, self.suspect_timeout
             ));
         }
         if self.session_lease.0 < Duration::from_secs(1) {
             return Err(format!(
-                "--session-lease {} is too short: at least 1s",
+                "--session-lease {} must be at least 1s",
                 self.session_lease
             ));
         }
@@ -384,20 +387,20 @@ impl Config {
         let count = self.peers.len();
         if !matches!(count, 1 | 3 | 5) {
             let why = if count.is_multiple_of(2) {
-                "an even number survives no more failures than one less"
+                "an even number of nodes tolerates no more failures than one node fewer"
             } else {
-                "each change waits for a majority, and more than 5 make it slower for little"
+                "more than 5 nodes slow down every commit for little gain"
             };
-            return Err(format!("--peers names {count} nodes: use 1, 3 or 5; {why}"));
+            return Err(format!("--peers lists {count} nodes: use 1, 3 or 5; {why}"));
         }
         let ids: HashSet<_> = self.peers.iter().map(|peer| raft_id(&peer.name)).collect();
         let addresses: HashSet<_> = self.peers.iter().map(|peer| &peer.address).collect();
         if ids.len() < self.peers.len() || addresses.len() < self.peers.len() {
-            return Err("--peers names a node, its number or its address twice".into());
+            return Err("--peers lists the same name, Raft id or address twice".into());
         }
         let Some(me) = self.peers.iter().find(|peer| peer.name == self.name) else {
             return Err(format!(
-                "--peers must name this node too: {}={}",
+                "--peers must include this node: {}={}",
                 self.name,
                 self.advertised()
             ));
@@ -406,7 +409,7 @@ impl Config {
             let there = &me.address;
             let here = self.advertised();
             return Err(format!(
-                "--peers says that this node is at {there}, --advertise says {here}"
+                "--peers lists this node at {there}, but --advertise is {here}"
             ));
         }
         Ok(())
@@ -422,14 +425,15 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     }
     if raft_id(name) == 0 {
         return Err(format!(
-            "{name:?}: the number at the end is the node's id in the group, and they count from 1"
+            "{name:?} is not a valid name: its numeric suffix is the Raft id and must be at \
+             least 1"
         ));
     }
     Ok(())
 }
 
-/// The id of a node in the consensus group: the number at the end of its name, as in `meta-1`, else a hash of the name. It must
-/// not change while the node exists, so it follows from nothing else.
+/// Derives a node's Raft id from its name: the numeric suffix, as in `meta-1`, or else a hash. The
+/// id must never change, so it depends on nothing else.
 #[must_use]
 pub fn raft_id(name: &str) -> u64 {
     let number = name
@@ -453,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_is_sound_and_has_defaults() {
+    fn defaults_are_valid() {
         command().debug_assert();
         let settings = load(&[]).unwrap().raft();
         assert_eq!(settings.peers, std::slice::from_ref(&settings.me));
@@ -461,7 +465,7 @@ mod tests {
             (settings.me.raft_id, settings.me.address.as_str()),
             (1, "127.0.0.1:4001")
         );
-        assert_eq!(settings.cluster, fsm::Settings::default());
+        assert_eq!(settings.cluster, fsm::ClusterSettings::default());
         assert_eq!(
             raft::RaftSettings::read_lease(settings.leader_lease()),
             Duration::from_millis(300)
@@ -469,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_flag() {
         for (args, expected) in [
             (&["--listen", "0.0.0.0:4001"][..], "--advertise"),
             (&["--listen", "127.0.0.1:0"], "--listen 127.0.0.1:0"),
@@ -494,8 +498,8 @@ mod tests {
                 &["--peers", "meta-1=127.0.0.1:4001,meta-2=h:1"],
                 "1, 3 or 5",
             ),
-            (&["--peers", "meta-2=h:1"], "must name this node"),
-            (&["--peers", "meta-1=h:1"], "--advertise says"),
+            (&["--peers", "meta-2=h:1"], "must include this node"),
+            (&["--peers", "meta-1=h:1"], "but --advertise is"),
             (
                 &["--peers", "meta-1=127.0.0.1:4001,x-1=h:1,meta-3=h:2"],
                 "twice",
@@ -511,14 +515,14 @@ mod tests {
                 "--write-quorum",
             ),
             (&["--chunk-size", "1K"], "--chunk-size"),
-            (&["--suspect", "4s"], "--suspect"),
-            (&["--dead", "5s"], "--dead"),
-            (&["--election-min", "900ms"], "--election-min"),
-            (&["--election-max", "500ms"], "--election-max"),
+            (&["--suspect-timeout", "4s"], "--suspect-timeout"),
+            (&["--dead-timeout", "5s"], "--dead-timeout"),
+            (&["--election-timeout-min", "900ms"], "--election-timeout-min"),
+            (&["--election-timeout-max", "500ms"], "--election-timeout-max"),
             (&["--raft-heartbeat", "soon"], "--raft-heartbeat"),
             (&["--snapshot-threshold", "1"], "--snapshot-threshold"),
             (&["--log-file-size", "4K"], "--log-file-size"),
-            (&["--metrics", "4011"], "--metrics"),
+            (&["--metrics-listen", "4011"], "--metrics-listen"),
             (&["--log-file-size", "2G"], "--log-file-size"),
         ] {
             let error = load(args).expect_err("refused");
@@ -527,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_follow_from_names() {
+    fn raft_id_is_derived_from_name() {
         assert_eq!((raft_id("meta-1"), raft_id("a-b-12")), (1, 12));
         assert_eq!(raft_id("alpha"), raft_id("alpha"));
         assert_ne!(raft_id("alpha"), raft_id("beta"));

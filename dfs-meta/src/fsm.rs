@@ -12,7 +12,7 @@
 //!
 //! - [`command`]: commands and their outcomes.
 //! - [`record`]: the stored records.
-//! - [`state`]: the state and [`State::apply`](state::State::apply).
+//! - [`state`]: the state and [`MetaState::apply`](state::MetaState::apply).
 //! - `read`: the queries of the RPC layer and the planners.
 //! - `session`, `namespace`, `name`, `rename`, `attr`, `version`, `slots`, `trash`, `chunk`, `holders`, `node`,
 //!   `recount`, `replication`, `admin`, `rebalance`: the rules, one module for each topic.
@@ -55,22 +55,22 @@ mod weight;
 #[cfg(test)]
 mod tests;
 
-pub use admin::{Action, Impact, check_decision};
-pub use change::Change;
-pub(crate) use command::decode_whole;
+pub use admin::{AdminAction, NodeImpact, check_admin_action};
+pub use change::Invalidation;
+pub(crate) use command::decode_exact;
 pub use command::{
-    Batch, Command, CommittedChunk, Op, Outcome, RULES, Receipt, Refusal, RepairLimits, Reply,
-    Settings,
+    CommandBatch, Command, CommittedChunk, FsOp, ApplyResult, FEATURE_VERSION_MAX, ReplicaAck, ApplyError, RepairLimits, CommandReply,
+    ClusterSettings,
 };
-pub use event::{Event, Fact, Severity};
-pub use holders::Holders;
-pub use leap::LEAP_MIN_NS;
-pub use name::Name;
+pub use event::{Event, EventKind, Severity};
+pub use holders::ReplicaSet;
+pub use leap::CLOCK_JUMP_MIN_NS;
+pub use name::EntryName;
 pub use read::{DirEntry, DirPage, FileLayout};
-pub use rebalance::{Rebalance, RebalanceChange};
-pub use record::{Admin, Chunk, Counters, DoomedOn, Node, Pending, Reason, Session, Trashed};
-pub use restore::Restored;
-pub use risk::{Figure, Risk, Risks};
+pub use rebalance::{RebalanceState, RebalanceChange};
+pub use record::{AdminState, ChunkRecord, ClusterCounters, PendingDeleteStats, StorageNode, WriteLease, TrashReason, SessionRecord, TrashEntry};
+pub use restore::RestoreInfo;
+pub use risk::{ChunkTotals, NodeRisk, ClusterRisks};
 pub use snapshot::SnapshotError;
-pub use state::State;
-pub use weight::Leaving;
+pub use state::MetaState;
+pub use weight::ReleaseCost;

@@ -54,7 +54,7 @@ pub use settings::{RepairSettings, LeaderSettings};
 use soft::Soft;
 
 use crate::{
-    fsm::{self, Command, Node, Reply, State},
+    fsm::{self, Command, StorageNode, CommandReply, MetaState},
     raft,
 };
 
@@ -120,7 +120,7 @@ struct FreeableSpace {
 }
 
 impl FreeableSpace {
-    fn of(state: &State, now_ns: i64) -> Self {
+    fn of(state: &MetaState, now_ns: i64) -> Self {
         if state.restored().is_some() {
             return Self {
                 trash: 0,
@@ -132,9 +132,9 @@ impl FreeableSpace {
         let counters = state.counters();
         let is_young = state.garbage().next_back().is_some_and(is_young);
         Self {
-            trash: counters.trash_copy_bytes,
+            trash: counters.trash_replica_bytes,
             garbage: if is_young {
-                counters.garbage_copy_bytes
+                counters.garbage_replica_bytes
             } else {
                 0
             },
@@ -143,12 +143,12 @@ impl FreeableSpace {
 }
 
 /// Whether freeing `copy_bytes` makes room for a chunk, so that it makes sense for a writer to wait.
-fn is_room(settings: fsm::Settings, copy_bytes: u64) -> bool {
+fn is_room(settings: fsm::ClusterSettings, copy_bytes: u64) -> bool {
     copy_bytes >= u64::from(settings.chunk_size) * u64::from(settings.write_quorum)
 }
 
 /// The placement rules that apply to every new chunk.
-fn rules(settings: fsm::Settings, tunables: &LeaderSettings) -> placement::PlacementRules<'static> {
+fn rules(settings: fsm::ClusterSettings, tunables: &LeaderSettings) -> placement::PlacementRules<'static> {
     placement::PlacementRules {
         replication: settings.replication as usize,
         write_quorum: settings.write_quorum as usize,
@@ -215,7 +215,7 @@ impl Controller {
                 Some((
                     state.settings(),
                     FreeableSpace::of(state, now_ns),
-                    state.nodes().cloned().collect::<Vec<Node>>(),
+                    state.nodes().cloned().collect::<Vec<StorageNode>>(),
                 ))
             })
             .await?
@@ -247,7 +247,7 @@ impl Controller {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn no_room(&self, nodes: &[Node]) -> Result<Option<String>, RpcError> {
+    pub fn no_room(&self, nodes: &[StorageNode]) -> Result<Option<String>, RpcError> {
         let now_ns = self.inner.raft.now_ns();
         let (settings, freeable) = self
             .inner
@@ -297,7 +297,7 @@ impl Controller {
     /// # Errors
     /// This node does not lead any more.
     pub fn is_sighted(&self, chunk: ChunkId) -> Result<bool, RpcError> {
-        let is_alive = |node: &&Node| node.health == NodeLiveness::Alive;
+        let is_alive = |node: &&StorageNode| node.health == NodeLiveness::Alive;
         let alive: Vec<NodeId> = self
             .inner
             .raft
@@ -453,7 +453,7 @@ impl Controller {
         }
         self.lead(|soft, _| {
             if !soft.locks.is_complete {
-                let all_heard = |state: &State| {
+                let all_heard = |state: &MetaState| {
                     soft.sessions
                         .all_pins_known(state.sessions().map(|session| session.id))
                 };
@@ -475,7 +475,7 @@ impl Controller {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn figures(&self, nodes: &[Node]) -> Result<Vec<NodeStats>, RpcError> {
+    pub fn figures(&self, nodes: &[StorageNode]) -> Result<Vec<NodeStats>, RpcError> {
         self.lead(|soft, now| nodes.iter().map(|node| soft.figures(node, now)).collect())
     }
 
@@ -523,7 +523,7 @@ impl Controller {
     }
 
     /// Proposes `command` and waits until it is applied. A refusal becomes an error.
-    pub(crate) async fn apply(&self, command: Command) -> Result<Reply, RpcError> {
+    pub(crate) async fn apply(&self, command: Command) -> Result<CommandReply, RpcError> {
         self.inner
             .raft
             .propose(command)
@@ -562,7 +562,7 @@ impl Controller {
         let now_ns = self.inner.raft.now_ns();
         let agreed = self.inner.raft.read_local(|state| {
             let node = state.node(node).filter(|node| node.is_member())?;
-            Some((node.health, node.is_excused(now_ns)))
+            Some((node.health, node.is_in_maintenance(now_ns)))
         });
         let Some((from, excused)) = agreed else {
             return Ok(());

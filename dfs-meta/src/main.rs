@@ -1,15 +1,15 @@
-//! `dfs-meta`: see the library.
+//! The `dfs-meta` binary.
 
 use std::{process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
 use dfs_daemon::{config::LogFormat, failpoint, rlimit};
-use dfs_meta::{config::Config, offline, server::Server};
+use dfs_meta::{config::Config, offline, server::MetaServer};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
-/// Libraries that log nothing unless `--log` names them. dfs-meta itself reports, once, what matters to an
-/// administrator; openraft writes several warnings and errors a second while a peer is down.
+/// Libraries whose logs are disabled unless `--log` names them. openraft logs several errors per
+/// second while a peer is down; dfs-meta reports that once.
 const QUIET_LIBRARIES: [&str; 2] = ["openraft", "h2"];
 
 fn main() -> ExitCode {
@@ -41,7 +41,7 @@ fn ended(result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
-/// The error and its causes, each once, because the text of many errors already contains their cause.
+/// Formats an error and its causes, skipping causes that an outer message already includes.
 fn format_chain(error: &anyhow::Error) -> String {
     error
         .chain()
@@ -58,7 +58,7 @@ fn run(config: &Config, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Res
         tracing::warn!("{armed}");
     }
     if let Err(error) = rlimit::raise_open_file_limit() {
-        tracing::warn!(%error, "the limit of open files cannot be raised");
+        tracing::warn!(%error, "cannot raise the open file limit");
     }
     let runtime = dfs_daemon::runtime::builder(config.worker_threads)
         .max_blocking_threads(16)
@@ -66,7 +66,7 @@ fn run(config: &Config, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Res
         .build()
         .context("cannot start the runtime")?;
     let result = runtime.block_on(serve(config));
-    // A hanging disk must not keep the process alive.
+    // A hung disk must not keep the process alive.
     runtime.shutdown_timeout(Duration::from_millis(500));
     result
 }
@@ -81,8 +81,7 @@ fn start_log(config: &Config) -> anyhow::Result<()> {
     }
     let filter = EnvFilter::try_new(&directives)
         .with_context(|| format!("--log {:?} is invalid", config.log))?;
-    // tracing-subscriber would report a log that cannot be written (full disk) with eprintln, which then panics and
-    // ends the process.
+    // tracing-subscriber reports write errors (full disk) with `eprintln!`, which would then panic.
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
@@ -95,10 +94,10 @@ fn start_log(config: &Config) -> anyhow::Result<()> {
 }
 
 async fn serve(config: &Config) -> anyhow::Result<()> {
-    let mut terminate = signal(SignalKind::terminate()).context("cannot watch for SIGTERM")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("cannot watch for SIGINT")?;
+    let mut terminate = signal(SignalKind::terminate()).context("cannot install the SIGTERM handler")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("cannot install the SIGINT handler")?;
     let mut server = tokio::select! {
-        server = Server::start(config) => server?,
+        server = MetaServer::start(config) => server?,
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };

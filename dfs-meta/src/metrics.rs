@@ -1,78 +1,78 @@
-//! Figures of this node, and those of the cluster while it leads. They are those of `dfsctl status`. Nothing here takes
-//! longer the more files there are.
+//! Prometheus metrics: node metrics on every metadata node, cluster metrics on the leader only. The
+//! cost of a scrape does not depend on the number of files.
 
 use dfs_proto::status::RpcError;
 use dfs_daemon::metrics::{Registry, MetricWriter, register_collector};
 
 use crate::{
     leader,
-    fsm::{Counters, Node},
+    fsm::{ClusterCounters, StorageNode},
     raft,
 };
 
-/// Names of the classes of [`Counters::by_live`].
-const LIVE_COPIES: [&str; 5] = ["0", "1", "2", "3", "4+"];
+/// Label values for the buckets of [`ClusterCounters::by_live`].
+const LIVE_REPLICA_LABELS: [&str; 5] = ["0", "1", "2", "3", "4+"];
 
-/// Adds the figures of this node to `registry`.
+/// Registers the metadata metrics with `registry`.
 pub(crate) fn register(registry: &mut Registry, raft: raft::RaftHandle, control: leader::Controller) {
-    register_collector(registry, move |sheet| {
-        own(sheet, &raft);
+    register_collector(registry, move |collector| {
+        collect_local(collector, &raft);
         if !raft.leadership().borrow().is_leader {
             return;
         }
         let (counters, nodes) = raft.read_local(|state| {
-            let nodes: Vec<Node> = state
+            let nodes: Vec<StorageNode> = state
                 .nodes()
                 .filter(|node| node.is_member())
                 .cloned()
                 .collect();
             (state.counters(), nodes)
         });
-        members(sheet, &raft);
-        stored(sheet, &counters);
+        members(collector, &raft);
+        collect_counters(collector, &counters);
         if let Err(error) =
-            storage(sheet, &control, &nodes).and_then(|()| repair(sheet, &control, &counters))
+            collect_storage_nodes(collector, &control, &nodes).and_then(|()| collect_repair(collector, &control, &counters))
         {
-            tracing::debug!(%error, "this node has just ceased to lead");
+            tracing::debug!(%error, "lost leadership while collecting metrics");
         }
     });
 }
 
-/// Every metadata node has these.
-fn own(sheet: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
+/// Collects the metrics that every metadata node exports.
+fn collect_local(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
     let status = raft.status();
-    // A leader without a majority keeps its role, and takes itself for the leader, but does not serve.
+    // A leader that has lost its quorum keeps the Raft role but does not serve requests.
     let is_leader = raft.leadership().borrow().is_leader;
     let has_leader = is_leader
         || status
             .leader
             .is_some_and(|leader| leader.raft_id != status.me.raft_id);
-    sheet.gauge(
+    collector.gauge(
         "dfs_meta_is_leader",
-        "1 on the metadata node that leads",
+        "1 if this node is the leader",
         u64::from(is_leader),
     );
-    sheet.gauge(
+    collector.gauge(
         "dfs_meta_has_leader",
-        "1 if this node knows a leader",
+        "1 if this node knows the current leader",
         u64::from(has_leader),
     );
-    sheet.gauge(
+    collector.gauge(
         "dfs_meta_term",
-        "Raft term, which grows with every election",
+        "Current Raft term",
         status.term,
     );
-    sheet.gauge(
+    collector.gauge(
         "dfs_meta_log_index",
-        "Last entry in the Raft log",
+        "Index of the last Raft log entry",
         status.last_log_index,
     );
-    sheet.gauge(
+    collector.gauge(
         "dfs_meta_applied_index",
-        "Last entry of the Raft log that was applied",
+        "Index of the last applied Raft log entry",
         status.applied_index,
     );
-    sheet.gauge(
+    collector.gauge(
         "dfs_meta_log_bytes",
         "Size of the Raft log on disk",
         status.log_disk_bytes,
@@ -82,160 +82,161 @@ fn own(sheet: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
         .and_then(|snapshot| Ok((snapshot, raft.disk_space()?)))
     {
         Ok((snapshot, (free, total))) => {
-            sheet.gauge(
+            collector.gauge(
                 "dfs_meta_snapshot_bytes",
                 "Size of the newest snapshot on disk",
                 snapshot,
             );
-            sheet.gauge(
+            collector.gauge(
                 "dfs_meta_disk_free_bytes",
-                "Free space on the disk of this metadata node",
+                "Free space in the file system of the data directory",
                 free,
             );
-            sheet.gauge(
+            collector.gauge(
                 "dfs_meta_disk_size_bytes",
-                "Size of the disk of this metadata node",
+                "Size of the file system of the data directory",
                 total,
             );
         }
-        Err(error) => tracing::warn!(%error, "cannot tell how much space the data directory has"),
+        Err(error) => tracing::warn!(%error, "cannot determine the free space of the data directory"),
     }
 }
 
-fn members(sheet: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
+fn members(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
     let members = raft.members();
     let label = |member: &raft::MemberStatus| [("member", member.member.name.clone())];
-    sheet.gauges(
+    collector.gauges(
         "dfs_meta_member_reachable",
-        "1 if the metadata node answers the leader",
+        "1 if the member responds to the leader",
         members
             .iter()
             .map(|member| (label(member), u64::from(member.reachable))),
     );
-    sheet.gauges(
+    collector.gauges(
         "dfs_meta_member_lag_entries",
-        "Log entries that the metadata node lacks compared to the leader",
+        "Log entries by which the member lags behind the leader",
         members.iter().map(|member| (label(member), member.lag)),
     );
 }
 
-fn stored(sheet: &mut MetricWriter<'_>, counters: &Counters) {
-    sheet.gauges(
+fn collect_counters(collector: &mut MetricWriter<'_>, counters: &ClusterCounters) {
+    collector.gauges(
         "dfs_chunks",
-        "Chunks of files, by number of live copies",
-        LIVE_COPIES
+        "Referenced chunks by number of live replicas",
+        LIVE_REPLICA_LABELS
             .iter()
             .zip(&counters.by_live)
-            .map(|(live, figure)| ([("live_copies", *live)], figure.chunks)),
+            .map(|(live, totals)| ([("live_replicas", *live)], totals.chunks)),
     );
-    sheet.gauge(
+    collector.gauge(
         "dfs_chunks_missing",
-        "Chunks of files without a live copy: they cannot be read",
+        "Referenced chunks without a live replica, which are unreadable",
         counters.missing,
     );
-    sheet.gauge(
+    collector.gauge(
         "dfs_chunks_endangered",
-        "Chunks of files with one live copy left",
+        "Referenced chunks with a single live replica",
         counters.endangered,
     );
-    sheet.gauge(
+    collector.gauge(
         "dfs_chunks_under_replicated",
-        "Chunks of files with a live copy, but fewer than wanted",
+        "Referenced chunks with fewer live replicas than the replication factor, but at least \
+         one",
         counters.under_replicated,
     );
-    sheet.gauge(
+    collector.gauge(
         "dfs_inodes",
         "Files, directories and other inodes",
         counters.inodes,
     );
-    sheet.gauge(
+    collector.gauge(
         "dfs_files_bytes",
-        "Size of all chunks of files, counting one copy",
-        counters.published_bytes,
+        "Logical size of all referenced chunks",
+        counters.file_bytes,
     );
-    sheet.gauge(
-        "dfs_files_being_written",
-        "File versions that are being written",
-        counters.pending,
+    collector.gauge(
+        "dfs_write_leases",
+        "Write leases (files open for writing)",
+        counters.write_leases,
     );
-    sheet.gauge("dfs_sessions", "Sessions of clients", counters.sessions);
-    sheet.gauge(
+    collector.gauge("dfs_sessions", "Client sessions", counters.sessions);
+    collector.gauge(
         "dfs_trash_bytes",
-        "Space that removed files take until the trash is emptied",
-        counters.trash_copy_bytes,
+        "Raw space used only by the trash",
+        counters.trash_replica_bytes,
     );
-    sheet.gauge(
+    collector.gauge(
         "dfs_garbage_bytes",
-        "Space that is about to be freed",
-        counters.garbage_copy_bytes,
+        "Raw space awaiting garbage collection",
+        counters.garbage_replica_bytes,
     );
 }
 
-fn storage(
-    sheet: &mut MetricWriter<'_>,
+fn collect_storage_nodes(
+    collector: &mut MetricWriter<'_>,
     control: &leader::Controller,
-    nodes: &[Node],
+    nodes: &[StorageNode],
 ) -> Result<(), RpcError> {
-    let figures = control.figures(nodes)?;
-    // A node that lost its disk has a successor with the same name.
-    let label = |node: &Node| [("node", node.name.clone()), ("id", node.id.to_string())];
-    let each = || nodes.iter().zip(&figures);
-    sheet.gauges(
+    let stats = control.figures(nodes)?;
+    // The name is not unique: a node that was wiped rejoins under the same name with a new id.
+    let label = |node: &StorageNode| [("node", node.name.clone()), ("id", node.id.to_string())];
+    let each = || nodes.iter().zip(&stats);
+    collector.gauges(
         "dfs_node_state",
-        "1 for the state that the storage node is in",
+        "1 for the current state of the storage node",
         nodes.iter().map(|node| {
             let [name, id] = label(node);
             ([name, id, ("state", node.state().to_string())], 1_u64)
         }),
     );
-    sheet.gauges(
-        "dfs_node_silent_seconds",
+    collector.gauges(
+        "dfs_node_last_seen_seconds",
         "Time since the last heartbeat of the storage node",
-        each().map(|(node, figures)| (label(node), figures.last_seen.as_secs_f64())),
+        each().map(|(node, stats)| (label(node), stats.last_seen.as_secs_f64())),
     );
-    sheet.gauges(
+    collector.gauges(
         "dfs_node_used_bytes",
-        "Bytes of chunks on the storage node",
-        each().map(|(node, figures)| (label(node), figures.used_bytes)),
+        "Space used by chunks on the storage node",
+        each().map(|(node, stats)| (label(node), stats.used_bytes)),
     );
-    sheet.gauges(
+    collector.gauges(
         "dfs_node_capacity_bytes",
-        "Bytes of chunks that the storage node can hold",
-        each().map(|(node, figures)| (label(node), figures.capacity_bytes)),
+        "Capacity of the storage node",
+        each().map(|(node, stats)| (label(node), stats.capacity_bytes)),
     );
     Ok(())
 }
 
-fn repair(
-    sheet: &mut MetricWriter<'_>,
+fn collect_repair(
+    collector: &mut MetricWriter<'_>,
     control: &leader::Controller,
-    counters: &Counters,
+    counters: &ClusterCounters,
 ) -> Result<(), RpcError> {
-    let figures = control.repair_figures(counters)?;
-    sheet.gauge(
-        "dfs_repair_lacking_copies",
-        "Missing copies that can be made from a live one",
-        figures.missing,
+    let stats = control.repair_figures(counters)?;
+    collector.gauge(
+        "dfs_repair_missing_replicas",
+        "Missing replicas that have a live source",
+        stats.missing,
     );
-    sheet.gauge(
-        "dfs_repair_active_copies",
-        "Copies that are being made",
-        figures.active,
+    collector.gauge(
+        "dfs_repair_active_replicas",
+        "Repair jobs in progress",
+        stats.active,
     );
-    sheet.gauge(
-        "dfs_repair_no_room",
-        "1 if no storage node has room for a missing copy",
-        u64::from(figures.out_of_space),
+    collector.gauge(
+        "dfs_repair_out_of_space",
+        "1 if a missing replica fits on no storage node",
+        u64::from(stats.out_of_space),
     );
-    let (copies, bytes) = figures.completed;
-    sheet.counter(
-        "dfs_repair_copies",
-        "Copies made since this node leads",
+    let (copies, bytes) = stats.completed;
+    collector.counter(
+        "dfs_repair_replicas",
+        "Replicas repaired since this node became the leader",
         copies,
     );
-    sheet.counter(
+    collector.counter(
         "dfs_repair_bytes",
-        "Bytes of the copies made since this node leads",
+        "Bytes repaired since this node became the leader",
         bytes,
     );
     Ok(())

@@ -1,8 +1,9 @@
-//! Serves clients, storage nodes and administrators: turns gRPC calls into reads, commands and calls of the control
-//! loops, with one file for each group of calls. All input is checked here or in `dfs_proto::convert`; no decisions are
-//! made here.
+//! The metadata and admin gRPC services. Handlers validate requests (here or in
+//! `dfs_proto::convert`) and translate them into state reads, Raft commands and calls to the
+//! leader's components.
 //!
-//! Only the leader answers calls, except for `MetaStatus`. Other nodes answer `NotLeader` with its address.
+//! Only the leader serves requests, except for `MetaStatus`. Followers respond with `NotLeader` and
+//! the leader's address.
 
 mod admin;
 mod backup;
@@ -39,45 +40,46 @@ use dfs_proto::{
 use tokio::sync::Semaphore;
 use tonic::transport::{Server, server::Router};
 
-use crate::{leader, fsm::State, raft};
+use crate::{leader, fsm::MetaState, raft};
 
-/// Largest request in bytes: the `CommitFile` of a 3 TiB file with chunks of 4 MiB.
+/// Maximum request size in bytes: the `CommitFile` of a 3 TiB file with 4 MiB chunks.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 
-/// Most chunks that a call looks at in one go on a thread of the runtime: about a millisecond. Consensus runs there too.
-const SHORT_CHUNKS_MAX: usize = 1000;
-/// Most layouts of longer files that are put together at the same time. The largest one takes 0.3 s and 60 MB.
-const LONG_LAYOUTS_MAX: usize = 4;
+/// Maximum number of chunks that a request processes without yielding (about 1 ms), because Raft
+/// shares the runtime threads.
+const INLINE_CHUNKS_MAX: usize = 1000;
+/// Maximum number of large layouts built concurrently. The largest takes 0.3 s and 60 MB.
+const LARGE_LAYOUTS_MAX: usize = 4;
 
-/// Serves the metadata and admin services.
+/// Implements the metadata and admin services.
 #[derive(Clone)]
-pub struct Service {
+pub struct MetaService {
     raft: raft::RaftHandle,
     control: leader::Controller,
-    risks: Arc<risks::Counting>,
-    long_layouts: Arc<Semaphore>,
+    risks: Arc<risks::RiskCache>,
+    large_layouts: Arc<Semaphore>,
 }
 
-impl Service {
+impl MetaService {
     fn new(raft: raft::RaftHandle, control: leader::Controller) -> Self {
-        let long_layouts = Arc::new(Semaphore::new(LONG_LAYOUTS_MAX));
+        let large_layouts = Arc::new(Semaphore::new(LARGE_LAYOUTS_MAX));
         Self {
             raft,
             control,
-            risks: risks::Counting::new(),
-            long_layouts,
+            risks: risks::RiskCache::new(),
+            large_layouts,
         }
     }
 }
 
-/// Adds the services of this module to a server.
+/// Adds the metadata and admin services to `server`.
 #[must_use]
-pub fn add<L: Clone>(
+pub fn add_services<L: Clone>(
     server: &mut Server<L>,
     raft: raft::RaftHandle,
     control: leader::Controller,
 ) -> Router<L> {
-    let service = Service::new(raft, control);
+    let service = MetaService::new(raft, control);
     server
         .add_service(
             MetadataServiceServer::new(service.clone())
@@ -90,13 +92,13 @@ fn invalid(message: impl Into<String>) -> RpcError {
     RpcError::new(ErrorCode::InvalidArgument, message)
 }
 
-/// The session of a request; 0 means none.
+/// Converts a wire session id, in which 0 means none.
 fn session(number: u64) -> Option<SessionId> {
     (number != 0).then_some(SessionId(number))
 }
 
-/// Addresses of `ids` in ascending order, without nodes that are not registered.
-fn addresses(state: &State, ids: impl IntoIterator<Item = NodeId>) -> Vec<NodeAddress> {
+/// Returns the addresses of the registered nodes among `ids`, sorted by id.
+fn addresses(state: &MetaState, ids: impl IntoIterator<Item = NodeId>) -> Vec<NodeAddress> {
     let ids: std::collections::BTreeSet<NodeId> = ids.into_iter().collect();
     ids.into_iter()
         .filter_map(|id| state.node(id))
@@ -104,7 +106,7 @@ fn addresses(state: &State, ids: impl IntoIterator<Item = NodeId>) -> Vec<NodeAd
             id: node.id,
             address: node.address.clone(),
             name: node.name.clone(),
-            // Readers and writers need not know why the node gets no new chunks.
+            // Maintenance only affects placement, so clients see the node as alive.
             state: match node.state() {
                 NodeState::Maintenance => NodeState::Alive,
                 state => state,

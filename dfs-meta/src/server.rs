@@ -1,4 +1,5 @@
-//! The whole process: one listener for all services, the consensus node and the control loops.
+//! Assembles the metadata server: one gRPC listener, the Raft node and the leader's background
+//! tasks.
 
 use std::time::Duration;
 
@@ -15,65 +16,66 @@ use crate::{
     rpc,
 };
 
-/// How long calls in progress may take to finish when the process stops.
+/// Time that in-flight requests get to finish during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(800);
-/// Handing over the leadership takes milliseconds. If it does not work, the other nodes elect a leader on their own.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// A leader transfer normally takes milliseconds. If it times out, the other nodes hold an
+/// election.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The process cannot start or continue.
+/// A fatal server error.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// Cannot listen on the address.
+    /// The listen address cannot be bound.
     #[error(
         "cannot listen on {address}: {source}. Is another process using the port? Choose another with --listen"
     )]
     Listen {
         /// The address from `--listen`.
         address: String,
-        /// The error of the operating system.
+        /// The operating system error.
         source: std::io::Error,
     },
-    /// The node cannot start.
+    /// The Raft node cannot start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The node had to stop.
+    /// The server failed while running.
     #[error("{0}")]
     Failed(String),
 }
 
-/// A running process.
-pub struct Server {
+/// A running metadata server.
+pub struct MetaServer {
     node: RaftNode,
     serving: JoinHandle<Result<(), tonic::transport::Error>>,
     control: JoinHandle<()>,
     cancel: CancellationToken,
 }
 
-// The futures are boxed, so that their code is generated in this crate. Otherwise every crate that awaits them would
-// generate it again, with all of consensus in it.
-impl Server {
-    /// Starts everything and serves.
+// The futures are boxed so that they are monomorphized once, here. Otherwise every crate that
+// awaits them would compile all of Raft again.
+impl MetaServer {
+    /// Starts the server.
     ///
     /// # Errors
-    /// The settings, the data directory or the address cannot be used.
+    /// The settings are invalid, or the data directory or the listen address is unusable.
     pub fn start(config: &Config) -> BoxFuture<'_, Result<Self, ServerError>> {
         Self::start_with(config, config.control())
     }
 
-    /// Like [`Server::start`], but with other settings for the control loops than those of the command line.
+    /// Like [`MetaServer::start`], but overrides the settings of the leader's background tasks.
     ///
     /// # Errors
-    /// As [`Server::start`].
+    /// See [`MetaServer::start`].
     pub fn start_with(
         config: &Config,
         tunables: leader::LeaderSettings,
     ) -> BoxFuture<'_, Result<Self, ServerError>> {
-        Box::pin(Self::begin(config, tunables))
+        Box::pin(Self::start_inner(config, tunables))
     }
 
-    async fn begin(config: &Config, tunables: leader::LeaderSettings) -> Result<Self, ServerError> {
+    async fn start_inner(config: &Config, tunables: leader::LeaderSettings) -> Result<Self, ServerError> {
         let address = config.listen;
-        // The port comes first: a second process with the same settings must not touch anything.
+        // Bind first, so that a duplicate process fails before it touches the data directory.
         let listener = transport::listen(address)
             .await
             .map_err(|source| ServerError::Listen {
@@ -86,14 +88,14 @@ impl Server {
         let mut registry = metrics::registry();
         let calls = RpcMetricsLayer::new(&mut registry);
         crate::metrics::register(&mut registry, node.handle(), control.clone());
-        if let Some(address) = config.metrics {
+        if let Some(address) = config.metrics_listen {
             tokio::spawn(metrics::serve(
                 address,
                 registry,
                 cancel.clone().cancelled_owned(),
             ));
         }
-        let router = rpc::add(
+        let router = rpc::add_services(
             &mut transport::server().layer(calls),
             node.handle(),
             control.clone(),
@@ -112,41 +114,42 @@ impl Server {
         })
     }
 
-    /// The consensus group, for tests that inspect it.
+    /// Returns the Raft handle, for tests.
     #[must_use]
     pub fn raft(&self) -> raft::RaftHandle {
         self.node.handle()
     }
 
-    /// Waits until the process cannot continue, and returns the reason.
+    /// Waits for a fatal error and returns it.
     pub async fn failed(&mut self) -> ServerError {
         let why = tokio::select! {
             why = self.node.failed() => why,
             ended = &mut self.serving => match ended {
-                Ok(Ok(())) => "the listener has ended".into(),
-                Ok(Err(error)) => format!("the listener has failed: {error}"),
-                Err(error) => format!("the listener has failed: {error}"),
+                Ok(Ok(())) => "the gRPC listener stopped unexpectedly".into(),
+                Ok(Err(error)) => format!("the gRPC listener failed: {error}"),
+                Err(error) => format!("the gRPC listener failed: {error}"),
             },
         };
         ServerError::Failed(why)
     }
 
-    /// Stops everything within five seconds. A leader hands over first, so that clients do not wait for an election.
+    /// Shuts down gracefully within 5 s. A leader transfers leadership first, so that clients do
+    /// not wait for an election.
     pub fn stop(self) -> BoxFuture<'static, ()> {
-        Box::pin(self.end())
+        Box::pin(self.shut_down())
     }
 
-    async fn end(mut self) {
+    async fn shut_down(mut self) {
         let raft = self.node.handle();
         if raft.leadership().borrow().is_leader
             && raft.members().iter().filter(|member| member.voter).count() > 1
         {
-            match tokio::time::timeout(HAND_OVER_TIMEOUT, raft.transfer_leadership(None)).await {
+            match tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, raft.transfer_leadership(None)).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
-                    tracing::info!(%error, "stopping without handing the leadership over")
+                    tracing::info!(%error, "shutting down without a leader transfer")
                 }
-                Err(_) => tracing::info!("stopping without handing the leadership over"),
+                Err(_) => tracing::info!("shutting down without a leader transfer"),
             }
         }
         self.cancel.cancel();
@@ -155,7 +158,7 @@ impl Server {
                 .await
                 .is_err()
         {
-            // Streams of clients and peers end with the process.
+            // Long-lived streams would never finish.
             self.serving.abort();
         }
         if tokio::time::timeout(DRAIN_TIMEOUT, &mut self.control)
@@ -163,8 +166,8 @@ impl Server {
             .is_err()
         {
             self.control.abort();
-            // They may be waiting for a majority that no longer answers. The next leader continues their work.
-            tracing::info!("the control loops did not stop in time and were cut off");
+            // The tasks may be waiting for a lost quorum. The next leader resumes their work.
+            tracing::info!("aborted leader tasks that did not stop in time");
         }
         self.node.stop().await;
         tracing::info!("stopped");

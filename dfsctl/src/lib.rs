@@ -185,7 +185,7 @@ mod tests {
             "scrub start storage-1 2",
             "scrub pause",
             "scrub resume 3",
-            "dev up -m 3 -s 4 --dir D --mount M --replication 3 --heartbeat 1s --suspect 2s --dead 5s --capacity 1G",
+            "dev up -m 3 -s 4 --dir D --mount M --replication 3 --heartbeat-interval 1s --suspect-timeout 2s --dead-timeout 5s --capacity 1G",
             "dev up --meta-arg --raft-heartbeat=50ms --storage-arg --rack=r --mount-opt allow_other",
             "dev status --json",
             "dev down --dir D",

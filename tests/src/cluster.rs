@@ -74,8 +74,8 @@ impl Builder {
         // Flags that the test has set take precedence.
         let own = std::mem::take(&mut self.meta_flags);
         let short = self
-            .meta_flag("--suspect", "1500ms")
-            .meta_flag("--dead", "4s");
+            .meta_flag("--suspect-timeout", "1500ms")
+            .meta_flag("--dead-timeout", "4s");
         own.iter().fold(short, |builder, (flag, value)| {
             builder.meta_flag(flag, value)
         })
@@ -185,7 +185,7 @@ impl Cluster {
         Builder {
             metas: 1,
             storages: 3,
-            meta_flags: vec![("--heartbeat".to_owned(), "300ms".to_owned())],
+            meta_flags: vec![("--heartbeat-interval".to_owned(), "300ms".to_owned())],
             storage_flags: Vec::new(),
             expected: ExpectedLogs::default(),
             machines: None,

@@ -1,17 +1,18 @@
-//! What an administrator decides about storage nodes: drain, maintenance, removal.
+//! Administrative states of storage nodes: drain, maintenance, removal.
 //!
 //! ```text
 //!                    drain                 no chunk depends on it          remove
 //!   in service ────────────────► draining ─────────────────────► drained ──────────► decommissioned
 //!     │    ▲ ▲                      │                               │                      ▲
 //!     │    │ └──────── undrain ─────┴───────────────────────────────┘                      │
-//!     │    └── time over, --end, dead ── maintenance                                       │
+//!     │    └── expired, --end, dead ──── maintenance                                       │
 //!     ├──────── maintenance ────────────────▲                                              │
-//!     └──────────────────── remove a dead node, or with losses accepted ───────────────────┘
+//!     └──────────────────── remove a dead node, or with --force ───────────────────────────┘
 //! ```
 //!
-//! None of this depends on health: a draining node may fall silent and return. Each step is one command, so if a leader
-//! dies between two steps, the next leader can continue.
+//! The administrative state is independent of liveness: a draining node may become unresponsive and
+//! return. Each transition is one command, so a new leader continues where the previous one
+//! stopped.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,63 +23,64 @@ use dfs_common::{ChunkId, ErrorCode, FileId, NodeId, node::NodeLiveness};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    command::{Outcome, Refusal, Reply},
-    event::Fact,
-    record::{Admin, Chunk, Node, Share, Version},
-    risk::{Figure, Ties},
-    state::State,
+    command::{ApplyResult, ApplyError, CommandReply},
+    event::EventKind,
+    record::{AdminState, ChunkRecord, StorageNode, ReplicaClass, FileVersion},
+    risk::{ChunkTotals, NodeDependency},
+    state::MetaState,
 };
 
 /// Longest maintenance. For a longer outage, it is better to drain the node or to repair its chunks.
 const MAINTENANCE_MAX_NS: i64 = 24 * 3600 * 1_000_000_000;
 
-/// A change of the admin state of a storage node.
+/// A transition of the administrative state of a storage node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Action {
-    /// Drain it. Refused if it is dead or was removed.
+pub enum AdminAction {
+    /// Start draining. Rejected if the node is dead or removed.
     Drain,
-    /// Cancel its drain, or take it back into service after one.
+    /// Cancel the drain, or return a drained node to service.
     Undrain,
-    /// Its drain is complete. Refused with `NodeStateConflict` if chunks still depend on it.
+    /// Mark the drain as complete. Rejected if chunks still depend on the node.
     FinishDrain,
-    /// Start maintenance: it may be silent for a while without its copies being replaced.
+    /// Start maintenance, during which the node may be offline without triggering repair.
     StartMaintenance {
-        /// The leader's clock, nanoseconds since the Unix epoch.
+        /// End of the maintenance window in cluster time, nanoseconds since the Unix epoch.
         until_ns: i64,
     },
-    /// End its maintenance.
+    /// End maintenance.
     EndMaintenance {
-        /// Whether it ends because its time is over. Refused with `NodeStateConflict` if the time is not over.
+        /// The window has expired. Rejected if it was extended in the meantime.
         expired: bool,
     },
-    /// Remove it for good and forget all its copies.
+    /// Remove the node permanently and drop all its replicas.
     Remove {
-        /// Even if this loses or endangers chunks.
-        lose: bool,
+        /// Remove it even if chunks become lost or endangered.
+        force: bool,
     },
 }
 
-/// What the absence of one node would mean for its chunks.
+/// The effect that losing one node would have on its chunks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Impact {
-    /// Chunks recorded on it.
-    pub holds: Figure,
-    /// Those that would have too few copies, but at least two on nodes that answer.
-    pub under_replicated: Figure,
-    /// Those that would have only one copy left on a node that answers, and have more now.
-    pub endangered: Figure,
-    /// Those that would have no copy on a node that answers.
-    pub lost: Figure,
-    /// Those that need another copy elsewhere before the node can be removed. For a dead node, those that still have
-    /// fewer live copies than wanted.
-    pub to_copy: Figure,
-    /// Only for a dead node: those with one live copy left, which would have a second one if the node returned.
-    pub spare: Figure,
+pub struct NodeImpact {
+    /// Chunks with a replica on the node.
+    pub stored: ChunkTotals,
+    /// Chunks that would be under-replicated, but keep at least two replicas on responsive nodes.
+    pub under_replicated: ChunkTotals,
+    /// Chunks that would drop to a single replica on a responsive node.
+    pub endangered: ChunkTotals,
+    /// Chunks that would have no replica on a responsive node.
+    pub lost: ChunkTotals,
+    /// Chunks that need a new replica before the node can be removed. For a dead node, its chunks
+    /// that are still under-replicated.
+    pub to_copy: ChunkTotals,
+    /// For a dead node: chunks with a single live replica, which would have two if the node
+    /// returned.
+    pub spare: ChunkTotals,
 }
 
-/// Copies of a chunk on other nodes.
+/// Replicas of a chunk on other nodes.
 #[derive(Clone, Copy, Default)]
-struct Others {
+struct PeerReplicas {
     live: u32,
     /// Those that are not on draining nodes.
     counted: u32,
@@ -86,177 +88,177 @@ struct Others {
 
 /// What happens to a chunk if one of its nodes is gone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
+enum RemovalEffect {
     Same,
     UnderReplicated,
     Endangered,
     Lost,
 }
 
-/// Checks whether a decision about a node is possible, whatever the node holds.
+/// Checks the preconditions of `action` that do not depend on the node's chunks.
 ///
 /// # Errors
-/// The refusal, if it is not.
-pub fn check_decision(now_ns: i64, node: &Node, action: Action) -> Result<(), Refusal> {
+/// The action is not allowed in the node's current state.
+pub fn check_admin_action(now_ns: i64, node: &StorageNode, action: AdminAction) -> Result<(), ApplyError> {
     match action {
-        Action::Drain if node.health == NodeLiveness::Dead && !node.is_leaving() => {
-            let message = "is dead: there is nothing to copy from it, and what it held is made again from other copies; \
-                           remove it when nothing is lost by that";
-            Err(refusal(node, message))
+        AdminAction::Drain if node.health == NodeLiveness::Dead && !node.is_draining() => {
+            let message = "is dead and cannot be drained; remove it once repair has replaced its replicas";
+            Err(not_permitted(node, message))
         }
-        Action::StartMaintenance { .. } if node.is_leaving() => Err(refusal(
+        AdminAction::StartMaintenance { .. } if node.is_draining() => Err(not_permitted(
             node,
-            "is being drained: `dfsctl node undrain` it first, or let it be",
+            "is draining; run `dfsctl node undrain` before starting maintenance",
         )),
-        Action::StartMaintenance { .. } if node.health == NodeLiveness::Dead => Err(refusal(
+        AdminAction::StartMaintenance { .. } if node.health == NodeLiveness::Dead => Err(not_permitted(
             node,
-            "is dead, and its copies are being replaced already",
+            "is dead, and its replicas are already being replaced",
         )),
-        Action::StartMaintenance { until_ns }
+        AdminAction::StartMaintenance { until_ns }
             if !(1..=MAINTENANCE_MAX_NS).contains(&until_ns.saturating_sub(now_ns)) =>
         {
             let hours = MAINTENANCE_MAX_NS / 3_600_000_000_000;
             let message = format!(
-                "maintenance ends in the future, and within {hours} h; what takes longer is better drained"
+                "maintenance must end in the future and within {hours} h; drain the node for \
+                 a longer outage"
             );
-            Err(Refusal::new(ErrorCode::InvalidArgument, message))
+            Err(ApplyError::new(ErrorCode::InvalidArgument, message))
         }
         _ => Ok(()),
     }
 }
 
-impl State {
-    pub(super) fn administer(&mut self, now_ns: i64, id: NodeId, action: Action) -> Outcome {
+impl MetaState {
+    pub(super) fn administer(&mut self, now_ns: i64, id: NodeId, action: AdminAction) -> ApplyResult {
         let node = self.existing_node(id)?.clone();
         if !node.is_member() {
-            return Err(refusal(&node, "was removed from the cluster already"));
+            return Err(not_permitted(&node, "was already removed from the cluster"));
         }
-        check_decision(now_ns, &node, action)?;
+        check_admin_action(now_ns, &node, action)?;
         match action {
-            Action::Drain => Ok(self.drain(now_ns, &node)),
-            Action::Undrain => Ok(self.undrain(now_ns, &node)),
-            Action::FinishDrain => self.finish_drain(now_ns, &node),
-            Action::StartMaintenance { until_ns } => {
+            AdminAction::Drain => Ok(self.drain(now_ns, &node)),
+            AdminAction::Undrain => Ok(self.undrain(now_ns, &node)),
+            AdminAction::FinishDrain => self.finish_drain(now_ns, &node),
+            AdminAction::StartMaintenance { until_ns } => {
                 Ok(self.start_maintenance(now_ns, &node, until_ns))
             }
-            Action::EndMaintenance { expired } => {
+            AdminAction::EndMaintenance { expired } => {
                 match node.admin {
-                    Admin::Maintenance { until_ns } if expired && now_ns < until_ns => {
-                        return Err(Refusal::new(
+                    AdminState::Maintenance { until_ns } if expired && now_ns < until_ns => {
+                        return Err(ApplyError::new(
                             ErrorCode::NodeStateConflict,
-                            format!("maintenance of {} was prolonged", node.name),
+                            format!("maintenance of {} was extended", node.name),
                         ));
                     }
-                    Admin::Maintenance { .. } if expired => {
-                        self.end_maintenance(now_ns, id, "its time is over")
+                    AdminState::Maintenance { .. } if expired => {
+                        self.end_maintenance(now_ns, id, "the maintenance window expired")
                     }
-                    Admin::Maintenance { .. } => {
+                    AdminState::Maintenance { .. } => {
                         self.end_maintenance(now_ns, id, "an administrator ended it")
                     }
-                    Admin::InService | Admin::Draining | Admin::Drained | Admin::Decommissioned => {
+                    AdminState::InService | AdminState::Draining | AdminState::Drained | AdminState::Decommissioned => {
                     }
                 }
-                Ok(Reply::Done)
+                Ok(CommandReply::Done)
             }
-            Action::Remove { lose } => self.remove_node(now_ns, &node, lose),
+            AdminAction::Remove { force } => self.remove_node(now_ns, &node, force),
         }
     }
 
-    fn drain(&mut self, now_ns: i64, node: &Node) -> Reply {
-        if node.is_leaving() {
-            return Reply::Done;
+    fn drain(&mut self, now_ns: i64, node: &StorageNode) -> CommandReply {
+        if node.is_draining() {
+            return CommandReply::Done;
         }
-        if matches!(node.admin, Admin::Maintenance { .. }) {
-            self.end_maintenance(now_ns, node.id, "it is drained instead");
+        if matches!(node.admin, AdminState::Maintenance { .. }) {
+            self.end_maintenance(now_ns, node.id, "a drain was started");
         }
-        self.change_node(now_ns, node.id, |node| node.admin = Admin::Draining);
-        // Normally every chunk on it needs another copy.
-        let all = Figure {
+        self.change_node(now_ns, node.id, |node| node.admin = AdminState::Draining);
+        // Normally every chunk on it needs another replica.
+        let all = ChunkTotals {
             chunks: node.chunk_count,
             bytes: node.chunk_bytes,
         };
-        let Figure { chunks, bytes } = if self.is_recounting() {
+        let ChunkTotals { chunks, bytes } = if self.is_reclassifying() {
             all
         } else {
-            self.rests(node.id)
+            self.drain_remaining(node.id)
         };
         self.event(
             now_ns,
-            Fact::DrainStarted {
+            EventKind::DrainStarted {
                 node: node.id,
                 chunks,
                 bytes,
             },
         );
-        Reply::Done
+        CommandReply::Done
     }
 
-    fn undrain(&mut self, now_ns: i64, node: &Node) -> Reply {
-        if node.is_leaving() {
-            let Figure { chunks, .. } = self.rests(node.id);
-            self.change_node(now_ns, node.id, |node| node.admin = Admin::InService);
+    fn undrain(&mut self, now_ns: i64, node: &StorageNode) -> CommandReply {
+        if node.is_draining() {
+            let ChunkTotals { chunks, .. } = self.drain_remaining(node.id);
+            self.change_node(now_ns, node.id, |node| node.admin = AdminState::InService);
             self.event(
                 now_ns,
-                Fact::DrainCancelled {
+                EventKind::DrainCancelled {
                     node: node.id,
                     chunks,
                 },
             );
         }
-        Reply::Done
+        CommandReply::Done
     }
 
-    fn finish_drain(&mut self, now_ns: i64, node: &Node) -> Outcome {
+    fn finish_drain(&mut self, now_ns: i64, node: &StorageNode) -> ApplyResult {
         match node.admin {
-            Admin::Drained => return Ok(Reply::Done),
+            AdminState::Drained => return Ok(CommandReply::Done),
             // A dead node is never drained: chunks that only it holds are not elsewhere, although its `rests` are 0.
-            Admin::Draining
-                if node.share() == Share::Leaving
-                    && self.rests(node.id) == Figure::default()
-                    && !self.is_recounting() => {}
-            Admin::Draining
-            | Admin::InService
-            | Admin::Maintenance { .. }
-            | Admin::Decommissioned => {
-                return Err(Refusal::new(
+            AdminState::Draining
+                if node.replica_class() == ReplicaClass::Draining
+                    && self.drain_remaining(node.id) == ChunkTotals::default()
+                    && !self.is_reclassifying() => {}
+            AdminState::Draining
+            | AdminState::InService
+            | AdminState::Maintenance { .. }
+            | AdminState::Decommissioned => {
+                return Err(ApplyError::new(
                     ErrorCode::NodeStateConflict,
                     format!("{} is not drained yet", node.name),
                 ));
             }
         }
-        self.change_node(now_ns, node.id, |node| node.admin = Admin::Drained);
+        self.change_node(now_ns, node.id, |node| node.admin = AdminState::Drained);
         let chunks = node.chunk_count;
         let bytes = node.chunk_bytes;
         self.event(
             now_ns,
-            Fact::DrainDone {
+            EventKind::DrainDone {
                 node: node.id,
                 chunks,
                 bytes,
             },
         );
-        Ok(Reply::Done)
+        Ok(CommandReply::Done)
     }
 
-    fn start_maintenance(&mut self, now_ns: i64, node: &Node, until_ns: i64) -> Reply {
+    fn start_maintenance(&mut self, now_ns: i64, node: &StorageNode, until_ns: i64) -> CommandReply {
         self.change_node(now_ns, node.id, |node| {
-            node.admin = Admin::Maintenance { until_ns }
+            node.admin = AdminState::Maintenance { until_ns }
         });
         self.event(
             now_ns,
-            Fact::MaintenanceStarted {
+            EventKind::MaintenanceStarted {
                 node: node.id,
                 until_ns,
             },
         );
-        Reply::Done
+        CommandReply::Done
     }
 
     pub(super) fn end_maintenance(&mut self, now_ns: i64, id: NodeId, reason: &str) {
-        self.change_node(now_ns, id, |node| node.admin = Admin::InService);
+        self.change_node(now_ns, id, |node| node.admin = AdminState::InService);
         self.event(
             now_ns,
-            Fact::MaintenanceEnded {
+            EventKind::MaintenanceEnded {
                 node: id,
                 reason: reason.to_owned(),
             },
@@ -264,142 +266,144 @@ impl State {
     }
 
     /// Checks again what would be lost, because much may have happened since the administrator looked.
-    fn remove_node(&mut self, now_ns: i64, node: &Node, lose: bool) -> Outcome {
-        if self.is_recounting() {
-            let message = "copies are still being counted after a change: try again in a minute";
-            return Err(Refusal::new(ErrorCode::Overloaded, message));
+    fn remove_node(&mut self, now_ns: i64, node: &StorageNode, force: bool) -> ApplyResult {
+        if self.is_reclassifying() {
+            let message = "replicas are still being reclassified after a recent change; retry in a minute";
+            return Err(ApplyError::new(ErrorCode::Overloaded, message));
         }
         let impact = self.removal_impact(node);
-        if !lose && let Some(reason) = self.removal_obstacle(node, &impact) {
-            return Err(refusal(node, &reason));
+        if !force && let Some(reason) = self.removal_blocker(node, &impact) {
+            return Err(not_permitted(node, &reason));
         }
-        if matches!(node.admin, Admin::Maintenance { .. }) {
-            self.end_maintenance(now_ns, node.id, "the node is removed");
+        if matches!(node.admin, AdminState::Maintenance { .. }) {
+            self.end_maintenance(now_ns, node.id, "the node was removed");
         }
-        self.change_node(now_ns, node.id, |node| node.admin = Admin::Decommissioned);
+        self.change_node(now_ns, node.id, |node| node.admin = AdminState::Decommissioned);
         let endangered = impact.endangered.chunks;
         let lost = impact.lost.chunks;
         self.event(
             now_ns,
-            Fact::NodeRemoved {
+            EventKind::NodeRemoved {
                 node: node.id,
                 endangered,
                 lost,
             },
         );
-        Ok(Reply::Done)
+        Ok(CommandReply::Done)
     }
 
-    /// Why a node cannot be removed without `lose`; `None` if it can.
+    /// Returns why a node cannot be removed without `force`, or `None` if it can.
     #[must_use]
-    pub fn removal_obstacle(&self, node: &Node, impact: &Impact) -> Option<String> {
-        let Impact {
+    pub fn removal_blocker(&self, node: &StorageNode, impact: &NodeImpact) -> Option<String> {
+        let NodeImpact {
             endangered,
             lost,
             spare,
             to_copy,
             ..
         } = impact;
-        let mut given_up = Vec::new();
+        let mut losses = Vec::new();
         if lost.chunks > 0 {
-            given_up.push(format!(
-                "{} chunks of which no other node that answers has a copy",
+            losses.push(format!(
+                "{} chunks that have no replica on another responsive node",
                 lost.chunks
             ));
         }
         if endangered.chunks > 0 {
-            given_up.push(format!(
-                "{} chunks that would have one copy left that answers",
+            losses.push(format!(
+                "{} chunks that would have only one replica on a responsive node",
                 endangered.chunks
             ));
         }
         if node.health == NodeLiveness::Dead && spare.chunks > 0 {
             let n = spare.chunks;
-            given_up.push(format!("the only other copies of {n} chunks that have one live copy left: wait for their repair, or bring it back"));
+            losses.push(format!("the only other replicas of {n} chunks that have one live replica; wait for \
+             repair, or restart the node"));
         }
         let lacking = to_copy.chunks.saturating_sub(lost.chunks + spare.chunks);
         if node.health == NodeLiveness::Dead && lacking > 0 {
-            given_up.push(format!(
-                "copies that {lacking} chunks still lack elsewhere: wait for their repair, or bring it back"
+            losses.push(format!(
+                "replicas of {lacking} chunks that are still under-replicated; wait for \
+                 repair, or restart the node"
             ));
         }
-        if !given_up.is_empty() {
-            return Some(format!("holds {}", given_up.join(", and ")));
+        if !losses.is_empty() {
+            return Some(format!("holds {}", losses.join(", and ")));
         }
-        match (node.health, node.is_leaving()) {
+        match (node.health, node.is_draining()) {
             (NodeLiveness::Dead, _) => None,
             (NodeLiveness::Alive | NodeLiveness::Suspect, false) => {
                 Some("is in service: drain it first".to_owned())
             }
-            (NodeLiveness::Alive | NodeLiveness::Suspect, true) => match self.rests(node.id).chunks {
+            (NodeLiveness::Alive | NodeLiveness::Suspect, true) => match self.drain_remaining(node.id).chunks {
                 0 => None,
                 n => Some(format!(
-                    "is not drained yet: {n} chunks have too few copies elsewhere"
+                    "is not drained yet: {n} chunks have too few replicas elsewhere"
                 )),
             },
         }
     }
 
-    /// The part of [`State::impact`] that decides whether a node can be removed, if silent nodes return. Visits no
-    /// chunk.
+    /// Returns the part of [`MetaState::impact`] that decides whether a node can be removed, assuming
+    /// that unresponsive nodes return. O(1).
     #[must_use]
-    pub fn removal_impact(&self, node: &Node) -> Impact {
-        let Ties {
+    pub fn removal_impact(&self, node: &StorageNode) -> NodeImpact {
+        let NodeDependency {
             last: lost,
             second,
             lacking,
-        } = self.ties.get(&node.id).copied().unwrap_or_default();
-        match node.share() {
-            Share::Lost => Impact {
+        } = self.dependencies.get(&node.id).copied().unwrap_or_default();
+        match node.replica_class() {
+            ReplicaClass::Lost => NodeImpact {
                 lost,
                 spare: second,
                 to_copy: lacking,
-                ..Impact::default()
+                ..NodeImpact::default()
             },
-            Share::Leaving | Share::Counted => Impact {
+            ReplicaClass::Draining | ReplicaClass::Counted => NodeImpact {
                 lost,
                 endangered: second,
-                ..Impact::default()
+                ..NodeImpact::default()
             },
         }
     }
 
-    /// What the absence of a node would mean. Copies on other silent nodes do not count, because these nodes may never
-    /// return. Visits every chunk on the node as long as `go_on` allows it, and calls `each` for those that would be
+    /// Computes the effect of losing a node. Replicas on other unresponsive nodes are not counted.
+    /// Scans the node's chunks while `go_on` returns true, and calls `each` for those that would be
     /// endangered (`false`) or lost (`true`).
     pub fn impact(
         &self,
         id: NodeId,
-        go_on: impl FnMut() -> bool,
+        within_budget: impl FnMut() -> bool,
         each: &mut dyn FnMut(ChunkId, bool),
-    ) -> Impact {
-        let share = self.share(id);
+    ) -> NodeImpact {
+        let class = self.replica_class(id);
         let wanted = self.settings().replication;
-        let mut impact = Impact::default();
-        let ids = self.chunks_on(id, None).take_while(with_time(go_on));
+        let mut impact = NodeImpact::default();
+        let ids = self.chunks_on(id, None).take_while(with_time(within_budget));
         for (chunk_id, chunk) in ids.filter_map(|chunk| Some((chunk, self.chunk(chunk)?))) {
             let length = u64::from(chunk.length);
             let others = self.others(chunk, id);
-            impact.holds.count(length, true);
-            let is_lacking = match self.share_of(id, chunk_id) {
-                Share::Lost => chunk.is_acknowledged() && chunk.live() < wanted,
-                Share::Leaving => chunk.counted() < wanted,
-                Share::Counted => chunk.counted() <= wanted,
+            impact.stored.count(length, true);
+            let is_lacking = match self.replica_class_of(id, chunk_id) {
+                ReplicaClass::Lost => chunk.is_acknowledged() && chunk.live() < wanted,
+                ReplicaClass::Draining => chunk.counted() < wanted,
+                ReplicaClass::Counted => chunk.counted() <= wanted,
             };
             if is_lacking {
                 impact.to_copy.count(length, true);
             }
-            if share == Share::Lost && others.live == 1 && others.counted < wanted {
+            if class == ReplicaClass::Lost && others.live == 1 && others.counted < wanted {
                 impact.spare.count(length, true);
             }
-            match fate(others, share, wanted) {
-                Fate::Same => {}
-                Fate::UnderReplicated => impact.under_replicated.count(length, true),
-                Fate::Endangered => {
+            match removal_effect(others, class, wanted) {
+                RemovalEffect::Same => {}
+                RemovalEffect::UnderReplicated => impact.under_replicated.count(length, true),
+                RemovalEffect::Endangered => {
                     impact.endangered.count(length, true);
                     each(chunk_id, false);
                 }
-                Fate::Lost => {
+                RemovalEffect::Lost => {
                     impact.lost.count(length, true);
                     each(chunk_id, true);
                 }
@@ -408,18 +412,18 @@ impl State {
         impact
     }
 
-    /// The copies of a chunk on other nodes than `id` that answer.
-    fn others(&self, chunk: &Chunk, id: NodeId) -> Others {
-        let mut others = Others::default();
+    /// The replicas of a chunk on other nodes than `id` that answer.
+    fn others(&self, chunk: &ChunkRecord, id: NodeId) -> PeerReplicas {
+        let mut others = PeerReplicas::default();
         for node in chunk
             .replicas
             .iter()
             .filter(|node| **node != id)
             .filter_map(|node| self.node(*node))
         {
-            if node.health == NodeLiveness::Alive && node.share() != Share::Lost {
+            if node.health == NodeLiveness::Alive && node.replica_class() != ReplicaClass::Lost {
                 others.live += 1;
-                others.counted += u32::from(node.share() == Share::Counted);
+                others.counted += u32::from(node.replica_class() == ReplicaClass::Counted);
             }
         }
         others
@@ -427,34 +431,35 @@ impl State {
 }
 
 /// Finds the files that chunks belong to.
-impl State {
-    /// Versions that list one of `chunks` and are not garbage. Visits every version as long as `go_on` allows it.
+impl MetaState {
+    /// Returns the non-garbage versions that reference one of `chunks`. Scans all versions while
+    /// `go_on` returns true.
     pub fn versions_with<'a>(
         &'a self,
         chunks: &'a BTreeSet<ChunkId>,
-        go_on: impl FnMut() -> bool + 'a,
+        within_budget: impl FnMut() -> bool + 'a,
     ) -> impl Iterator<Item = FileId> + 'a {
-        let lists = |version: &Version| version.chunks.iter().any(|chunk| chunks.contains(chunk));
+        let lists = |version: &FileVersion| version.chunks.iter().any(|chunk| chunks.contains(chunk));
         self.versions
             .iter()
-            .take_while(with_time(go_on))
+            .take_while(with_time(within_budget))
             .filter(move |(id, version)| !self.garbage.contains_key(*id) && lists(version))
             .map(|(id, _)| *id)
     }
 
-    /// The path of a file for each of `chunks` that a file lists. Visits versions until all are found, as long as
-    /// `go_on` allows it.
+    /// Returns one file path for each of `chunks` that a file references. Scans versions while
+    /// `go_on` returns true.
     #[must_use]
     pub fn paths_of_chunks(
         &self,
         chunks: &BTreeSet<ChunkId>,
-        go_on: impl FnMut() -> bool,
+        within_budget: impl FnMut() -> bool,
     ) -> BTreeMap<ChunkId, Arc<[u8]>> {
         let mut paths = BTreeMap::new();
         if chunks.is_empty() {
             return paths;
         }
-        for id in self.versions_with(chunks, go_on) {
+        for id in self.versions_with(chunks, within_budget) {
             let Some((version, path)) = self.versions.get(&id).zip(self.path_of_version(id)) else {
                 continue;
             };
@@ -483,24 +488,24 @@ impl State {
 }
 
 /// A condition for `take_while` that does not depend on the item.
-fn with_time<T>(mut go_on: impl FnMut() -> bool) -> impl FnMut(&T) -> bool {
-    move |_| go_on()
+fn with_time<T>(mut within_budget: impl FnMut() -> bool) -> impl FnMut(&T) -> bool {
+    move |_| within_budget()
 }
 
-/// What happens to a chunk that loses a copy with this share and keeps the `others`.
-fn fate(others: Others, share: Share, wanted: u32) -> Fate {
-    let counted = others.counted + u32::from(share == Share::Counted);
+/// What happens to a chunk that loses a replica with this share and keeps the `others`.
+fn removal_effect(others: PeerReplicas, class: ReplicaClass, wanted: u32) -> RemovalEffect {
+    let counted = others.counted + u32::from(class == ReplicaClass::Counted);
     match others.live {
-        0 => Fate::Lost,
-        1 if share != Share::Lost && others.counted < wanted => Fate::Endangered,
-        _ if others.counted < wanted && counted >= wanted => Fate::UnderReplicated,
-        _ => Fate::Same,
+        0 => RemovalEffect::Lost,
+        1 if class != ReplicaClass::Lost && others.counted < wanted => RemovalEffect::Endangered,
+        _ if others.counted < wanted && counted >= wanted => RemovalEffect::UnderReplicated,
+        _ => RemovalEffect::Same,
     }
 }
 
-fn refusal(node: &Node, why: &str) -> Refusal {
-    Refusal::new(
+fn not_permitted(node: &StorageNode, why: &str) -> ApplyError {
+    ApplyError::new(
         ErrorCode::NotPermitted,
-        format!("storage node {} (number {}) {why}", node.name, node.id),
+        format!("storage node {} (id {}) {why}", node.name, node.id),
     )
 }

@@ -1,27 +1,27 @@
-//! Changes that make directory entries and attributes cached by clients outdated.
+//! Cache invalidations produced by applying a command.
 
 use dfs_common::InodeId;
 
-use super::{name::Name, state::State};
+use super::{name::EntryName, state::MetaState};
 
-/// A change that clients must hear about if they have cached its object.
+/// A change that invalidates a client's cached dentry or inode.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Change {
+pub enum Invalidation {
     /// A name was added or removed, or refers to another inode now. The change of the directory's attributes is
     /// reported separately.
     Entry {
         /// The directory of the name.
         parent: InodeId,
         /// The name in it.
-        name: Name,
+        name: EntryName,
     },
     /// The attributes or the content of an inode changed, or the inode is gone.
     Inode(InodeId),
 }
 
-impl State {
-    pub(super) fn entry_changed(&mut self, parent: InodeId, name: &Name) {
-        self.changes.push(Change::Entry {
+impl MetaState {
+    pub(super) fn entry_changed(&mut self, parent: InodeId, name: &EntryName) {
+        self.changes.push(Invalidation::Entry {
             parent,
             name: name.clone(),
         });
@@ -29,9 +29,9 @@ impl State {
 
     /// Reports the change, unless only the writer can see the inode.
     pub(super) fn inode_changed(&mut self, ino: InodeId) {
-        if !self.unpublished.contains_key(&ino) && self.changes.last() != Some(&Change::Inode(ino))
+        if !self.uncommitted.contains_key(&ino) && self.changes.last() != Some(&Invalidation::Inode(ino))
         {
-            self.changes.push(Change::Inode(ino));
+            self.changes.push(Invalidation::Inode(ino));
         }
     }
 }

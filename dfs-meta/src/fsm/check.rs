@@ -1,4 +1,4 @@
-//! Checks the invariants of the state by recounting everything. For tests and for an administrator's fsck.
+//! Verifies the invariants of the state by recomputing all derived data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,11 +10,11 @@ use imbl::OrdSet;
 
 use super::{
     holders::prefix,
-    record::{Body, DoomedOn, Reserved, Share, Shared},
+    record::{InodeKind, PendingDeleteStats, ReservedName, ReplicaClass, Shared},
     session::OUTCOMES_MAX,
-    slots::Listed,
-    state::State,
-    trash::Cursor,
+    slots::RefCountedBlock,
+    state::MetaState,
+    trash::TrashCursor,
     version::VersionState,
 };
 
@@ -22,39 +22,39 @@ use super::{
 ///
 /// # Errors
 /// One line for each violation.
-pub fn check(state: &State) -> Result<(), Vec<String>> {
-    let mut check = Check {
+pub fn check(state: &MetaState) -> Result<(), Vec<String>> {
+    let mut check = Checker {
         state,
-        faults: Vec::new(),
+        violations: Vec::new(),
     };
     check.names();
     check.directories();
-    check.unpublished();
+    check.uncommitted();
     check.places();
     check.versions();
     check.trash();
-    check.pending();
+    check.write_leases();
     check.references();
     check.replicas();
-    check.figures();
+    check.counters();
     check.sessions_and_nodes();
-    check.faults.extend(state.events.faults());
-    if check.faults.is_empty() {
+    check.violations.extend(state.events.violations());
+    if check.violations.is_empty() {
         Ok(())
     } else {
-        Err(check.faults)
+        Err(check.violations)
     }
 }
 
-struct Check<'a> {
-    state: &'a State,
-    faults: Vec<String>,
+struct Checker<'a> {
+    state: &'a MetaState,
+    violations: Vec<String>,
 }
 
-impl Check<'_> {
+impl Checker<'_> {
     fn require(&mut self, holds: bool, fault: impl FnOnce() -> String) {
         if !holds {
-            self.faults.push(fault());
+            self.violations.push(fault());
         }
     }
 
@@ -71,8 +71,8 @@ impl Check<'_> {
             self.require(state.inodes.contains_key(ino), || {
                 format!("{}: inode {ino} is not there", entry())
             });
-            self.require(!state.unpublished.contains_key(ino), || {
-                format!("{}: {ino} is unpublished", entry())
+            self.require(!state.uncommitted.contains_key(ino), || {
+                format!("{}: {ino} is uncommitted", entry())
             });
         }
         for ino in state.reservations.values() {
@@ -84,7 +84,7 @@ impl Check<'_> {
                 format!("inode {ino}: {} names, {counted} found", inode.names)
             });
             let is_written = state
-                .pending_by_ino
+                .leases_by_ino
                 .range((*ino, FileId([0; 16]))..)
                 .next()
                 .is_some_and(|p| p.0 == *ino);
@@ -102,8 +102,8 @@ impl Check<'_> {
         let state = self.state;
         let mut subdirs: BTreeMap<InodeId, u32> = BTreeMap::new();
         for ((parent, _), ino) in &state.dentries {
-            if let Some(Body::Directory { parent: above, .. }) =
-                state.inodes.get(ino).map(|inode| &inode.body)
+            if let Some(InodeKind::Directory { parent: above, .. }) =
+                state.inodes.get(ino).map(|inode| &inode.kind)
             {
                 *subdirs.entry(*parent).or_default() += 1;
                 self.require(above == parent, || {
@@ -112,16 +112,16 @@ impl Check<'_> {
             }
         }
         for (ino, inode) in &state.inodes {
-            let Body::Directory {
+            let InodeKind::Directory {
                 parent,
-                subdirs: said,
-            } = &inode.body
+                subdirs: recorded,
+            } = &inode.kind
             else {
                 continue;
             };
             let counted = subdirs.get(ino).copied().unwrap_or(0);
-            self.require(counted == *said, || {
-                format!("directory {ino}: {said} sub-directories, {counted} found")
+            self.require(counted == *recorded, || {
+                format!("directory {ino}: {recorded} sub-directories, {counted} found")
             });
             self.require(inode.names == 1, || {
                 format!("directory {ino} has {} names", inode.names)
@@ -129,8 +129,8 @@ impl Check<'_> {
             let mut above = *parent;
             let mut seen = BTreeSet::from([*ino]);
             while above != InodeId::ROOT && seen.insert(above) {
-                above = match state.inodes.get(&above).map(|inode| &inode.body) {
-                    Some(Body::Directory { parent, .. }) => *parent,
+                above = match state.inodes.get(&above).map(|inode| &inode.kind) {
+                    Some(InodeKind::Directory { parent, .. }) => *parent,
                     Some(_) | None => break,
                 };
             }
@@ -140,28 +140,28 @@ impl Check<'_> {
         }
     }
 
-    fn unpublished(&mut self) {
+    fn uncommitted(&mut self) {
         let state = self.state;
         let mut reserved = 0;
-        for (ino, unpublished) in &state.unpublished {
+        for (ino, unpublished) in &state.uncommitted {
             let session = unpublished.session;
-            let body = state.inodes.get(ino).map(|inode| &inode.body);
-            self.require(body == Some(&Body::File { version: None }), || {
-                format!("unpublished {ino} is {body:?}")
+            let body = state.inodes.get(ino).map(|inode| &inode.kind);
+            self.require(body == Some(&InodeKind::File { version: None }), || {
+                format!("uncommitted {ino} is {body:?}")
             });
             self.require(state.sessions.contains_key(&session), || {
-                format!("unpublished {ino}: no session {session}")
+                format!("uncommitted {ino}: no session {session}")
             });
-            for Reserved { parent, name, .. } in &unpublished.names {
+            for ReservedName { parent, name, .. } in &unpublished.names {
                 reserved += 1;
                 let found = state.reservations.get(&(*parent, name.clone(), session));
                 self.require(found == Some(ino), || {
-                    format!("unpublished {ino}: reservation says {found:?}")
+                    format!("uncommitted {ino}: reservation says {found:?}")
                 });
-                let published = state.published(*parent, name);
+                let published = state.committed(*parent, name);
                 let is_directory = published.is_some_and(|other| state.directory(other).is_ok());
                 self.require(!is_directory, || {
-                    format!("unpublished {ino} would replace directory {published:?}")
+                    format!("uncommitted {ino} would replace directory {published:?}")
                 });
             }
         }
@@ -175,8 +175,8 @@ impl Check<'_> {
         let state = self.state;
         let mut named: BTreeMap<FileId, u32> = BTreeMap::new();
         for (ino, inode) in &state.inodes {
-            if let Body::File { version } = inode.body {
-                let is_unpublished = state.unpublished.contains_key(ino);
+            if let InodeKind::File { version } = inode.kind {
+                let is_unpublished = state.uncommitted.contains_key(ino);
                 self.require(version.is_some() != is_unpublished, || {
                     format!("file {ino}: version {version:?}")
                 });
@@ -198,14 +198,14 @@ impl Check<'_> {
             });
             let full = version
                 .chunks
-                .pages()
+                .blocks()
                 .split_last()
                 .map_or(&[][..], |(_, full)| full);
-            let is_paged = version.chunks.len() > state.page_slots;
+            let is_paged = version.chunks.len() > state.block_slots;
             let is_cut = is_paged != full.is_empty()
                 && full
                     .iter()
-                    .all(|page| page.chunks.len() == state.page_slots);
+                    .all(|page| page.chunks.len() == state.block_slots);
             self.require(is_cut, || {
                 format!("version {id}: {slots} slots in {} full pages", full.len())
             });
@@ -243,7 +243,7 @@ impl Check<'_> {
             self.require(!state.garbage.contains_key(id), || {
                 format!("trash {id} is garbage")
             });
-            let by_path = Cursor {
+            let by_path = TrashCursor {
                 path: Arc::clone(&entry.path),
                 at_ns: entry.at_ns,
                 id: *id,
@@ -257,7 +257,7 @@ impl Check<'_> {
         self.require(indexed == (count, count), || {
             format!("{count} entries of the trash, {indexed:?} indexed")
         });
-        for ino in state.orphans.keys() {
+        for ino in state.unlinked_open.keys() {
             let names = state.inodes.get(ino).map(|inode| inode.names);
             self.require(names == Some(0), || {
                 format!("file {ino} without names has {names:?}")
@@ -278,9 +278,9 @@ impl Check<'_> {
         let mut linked = 0;
         for (ino, inode) in &state.inodes {
             let counted = places.remove(ino).unwrap_or_default();
-            let said: Vec<_> = state.places(*ino).collect();
-            self.require(said == counted, || {
-                format!("inode {ino} is at {said:?}, found at {counted:?}")
+            let recorded: Vec<_> = state.places(*ino).collect();
+            self.require(recorded == counted, || {
+                format!("inode {ino} is at {recorded:?}, found at {counted:?}")
             });
             self.require(inode.place.is_some() == (counted.len() == 1), || {
                 format!("inode {ino}: {:?}", inode.place)
@@ -292,11 +292,11 @@ impl Check<'_> {
         });
     }
 
-    fn pending(&mut self) {
+    fn write_leases(&mut self) {
         let state = self.state;
-        for (id, pending) in &state.pending {
-            let is_indexed = state.pending_by_ino.contains(&(pending.ino, *id))
-                && state.pending_by_session.contains(&(pending.session, *id));
+        for (id, pending) in &state.write_leases {
+            let is_indexed = state.leases_by_ino.contains(&(pending.ino, *id))
+                && state.leases_by_session.contains(&(pending.session, *id));
             self.require(is_indexed, || format!("pending {id} is not indexed"));
             self.require(state.sessions.contains_key(&pending.session), || {
                 format!("pending {id} has no session")
@@ -304,19 +304,19 @@ impl Check<'_> {
             let is_file = state
                 .inodes
                 .get(&pending.ino)
-                .is_some_and(|inode| matches!(inode.body, Body::File { .. }));
+                .is_some_and(|inode| matches!(inode.kind, InodeKind::File { .. }));
             self.require(is_file, || {
                 format!("pending {id}: {} is not a file", pending.ino)
             });
         }
-        let count = state.pending.len();
-        let indexed = (state.pending_by_ino.len(), state.pending_by_session.len());
+        let count = state.write_leases.len();
+        let indexed = (state.leases_by_ino.len(), state.leases_by_session.len());
         self.require(indexed == (count, count), || {
-            format!("{count} pending versions, {indexed:?} indexed")
+            format!("{count} write leases, {indexed:?} indexed")
         });
     }
 
-    /// Reference counts match the slots and pending versions, and every recorded chunk has a reference.
+    /// Reference counts match the slots and write leases, and every recorded chunk has a reference.
     fn references(&mut self) {
         let state = self.state;
         let mut counts: BTreeMap<ChunkId, (u32, u32, u32, u32)> = BTreeMap::new();
@@ -331,19 +331,19 @@ impl Check<'_> {
                 }
             }
         };
-        let mut pages: BTreeMap<u64, Listed> = BTreeMap::new();
+        let mut pages: BTreeMap<u64, RefCountedBlock> = BTreeMap::new();
         for (id, version) in &state.versions {
             let version_state = state.version_state_of(*id);
-            for page in version.chunks.pages() {
+            for page in version.chunks.blocks() {
                 let listed = pages
                     .entry(page.id)
-                    .or_insert_with(|| Listed::new(Shared::clone(page)));
+                    .or_insert_with(|| RefCountedBlock::new(Shared::clone(page)));
                 listed.versions[version_state as usize] += 1;
-                self.require(listed.page == *page, || {
+                self.require(listed.block == *page, || {
                     format!("version {id}: page {} has other chunks", page.id)
                 });
             }
-            if version.chunks.pages().is_empty() {
+            if version.chunks.blocks().is_empty() {
                 count(version_state, &mut version.chunks.iter());
             }
         }
@@ -354,30 +354,31 @@ impl Check<'_> {
                 VersionState::Trashed,
                 VersionState::Garbage,
             ][best.unwrap_or_default()];
-            count(version_state, &mut listed.page.chunks.iter());
+            count(version_state, &mut listed.block.chunks.iter());
         }
-        self.require(pages.iter().eq(state.pages.iter()), || {
-            let of = |listed: &Listed| (listed.page.id, listed.versions);
-            let said = state.pages.values().map(of);
+        self.require(pages.iter().eq(state.blocks.iter()), || {
+            let of = |listed: &RefCountedBlock| (listed.block.id, listed.versions);
+            let recorded = state.blocks.values().map(of);
             let counted = pages.values().map(of);
             format!(
                 "pages {:?}, counted {:?}",
-                said.collect::<Vec<_>>(),
+                recorded.collect::<Vec<_>>(),
                 counted.collect::<Vec<_>>()
             )
         });
         for chunk in state
-            .pending
+            .write_leases
             .values()
-            .flat_map(|pending| pending.held.iter())
+            .flat_map(|pending| pending.staged.iter())
         {
             counts.entry(*chunk).or_default().3 += 1;
         }
         for (id, chunk) in &state.chunks {
-            let said = (chunk.published, chunk.trashed, chunk.garbage, chunk.held);
+            let recorded = (chunk.current, chunk.trashed, chunk.garbage, chunk.staged);
             let counted = counts.remove(id).unwrap_or_default();
-            self.require(said == counted && chunk.refs() > 0, || {
-                format!("chunk {id}: references {said:?} (published, trashed, garbage, held), {counted:?} found")
+            self.require(recorded == counted && chunk.refs() > 0, || {
+                format!("chunk {id}: references {recorded:?} (committed, trashed, garbage, held), \
+                 {counted:?} found")
             });
         }
         self.require(counts.is_empty(), || {
@@ -395,11 +396,11 @@ impl Check<'_> {
             let mut leaving = 0;
             for node in &chunk.replicas {
                 copies += 1;
-                let share = state.share_of(*node, *id);
-                live += u16::from(share != Share::Lost);
-                leaving += u16::from(share == Share::Leaving);
+                let class = state.replica_class_of(*node, *id);
+                live += u16::from(class != ReplicaClass::Lost);
+                leaving += u16::from(class == ReplicaClass::Draining);
                 let is_member = state.node(*node).is_some_and(|node| node.is_member());
-                self.require(is_member || state.recounts.contains_key(node), || {
+                self.require(is_member || state.reclassifications.contains_key(node), || {
                     format!("chunk {id}: node {node} was removed")
                 });
                 let (count, bytes) = on_node.entry(*node).or_insert((0_u64, 0_u64));
@@ -413,13 +414,13 @@ impl Check<'_> {
                 self.require(is_indexed, || {
                     format!("chunk {id}: node {node} is not indexed")
                 });
-                self.require(!state.is_doomed(*node, *id), || {
-                    format!("chunk {id} is doomed on its holder {node}")
+                self.require(!state.is_pending_delete(*node, *id), || {
+                    format!("chunk {id} is pending deletion on its holder {node}")
                 });
             }
-            let said = (chunk.live, chunk.leaving);
-            self.require(said == (live, leaving), || {
-                format!("chunk {id}: {said:?} live and leaving copies, {live} and {leaving} found")
+            let recorded = (chunk.live, chunk.draining);
+            self.require(recorded == (live, leaving), || {
+                format!("chunk {id}: {recorded:?} live and leaving replicas, {live} and {leaving} found")
             });
             self.require(chunk.replicas.is_sorted_by(|a, b| a < b), || {
                 format!("chunk {id}: replicas in disorder")
@@ -427,73 +428,73 @@ impl Check<'_> {
         }
         let indexed: usize = state.chunks_by_node.values().map(OrdSet::len).sum();
         self.require(prefixes.len() == indexed, || {
-            format!("{copies} copies, but {indexed} entries in the index")
+            format!("{copies} replicas, but {indexed} entries in the index")
         });
         for node in state.nodes() {
             let counted = on_node.remove(&node.id).unwrap_or_default();
-            let said = (node.chunk_count, node.chunk_bytes);
-            self.require(said == counted, || {
-                format!("node {}: {said:?} chunks, {counted:?} found", node.id)
+            let recorded = (node.chunk_count, node.chunk_bytes);
+            self.require(recorded == counted, || {
+                format!("node {}: {recorded:?} chunks, {counted:?} found", node.id)
             });
         }
         self.require(on_node.is_empty(), || {
-            format!("copies on unknown nodes: {on_node:?}")
+            format!("replicas on unknown nodes: {on_node:?}")
         });
         let lost: BTreeSet<_> = state
-            .doomed
+            .pending_deletes
             .keys()
             .map(|(node, _)| node)
             .filter(|n| !state.nodes.contains_key(*n))
             .collect();
         self.require(lost.is_empty(), || {
-            format!("doomed copies on unknown nodes: {lost:?}")
+            format!("pending deletes on unknown nodes: {lost:?}")
         });
-        let mut doomed_on: BTreeMap<NodeId, DoomedOn> = BTreeMap::new();
-        for ((node, _), length) in &state.doomed {
+        let mut doomed_on: BTreeMap<NodeId, PendingDeleteStats> = BTreeMap::new();
+        for ((node, _), length) in &state.pending_deletes {
             let on = doomed_on.entry(*node).or_default();
-            on.copies = on.copies + 1;
+            on.replicas = on.replicas + 1;
             on.bytes = on.bytes + u64::from(*length);
         }
-        self.require(doomed_on.iter().eq(state.doomed_on.iter()), || {
+        self.require(doomed_on.iter().eq(state.pending_delete_stats.iter()), || {
             format!(
-                "doomed copies: {:?}, counted {doomed_on:?}",
-                state.doomed_on
+                "pending deletes: {:?}, counted {doomed_on:?}",
+                state.pending_delete_stats
             )
         });
     }
 
-    fn figures(&mut self) {
+    fn counters(&mut self) {
         let mut recounted = self.state.clone();
-        recounted.recount_chunks();
-        let said = self.state.counters();
+        recounted.rebuild_chunk_stats();
+        let recorded = self.state.counters();
         let counted = recounted.counters();
-        self.require(said == counted, || {
-            format!("figures {said:?}, counted {counted:?}")
+        self.require(recorded == counted, || {
+            format!("stats {recorded:?}, counted {counted:?}")
         });
         let is_ordered = self.state.under_replicated == recounted.under_replicated;
         self.require(is_ordered, || "the order of danger is wrong".to_owned());
         let is_indexed = self.state.over_replicated == recounted.over_replicated;
         self.require(is_indexed, || {
-            "chunks with too many copies are not indexed".to_owned()
+            "chunks with too many replicas are not indexed".to_owned()
         });
         let said_risks = &self.state.risks;
         let counted_risks = &recounted.risks;
         self.require(said_risks == counted_risks, || {
             format!("risks {said_risks:?}, counted {counted_risks:?}")
         });
-        let said_rests = &self.state.rests;
-        let counted_rests = &recounted.rests;
+        let said_rests = &self.state.drain_remaining;
+        let counted_rests = &recounted.drain_remaining;
         self.require(said_rests == counted_rests, || {
             format!("resting {said_rests:?}, counted {counted_rests:?}")
         });
-        let said_ties = &self.state.ties;
-        let counted_ties = &recounted.ties;
+        let said_ties = &self.state.dependencies;
+        let counted_ties = &recounted.dependencies;
         self.require(said_ties == counted_ties, || {
             format!("ties {said_ties:?}, counted {counted_ties:?}")
         });
         self.require(
-            said.chunks == said.full + said.under_replicated + said.missing,
-            || format!("{said:?}"),
+            recorded.chunks == recorded.full + recorded.under_replicated + recorded.missing,
+            || format!("{recorded:?}"),
         );
     }
 

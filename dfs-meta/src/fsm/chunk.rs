@@ -1,26 +1,27 @@
-//! Chunks: references, copies, danger, deletion.
+//! Chunk records: reference counts, replica locations and pending deletes.
 //!
-//! A chunk has a record exactly as long as something references it. Every change of a record goes through
-//! [`State::change_chunk`], which updates the figures and the list of chunks in danger. When a chunk loses its last
-//! reference, this also dooms its copies. A doomed copy is forgotten only after its node has confirmed the deletion.
+//! A chunk has a record exactly as long as it is referenced. Every change goes through
+//! [`MetaState::change_chunk`], which maintains the counters and the under- and over-replication
+//! indexes, and schedules the replicas for deletion when the last reference is dropped. A pending
+//! delete is removed only when its node acknowledges it.
 
 use dfs_common::{ChunkId, ErrorCode, FileId, NodeId};
 
 use super::{
-    command::{Outcome, Receipt, Refusal, RepairLimits, Reply},
-    holders::Holders,
-    record::{Chunk, Counters, Share},
-    state::State,
+    command::{ApplyResult, ReplicaAck, ApplyError, RepairLimits, CommandReply},
+    holders::ReplicaSet,
+    record::{ChunkRecord, ClusterCounters, ReplicaClass},
+    state::MetaState,
 };
 
-/// How a chunk counts in the figures.
+/// How a chunk counts in the stats.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct ChunkStats {
     length: u64,
-    copies: u64,
+    replicas: u64,
     live: u32,
     counted: u32,
-    published: bool,
+    committed: bool,
     acknowledged: bool,
     referenced: bool,
     trash: bool,
@@ -28,13 +29,13 @@ struct ChunkStats {
 }
 
 impl ChunkStats {
-    fn of(chunk: &Chunk) -> Self {
+    fn of(chunk: &ChunkRecord) -> Self {
         Self {
             length: u64::from(chunk.length),
-            copies: chunk.replicas.len() as u64,
+            replicas: chunk.replicas.len() as u64,
             live: chunk.live(),
             counted: chunk.counted(),
-            published: chunk.is_published(),
+            committed: chunk.is_current(),
             acknowledged: chunk.is_acknowledged(),
             referenced: chunk.refs() > 0,
             trash: chunk.is_trash(),
@@ -50,8 +51,8 @@ impl ChunkStats {
         self.acknowledged && self.counted > wanted
     }
 
-    /// Adds the chunk to the figures, or removes it.
-    fn count(self, counters: &mut Counters, wanted: u32, enter: bool) {
+    /// Adds the chunk to the stats, or removes it.
+    fn count(self, counters: &mut ClusterCounters, wanted: u32, enter: bool) {
         let change = |figure: &mut u64, by: u64| {
             *figure = if enter {
                 figure.saturating_add(by)
@@ -62,14 +63,14 @@ impl ChunkStats {
         if self.garbage {
             change(&mut counters.garbage_chunks, 1);
             change(&mut counters.garbage_bytes, self.length);
-            change(&mut counters.garbage_copies, self.copies);
-            change(&mut counters.garbage_copy_bytes, self.length * self.copies);
+            change(&mut counters.garbage_replicas, self.replicas);
+            change(&mut counters.garbage_replica_bytes, self.length * self.replicas);
         }
         if self.trash {
             change(&mut counters.trash_chunks, 1);
             change(&mut counters.trash_bytes, self.length);
-            change(&mut counters.trash_copies, self.copies);
-            change(&mut counters.trash_copy_bytes, self.length * self.copies);
+            change(&mut counters.trash_replicas, self.replicas);
+            change(&mut counters.trash_replica_bytes, self.length * self.replicas);
             match self.live {
                 live if live >= wanted => {}
                 0 => change(&mut counters.trash_missing, 1),
@@ -83,9 +84,9 @@ impl ChunkStats {
             &mut counters.over_replicated,
             u64::from(self.is_over_replicated(wanted)),
         );
-        if self.published {
+        if self.committed {
             change(&mut counters.chunks, 1);
-            change(&mut counters.published_bytes, self.length);
+            change(&mut counters.file_bytes, self.length);
             counters.by_live[self.live.min(4) as usize].count(self.length, enter);
             match self.live {
                 live if live >= wanted => {
@@ -100,35 +101,36 @@ impl ChunkStats {
             }
             if self.live > 0 {
                 let lacking = u64::from(wanted.saturating_sub(self.counted));
-                change(&mut counters.lacking_copies, lacking);
-                change(&mut counters.lacking_bytes, lacking * self.length);
+                change(&mut counters.missing_replicas, lacking);
+                change(&mut counters.missing_bytes, lacking * self.length);
             }
         }
     }
 }
 
 /// Records.
-impl State {
+impl MetaState {
     /// Changes the record of a chunk, if there is one, and everything that is derived from it.
-    pub(super) fn change_chunk(&mut self, id: ChunkId, change: impl FnOnce(&mut Chunk)) {
+    pub(super) fn change_chunk(&mut self, id: ChunkId, change: impl FnOnce(&mut ChunkRecord)) {
         if self.edit_chunk(id, None, change) {
-            self.doom(id);
+            self.schedule_deletion(id);
         }
     }
 
-    /// Like [`State::change_chunk`], but keeps a chunk without references, because the caller adds one or removes the
-    /// chunk. `moved` is a node whose copies counted differently before. Returns whether the chunk has no reference.
+    /// Like [`MetaState::change_chunk`], but keeps a chunk without references, because the caller adds
+    /// one or removes the chunk. `moved` is a node whose replicas counted differently before.
+    /// Returns whether the chunk has no reference.
     fn edit_chunk(
         &mut self,
         id: ChunkId,
-        moved: Option<(NodeId, Share)>,
-        change: impl FnOnce(&mut Chunk),
+        moved: Option<(NodeId, ReplicaClass)>,
+        change: impl FnOnce(&mut ChunkRecord),
     ) -> bool {
-        let wanted = self.wanted(id);
-        let stake = self
+        let wanted = self.target_replication(id);
+        let exposure = self
             .chunks
             .get(&id)
-            .and_then(|chunk| self.stake(id, chunk, moved));
+            .and_then(|chunk| self.exposure(id, chunk, moved));
         let Some(chunk) = self.chunks.get_mut(&id) else {
             return false;
         };
@@ -137,14 +139,14 @@ impl State {
         let after = ChunkStats::of(chunk);
         let has_none = chunk.refs() == 0;
         if before != after {
-            stake
+            exposure
                 .iter()
-                .for_each(|stake| self.count_stake(stake, false));
-            let stake = self
+                .for_each(|exposure| self.count_exposure(exposure, false));
+            let exposure = self
                 .chunks
                 .get(&id)
-                .and_then(|chunk| self.stake(id, chunk, None));
-            stake.iter().for_each(|stake| self.count_stake(stake, true));
+                .and_then(|chunk| self.exposure(id, chunk, None));
+            exposure.iter().for_each(|exposure| self.count_exposure(exposure, true));
             before.count(&mut self.counters, wanted, false);
             after.count(&mut self.counters, wanted, true);
             if before.is_under_replicated(wanted) {
@@ -165,35 +167,36 @@ impl State {
         has_none
     }
 
-    /// Forgets a chunk without references; its copies are to be deleted.
-    fn doom(&mut self, id: ChunkId) {
+    /// Forgets a chunk without references; its replicas are to be deleted.
+    fn schedule_deletion(&mut self, id: ChunkId) {
         let Some(chunk) = self.chunks.remove(&id) else {
             return;
         };
         for node in chunk.replicas.iter().copied() {
-            self.unindex_copy(node, id);
+            self.unindex_replica(node, id);
             self.count_on_node(node, chunk.length, false);
-            self.add_doomed(node, id, chunk.length);
+            self.add_pending_delete(node, id, chunk.length);
         }
     }
 
-    /// Forgets a chunk whose last reference was a pending version, but leaves its copies where they are. They become
-    /// unknown chunks, which are kept for their grace time, so that a resumed upload can list them again.
+    /// Forgets a chunk whose last reference was a write lease, but leaves its replicas where they
+    /// are. They become orphan chunks, which are kept for their grace period, so that a resumed
+    /// upload can list them again.
     pub(super) fn forget_chunk(&mut self, id: ChunkId) {
-        // Takes the chunk out of the figures.
-        self.edit_chunk(id, None, |chunk| chunk.held = 0);
+        // Takes the chunk out of the stats.
+        self.edit_chunk(id, None, |chunk| chunk.staged = 0);
         let Some(chunk) = self.chunks.remove(&id) else {
             return;
         };
         for node in chunk.replicas.iter().copied() {
-            self.unindex_copy(node, id);
+            self.unindex_replica(node, id);
             self.count_on_node(node, chunk.length, false);
         }
     }
 
     /// Adds replicas to the record of a chunk. Creates the record if there is none, but without a reference: the caller
     /// adds one.
-    pub(super) fn learn_chunk(
+    pub(super) fn record_chunk(
         &mut self,
         id: ChunkId,
         length: u32,
@@ -204,17 +207,17 @@ impl State {
             return;
         }
         if !self.chunks.contains_key(&id) {
-            let replicas = Holders::NONE;
-            let chunk = Chunk {
+            let replicas = ReplicaSet::NONE;
+            let chunk = ChunkRecord {
                 length,
                 sha256,
                 replicas,
                 live: 0,
-                leaving: 0,
-                published: 0,
+                draining: 0,
+                current: 0,
                 trashed: 0,
                 garbage: 0,
-                held: 0,
+                staged: 0,
             };
             self.chunks.insert(id, chunk);
         }
@@ -223,10 +226,11 @@ impl State {
         }
     }
 
-    /// Whether a node may be recorded as a holder: it exists and is not about to delete its copy.
+    /// Whether a node may be recorded as a holder: it exists and is not about to delete its
+    /// replica.
     pub(super) fn may_hold(&self, node: NodeId, chunk: ChunkId) -> bool {
         let is_member = self.nodes.get(&node).is_some_and(|node| node.is_member());
-        is_member && !self.doomed.contains_key(&(node, chunk))
+        is_member && !self.pending_deletes.contains_key(&(node, chunk))
     }
 
     fn add_replica(&mut self, id: ChunkId, node: NodeId) {
@@ -240,12 +244,12 @@ impl State {
             return;
         }
         let length = chunk.length;
-        let share = self.share_of(node, id);
-        self.index_copy(node, id);
+        let class = self.replica_class_of(node, id);
+        self.index_replica(node, id);
         self.count_on_node(node, length, true);
         self.edit_chunk(id, None, |chunk| {
             chunk.replicas.add(node);
-            chunk.count_copy(share, true);
+            chunk.count_replica(class, true);
         });
     }
 
@@ -257,74 +261,75 @@ impl State {
             return;
         }
         let length = chunk.length;
-        let share = self.share_of(node, id);
-        self.unindex_copy(node, id);
+        let class = self.replica_class_of(node, id);
+        self.unindex_replica(node, id);
         self.count_on_node(node, length, false);
         self.edit_chunk(id, None, |chunk| {
             chunk.replicas.remove(node);
-            chunk.count_copy(share, false);
+            chunk.count_replica(class, false);
         });
     }
 
-    /// How the copies on a node should count. While they are being recounted, some still count differently.
-    pub(super) fn share(&self, node: NodeId) -> Share {
+    /// How the replicas on a node should count. While they are being recounted, some still count
+    /// differently.
+    pub(super) fn replica_class(&self, node: NodeId) -> ReplicaClass {
         self.nodes
             .get(&node)
-            .map_or(Share::Lost, |node| node.share())
+            .map_or(ReplicaClass::Lost, |node| node.replica_class())
     }
 
-    /// Marks a copy for deletion. `length` is 0 if it is unknown.
-    pub(super) fn add_doomed(&mut self, node: NodeId, id: ChunkId, length: u32) {
-        if self.doomed.contains_key(&(node, id)) {
+    /// Marks a replica for deletion. `length` is 0 if it is unknown.
+    pub(super) fn add_pending_delete(&mut self, node: NodeId, id: ChunkId, length: u32) {
+        if self.pending_deletes.contains_key(&(node, id)) {
             return;
         }
-        self.doomed.insert((node, id), length);
-        let on = self.doomed_on.entry(node).or_default();
-        on.copies = on.copies + 1;
+        self.pending_deletes.insert((node, id), length);
+        let on = self.pending_delete_stats.entry(node).or_default();
+        on.replicas = on.replicas + 1;
         on.bytes = on.bytes + u64::from(length);
     }
 
-    pub(super) fn remove_doomed(&mut self, node: NodeId, id: ChunkId) -> bool {
-        let Some(length) = self.doomed.remove(&(node, id)) else {
+    pub(super) fn remove_pending_delete(&mut self, node: NodeId, id: ChunkId) -> bool {
+        let Some(length) = self.pending_deletes.remove(&(node, id)) else {
             return false;
         };
-        if let Some(on) = self.doomed_on.get_mut(&node) {
-            on.copies = on.copies - 1;
+        if let Some(on) = self.pending_delete_stats.get_mut(&node) {
+            on.replicas = on.replicas - 1;
             on.bytes = on.bytes - u64::from(length);
-            if on.copies == 0 {
-                self.doomed_on.remove(&node);
+            if on.replicas == 0 {
+                self.pending_delete_stats.remove(&node);
             }
         }
         true
     }
 
-    /// Recounts a copy. `before` is how it counted until now.
-    pub(super) fn recount_copy(&mut self, id: ChunkId, node: NodeId, before: Share) {
-        let after = self.share_of(node, id);
+    /// Recounts a replica. `before` is how it counted until now.
+    pub(super) fn reclassify_replica(&mut self, id: ChunkId, node: NodeId, before: ReplicaClass) {
+        let after = self.replica_class_of(node, id);
         self.edit_chunk(id, Some((node, before)), |chunk| {
-            chunk.count_copy(before, false);
-            chunk.count_copy(after, true);
+            chunk.count_replica(before, false);
+            chunk.count_replica(after, true);
         });
     }
 
-    /// Derives the figures and the indexes of chunks in danger from the records.
-    pub(super) fn recount_chunks(&mut self) {
-        self.counters = Counters::default();
+    /// Derives the stats and the indexes of chunks in danger from the records.
+    pub(super) fn rebuild_chunk_stats(&mut self) {
+        self.counters = ClusterCounters::default();
         self.under_replicated.clear();
         self.over_replicated.clear();
         self.risks.clear();
-        self.rests.clear();
-        self.ties.clear();
-        // A clone is cheap, and allows changing the figures during the iteration.
+        self.drain_remaining.clear();
+        self.dependencies.clear();
+        // A clone is cheap, and allows changing the stats during the iteration.
         for (id, chunk) in &self.chunks.clone() {
             self.tally(*id, chunk, true);
         }
     }
 
-    /// Adds a chunk to the figures and indexes, or removes it.
-    pub(super) fn tally(&mut self, id: ChunkId, chunk: &Chunk, enter: bool) {
+    /// Adds a chunk to the stats and indexes, or removes it.
+    pub(super) fn tally(&mut self, id: ChunkId, chunk: &ChunkRecord, enter: bool) {
         let stats = ChunkStats::of(chunk);
-        let wanted = self.wanted(id);
+        let wanted = self.target_replication(id);
         stats.count(&mut self.counters, wanted, enter);
         match (stats.is_under_replicated(wanted), enter) {
             (true, true) => drop(self.under_replicated.insert((chunk.live(), id))),
@@ -336,13 +341,13 @@ impl State {
             (true, false) => drop(self.over_replicated.remove(&id)),
             (false, _) => {}
         }
-        self.stake(id, chunk, None)
+        self.exposure(id, chunk, None)
             .iter()
-            .for_each(|stake| self.count_stake(stake, enter));
+            .for_each(|exposure| self.count_exposure(exposure, enter));
     }
 
     /// Changes the repair limits, if the new ones are valid.
-    pub(super) fn set_repair_limits(&mut self, limits: RepairLimits) -> Outcome {
+    pub(super) fn set_repair_limits(&mut self, limits: RepairLimits) -> ApplyResult {
         let RepairLimits {
             streams_per_node,
             streams_total,
@@ -352,93 +357,95 @@ impl State {
             && (1..=RepairLimits::STREAMS_TOTAL_MAX).contains(&streams_total);
         if !sane {
             let message = format!(
-                "{streams_per_node} streams of a node and {streams_total} in all: at least 1, at most {} and {}",
+                "cannot set {streams_per_node} repair streams per node and {streams_total} in \
+                 total: the limits must be between 1 and {} and between 1 and {}",
                 RepairLimits::STREAMS_PER_NODE_MAX,
                 RepairLimits::STREAMS_TOTAL_MAX
             );
-            return Err(Refusal::new(ErrorCode::InvalidArgument, message));
+            return Err(ApplyError::new(ErrorCode::InvalidArgument, message));
         }
         self.repair_limits = limits;
-        Ok(Reply::Done)
+        Ok(CommandReply::Done)
     }
 }
 
 /// Reports.
-impl State {
-    pub(super) fn commit_chunks(&mut self, receipts: &[Receipt]) -> Reply {
-        let skipped = receipts
+impl MetaState {
+    pub(super) fn commit_chunks(&mut self, acks: &[ReplicaAck]) -> CommandReply {
+        let skipped = acks
             .iter()
-            .filter(|receipt| !self.commit_chunk(receipt))
-            .map(|receipt| receipt.chunk);
-        Reply::Chunks {
+            .filter(|ack| !self.commit_chunk(ack))
+            .map(|ack| ack.chunk);
+        CommandReply::Chunks {
             skipped: skipped.collect(),
         }
     }
 
-    /// Processes a receipt. If no published version lists the chunk yet, the pending version holds it from now on, even
-    /// if others hold it already: a resumed upload continues with the chunks that the interrupted one has stored.
-    fn commit_chunk(&mut self, receipt: &Receipt) -> bool {
-        if let Some(chunk) = self.chunks.get(&receipt.chunk) {
-            let agrees = (chunk.length, chunk.sha256) == (receipt.length, receipt.sha256);
+    /// Processes a replica ack. If no committed version lists the chunk yet, the write lease holds
+    /// it from now on, even if others hold it already: a resumed upload continues with the chunks
+    /// that the interrupted one has stored.
+    fn commit_chunk(&mut self, ack: &ReplicaAck) -> bool {
+        if let Some(chunk) = self.chunks.get(&ack.chunk) {
+            let agrees = (chunk.length, chunk.sha256) == (ack.length, ack.sha256);
             let is_acknowledged = chunk.is_acknowledged();
             if agrees {
-                self.learn_chunk(
-                    receipt.chunk,
-                    receipt.length,
-                    receipt.sha256,
-                    &receipt.replicas,
+                self.record_chunk(
+                    ack.chunk,
+                    ack.length,
+                    ack.sha256,
+                    &ack.replicas,
                 );
                 if !is_acknowledged {
-                    self.hold(receipt.file, receipt.chunk);
+                    self.stage(ack.file, ack.chunk);
                 }
             }
             return agrees;
         }
-        let Some(pending) = self.pending.get(&receipt.file) else {
+        let Some(pending) = self.write_leases.get(&ack.file) else {
             return false;
         };
-        let fits = (1..=pending.chunk_size).contains(&receipt.length) && !receipt.chunk.is_zero();
+        let fits = (1..=pending.chunk_size).contains(&ack.length) && !ack.chunk.is_zero();
         if !fits
-            || !receipt
+            || !ack
                 .replicas
                 .iter()
-                .any(|node| self.may_hold(*node, receipt.chunk))
+                .any(|node| self.may_hold(*node, ack.chunk))
         {
             return false;
         }
-        self.learn_chunk(
-            receipt.chunk,
-            receipt.length,
-            receipt.sha256,
-            &receipt.replicas,
+        self.record_chunk(
+            ack.chunk,
+            ack.length,
+            ack.sha256,
+            &ack.replicas,
         );
-        self.hold(receipt.file, receipt.chunk);
+        self.stage(ack.file, ack.chunk);
         true
     }
 
-    /// Makes a pending version hold a recorded chunk, unless it already does.
-    fn hold(&mut self, file: FileId, chunk: ChunkId) {
-        let Some(pending) = self.pending.get_mut(&file) else {
+    /// Makes a write lease hold a recorded chunk, unless it already does.
+    fn stage(&mut self, file: FileId, chunk: ChunkId) {
+        let Some(pending) = self.write_leases.get_mut(&file) else {
             return;
         };
-        if pending.held.insert(chunk).is_none() {
-            self.change_chunk(chunk, |chunk| chunk.held += 1);
+        if pending.staged.insert(chunk).is_none() {
+            self.change_chunk(chunk, |chunk| chunk.staged += 1);
         }
     }
 
-    pub(super) fn replicas_added(&mut self, replicas: &[(ChunkId, NodeId)]) -> Reply {
+    pub(super) fn replicas_added(&mut self, replicas: &[(ChunkId, NodeId)]) -> CommandReply {
         let mut skipped = Vec::new();
         for (id, node) in replicas {
             if self.chunks.contains_key(id) {
                 self.add_replica(*id, *node);
-            } else if !self.doomed.contains_key(&(*node, *id)) {
+            } else if !self.pending_deletes.contains_key(&(*node, *id)) {
                 skipped.push(*id);
             }
         }
-        Reply::Chunks { skipped }
+        CommandReply::Chunks { skipped }
     }
 
-    pub(super) fn replicas_lost(&mut self, node: NodeId, chunks: &[ChunkId]) -> Reply {
+    pub(super) fn replicas_lost(&mut self, node: NodeId, chunks: &[ChunkId]) -> CommandReply {
         let mut skipped = Vec::new();
         for id in chunks {
             if self.chunks.contains_key(id) {
@@ -447,40 +454,41 @@ impl State {
                 skipped.push(*id);
             }
         }
-        Reply::Chunks { skipped }
+        CommandReply::Chunks { skipped }
     }
 
-    pub(super) fn confirm_deleted(&mut self, node: NodeId, chunks: &[ChunkId]) -> Reply {
+    pub(super) fn confirm_deleted(&mut self, node: NodeId, chunks: &[ChunkId]) -> CommandReply {
         let skipped = chunks
             .iter()
-            .filter(|id| !self.remove_doomed(node, **id))
+            .filter(|id| !self.remove_pending_delete(node, **id))
             .copied();
-        Reply::Chunks {
+        CommandReply::Chunks {
             skipped: skipped.collect(),
         }
     }
 
-    /// Dooms unknown chunks. Checks again that nothing references them, because a version may have been published since
-    /// the proposal.
-    pub(super) fn doom_unknown(&mut self, node: NodeId, chunks: &[(ChunkId, FileId)]) -> Outcome {
+    /// Schedules the deletion of orphan chunks. Checks again that nothing references them, because
+    /// a version may have been committed since the proposal.
+    pub(super) fn delete_orphans(&mut self, node: NodeId, chunks: &[(ChunkId, FileId)]) -> ApplyResult {
         if !self.nodes.get(&node).is_some_and(|node| node.is_member()) {
-            return Err(Refusal::new(
+            return Err(ApplyError::new(
                 ErrorCode::NotFound,
                 format!("node {node} is not registered"),
             ));
         }
         if self.restored.is_some() {
-            let message = "the metadata was restored: what it does not know is kept until `dfsctl meta restore-finish`";
-            return Err(Refusal::new(ErrorCode::NotPermitted, message));
+            let message = "cannot delete orphan chunks after a metadata restore; run `dfsctl meta \
+             restore-finish` first";
+            return Err(ApplyError::new(ErrorCode::NotPermitted, message));
         }
         let mut skipped = Vec::new();
         for (id, file_id) in chunks {
-            if self.chunks.contains_key(id) || self.pending.contains_key(file_id) {
+            if self.chunks.contains_key(id) || self.write_leases.contains_key(file_id) {
                 skipped.push(*id);
             } else {
-                self.add_doomed(node, *id, 0);
+                self.add_pending_delete(node, *id, 0);
             }
         }
-        Ok(Reply::Chunks { skipped })
+        Ok(CommandReply::Chunks { skipped })
     }
 }

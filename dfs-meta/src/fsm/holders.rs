@@ -1,20 +1,20 @@
-//! Which nodes hold a chunk, and which chunks a node holds.
+//! The replica set of a chunk, and the reverse index from nodes to chunks.
 //!
-//! The index from nodes to chunks stores only the first four bytes of each chunk id, because it has an entry for every
-//! copy in the cluster, and the chunk's record has the full id. Chunks with the same prefix share an entry, which stays
-//! as long as the node holds one of them. Ids are hashes, so shared prefixes are rare enough: among a billion chunks,
-//! one in five shares its prefix with another.
+//! The reverse index has an entry per replica, so it stores only the first four bytes of each chunk
+//! id; the chunk record has the full id. Chunks with the same prefix share an entry, which remains
+//! while the node has any of them. Ids are hashes, so collisions are rare enough: among a billion
+//! chunks, one in five shares its prefix.
 
 use std::ops::Deref;
 
 use dfs_common::{ChunkId, NodeId};
 
-use super::{record::Chunk, state::State};
+use super::{record::ChunkRecord, state::MetaState};
 
-/// Nodes that hold a chunk, in ascending order. Up to three, the usual number, need no allocation. It is only two words
-/// wide, because there is one in every chunk record.
+/// The nodes that have a replica of a chunk, in ascending order. Two words wide, with up to three
+/// nodes stored inline, because every chunk record contains one.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Holders(Repr);
+pub struct ReplicaSet(Repr);
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Repr {
@@ -30,7 +30,7 @@ enum Repr {
 const INLINE_NODES_MAX: usize = 3;
 const NO_NODE: NodeId = NodeId(0);
 
-impl Holders {
+impl ReplicaSet {
     /// No nodes.
     pub(super) const NONE: Self = Self(Repr::Few {
         length: 0,
@@ -56,7 +56,7 @@ impl Holders {
     }
 }
 
-impl From<Vec<NodeId>> for Holders {
+impl From<Vec<NodeId>> for ReplicaSet {
     /// `sorted` must be in ascending order.
     fn from(sorted: Vec<NodeId>) -> Self {
         match u8::try_from(sorted.len()) {
@@ -70,7 +70,7 @@ impl From<Vec<NodeId>> for Holders {
     }
 }
 
-impl Deref for Holders {
+impl Deref for ReplicaSet {
     type Target = [NodeId];
 
     fn deref(&self) -> &[NodeId] {
@@ -81,7 +81,7 @@ impl Deref for Holders {
     }
 }
 
-impl<'a> IntoIterator for &'a Holders {
+impl<'a> IntoIterator for &'a ReplicaSet {
     type Item = &'a NodeId;
     type IntoIter = std::slice::Iter<'a, NodeId>;
 
@@ -103,19 +103,20 @@ pub(super) fn first_with(prefix: u32) -> ChunkId {
     id
 }
 
-impl State {
-    /// Adds a copy to the index.
-    pub(super) fn index_copy(&mut self, node: NodeId, id: ChunkId) {
+impl MetaState {
+    /// Adds a replica to the index.
+    pub(super) fn index_replica(&mut self, node: NodeId, id: ChunkId) {
         self.chunks_by_node
             .entry(node)
             .or_default()
             .insert(prefix(id));
     }
 
-    /// Removes a copy from the index. The caller updates or removes the chunk's record immediately before or after.
-    pub(super) fn unindex_copy(&mut self, node: NodeId, id: ChunkId) {
+    /// Removes a replica from the index. The caller updates or removes the chunk's record
+    /// immediately before or after.
+    pub(super) fn unindex_replica(&mut self, node: NodeId, id: ChunkId) {
         if self
-            .held_alike(node, prefix(id))
+            .replicas_with_prefix(node, prefix(id))
             .any(|(other, _)| other != id)
         {
             return;
@@ -129,11 +130,11 @@ impl State {
     }
 
     /// The chunks with this prefix that a node holds.
-    pub(super) fn held_alike(
+    pub(super) fn replicas_with_prefix(
         &self,
         node: NodeId,
         prefix: u32,
-    ) -> impl Iterator<Item = (ChunkId, &Chunk)> {
+    ) -> impl Iterator<Item = (ChunkId, &ChunkRecord)> {
         self.chunks
             .range(first_with(prefix)..)
             .take_while(move |(id, _)| super::holders::prefix(**id) == prefix)
@@ -153,7 +154,7 @@ impl State {
             .get(&node)
             .into_iter()
             .flat_map(move |held| held.range(start..));
-        held.flat_map(move |prefix| self.held_alike(node, *prefix))
+        held.flat_map(move |prefix| self.replicas_with_prefix(node, *prefix))
             .map(|(id, _)| id)
             .filter(move |id| after.is_none_or(|after| *id > after))
     }
@@ -164,8 +165,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_of_holders_grows_and_shrinks() {
-        let mut holders = Holders::NONE;
+    fn replica_set_grows_and_shrinks() {
+        let mut holders = ReplicaSet::NONE;
         for n in [5, 1, 3, 2, 4, 3] {
             holders.add(NodeId(n));
         }
@@ -176,8 +177,8 @@ mod tests {
         assert_eq!(holders, vec![NodeId(2), NodeId(3), NodeId(5)].into());
         holders.remove(NodeId(3));
         assert_eq!(holders, vec![NodeId(2), NodeId(5)].into());
-        assert_eq!(size_of::<Holders>(), 16);
+        assert_eq!(size_of::<ReplicaSet>(), 16);
         // Most of the memory that a file needs is this. See docs/benchmarks.md before making it larger.
-        assert_eq!(size_of::<Chunk>(), 72);
+        assert_eq!(size_of::<ChunkRecord>(), 72);
     }
 }

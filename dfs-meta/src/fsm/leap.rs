@@ -1,38 +1,39 @@
-//! Leaps of cluster time, which make nothing older.
+//! Clock jumps, which are subtracted when computing the age of trash and garbage.
 //!
-//! Cluster time follows the clock of the leader. While that clock is behind, what is removed gets too early a time. As
-//! soon as another node leads, or the clock is corrected, time leaps forward, and what was removed a minute ago would be
-//! days old. So the state remembers every long step between two batches, and ages do not count it:
+//! Cluster time follows the leader's clock. If that clock is behind and is then corrected, or
+//! another node becomes the leader, time jumps forward, and a file deleted a minute ago would
+//! appear days old. The state therefore records every large step between two batches:
 //!
 //! ```text
-//!     removed                                 now
-//!   ─────┼───────────┤ leap ├──────────────────┼──►  cluster time
+//!     deleted                                 now
+//!   ─────┼───────────┤ jump ├──────────────────┼──►  cluster time
 //!        └─ counts ──┘      └───── counts ─────┘
 //! ```
 //!
-//! So no clock has to be right, and leaders may follow each other in any order. The leader adds batches while nothing else
-//! happens: time leaps only if a clock is wrong, or if the cluster was down.
+//! An idle leader proposes empty batches, so a jump only occurs if a clock is wrong or the cluster
+//! was down.
 
 use std::ops::Bound;
 
 use imbl::OrdMap;
 
-use super::state::State;
+use super::state::MetaState;
 
-/// A longer step is a leap: five minutes, in nanoseconds. A shorter one makes things older even if it comes from a wrong
-/// clock, but this is little compared with a day in the trash. With a lower limit, an idle cluster would write more often.
-pub const LEAP_MIN_NS: i64 = 300_000_000_000;
+/// A step of more than five minutes (in nanoseconds) is a clock jump. Smaller errors are negligible
+/// compared with the trash retention, and a lower threshold would make an idle cluster write more
+/// often.
+pub const CLOCK_JUMP_MIN_NS: i64 = 300_000_000_000;
 
-impl State {
-    /// Notes that cluster time goes on from one batch to the next. Called before the second one is applied.
-    pub fn pass_time(&mut self, from_ns: i64, to_ns: i64) {
+impl MetaState {
+    /// Records a clock jump, if any, between two batches. Call it before applying the second.
+    pub fn advance_clock(&mut self, from_ns: i64, to_ns: i64) {
         let by_ns = to_ns.saturating_sub(from_ns);
-        if by_ns <= LEAP_MIN_NS {
+        if by_ns <= CLOCK_JUMP_MIN_NS {
             return;
         }
         // Leaps before the oldest removal make no difference any more.
-        self.leaps = match self.oldest_removal_ns() {
-            Some(oldest_ns) => self.leaps.split(&oldest_ns).1.update(to_ns, by_ns),
+        self.clock_jumps = match self.oldest_removal_ns() {
+            Some(oldest_ns) => self.clock_jumps.split(&oldest_ns).1.update(to_ns, by_ns),
             None => OrdMap::new(),
         };
     }
@@ -44,17 +45,18 @@ impl State {
         oldest.into_iter().flatten().map(|(at_ns, _)| *at_ns).min()
     }
 
-    /// How far cluster time has leapt since `since_ns`, in nanoseconds.
+    /// Returns the total of the clock jumps since `since_ns`, in nanoseconds.
     #[must_use]
-    pub fn leapt_ns(&self, since_ns: i64) -> i64 {
+    pub fn clock_jumps_since_ns(&self, since_ns: i64) -> i64 {
         let later = self
-            .leaps
+            .clock_jumps
             .range((Bound::Excluded(since_ns), Bound::Unbounded));
         later.fold(0, |sum, (_, by_ns)| sum.saturating_add(*by_ns))
     }
 
-    /// Those of the `removed` that are `age_ns` old at `now_ns`, not counting leaps. Expects them oldest first.
-    pub fn aged<T>(
+    /// Returns the items of `removed` that are at least `age_ns` old at `now_ns`, excluding clock
+    /// jumps. `removed` must be sorted oldest first.
+    pub fn older_than<T>(
         &self,
         removed: impl Iterator<Item = (i64, T)>,
         now_ns: i64,
@@ -63,7 +65,7 @@ impl State {
         removed.take_while(move |(since_ns, _)| {
             now_ns
                 .saturating_sub(*since_ns)
-                .saturating_sub(self.leapt_ns(*since_ns))
+                .saturating_sub(self.clock_jumps_since_ns(*since_ns))
                 >= age_ns
         })
     }

@@ -1,7 +1,7 @@
-//! Names of directory entries, and the way from an inode back to its path.
+//! Directory entries, and the reverse mapping from an inode to its path.
 //!
-//! The name of an inode with only one published name is in `Inode::place`; several names are in `State::links`. Both
-//! are indexes of `State::dentries`. They are changed only here, together with it.
+//! An inode with one committed name stores it in `Inode::place`; hard links are in `MetaState::links`.
+//! Both are indexes of `MetaState::dentries` and are modified only in this module.
 
 use std::{cmp::Ordering, fmt, ops::Deref, sync::Arc};
 
@@ -11,8 +11,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use triomphe::ThinArc;
 
 use super::{
-    record::{Body, Inode},
-    state::State,
+    record::{InodeKind, Inode},
+    state::MetaState,
 };
 
 /// Longest path in bytes. Renames can make a tree deeper than any path that a program can pass. Of such a path, only
@@ -21,9 +21,9 @@ const PATH_MAX: usize = 4 * dfs_common::name::PATH_MAX;
 
 /// Name of an entry. As wide as a pointer, and shared by the directory and the inode.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Name(ThinArc<(), u8>);
+pub struct EntryName(ThinArc<(), u8>);
 
-impl Name {
+impl EntryName {
     /// Creates a name from its bytes.
     #[must_use]
     pub fn from_slice(bytes: &[u8]) -> Self {
@@ -37,7 +37,7 @@ impl Name {
     }
 }
 
-impl Deref for Name {
+impl Deref for EntryName {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -45,42 +45,42 @@ impl Deref for Name {
     }
 }
 
-impl Ord for Name {
+impl Ord for EntryName {
     fn cmp(&self, other: &Self) -> Ordering {
         self.as_slice().cmp(other.as_slice())
     }
 }
 
-impl PartialOrd for Name {
+impl PartialOrd for EntryName {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl fmt::Debug for Name {
+impl fmt::Debug for EntryName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "\"{}\"", self.escape_ascii())
     }
 }
 
-impl Serialize for Name {
+impl Serialize for EntryName {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(self)
     }
 }
 
-impl<'de> Deserialize<'de> for Name {
+impl<'de> Deserialize<'de> for EntryName {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Bytes;
         impl de::Visitor<'_> for Bytes {
-            type Value = Name;
+            type Value = EntryName;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("the bytes of a name")
             }
 
-            fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Name, E> {
-                Ok(Name::from_slice(bytes))
+            fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<EntryName, E> {
+                Ok(EntryName::from_slice(bytes))
             }
         }
         deserializer.deserialize_bytes(Bytes)
@@ -88,7 +88,7 @@ impl<'de> Deserialize<'de> for Name {
 }
 
 /// Key of a dentry.
-pub(super) type Entry = (InodeId, Name);
+pub(super) type Entry = (InodeId, EntryName);
 
 /// The same key, borrowed for a lookup without allocation.
 #[derive(PartialEq, Eq)]
@@ -109,9 +109,9 @@ impl Comparable<Entry> for EntryRef<'_> {
 }
 
 /// Entries.
-impl State {
+impl MetaState {
     /// Adds a name, which must be free.
-    pub(super) fn insert_dentry(&mut self, parent: InodeId, name: Name, ino: InodeId) {
+    pub(super) fn insert_dentry(&mut self, parent: InodeId, name: EntryName, ino: InodeId) {
         self.entry_changed(parent, &name);
         let before = self.dentries.insert((parent, name.clone()), ino);
         assert!(
@@ -136,7 +136,7 @@ impl State {
         &mut self,
         parent: InodeId,
         name: &[u8],
-    ) -> Option<(InodeId, Name)> {
+    ) -> Option<(InodeId, EntryName)> {
         let ((_, name), ino) = self.dentries.remove_with_key(&EntryRef(parent, name))?;
         self.entry_changed(parent, &name);
         if self
@@ -165,14 +165,14 @@ impl State {
         self.places_listed(ino).next().is_some()
     }
 
-    fn places_listed(&self, ino: InodeId) -> impl Iterator<Item = &(InodeId, InodeId, Name)> + '_ {
-        let first = (ino, InodeId(0), Name::from_slice(b""));
+    fn places_listed(&self, ino: InodeId) -> impl Iterator<Item = &(InodeId, InodeId, EntryName)> + '_ {
+        let first = (ino, InodeId(0), EntryName::from_slice(b""));
         self.links
             .range(first..)
             .take_while(move |(i, _, _)| *i == ino)
     }
 
-    /// Published names of an inode, in order of directory and name.
+    /// Committed names of an inode, in order of directory and name.
     pub(super) fn places(&self, ino: InodeId) -> impl Iterator<Item = Entry> + use<> {
         let one = self.inodes.get(&ino).and_then(|inode| inode.place.clone());
         // Few inodes have several names, and those have only a few.
@@ -186,7 +186,7 @@ impl State {
         one.into_iter().chain(several)
     }
 
-    /// Directory of the first published name of an inode; `None` without one.
+    /// Directory of the first committed name of an inode; `None` without one.
     #[must_use]
     pub fn parent_of(&self, ino: InodeId) -> Option<InodeId> {
         self.places(ino).next().map(|(parent, _)| parent)
@@ -199,7 +199,7 @@ impl State {
         let mut length = name.len() + 1;
         while at != InodeId::ROOT {
             let Some(Inode {
-                body: Body::Directory { .. },
+                kind: InodeKind::Directory { .. },
                 place: Some((above, name)),
                 ..
             }) = self.inodes.get(&at).map(AsRef::as_ref)
@@ -222,7 +222,7 @@ impl State {
         path.into()
     }
 
-    /// Path of an inode by its first published name; `None` without one.
+    /// Path of an inode by its first committed name; `None` without one.
     #[must_use]
     pub fn path_of(&self, ino: InodeId) -> Option<Arc<[u8]>> {
         let (parent, name) = self.places(ino).next()?;

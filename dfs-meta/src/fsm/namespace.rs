@@ -1,30 +1,31 @@
-//! Creates, links and removes names, and decides which session sees which.
+//! Creating, linking and removing names, and their visibility to sessions.
 //!
-//! A name is *published* (a dentry, seen by everyone) or *reserved* (seen by one session, for an inode that has not
-//! been published yet). Both can exist at once, if another session published the name after it was reserved: the first
-//! session sees its reservation, the others see the published entry, and publishing the reservation replaces it.
-//! There are two exceptions: an empty new file replaces nothing that its session has not seen, and who renames something
-//! to a name takes it away from all who have reserved it.
+//! A name is either *committed* (a dentry, visible to everyone) or *reserved* (visible to one
+//! session, for an inode that has no commit yet). Both exist at once if another session commits the
+//! name after it was reserved: the first session sees its reservation, the others see the dentry,
+//! and committing the reservation replaces the dentry. There are two exceptions: an empty new file
+//! never replaces a file that its session has not seen, and a rename onto a name revokes all
+//! reservations of that name.
 //!
-//! Operations that need a free name (exclusive create, mkdir, symlink, mknod, link) also count the reservations of
-//! others, so that only one of two mounts succeeds.
+//! Operations that need a free name (exclusive create, mkdir, symlink, mknod, link) also check the
+//! reservations of other sessions, so that only one of two mounts succeeds.
 
 use dfs_common::{ErrorCode, FileId, FileKind, InodeId, SessionId, name};
 
 use super::{
-    command::{Outcome, Refusal, Reply},
-    name::{EntryRef, Name},
-    record::{Body, Inode, Origin, Reason, Reserved, Shared, Unpublished, Version},
-    slots::Slots,
-    state::State,
+    command::{ApplyResult, ApplyError, CommandReply},
+    name::{EntryRef, EntryName},
+    record::{InodeKind, Inode, TrashOrigin, TrashReason, ReservedName, Shared, UncommittedInode, FileVersion},
+    slots::ChunkMap,
+    state::MetaState,
     version::seconds,
 };
 
-/// Most names of one inode, as on ext4.
+/// Maximum number of names of one inode, as on ext4.
 const LINK_MAX: u32 = 65_000;
 
 /// A new entry.
-pub(super) struct New<'a> {
+pub(super) struct NewEntry<'a> {
     pub(super) parent: InodeId,
     pub(super) name: &'a [u8],
     pub(super) mode: u32,
@@ -34,24 +35,24 @@ pub(super) struct New<'a> {
 
 /// What a session finds under a name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Entry {
-    /// Its own unpublished inode.
+pub(super) enum ResolvedEntry {
+    /// Its own uncommitted inode.
     Reserved(InodeId),
-    /// The published inode, which everyone sees.
-    Published(InodeId),
+    /// The committed inode, which everyone sees.
+    Committed(InodeId),
 }
 
-impl Entry {
+impl ResolvedEntry {
     pub(super) fn ino(self) -> InodeId {
         match self {
-            Self::Reserved(ino) | Self::Published(ino) => ino,
+            Self::Reserved(ino) | Self::Committed(ino) => ino,
         }
     }
 }
 
 /// Visibility.
-impl State {
-    pub(super) fn published(&self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
+impl MetaState {
+    pub(super) fn committed(&self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
         self.dentries.get(&EntryRef(parent, name)).copied()
     }
 
@@ -60,29 +61,29 @@ impl State {
         session: Option<SessionId>,
         parent: InodeId,
         name: &[u8],
-    ) -> Option<Entry> {
+    ) -> Option<ResolvedEntry> {
         let own = session.and_then(|session| {
             self.reservations
-                .get(&(parent, Name::from_slice(name), session))
+                .get(&(parent, EntryName::from_slice(name), session))
         });
         match own {
-            Some(ino) => Some(Entry::Reserved(*ino)),
-            None => self.published(parent, name).map(Entry::Published),
+            Some(ino) => Some(ResolvedEntry::Reserved(*ino)),
+            None => self.committed(parent, name).map(ResolvedEntry::Committed),
         }
     }
 
-    /// Checks that an entry can be created, and that its name is neither published nor reserved.
-    pub(super) fn check_free(&self, parent: InodeId, name: &[u8]) -> Result<(), Refusal> {
+    /// Checks that an entry can be created, and that its name is neither committed nor reserved.
+    pub(super) fn check_free(&self, parent: InodeId, name: &[u8]) -> Result<(), ApplyError> {
         self.check_new(parent, name)?;
         if self.is_taken(parent, name) {
-            return Err(Self::refuse_name(ErrorCode::AlreadyExists, parent, name));
+            return Err(Self::name_error(ErrorCode::AlreadyExists, parent, name));
         }
         Ok(())
     }
 
-    /// Whether the name is published, or reserved by any session.
+    /// Whether the name is committed, or reserved by any session.
     pub(super) fn is_taken(&self, parent: InodeId, name: &[u8]) -> bool {
-        self.published(parent, name).is_some() || self.reserved(parent, name).next().is_some()
+        self.committed(parent, name).is_some() || self.reserved(parent, name).next().is_some()
     }
 
     /// The sessions that have reserved a name, with their inodes.
@@ -91,7 +92,7 @@ impl State {
         parent: InodeId,
         name: &'a [u8],
     ) -> impl Iterator<Item = (SessionId, InodeId)> + 'a {
-        let first = (parent, Name::from_slice(name), SessionId(0));
+        let first = (parent, EntryName::from_slice(name), SessionId(0));
         let same = self
             .reservations
             .range(first..)
@@ -99,19 +100,19 @@ impl State {
         same.map(|((_, _, session), ino)| (*session, *ino))
     }
 
-    pub(super) fn check_new(&self, parent: InodeId, name: &[u8]) -> Result<(), Refusal> {
+    pub(super) fn check_new(&self, parent: InodeId, name: &[u8]) -> Result<(), ApplyError> {
         name::check(name)
             .and_then(|()| self.directory(parent))
-            .map_err(|code| Self::refuse_name(code, parent, name))?;
+            .map_err(|code| Self::name_error(code, parent, name))?;
         Ok(())
     }
 
-    /// Whether a directory has published or reserved entries. Reserved ones count, because their writers could not
-    /// publish acknowledged data if the directory were removed.
+    /// Whether a directory has committed or reserved entries. Reserved ones count, because their
+    /// writers could not commit acknowledged data if the directory were removed.
     pub(super) fn is_occupied(&self, ino: InodeId) -> bool {
         let reserved = self
             .reservations
-            .range((ino, Name::from_slice(b""), SessionId(0))..)
+            .range((ino, EntryName::from_slice(b""), SessionId(0))..)
             .next();
         self.names_after(ino, b"").next().is_some()
             || reserved.is_some_and(|((parent, _, _), _)| *parent == ino)
@@ -119,16 +120,16 @@ impl State {
 }
 
 /// Creating entries.
-impl State {
+impl MetaState {
     /// Creates an inode with the owner and mode of `new`. In a setgid directory, it inherits the group, and a directory
     /// also inherits the setgid bit.
-    fn make_inode(&mut self, now_ns: i64, new: &New<'_>, body: Body) -> InodeId {
+    fn make_inode(&mut self, now_ns: i64, new: &NewEntry<'_>, body: InodeKind) -> InodeId {
         let inherited = self
             .inodes
             .get(&new.parent)
             .filter(|parent| parent.mode & 0o2000 != 0)
             .map(|parent| parent.gid);
-        let is_directory = matches!(body, Body::Directory { .. });
+        let is_directory = matches!(body, InodeKind::Directory { .. });
         let setgid = if inherited.is_some() && is_directory {
             0o2000
         } else {
@@ -137,7 +138,7 @@ impl State {
         let ino = InodeId(self.next_ino);
         self.next_ino += 1;
         let inode = Inode {
-            body,
+            kind: body,
             mode: new.mode & 0o7777 | setgid,
             uid: new.uid,
             gid: inherited.unwrap_or(new.gid),
@@ -153,11 +154,11 @@ impl State {
         ino
     }
 
-    /// Creates a published entry. Fails if the name is not free.
-    fn make(&mut self, now_ns: i64, new: &New<'_>, body: Body) -> Result<InodeId, Refusal> {
+    /// Creates a committed entry. Fails if the name is not free.
+    fn make(&mut self, now_ns: i64, new: &NewEntry<'_>, body: InodeKind) -> Result<InodeId, ApplyError> {
         self.check_free(new.parent, new.name)?;
         let ino = self.make_inode(now_ns, new, body);
-        self.insert_dentry(new.parent, Name::from_slice(new.name), ino);
+        self.insert_dentry(new.parent, EntryName::from_slice(new.name), ino);
         self.entries_changed(now_ns, new.parent);
         Ok(ino)
     }
@@ -171,7 +172,7 @@ impl State {
 
     pub(super) fn change_subdirs(&mut self, ino: InodeId, change: i32) {
         if let Some(Inode {
-            body: Body::Directory { subdirs, .. },
+            kind: InodeKind::Directory { subdirs, .. },
             ..
         }) = self.inode_mut(ino)
         {
@@ -183,10 +184,10 @@ impl State {
         &mut self,
         now_ns: i64,
         session: SessionId,
-        new: &New<'_>,
+        new: &NewEntry<'_>,
         exclusive: bool,
         file_id: FileId,
-    ) -> Outcome {
+    ) -> ApplyResult {
         self.check_new(new.parent, new.name)?;
         if exclusive {
             self.check_free(new.parent, new.name)?;
@@ -197,49 +198,49 @@ impl State {
                 .as_ref()
                 .is_some_and(|attr| attr.kind == FileKind::Directory)
             {
-                return Err(Self::refuse_name(
+                return Err(Self::name_error(
                     ErrorCode::IsDirectory,
                     new.parent,
                     new.name,
                 ));
             }
-            return Ok(Reply::Mutated {
+            return Ok(CommandReply::Mutated {
                 attr,
                 file_id: None,
                 existed: true,
             });
         }
         self.check_fresh(file_id)?;
-        let ino = self.make_inode(now_ns, new, Body::File { version: None });
-        let name = Name::from_slice(new.name);
+        let ino = self.make_inode(now_ns, new, InodeKind::File { version: None });
+        let name = EntryName::from_slice(new.name);
         self.reservations
             .insert((new.parent, name.clone(), session), ino);
-        let reserved = Reserved {
+        let reserved = ReservedName {
             parent: new.parent,
             name,
             replaces: None,
         };
-        self.unpublished.insert(
+        self.uncommitted.insert(
             ino,
-            Unpublished {
+            UncommittedInode {
                 session,
                 names: vec![reserved],
             },
         );
-        self.add_pending(now_ns, session, ino, file_id);
+        self.grant_lease(now_ns, session, ino, file_id);
         self.entries_changed(now_ns, new.parent);
-        Ok(Reply::Mutated {
+        Ok(CommandReply::Mutated {
             attr: self.attr(ino),
             file_id: Some(file_id),
             existed: false,
         })
     }
 
-    pub(super) fn mkdir(&mut self, now_ns: i64, new: &New<'_>) -> Outcome {
+    pub(super) fn mkdir(&mut self, now_ns: i64, new: &NewEntry<'_>) -> ApplyResult {
         let ino = self.make(
             now_ns,
             new,
-            Body::Directory {
+            InodeKind::Directory {
                 parent: new.parent,
                 subdirs: 0,
             },
@@ -248,16 +249,16 @@ impl State {
         Ok(self.mutated(ino))
     }
 
-    pub(super) fn symlink(&mut self, now_ns: i64, new: &New<'_>, target: &[u8]) -> Outcome {
+    pub(super) fn symlink(&mut self, now_ns: i64, new: &NewEntry<'_>, target: &[u8]) -> ApplyResult {
         if target.len() >= name::PATH_MAX {
-            return Err(Self::refuse_name(
+            return Err(Self::name_error(
                 ErrorCode::NameTooLong,
                 new.parent,
                 new.name,
             ));
         }
         if target.is_empty() || target.contains(&0) {
-            return Err(Self::refuse_name(
+            return Err(Self::name_error(
                 ErrorCode::InvalidArgument,
                 new.parent,
                 new.name,
@@ -266,7 +267,7 @@ impl State {
         let ino = self.make(
             now_ns,
             new,
-            Body::Symlink {
+            InodeKind::Symlink {
                 target: target.into(),
             },
         )?;
@@ -276,22 +277,22 @@ impl State {
     pub(super) fn mknod(
         &mut self,
         now_ns: i64,
-        new: &New<'_>,
+        new: &NewEntry<'_>,
         kind: FileKind,
         rdev: u32,
         file_id: FileId,
-    ) -> Outcome {
+    ) -> ApplyResult {
         let body = match kind {
-            FileKind::Fifo | FileKind::Socket => Body::Special { kind, rdev: 0 },
-            FileKind::CharDevice | FileKind::BlockDevice => Body::Special { kind, rdev },
+            FileKind::Fifo | FileKind::Socket => InodeKind::Special { kind, rdev: 0 },
+            FileKind::CharDevice | FileKind::BlockDevice => InodeKind::Special { kind, rdev },
             FileKind::File => {
                 self.check_fresh(file_id)?;
-                Body::File {
+                InodeKind::File {
                     version: Some(file_id),
                 }
             }
             FileKind::Directory | FileKind::Symlink => {
-                return Err(Self::refuse_name(
+                return Err(Self::name_error(
                     ErrorCode::InvalidArgument,
                     new.parent,
                     new.name,
@@ -302,12 +303,12 @@ impl State {
         if kind == FileKind::File {
             let chunk_size = self.settings.chunk_size;
             let published_s = seconds(now_ns);
-            let version = Version {
+            let version = FileVersion {
                 ino,
                 size: 0,
                 chunk_size,
-                published_s,
-                chunks: Slots::few(&[]),
+                committed_s: published_s,
+                chunks: ChunkMap::few(&[]),
             };
             self.versions.insert(file_id, Shared::new(version));
         }
@@ -321,21 +322,21 @@ impl State {
         ino: InodeId,
         parent: InodeId,
         name: &[u8],
-    ) -> Outcome {
+    ) -> ApplyResult {
         let inode = self
             .visible(Some(session), ino)
-            .map_err(|code| Self::refuse_ino(code, ino))?;
-        if matches!(inode.body, Body::Directory { .. }) {
-            return Err(Self::refuse_ino(ErrorCode::NotPermitted, ino));
+            .map_err(|code| Self::inode_error(code, ino))?;
+        if matches!(inode.kind, InodeKind::Directory { .. }) {
+            return Err(Self::inode_error(ErrorCode::NotPermitted, ino));
         }
         match inode.names {
-            0 => return Err(Self::refuse_ino(ErrorCode::NotFound, ino)),
-            LINK_MAX.. => return Err(Self::refuse_ino(ErrorCode::TooManyLinks, ino)),
+            0 => return Err(Self::inode_error(ErrorCode::NotFound, ino)),
+            LINK_MAX.. => return Err(Self::inode_error(ErrorCode::TooManyLinks, ino)),
             1..LINK_MAX => self.check_free(parent, name)?,
         }
-        let name = Name::from_slice(name);
-        if let Some(unpublished) = self.unpublished.get_mut(&ino) {
-            unpublished.names.push(Reserved {
+        let name = EntryName::from_slice(name);
+        if let Some(unpublished) = self.uncommitted.get_mut(&ino) {
+            unpublished.names.push(ReservedName {
                 parent,
                 name: name.clone(),
                 replaces: None,
@@ -354,15 +355,15 @@ impl State {
 }
 
 /// Removing entries.
-impl State {
+impl MetaState {
     pub(super) fn unlink(
         &mut self,
         now_ns: i64,
         session: SessionId,
         parent: InodeId,
         name: &[u8],
-    ) -> Outcome {
-        let refuse = |code| Self::refuse_name(code, parent, name);
+    ) -> ApplyResult {
+        let refuse = |code| Self::name_error(code, parent, name);
         self.check_new(parent, name)?;
         let entry = self
             .resolve(Some(session), parent, name)
@@ -374,17 +375,17 @@ impl State {
             return Err(refuse(ErrorCode::IsDirectory));
         }
         match entry {
-            Entry::Reserved(ino) => {
+            ResolvedEntry::Reserved(ino) => {
                 let replaced = self.drop_reservation(now_ns, session, ino, parent, name);
-                self.drop_replaced(now_ns, parent, name, replaced, Reason::Removed);
+                self.drop_replaced(now_ns, parent, name, replaced, TrashReason::Removed);
             }
-            Entry::Published(_) => self.drop_dentry(now_ns, parent, name, Reason::Removed),
+            ResolvedEntry::Committed(_) => self.drop_dentry(now_ns, parent, name, TrashReason::Removed),
         }
         self.entries_changed(now_ns, parent);
         left.nlink = left.nlink.saturating_sub(1);
         left.ctime_ns = now_ns;
         left.generation += 1;
-        Ok(Reply::Mutated {
+        Ok(CommandReply::Mutated {
             attr: Some(left),
             file_id: None,
             existed: false,
@@ -397,8 +398,8 @@ impl State {
         session: SessionId,
         parent: InodeId,
         name: &[u8],
-    ) -> Outcome {
-        let refuse = |code| Self::refuse_name(code, parent, name);
+    ) -> ApplyResult {
+        let refuse = |code| Self::name_error(code, parent, name);
         self.check_new(parent, name)?;
         let entry = self
             .resolve(Some(session), parent, name)
@@ -407,18 +408,19 @@ impl State {
         if self.is_occupied(entry.ino()) {
             return Err(refuse(ErrorCode::NotEmpty));
         }
-        self.drop_dentry(now_ns, parent, name, Reason::Removed);
+        self.drop_dentry(now_ns, parent, name, TrashReason::Removed);
         self.entries_changed(now_ns, parent);
-        Ok(Reply::Done)
+        Ok(CommandReply::Done)
     }
 
-    /// Removes a published name, and also the inode if that was its last name. A directory must be empty.
+    /// Removes a committed name, and also the inode if that was its last name. A directory must be
+    /// empty.
     pub(super) fn drop_dentry(
         &mut self,
         now_ns: i64,
         parent: InodeId,
         name: &[u8],
-        reason: Reason,
+        reason: TrashReason,
     ) {
         let Some((ino, _)) = self.remove_dentry(parent, name) else {
             return;
@@ -427,19 +429,19 @@ impl State {
             self.change_subdirs(parent, -1);
         }
         if self.current_version(ino).is_some() {
-            self.note_origin(ino, parent, name, reason);
+            self.record_origin(ino, parent, name, reason);
         }
         self.drop_name(now_ns, ino);
     }
 
     /// Notes the name that a file is about to lose, if it is its last one.
-    fn note_origin(&mut self, ino: InodeId, parent: InodeId, name: &[u8], reason: Reason) {
+    fn record_origin(&mut self, ino: InodeId, parent: InodeId, name: &[u8], reason: TrashReason) {
         let is_last = self.inodes.get(&ino).is_some_and(|inode| inode.names == 1);
         if is_last && self.keeps_trash() {
             let path = self.path_of_entry(parent, name);
-            self.orphans.insert(
+            self.unlinked_open.insert(
                 ino,
-                Origin {
+                TrashOrigin {
                     parent,
                     path,
                     reason,
@@ -448,34 +450,35 @@ impl State {
         }
     }
 
-    /// Removes the published file that a session had replaced under a reserved name, which it has given up now.
-    /// Otherwise the old file would return.
+    /// Removes the committed file that a session had replaced under a reserved name, which it has
+    /// given up now. Otherwise the old file would return.
     pub(super) fn drop_replaced(
         &mut self,
         now_ns: i64,
         parent: InodeId,
         name: &[u8],
         replaced: Option<InodeId>,
-        reason: Reason,
+        reason: TrashReason,
     ) {
-        // Others may have published another file since.
-        if replaced.is_some() && self.published(parent, name) == replaced {
+        // Others may have committed another file since.
+        if replaced.is_some() && self.committed(parent, name) == replaced {
             self.drop_dentry(now_ns, parent, name, reason);
         }
     }
 
-    /// Takes a name away from all who have reserved it, because something else is moved there. As on a local disk, that
-    /// stays, and the files that lose the name are written on without it. What they publish goes into the trash.
-    pub(super) fn take_name(&mut self, now_ns: i64, parent: InodeId, name: &[u8]) {
+    /// Takes a name away from all who have reserved it, because something else is moved there. As
+    /// on a local disk, that stays, and the files that lose the name are written on without it.
+    /// What they commit goes into the trash.
+    pub(super) fn revoke_reservations(&mut self, now_ns: i64, parent: InodeId, name: &[u8]) {
         let reserved: Vec<_> = self.reserved(parent, name).collect();
         for (session, ino) in reserved {
-            self.note_origin(ino, parent, name, Reason::Replaced);
+            self.record_origin(ino, parent, name, TrashReason::Replaced);
             self.drop_reservation(now_ns, session, ino, parent, name);
         }
     }
 
-    /// Removes a reserved name, and returns the published inode that it has replaced. The unpublished inode stays while
-    /// it is being written.
+    /// Removes a reserved name, and returns the committed inode that it has replaced. The
+    /// uncommitted inode stays while it is being written.
     pub(super) fn drop_reservation(
         &mut self,
         now_ns: i64,
@@ -485,9 +488,9 @@ impl State {
         name: &[u8],
     ) -> Option<InodeId> {
         self.reservations
-            .remove(&(parent, Name::from_slice(name), session));
+            .remove(&(parent, EntryName::from_slice(name), session));
         let names = self
-            .unpublished
+            .uncommitted
             .get_mut(&ino)
             .map(|unpublished| &mut unpublished.names);
         let dropped = names.and_then(|names| {
@@ -508,26 +511,26 @@ impl State {
         self.reap(now_ns, ino);
     }
 
-    /// Removes an inode that nobody is writing, if it has no names or was never published. Its content goes into the
-    /// trash or becomes garbage, so that open readers can continue.
+    /// Removes an inode that nobody is writing, if it has no names or was never committed. Its
+    /// content goes into the trash or becomes garbage, so that open readers can continue.
     pub(super) fn reap(&mut self, now_ns: i64, ino: InodeId) {
         let Some(inode) = self.inodes.get(&ino) else {
             return;
         };
         let is_written = self
-            .pending_by_ino
+            .leases_by_ino
             .range((ino, FileId([0; 16]))..)
             .next()
             .is_some_and(|(i, _)| *i == ino);
-        if is_written || (inode.names > 0 && !self.unpublished.contains_key(&ino)) {
+        if is_written || (inode.names > 0 && !self.uncommitted.contains_key(&ino)) {
             return;
         }
-        let version = match inode.body {
-            Body::File { version } => version,
-            Body::Directory { .. } | Body::Symlink { .. } | Body::Special { .. } => None,
+        let version = match inode.kind {
+            InodeKind::File { version } => version,
+            InodeKind::Directory { .. } | InodeKind::Symlink { .. } | InodeKind::Special { .. } => None,
         };
-        if let Some(unpublished) = self.unpublished.remove(&ino) {
-            for Reserved { parent, name, .. } in unpublished.names {
+        if let Some(unpublished) = self.uncommitted.remove(&ino) {
+            for ReservedName { parent, name, .. } in unpublished.names {
                 // The session that reserved the name may have cached it, also in a listing. Listings stay cached until
                 // the times of the directory change.
                 self.entry_changed(parent, &name);
@@ -537,7 +540,7 @@ impl State {
             }
         }
         self.inode_changed(ino);
-        let origin = self.orphans.remove(&ino);
+        let origin = self.unlinked_open.remove(&ino);
         let Some(inode) = self.inodes.remove(&ino) else {
             return;
         };
@@ -550,69 +553,71 @@ impl State {
         }
     }
 
-    /// Checks that [`State::publish_names`] can publish the reserved names of an inode.
+    /// Checks that [`MetaState::commit_names`] can commit the reserved names of an inode.
     ///
     /// # Errors
-    /// `NotFound` if the directories of all its names are gone; `AlreadyExists` if it is empty and there is no name that
-    /// it may take.
-    pub(super) fn check_publishable(&self, ino: InodeId, is_empty: bool) -> Result<(), Refusal> {
-        let Some(Unpublished { names, .. }) = self.unpublished.get(&ino) else {
+    /// `NotFound` if the directories of all its names are gone; `AlreadyExists` if it is empty and
+    /// there is no name that it may take.
+    pub(super) fn check_committable(&self, ino: InodeId, is_empty: bool) -> Result<(), ApplyError> {
+        let Some(UncommittedInode { names, .. }) = self.uncommitted.get(&ino) else {
             return Ok(());
         };
-        if is_empty && names.iter().all(|reserved| self.is_beaten(reserved)) {
+        if is_empty && names.iter().all(|reserved| self.lost_create_race(reserved)) {
             let message =
-                format!("inode {ino} is empty, and its name is gone or belongs to another file");
-            return Err(Refusal::new(ErrorCode::AlreadyExists, message));
+                format!("cannot commit empty inode {ino}: its name was removed or belongs to another \
+                 file");
+            return Err(ApplyError::new(ErrorCode::AlreadyExists, message));
         }
         match names.first() {
-            Some(Reserved { parent, name, .. })
+            Some(ReservedName { parent, name, .. })
                 if names
                     .iter()
                     .all(|reserved| self.directory(reserved.parent).is_err()) =>
             {
-                Err(Self::refuse_name(ErrorCode::NotFound, *parent, name))
+                Err(Self::name_error(ErrorCode::NotFound, *parent, name))
             }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Refuses if another session has published a file under a reserved name of `ino`.
-    pub(super) fn check_unbeaten(&self, ino: InodeId) -> Result<(), Refusal> {
+    /// Rejects if another session has committed a file under a reserved name of `ino`.
+    pub(super) fn check_create_race(&self, ino: InodeId) -> Result<(), ApplyError> {
         let names = self
-            .unpublished
+            .uncommitted
             .get(&ino)
             .map_or(&[][..], |unpublished| &unpublished.names);
-        match names.iter().find(|reserved| self.is_beaten(reserved)) {
-            Some(Reserved { parent, name, .. }) => {
-                Err(Self::refuse_name(ErrorCode::AlreadyExists, *parent, name))
+        match names.iter().find(|reserved| self.lost_create_race(reserved)) {
+            Some(ReservedName { parent, name, .. }) => {
+                Err(Self::name_error(ErrorCode::AlreadyExists, *parent, name))
             }
             None => Ok(()),
         }
     }
 
-    /// Whether another session has published a file under a reserved name. An empty file must not replace it: its
-    /// program has opened it and found nothing to write, as with `job 2>>errors.log`.
-    fn is_beaten(&self, reserved: &Reserved) -> bool {
-        let published = self.published(reserved.parent, &reserved.name);
+    /// Whether another session has committed a file under a reserved name. An empty file must not
+    /// replace it: its program has opened it and found nothing to write, as with `job
+    /// 2>>errors.log`.
+    fn lost_create_race(&self, reserved: &ReservedName) -> bool {
+        let published = self.committed(reserved.parent, &reserved.name);
         published.is_some() && published != reserved.replaces
     }
 
-    /// Turns the reserved names of an inode into published ones, and replaces what was published there in the meantime.
-    /// [`State::check_publishable`] must have succeeded before.
-    pub(super) fn publish_names(&mut self, now_ns: i64, ino: InodeId, is_empty: bool) {
-        let Some(mut unpublished) = self.unpublished.remove(&ino) else {
+    /// Turns the reserved names of an inode into committed ones, and replaces what was committed
+    /// there in the meantime. [`MetaState::check_committable`] must have succeeded before.
+    pub(super) fn commit_names(&mut self, now_ns: i64, ino: InodeId, is_empty: bool) {
+        let Some(mut unpublished) = self.uncommitted.remove(&ino) else {
             return;
         };
         unpublished.names.sort();
         let mut names = 0;
         for reserved in unpublished.names {
             let may_take =
-                self.directory(reserved.parent).is_ok() && !(is_empty && self.is_beaten(&reserved));
-            let Reserved { parent, name, .. } = reserved;
+                self.directory(reserved.parent).is_ok() && !(is_empty && self.lost_create_race(&reserved));
+            let ReservedName { parent, name, .. } = reserved;
             self.reservations
                 .remove(&(parent, name.clone(), unpublished.session));
             if may_take {
-                self.drop_dentry(now_ns, parent, &name, Reason::Replaced);
+                self.drop_dentry(now_ns, parent, &name, TrashReason::Replaced);
                 self.insert_dentry(parent, name, ino);
                 self.entries_changed(now_ns, parent);
                 names += 1;

@@ -1,4 +1,4 @@
-//! Storage nodes: numbers, names, states.
+//! Registration and liveness of storage nodes.
 
 use std::sync::Arc;
 
@@ -8,10 +8,10 @@ use dfs_common::{
 };
 
 use super::{
-    command::{Outcome, Refusal, Reply},
-    event::Fact,
-    record::{Admin, Counters, Node, Share},
-    state::State,
+    command::{ApplyResult, ApplyError, CommandReply},
+    event::EventKind,
+    record::{AdminState, ClusterCounters, StorageNode, ReplicaClass},
+    state::MetaState,
 };
 
 /// Longest name, address or rack in bytes: a host name has at most 253, plus a port.
@@ -27,42 +27,42 @@ pub(super) struct Registration<'a> {
     pub(super) incarnation: u64,
 }
 
-impl State {
-    pub(super) fn register_node(&mut self, now_ns: i64, asked: &Registration<'_>) -> Outcome {
-        let known = self.nodes_by_uuid.get(&asked.uuid).copied();
-        self.check_registration(known, asked)?;
-        let rivals: Vec<(NodeId, u64)> = self
-            .rivals(known, asked)
+impl MetaState {
+    pub(super) fn register_node(&mut self, now_ns: i64, request: &Registration<'_>) -> ApplyResult {
+        let known = self.nodes_by_uuid.get(&request.uuid).copied();
+        self.check_registration(known, request)?;
+        let conflicting_nodes: Vec<(NodeId, u64)> = self
+            .conflicting_nodes(known, request)
             .map(|node| (node.id, node.chunk_count))
             .collect();
-        for (rival, copies) in rivals {
-            self.change_health(now_ns, rival, NodeLiveness::Dead);
+        for (other, copies) in conflicting_nodes {
+            self.change_health(now_ns, other, NodeLiveness::Dead);
             if known.is_none() {
                 self.event(
                     now_ns,
-                    Fact::NodeWiped {
-                        node: rival,
-                        copies,
+                    EventKind::NodeWiped {
+                        node: other,
+                        replicas: copies,
                     },
                 );
             }
         }
-        let id = known.unwrap_or_else(|| self.add_node(now_ns, asked));
+        let id = known.unwrap_or_else(|| self.add_node(now_ns, request));
         let is_new_process = self
             .node(id)
-            .is_some_and(|node| node.incarnation != asked.incarnation);
+            .is_some_and(|node| node.incarnation != request.incarnation);
         if let Some(node) = self.nodes.get_mut(&id).map(Arc::make_mut) {
-            asked.name.clone_into(&mut node.name);
-            asked.address.clone_into(&mut node.address);
-            asked.rack.clone_into(&mut node.rack);
-            node.capacity_bytes = asked.capacity_bytes;
-            node.incarnation = asked.incarnation;
+            request.name.clone_into(&mut node.name);
+            request.address.clone_into(&mut node.address);
+            request.rack.clone_into(&mut node.rack);
+            node.capacity_bytes = request.capacity_bytes;
+            node.incarnation = request.incarnation;
         }
         if is_new_process || known.is_none() {
-            let address = asked.address.to_owned();
+            let address = request.address.to_owned();
             self.event(
                 now_ns,
-                Fact::NodeRegistered {
+                EventKind::NodeRegistered {
                     node: id,
                     address,
                     created: known.is_none(),
@@ -71,7 +71,7 @@ impl State {
         }
         // The admin state does not change with a restart.
         self.change_health(now_ns, id, NodeLiveness::Alive);
-        Ok(Reply::Node {
+        Ok(CommandReply::Node {
             node: id,
             created: known.is_none(),
         })
@@ -80,70 +80,72 @@ impl State {
     fn check_registration(
         &self,
         known: Option<NodeId>,
-        asked: &Registration<'_>,
-    ) -> Result<(), Refusal> {
-        let texts = [asked.name, asked.address, asked.rack];
-        if asked.uuid.is_zero()
-            || asked.name.is_empty()
-            || asked.address.is_empty()
+        request: &Registration<'_>,
+    ) -> Result<(), ApplyError> {
+        let texts = [request.name, request.address, request.rack];
+        if request.uuid.is_zero()
+            || request.name.is_empty()
+            || request.address.is_empty()
             || texts.iter().any(|text| text.len() > TEXT_MAX)
         {
             let message = format!(
-                "a node needs a uuid, a name and an address, each text at most {TEXT_MAX} bytes"
+                "cannot register the node: a uuid, a name and an address of at most \
+                 {TEXT_MAX} bytes each are required"
             );
-            return Err(Refusal::new(ErrorCode::InvalidArgument, message));
+            return Err(ApplyError::new(ErrorCode::InvalidArgument, message));
         }
         if let Some(node) = known.and_then(|id| self.nodes.get(&id))
             && !node.is_member()
         {
             let message = format!(
-                "storage node {} (number {}) was removed from the cluster for good and cannot come back with this data directory; \
-                 to use the machine again, start it with an empty data directory",
+                "storage node {} (id {}) was removed from the cluster and cannot rejoin with \
+                 this data directory; to reuse the machine, start it with an empty data \
+                 directory",
                 node.name, node.id
             );
-            return Err(Refusal::new(ErrorCode::NotPermitted, message));
+            return Err(ApplyError::new(ErrorCode::NotPermitted, message));
         }
-        if let Some(rival) = self
-            .rivals(known, asked)
-            .find(|node| !may_replace(asked, node))
+        if let Some(other) = self
+            .conflicting_nodes(known, request)
+            .find(|node| !may_replace(request, node))
         {
-            let advice = if rival.address == asked.address {
+            let advice = if other.address == request.address {
                 ""
             } else {
-                "; give this one a name of its own, or wait until the other one is dead (`dfsctl node maintenance NAME \
-                 --end` if it is in maintenance)"
+                "; choose another name, or wait until that node is dead (run `dfsctl node \
+                 maintenance NAME --end` if it is in maintenance)"
             };
             let message = format!(
                 "node {} ({} at {}) is {} and has this name or address{advice}",
-                rival.id,
-                rival.name,
-                rival.address,
-                rival.state()
+                other.id,
+                other.name,
+                other.address,
+                other.state()
             );
-            return Err(Refusal::new(ErrorCode::AlreadyExists, message));
+            return Err(ApplyError::new(ErrorCode::AlreadyExists, message));
         }
         Ok(())
     }
 
     /// Other nodes with the same name or address that have not been removed.
-    fn rivals(
+    fn conflicting_nodes(
         &self,
         known: Option<NodeId>,
-        asked: &Registration<'_>,
-    ) -> impl Iterator<Item = &Node> {
+        request: &Registration<'_>,
+    ) -> impl Iterator<Item = &StorageNode> {
         self.nodes().filter(move |node| {
             Some(node.id) != known
                 && node.is_member()
-                && (node.name == asked.name || node.address == asked.address)
+                && (node.name == request.name || node.address == request.address)
         })
     }
 
-    fn add_node(&mut self, now_ns: i64, asked: &Registration<'_>) -> NodeId {
+    fn add_node(&mut self, now_ns: i64, request: &Registration<'_>) -> NodeId {
         let id = NodeId(self.next_node);
         self.next_node += 1;
-        let node = Node {
+        let node = StorageNode {
             id,
-            uuid: asked.uuid,
+            uuid: request.uuid,
             name: String::new(),
             address: String::new(),
             rack: String::new(),
@@ -153,25 +155,25 @@ impl State {
             since_ns: now_ns,
             chunk_count: 0,
             chunk_bytes: 0,
-            admin: Admin::InService,
+            admin: AdminState::InService,
         };
         self.nodes.insert(id, Arc::new(node));
-        self.nodes_by_uuid.insert(asked.uuid, id);
+        self.nodes_by_uuid.insert(request.uuid, id);
         id
     }
 
-    pub(super) fn deregister_node(&mut self, now_ns: i64, id: NodeId, incarnation: u64) -> Outcome {
+    pub(super) fn deregister_node(&mut self, now_ns: i64, id: NodeId, incarnation: u64) -> ApplyResult {
         let node = self.existing_node(id)?;
         if node.incarnation != incarnation {
-            return Err(Refusal::new(
+            return Err(ApplyError::new(
                 ErrorCode::NodeStateConflict,
-                format!("node {id} was started again meanwhile"),
+                format!("node {id} has restarted in the meantime"),
             ));
         }
         if node.health == NodeLiveness::Alive {
             self.change_health(now_ns, id, NodeLiveness::Suspect);
         }
-        Ok(Reply::Done)
+        Ok(CommandReply::Done)
     }
 
     pub(super) fn set_node_health(
@@ -180,27 +182,27 @@ impl State {
         id: NodeId,
         health: NodeLiveness,
         from: NodeLiveness,
-    ) -> Outcome {
+    ) -> ApplyResult {
         let node = self.existing_node(id)?;
         if !node.is_member() {
-            return Err(Refusal::new(
+            return Err(ApplyError::new(
                 ErrorCode::NotPermitted,
-                format!("node {id} left for good"),
+                format!("node {id} was removed from the cluster"),
             ));
         }
         if node.health != from {
-            return Err(Refusal::new(
+            return Err(ApplyError::new(
                 ErrorCode::NodeStateConflict,
                 format!("node {id} is {}, not {from}", node.health),
             ));
         }
         self.change_health(now_ns, id, health);
-        Ok(Reply::Done)
+        Ok(CommandReply::Done)
     }
 
-    pub(super) fn existing_node(&self, id: NodeId) -> Result<&Node, Refusal> {
+    pub(super) fn existing_node(&self, id: NodeId) -> Result<&StorageNode, ApplyError> {
         self.node(id).ok_or_else(|| {
-            Refusal::new(ErrorCode::NotFound, format!("node {id} is not registered"))
+            ApplyError::new(ErrorCode::NotFound, format!("node {id} is not registered"))
         })
     }
 
@@ -212,50 +214,50 @@ impl State {
         let to = node.state();
         let copies = node.chunk_count;
         if from != to {
-            let (endangered, missing) = self.danger(id);
+            let (endangered, missing) = self.endangered_and_missing(id);
             self.event(
                 now_ns,
-                Fact::NodeState {
+                EventKind::NodeState {
                     node: id,
                     from,
                     to,
-                    copies,
+                    replicas: copies,
                     endangered,
                     missing,
                 },
             );
         }
-        // The maintenance is over: the copies on a dead node are replaced.
+        // The maintenance is over: the replicas on a dead node are replaced.
         if health == NodeLiveness::Dead
             && matches!(
                 self.node(id).map(|node| node.admin),
-                Some(Admin::Maintenance { .. })
+                Some(AdminState::Maintenance { .. })
             )
         {
             self.end_maintenance(now_ns, id, "the node is dead");
         }
     }
 
-    /// Numbers of endangered and missing chunks after a change of node `id`, including those that are at risk on dead
-    /// nodes whose copies are still being recounted.
-    fn danger(&self, id: NodeId) -> (u64, u64) {
-        if self.recounts.contains_key(&id) && self.share(id) != Share::Lost {
-            // It has returned, and its copies still count as lost.
+    /// Numbers of endangered and missing chunks after a change of node `id`, including those that
+    /// are at risk on dead nodes whose replicas are still being recounted.
+    fn endangered_and_missing(&self, id: NodeId) -> (u64, u64) {
+        if self.reclassifications.contains_key(&id) && self.replica_class(id) != ReplicaClass::Lost {
+            // It has returned, and its replicas still count as lost.
             return (0, 0);
         }
-        let Counters {
+        let ClusterCounters {
             mut endangered,
             mut missing,
             ..
         } = self.counters;
         for node in self
-            .recounts
+            .reclassifications
             .keys()
-            .filter(|node| self.share(**node) == Share::Lost)
+            .filter(|node| self.replica_class(**node) == ReplicaClass::Lost)
         {
             let risk = self.risks.get(node).copied().unwrap_or_default();
             missing += risk.lost.chunks;
-            // Where only one copy is wanted, no chunk counts as endangered.
+            // Where only one replica is wanted, no chunk counts as endangered.
             if self.settings.replication > 1 {
                 endangered = (endangered + risk.endangered.chunks).saturating_sub(risk.lost.chunks);
             }
@@ -263,31 +265,31 @@ impl State {
         (endangered, missing)
     }
 
-    /// Changes the health or admin state of a node, and recounts or forgets its copies if necessary. Returns its
-    /// previous state.
+    /// Changes the health or admin state of a node, and recounts or forgets its replicas if
+    /// necessary. Returns its previous state.
     pub(super) fn change_node(
         &mut self,
         now_ns: i64,
         id: NodeId,
-        change: impl FnOnce(&mut Node),
+        change: impl FnOnce(&mut StorageNode),
     ) -> Option<NodeState> {
         let node = self.nodes.get_mut(&id).map(Arc::make_mut)?;
         let from = node.state();
-        let before = node.share();
+        let before = node.replica_class();
         change(node);
         let to = node.state();
-        let after = node.share();
+        let after = node.replica_class();
         if from != to {
             node.since_ns = now_ns;
         }
-        // The copies on a removed node are forgotten, even if they did not count before.
+        // The replicas on a removed node are forgotten, even if they did not count before.
         if before != after || to == NodeState::Decommissioned {
-            self.start_recount(id, before);
+            self.start_reclassification(id, before);
         }
         Some(from)
     }
 
-    /// Counts a copy that was added to a node's records (`more`) or removed from them.
+    /// Counts a replica that was added to a node's records (`more`) or removed from them.
     pub(super) fn count_on_node(&mut self, id: NodeId, length: u32, more: bool) {
         let Some(node) = self.nodes.get_mut(&id).map(Arc::make_mut) else {
             return;
@@ -304,12 +306,12 @@ impl State {
 
 /// Whether a node that registers may take the place of a `rival`, which is dead from then on.
 ///
-/// Only one process can listen at an address, so a silent node there has been replaced. Elsewhere it may only restart,
-/// or be in maintenance, and the new node has its name by mistake.
-fn may_replace(asked: &Registration<'_>, rival: &Node) -> bool {
-    match rival.health {
+/// Only one process can listen at an address, so an unresponsive node there has been replaced.
+/// Elsewhere it may only restart, or be in maintenance, and the new node has its name by mistake.
+fn may_replace(request: &Registration<'_>, other: &StorageNode) -> bool {
+    match other.health {
         NodeLiveness::Alive => false,
-        NodeLiveness::Suspect => rival.address == asked.address,
+        NodeLiveness::Suspect => other.address == request.address,
         NodeLiveness::Dead => true,
     }
 }

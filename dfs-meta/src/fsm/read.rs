@@ -1,4 +1,4 @@
-//! Queries of the RPC layer and the planners. They visit no more than they return, unless documented otherwise.
+//! Read-only queries. Their cost is proportional to the result unless documented otherwise.
 
 use std::ops::Bound;
 
@@ -8,13 +8,13 @@ use dfs_common::{
 };
 
 use super::{
-    command::{RepairLimits, Settings},
-    name::{EntryRef, Name},
-    record::{Body, Chunk, Counters, DoomedOn, Node, Pending, Session},
-    state::State,
+    command::{RepairLimits, ClusterSettings},
+    name::{EntryRef, EntryName},
+    record::{InodeKind, ChunkRecord, ClusterCounters, PendingDeleteStats, StorageNode, WriteLease, SessionRecord},
+    state::MetaState,
 };
 
-/// Most entries in one page of a directory: with attributes about 1 MiB on the wire.
+/// Maximum number of entries in one page of a directory: with attributes about 1 MiB on the wire.
 pub const READDIR_MAX: usize = 4096;
 
 /// One entry of a directory.
@@ -40,14 +40,14 @@ pub struct DirPage {
 /// Layout of a version and attributes of its file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileLayout {
-    /// Attributes of the inode that the version was published for; `None` if the inode is gone.
+    /// Attributes of the inode that the version was committed for; `None` if the inode is gone.
     pub attr: Option<Attr>,
     /// The layout.
     pub layout: Layout,
 }
 
 /// The cluster.
-impl State {
+impl MetaState {
     /// Id of the cluster; `None` until `InitCluster` has been applied.
     #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
@@ -56,7 +56,7 @@ impl State {
 
     /// Settings of the cluster.
     #[must_use]
-    pub fn settings(&self) -> Settings {
+    pub fn settings(&self) -> ClusterSettings {
         self.settings
     }
 
@@ -66,26 +66,26 @@ impl State {
         self.repair_limits
     }
 
-    /// All figures, O(1).
+    /// Returns the cluster-wide counters in O(1).
     #[must_use]
-    pub fn counters(&self) -> Counters {
-        Counters {
+    pub fn counters(&self) -> ClusterCounters {
+        ClusterCounters {
             inodes: self.inodes.len() as u64,
             sessions: self.sessions.len() as u64,
-            pending: self.pending.len() as u64,
+            write_leases: self.write_leases.len() as u64,
             versions: self.versions.len() as u64,
             trash_versions: self.trash.len() as u64,
             garbage_versions: self.garbage.len() as u64,
-            doomed_copies: self.doomed.len() as u64,
+            pending_deletes: self.pending_deletes.len() as u64,
             ..self.counters
         }
     }
 }
 
 /// The namespace.
-impl State {
-    /// Attributes of an entry. A reserved name is visible only to its own session; the others see what is published
-    /// there. `.` and `..` are supported.
+impl MetaState {
+    /// Attributes of an entry. A reserved name is visible only to its own session; the others see
+    /// what is committed there. `.` and `..` are supported.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NameTooLong`, `InvalidArgument`.
@@ -96,9 +96,9 @@ impl State {
         name: &[u8],
     ) -> Result<Attr, ErrorCode> {
         let directory = self.directory(parent)?;
-        let ino = match (name, &directory.body) {
+        let ino = match (name, &directory.kind) {
             (b".", _) => parent,
-            (b"..", Body::Directory { parent, .. }) => *parent,
+            (b"..", InodeKind::Directory { parent, .. }) => *parent,
             _ => {
                 dfs_common::name::check(name)?;
                 self.resolve(session, parent, name)
@@ -112,14 +112,14 @@ impl State {
     /// Attributes of an inode.
     ///
     /// # Errors
-    /// `NotFound`, also for an inode that another session has not published yet.
+    /// `NotFound`, also for an inode that another session has not committed yet.
     pub fn getattr(&self, session: Option<SessionId>, ino: InodeId) -> Result<Attr, ErrorCode> {
         let inode = self.visible(session, ino)?;
         Ok(self.attr_of(ino, inode))
     }
 
-    /// Returns up to `limit` entries (at most [`READDIR_MAX`]) after the name `after`, or from the start if it is
-    /// empty. Includes the session's own unpublished entries, but not `.` and `..`.
+    /// Returns up to `limit` entries (at most [`READDIR_MAX`]) after the name `after`, or from the
+    /// start if it is empty. Includes the session's own uncommitted entries, but not `.` and `..`.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`.
@@ -130,9 +130,9 @@ impl State {
         after: &[u8],
         limit: usize,
     ) -> Result<DirPage, ErrorCode> {
-        let parent = match self.directory(ino)?.body {
-            Body::Directory { parent, .. } => parent,
-            Body::File { .. } | Body::Symlink { .. } | Body::Special { .. } => {
+        let parent = match self.directory(ino)?.kind {
+            InodeKind::Directory { parent, .. } => parent,
+            InodeKind::File { .. } | InodeKind::Symlink { .. } | InodeKind::Special { .. } => {
                 return Err(ErrorCode::NotDirectory);
             }
         };
@@ -145,7 +145,8 @@ impl State {
                 (None, None) => break true,
                 _ if entries.len() == limit => break false,
                 (Some((a, _)), Some((b, _))) if a == b => {
-                    // A reservation of this session hides an entry that another one has published under the same name.
+                    // A reservation of this session hides an entry that another one has committed
+                    // under the same name.
                     published.next();
                     continue;
                 }
@@ -193,11 +194,11 @@ impl State {
         after: &[u8],
     ) -> impl Iterator<Item = (&'a [u8], InodeId)> + use<'a> {
         let start = match after {
-            [] => Bound::Included((ino, Name::from_slice(b""), SessionId(0))),
-            after => Bound::Excluded((ino, Name::from_slice(after), SessionId(u64::MAX))),
+            [] => Bound::Included((ino, EntryName::from_slice(b""), SessionId(0))),
+            after => Bound::Excluded((ino, EntryName::from_slice(after), SessionId(u64::MAX))),
         };
         self.reservations
-            .range::<_, (InodeId, Name, SessionId)>((start, Bound::Unbounded))
+            .range::<_, (InodeId, EntryName, SessionId)>((start, Bound::Unbounded))
             .take_while(move |((parent, _, _), _)| *parent == ino)
             .filter(move |((_, _, owner), _)| Some(*owner) == session)
             .map(|((_, name, _), child)| (name.as_slice(), *child))
@@ -208,9 +209,9 @@ impl State {
     /// # Errors
     /// `NotFound`; `InvalidArgument` if it is not a symbolic link.
     pub fn readlink(&self, ino: InodeId) -> Result<Vec<u8>, ErrorCode> {
-        match &self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?.body {
-            Body::Symlink { target } => Ok(target.to_vec()),
-            Body::File { .. } | Body::Directory { .. } | Body::Special { .. } => {
+        match &self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?.kind {
+            InodeKind::Symlink { target } => Ok(target.to_vec()),
+            InodeKind::File { .. } | InodeKind::Directory { .. } | InodeKind::Special { .. } => {
                 Err(ErrorCode::InvalidArgument)
             }
         }
@@ -245,16 +246,16 @@ impl State {
 }
 
 /// Versions.
-impl State {
+impl MetaState {
     /// Layout of a file's current version.
     ///
     /// # Errors
     /// `NotFound` if the inode does not exist or has no version yet; `IsDirectory`; `InvalidArgument` for other kinds.
     pub fn layout(&self, ino: InodeId) -> Result<FileLayout, ErrorCode> {
-        match self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?.body {
-            Body::File { version } => self.layout_of(version.ok_or(ErrorCode::NotFound)?),
-            Body::Directory { .. } => Err(ErrorCode::IsDirectory),
-            Body::Symlink { .. } | Body::Special { .. } => Err(ErrorCode::InvalidArgument),
+        match self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?.kind {
+            InodeKind::File { version } => self.layout_of(version.ok_or(ErrorCode::NotFound)?),
+            InodeKind::Directory { .. } => Err(ErrorCode::IsDirectory),
+            InodeKind::Symlink { .. } | InodeKind::Special { .. } => Err(ErrorCode::InvalidArgument),
         }
     }
 
@@ -295,35 +296,37 @@ impl State {
             .map_or(0, |version| version.chunks.len() as u64)
     }
 
-    /// Pending versions of a session.
-    pub fn pending_of(&self, session: SessionId) -> impl Iterator<Item = FileId> + '_ {
+    /// Write leases of a session.
+    pub fn leases_of(&self, session: SessionId) -> impl Iterator<Item = FileId> + '_ {
         let from = (session, FileId([0; 16]));
         let of_it = self
-            .pending_by_session
+            .leases_by_session
             .range(from..)
             .take_while(move |(owner, _)| *owner == session);
         of_it.map(|(_, file)| *file)
     }
 
-    /// A pending version.
+    /// A write lease.
     #[must_use]
-    pub fn pending(&self, file_id: FileId) -> Option<&Pending> {
-        self.pending.get(&file_id)
+    pub fn write_lease(&self, file_id: FileId) -> Option<&WriteLease> {
+        self.write_leases.get(&file_id)
     }
 
-    /// When the oldest pending version was opened, in nanoseconds since the Unix epoch. Visits all pending versions.
+    /// When the oldest write lease was opened, in nanoseconds since the Unix epoch. Visits all
+    /// write leases.
     #[must_use]
-    pub fn oldest_pending_ns(&self) -> Option<i64> {
-        self.pending.values().map(|pending| pending.opened_ns).min()
+    pub fn oldest_lease_ns(&self) -> Option<i64> {
+        self.write_leases.values().map(|pending| pending.opened_ns).min()
     }
 
-    /// Chunks that only this pending version holds, with their nodes. They are left behind when it ends.
+    /// Returns the replicas of the staged chunks that only this write lease references. They become
+    /// orphans if it is abandoned.
     #[must_use]
-    pub fn held_by(&self, file_id: FileId) -> Vec<(NodeId, ChunkId, FileId)> {
+    pub fn staged_by(&self, file_id: FileId) -> Vec<(NodeId, ChunkId, FileId)> {
         let held = self
-            .pending
+            .write_leases
             .get(&file_id)
-            .map(|pending| pending.held.iter());
+            .map(|pending| pending.staged.iter());
         let only = held
             .into_iter()
             .flatten()
@@ -333,22 +336,22 @@ impl State {
             .collect()
     }
 
-    /// Like [`State::held_by`], for all pending versions of a session.
+    /// Like [`MetaState::staged_by`], for all write leases of a session.
     #[must_use]
-    pub fn held_by_session(&self, session: SessionId) -> Vec<(NodeId, ChunkId, FileId)> {
-        let files = self.pending_by_session.range((session, FileId([0; 16]))..);
+    pub fn staged_by_session(&self, session: SessionId) -> Vec<(NodeId, ChunkId, FileId)> {
+        let files = self.leases_by_session.range((session, FileId([0; 16]))..);
         files
             .take_while(|(of, _)| *of == session)
-            .flat_map(|(_, file)| self.held_by(*file))
+            .flat_map(|(_, file)| self.staged_by(*file))
             .collect()
     }
 
-    /// Pending versions of a file.
-    pub fn writers_of(&self, ino: InodeId) -> impl Iterator<Item = (FileId, &Pending)> + '_ {
-        self.pending_by_ino
+    /// Write leases of a file.
+    pub fn writers_of(&self, ino: InodeId) -> impl Iterator<Item = (FileId, &WriteLease)> + '_ {
+        self.leases_by_ino
             .range((ino, FileId([0; 16]))..)
             .take_while(move |(of, _)| *of == ino)
-            .filter_map(|(_, id)| Some((*id, self.pending.get(id)?)))
+            .filter_map(|(_, id)| Some((*id, self.write_leases.get(id)?)))
     }
 
     /// Garbage versions, each with the time when it became garbage (nanoseconds), oldest first.
@@ -358,15 +361,15 @@ impl State {
 }
 
 /// Chunks.
-impl State {
+impl MetaState {
     /// A referenced chunk.
     #[must_use]
-    pub fn chunk(&self, id: ChunkId) -> Option<&Chunk> {
+    pub fn chunk(&self, id: ChunkId) -> Option<&ChunkRecord> {
         self.chunks.get(&id)
     }
 
     /// All referenced chunks after `after`, sorted.
-    pub fn chunks(&self, after: Option<ChunkId>) -> impl Iterator<Item = (ChunkId, &Chunk)> + '_ {
+    pub fn chunks(&self, after: Option<ChunkId>) -> impl Iterator<Item = (ChunkId, &ChunkRecord)> + '_ {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.chunks
             .range::<_, ChunkId>((start, Bound::Unbounded))
@@ -386,9 +389,10 @@ impl State {
         })
     }
 
-    /// Chunks of files, trash and garbage with fewer copies than wanted, not counting those on draining nodes. Returned
-    /// as (live copies, chunk) and sorted, so chunks without a live copy come first. Pass the last pair as `after` to
-    /// continue, or `Some((0, ChunkId([0xff; 32])))` to skip chunks without a live copy.
+    /// Chunks of files, trash and garbage with fewer replicas than the replication factor, not
+    /// counting those on draining nodes. Returned as (live replicas, chunk) and sorted, so chunks
+    /// without a live replica come first. Pass the last pair as `after` to continue, or `Some((0,
+    /// ChunkId([0xff; 32])))` to skip chunks without a live replica.
     pub fn under_replicated(
         &self,
         after: Option<(u32, ChunkId)>,
@@ -399,14 +403,14 @@ impl State {
             .copied()
     }
 
-    /// Number of chunks that [`State::under_replicated`] returns.
+    /// Number of chunks that [`MetaState::under_replicated`] returns.
     #[must_use]
     pub fn under_replicated_count(&self) -> usize {
         self.under_replicated.len()
     }
 
-    /// Chunks of files, trash and garbage with more copies than wanted, not counting those on draining nodes. Sorted,
-    /// starting after `after`.
+    /// Chunks of files, trash and garbage with more replicas than the replication factor, not
+    /// counting those on draining nodes. Sorted, starting after `after`.
     pub fn over_replicated(&self, after: Option<ChunkId>) -> impl Iterator<Item = ChunkId> + '_ {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.over_replicated
@@ -414,11 +418,11 @@ impl State {
             .copied()
     }
 
-    /// Bytes of live copies beyond the wanted number, estimated from `sample` chunks. Ids are hashes, so the first ones
-    /// are as good as any.
+    /// Bytes of live replicas beyond the replication factor, estimated from `sample` chunks. Ids
+    /// are hashes, so the first ones are as good as any.
     #[must_use]
-    pub fn surplus_bytes(&self, sample: usize) -> u64 {
-        let surplus = |chunk: &Chunk| {
+    pub fn excess_bytes(&self, sample: usize) -> u64 {
+        let surplus = |chunk: &ChunkRecord| {
             let copies = chunk.counted().saturating_sub(self.settings.replication);
             u64::from(copies) * u64::from(chunk.length)
         };
@@ -433,47 +437,47 @@ impl State {
         (bytes / u64::max(count, 1)).saturating_mul(self.over_replicated.len() as u64)
     }
 
-    /// Chunks that a node has to delete, sorted, with their length in bytes, or 0 if it is unknown.
-    pub fn doomed(&self, node: NodeId) -> impl Iterator<Item = (ChunkId, u32)> + '_ {
-        self.doomed
+    /// Returns the pending deletes of a node, sorted, each with its length in bytes (0 if unknown).
+    pub fn pending_deletes(&self, node: NodeId) -> impl Iterator<Item = (ChunkId, u32)> + '_ {
+        self.pending_deletes
             .range((node, ChunkId([0; 32]))..)
             .take_while(move |((holder, _), _)| *holder == node)
             .map(|((_, chunk), length)| (*chunk, *length))
     }
 
-    /// Whether a node has to delete a chunk.
+    /// Returns whether a replica is pending deletion.
     #[must_use]
-    pub fn is_doomed(&self, node: NodeId, chunk: ChunkId) -> bool {
-        self.doomed.contains_key(&(node, chunk))
+    pub fn is_pending_delete(&self, node: NodeId, chunk: ChunkId) -> bool {
+        self.pending_deletes.contains_key(&(node, chunk))
     }
 
-    /// Nodes that have copies to delete, with the number and size of these copies.
-    pub fn doomed_on(&self) -> impl Iterator<Item = (NodeId, DoomedOn)> + '_ {
-        self.doomed_on.iter().map(|(node, on)| (*node, *on))
+    /// Returns the pending delete totals of each node that has any.
+    pub fn pending_delete_stats(&self) -> impl Iterator<Item = (NodeId, PendingDeleteStats)> + '_ {
+        self.pending_delete_stats.iter().map(|(node, on)| (*node, *on))
     }
 }
 
 /// Nodes and sessions.
-impl State {
+impl MetaState {
     /// All storage nodes, sorted by number, including decommissioned ones.
-    pub fn nodes(&self) -> impl Iterator<Item = &Node> + '_ {
+    pub fn nodes(&self) -> impl Iterator<Item = &StorageNode> + '_ {
         self.nodes.values().map(AsRef::as_ref)
     }
 
     /// A storage node.
     #[must_use]
-    pub fn node(&self, id: NodeId) -> Option<&Node> {
+    pub fn node(&self, id: NodeId) -> Option<&StorageNode> {
         self.nodes.get(&id).map(AsRef::as_ref)
     }
 
     /// All sessions, sorted by number.
-    pub fn sessions(&self) -> impl Iterator<Item = &Session> + '_ {
+    pub fn sessions(&self) -> impl Iterator<Item = &SessionRecord> + '_ {
         self.sessions.values().map(AsRef::as_ref)
     }
 
     /// A session.
     #[must_use]
-    pub fn session(&self, id: SessionId) -> Option<&Session> {
+    pub fn session(&self, id: SessionId) -> Option<&SessionRecord> {
         self.sessions.get(&id).map(AsRef::as_ref)
     }
 }

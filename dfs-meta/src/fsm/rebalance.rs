@@ -1,9 +1,9 @@
-//! Records whether a rebalance is running, so that the next leader continues it. Which chunks to move is decided by the
-//! leader, in memory only.
+//! The replicated state of the rebalancer, which lets a new leader resume it. The choice of chunks
+//! is soft state of the leader.
 
 use serde::{Deserialize, Serialize};
 
-use super::{command::Reply, event::Fact, state::State};
+use super::{command::CommandReply, event::EventKind, state::MetaState};
 
 /// A change of the rebalance.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -12,14 +12,14 @@ pub enum RebalanceChange {
     Start,
     /// End it. `why` is empty if it is complete. Has no effect if none is running.
     End {
-        /// The reason in words.
-        why: String,
+        /// Human-readable reason.
+        reason: String,
     },
 }
 
 /// The running rebalance, or the last one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Rebalance {
+pub struct RebalanceState {
     /// Whether it still runs.
     pub running: bool,
     /// When it began, the leader's clock in nanoseconds since the Unix epoch; 0 if there never was one.
@@ -32,41 +32,41 @@ pub struct Rebalance {
     pub bytes: u64,
 }
 
-impl State {
-    pub(super) fn change_rebalance(&mut self, now_ns: i64, change: &RebalanceChange) -> Reply {
+impl MetaState {
+    pub(super) fn change_rebalance(&mut self, now_ns: i64, change: &RebalanceChange) -> CommandReply {
         match (change, self.rebalance.running) {
             (RebalanceChange::Start, true) | (RebalanceChange::End { .. }, false) => {}
             (RebalanceChange::Start, false) => {
-                self.rebalance = Rebalance {
+                self.rebalance = RebalanceState {
                     running: true,
                     started_ns: now_ns,
-                    ..Rebalance::default()
+                    ..RebalanceState::default()
                 };
-                self.event(now_ns, Fact::RebalanceStarted {});
+                self.event(now_ns, EventKind::RebalanceStarted {});
             }
-            (RebalanceChange::End { why }, true) => {
+            (RebalanceChange::End { reason }, true) => {
                 self.rebalance.running = false;
                 self.rebalance.ended_ns = now_ns;
-                let Rebalance { chunks, bytes, .. } = self.rebalance;
+                let RebalanceState { chunks, bytes, .. } = self.rebalance;
                 self.event(
                     now_ns,
-                    match why.as_str() {
-                        "" => Fact::RebalanceDone { chunks, bytes },
-                        why => Fact::RebalanceStopped {
+                    match reason.as_str() {
+                        "" => EventKind::RebalanceDone { chunks, bytes },
+                        reason => EventKind::RebalanceStopped {
                             chunks,
                             bytes,
-                            reason: why.to_owned(),
+                            reason: reason.to_owned(),
                         },
                     },
                 );
             }
         }
-        Reply::Done
+        CommandReply::Done
     }
 
     /// Adds the progress that the leader has reported.
-    pub(super) fn note_moved(&mut self, fact: &Fact) {
-        if let Fact::RebalanceProgress { chunks, bytes, .. } = fact
+    pub(super) fn record_rebalance_progress(&mut self, kind: &EventKind) {
+        if let EventKind::RebalanceProgress { chunks, bytes, .. } = kind
             && self.rebalance.running
         {
             self.rebalance.chunks = self.rebalance.chunks.saturating_add(*chunks);
@@ -76,7 +76,7 @@ impl State {
 
     /// The running rebalance, or the last one.
     #[must_use]
-    pub fn rebalance(&self) -> Rebalance {
+    pub fn rebalance(&self) -> RebalanceState {
         self.rebalance
     }
 }

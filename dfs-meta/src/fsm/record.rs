@@ -1,4 +1,4 @@
-//! The records that the state consists of.
+//! The record types of the state.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,11 +10,11 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    command::Outcome,
-    holders::Holders,
-    name::{Entry, Name},
-    risk::Figure,
-    slots::Slots,
+    command::ApplyResult,
+    holders::ReplicaSet,
+    name::{Entry, EntryName},
+    risk::ChunkTotals,
+    slots::ChunkMap,
     version::VersionState,
 };
 
@@ -27,8 +27,8 @@ pub(super) type Xattrs = Option<Arc<BTreeMap<Vec<u8>, Vec<u8>>>>;
 
 /// The kind of an inode, with the data that only this kind has.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Body {
-    /// Regular file; no version before its first publication.
+pub(super) enum InodeKind {
+    /// Regular file; no version before its first commit.
     File { version: Option<FileId> },
     /// Directory. The root is its own parent.
     Directory { parent: InodeId, subdirs: u32 },
@@ -38,11 +38,11 @@ pub(super) enum Body {
     Special { kind: FileKind, rdev: u32 },
 }
 
-/// An inode. `names` counts dentries, or reservations while it is unpublished; 0 means that it is unlinked, but still
-/// being written.
+/// An inode. `names` counts dentries, or reservations while it is uncommitted; 0 means that it is
+/// unlinked, but still being written.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Inode {
-    pub(super) body: Body,
+    pub(super) kind: InodeKind,
     pub(super) mode: u32,
     pub(super) uid: u32,
     pub(super) gid: u32,
@@ -52,30 +52,31 @@ pub(super) struct Inode {
     pub(super) ctime_ns: i64,
     pub(super) generation: u64,
     pub(super) xattrs: Xattrs,
-    /// Index: its published name if it has exactly one.
+    /// Index: its committed name if it has exactly one.
     #[serde(skip)]
     pub(super) place: Option<Entry>,
 }
 
-/// An inode that only its own session sees, because it has not been published yet.
+/// An inode that only its own session sees, because it has not been committed yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Unpublished {
+pub(super) struct UncommittedInode {
     pub(super) session: SessionId,
     /// Reserved names in the order of their creation; empty if all were unlinked or taken away.
-    pub(super) names: Vec<Reserved>,
+    pub(super) names: Vec<ReservedName>,
 }
 
-/// A name of an unpublished inode.
+/// A name of an uncommitted inode.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Reserved {
+pub(super) struct ReservedName {
     pub(super) parent: InodeId,
-    pub(super) name: Name,
-    /// The published inode that the session has replaced by a rename to this name. Others see it until the new file is
-    /// published, but it also goes when the session removes the name or moves it away.
+    pub(super) name: EntryName,
+    /// The committed inode that the session has replaced by a rename to this name. Others see it
+    /// until the new file is committed, but it also goes when the session removes the name or moves
+    /// it away.
     pub(super) replaces: Option<InodeId>,
 }
 
-impl Reserved {
+impl ReservedName {
     pub(super) fn is_at(&self, parent: InodeId, name: &[u8]) -> bool {
         (self.parent, self.name.as_slice()) == (parent, name)
     }
@@ -83,20 +84,20 @@ impl Reserved {
 
 /// Content of a file, immutable.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Version {
-    /// Inode it was published for.
+pub(super) struct FileVersion {
+    /// Inode it was committed for.
     pub(super) ino: InodeId,
     pub(super) size: u64,
     pub(super) chunk_size: u32,
     /// When it became current, seconds since the Unix epoch.
-    pub(super) published_s: u32,
+    pub(super) committed_s: u32,
     /// The chunk of each slot.
-    pub(super) chunks: Slots,
+    pub(super) chunks: ChunkMap,
 }
 
 /// Why content is in the trash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Reason {
+pub enum TrashReason {
     /// Its last name was removed.
     Removed,
     /// Its name was given to another file, or it was overwritten.
@@ -105,23 +106,23 @@ pub enum Reason {
 
 /// The last location of content that lost its name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Origin {
+pub(super) struct TrashOrigin {
     pub(super) parent: InodeId,
     pub(super) path: Arc<[u8]>,
-    pub(super) reason: Reason,
+    pub(super) reason: TrashReason,
 }
 
 /// An entry of the trash, with everything that is needed to restore the version as a file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Trashed {
-    /// Inode it was published for.
+pub struct TrashEntry {
+    /// Inode it was committed for.
     pub ino: InodeId,
     /// Directory it was in.
     pub parent: InodeId,
     /// Path it had there.
     pub path: Arc<[u8]>,
     /// Why it is in the trash.
-    pub reason: Reason,
+    pub reason: TrashReason,
     /// When it entered the trash, in nanoseconds.
     pub at_ns: i64,
     /// Permission bits.
@@ -140,79 +141,79 @@ pub struct Trashed {
     pub(super) xattrs: Xattrs,
 }
 
-/// Copies that their nodes still have to delete.
+/// Totals of the pending deletes of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct DoomedOn {
-    /// Number of copies.
-    pub copies: u64,
-    /// Their bytes, as far as they are known. The length of a chunk that was never recorded is not.
+pub struct PendingDeleteStats {
+    /// Number of replicas.
+    pub replicas: u64,
+    /// Their size in bytes. Orphan chunks, whose length is unknown, count as 0.
     pub bytes: u64,
 }
 
-/// A version that is being written.
+/// A write lease: a session's right to stage chunks for a file and to commit them.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Pending {
+pub struct WriteLease {
     /// Session of the writer.
     pub session: SessionId,
     /// The file that is being written.
     pub ino: InodeId,
     /// Chunk size in bytes.
     pub chunk_size: u32,
-    /// How often it was published.
-    pub publications: u64,
+    /// Number of commits so far.
+    pub commits: u64,
     /// When it was opened, nanoseconds.
     pub opened_ns: i64,
-    /// Chunks that primaries reported for it, but that no publication of it has listed yet. Each of them has a
-    /// reference because of this.
-    pub(super) held: OrdSet<ChunkId>,
+    /// Staged chunks: acknowledged by primaries, but not committed yet. Each holds a reference.
+    pub(super) staged: OrdSet<ChunkId>,
 }
 
-impl Pending {
-    /// Number of chunks that were reported for it, but that no publication of it has listed yet.
+impl WriteLease {
+    /// Returns the number of staged chunks.
     #[must_use]
-    pub fn held_count(&self) -> u64 {
-        self.held.len() as u64
+    pub fn staged_count(&self) -> u64 {
+        self.staged.len() as u64
     }
 }
 
-/// A referenced chunk.
+/// The record of a referenced chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Chunk {
+pub struct ChunkRecord {
     /// Length in bytes.
     pub length: u32,
     /// SHA-256 of the bytes.
     pub sha256: [u8; 32],
     /// All nodes that hold it, whatever their state, in ascending order.
-    pub replicas: Holders,
-    /// Number of live copies.
+    pub replicas: ReplicaSet,
+    /// Number of live replicas.
     pub(super) live: u16,
-    /// Number of live copies on draining nodes.
-    pub(super) leaving: u16,
+    /// Number of live replicas on draining nodes.
+    pub(super) draining: u16,
     /// Slots of current versions that list it. Versions share pages of slots, which count once: see `slots`.
-    pub(super) published: u32,
+    pub(super) current: u32,
     /// Slots of versions in the trash that list it.
     pub(super) trashed: u32,
     /// Slots of garbage versions that list it.
     pub(super) garbage: u32,
-    /// Pending versions that hold it.
-    pub(super) held: u32,
+    /// Write leases that have staged it.
+    pub(super) staged: u32,
 }
 
-impl Chunk {
-    /// Number of live copies.
+impl ChunkRecord {
+    /// Number of live replicas.
     #[must_use]
     pub fn live(&self) -> u32 {
         self.live.into()
     }
 
-    /// Number of live copies, not counting those on draining nodes. This is compared with the wanted number.
+    /// Returns the number of live replicas on non-draining nodes, which is compared with the
+    /// replication factor.
     #[must_use]
     pub fn counted(&self) -> u32 {
-        self.live.saturating_sub(self.leaving).into()
+        self.live.saturating_sub(self.draining).into()
     }
 
-    /// Adds (`more`) or removes a copy that counts like this.
-    pub(super) fn count_copy(&mut self, share: Share, more: bool) {
+    /// Adds (`more`) or removes a replica that counts like this.
+    pub(super) fn count_replica(&mut self, class: ReplicaClass, more: bool) {
         let change = |figure: &mut u16| {
             *figure = if more {
                 figure.saturating_add(1)
@@ -220,12 +221,12 @@ impl Chunk {
                 figure.saturating_sub(1)
             }
         };
-        match share {
-            Share::Lost => {}
-            Share::Counted => change(&mut self.live),
-            Share::Leaving => {
+        match class {
+            ReplicaClass::Lost => {}
+            ReplicaClass::Counted => change(&mut self.live),
+            ReplicaClass::Draining => {
                 change(&mut self.live);
-                change(&mut self.leaving);
+                change(&mut self.draining);
             }
         }
     }
@@ -233,23 +234,24 @@ impl Chunk {
     /// Number of all references.
     #[must_use]
     pub fn refs(&self) -> u64 {
-        u64::from(self.published)
+        u64::from(self.current)
             + u64::from(self.trashed)
             + u64::from(self.garbage)
-            + u64::from(self.held)
+            + u64::from(self.staged)
     }
 
-    /// Whether a published version lists it, even if that version is in the trash or garbage now. If so, a writer was
-    /// told that the chunk is safe, and it must have all its copies: programs may have garbage open for weeks.
+    /// Returns whether any version references the chunk, even one in the trash or garbage. Such a
+    /// chunk was acknowledged to a writer and must stay fully replicated, because applications may
+    /// keep garbage open for weeks.
     #[must_use]
     pub fn is_acknowledged(&self) -> bool {
-        self.refs() > u64::from(self.held)
+        self.refs() > u64::from(self.staged)
     }
 
     /// The number of slots that list it in versions of this state.
     pub(super) fn slots_mut(&mut self, version_state: VersionState) -> &mut u32 {
         match version_state {
-            VersionState::Current => &mut self.published,
+            VersionState::Current => &mut self.current,
             VersionState::Trashed => &mut self.trashed,
             VersionState::Garbage => &mut self.garbage,
         }
@@ -257,26 +259,26 @@ impl Chunk {
 
     /// Whether a current version lists it.
     #[must_use]
-    pub fn is_published(&self) -> bool {
-        self.published > 0
+    pub fn is_current(&self) -> bool {
+        self.current > 0
     }
 
     /// Whether it is kept only for the trash.
     #[must_use]
     pub fn is_trash(&self) -> bool {
-        self.published == 0 && self.held == 0 && self.trashed > 0
+        self.current == 0 && self.staged == 0 && self.trashed > 0
     }
 
     /// Whether only garbage lists it.
     #[must_use]
     pub fn is_garbage(&self) -> bool {
-        self.published == 0 && self.held == 0 && self.trashed == 0 && self.garbage > 0
+        self.current == 0 && self.staged == 0 && self.trashed == 0 && self.garbage > 0
     }
 }
 
 /// A storage node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Node {
+pub struct StorageNode {
     /// Its number.
     pub id: NodeId,
     /// Its identity, stored in its data directory.
@@ -293,95 +295,96 @@ pub struct Node {
     pub incarnation: u64,
     /// Its health according to the failure detector.
     pub health: NodeLiveness,
-    /// When [`Node::state`] last changed, in nanoseconds.
+    /// When [`StorageNode::state`] last changed, in nanoseconds.
     pub since_ns: i64,
     /// Referenced chunks that it holds according to the records.
     pub chunk_count: u64,
     /// Bytes of these.
     pub chunk_bytes: u64,
-    /// What an administrator has decided. In a snapshot, this is a separate record, unless it is [`Admin::InService`].
+    /// Administrative state. Stored as a separate snapshot record unless it is
+    /// [`AdminState::InService`].
     #[serde(skip)]
-    pub admin: Admin,
+    pub admin: AdminState,
 }
 
-/// What an administrator has decided about a storage node, independently of its health.
+/// The administrative state of a storage node, independent of its liveness.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Admin {
-    /// It is fully in use.
+pub enum AdminState {
+    /// In normal operation.
     #[default]
     InService,
-    /// It gets no new chunks. Its copies can still be read, and its chunks are copied to other nodes.
+    /// Receives no new chunks. Its replicas stay readable while they are moved to other nodes.
     Draining,
-    /// Like [`Admin::Draining`], but the drain is complete: no chunk depended on the node at that time.
+    /// Like [`AdminState::Draining`], but the drain is complete: no chunk depended on the node at that time.
     Drained,
-    /// It gets no new chunks, and may be silent until the given time.
+    /// Receives no new chunks, and may be offline until the given time.
     Maintenance {
         /// The leader's clock, nanoseconds since the Unix epoch.
         until_ns: i64,
     },
-    /// It was removed for good. Its record stays, so that its data directory cannot be used again.
+    /// Removed permanently. The record remains so that the data directory cannot rejoin.
     Decommissioned,
 }
 
-/// How the copies on a node count.
+/// How the replicas on a node count towards redundancy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Share {
-    /// Not at all, until it returns.
+pub enum ReplicaClass {
+    /// Not live, because the node is dead or removed.
     Lost,
-    /// They keep their chunks alive, but do not count towards the wanted number.
-    Leaving,
-    /// Fully.
+    /// Live, but not counted towards the replication factor.
+    Draining,
+    /// Live and counted.
     Counted,
 }
 
-impl Node {
+impl StorageNode {
     /// Health and admin state combined.
     #[must_use]
     pub fn state(&self) -> NodeState {
         match (self.admin, self.health) {
-            (Admin::Decommissioned, _) => NodeState::Decommissioned,
+            (AdminState::Decommissioned, _) => NodeState::Decommissioned,
             (_, NodeLiveness::Dead) => NodeState::Dead,
             (_, NodeLiveness::Suspect) => NodeState::Suspect,
-            (Admin::Draining | Admin::Drained, NodeLiveness::Alive) => NodeState::Draining,
-            (Admin::Maintenance { .. }, NodeLiveness::Alive) => NodeState::Maintenance,
-            (Admin::InService, NodeLiveness::Alive) => NodeState::Alive,
+            (AdminState::Draining | AdminState::Drained, NodeLiveness::Alive) => NodeState::Draining,
+            (AdminState::Maintenance { .. }, NodeLiveness::Alive) => NodeState::Maintenance,
+            (AdminState::InService, NodeLiveness::Alive) => NodeState::Alive,
         }
     }
 
-    /// How its copies should count. Copies on a draining node are as safe as others until they have been replaced.
+    /// Returns the class of the node's replicas.
     #[must_use]
-    pub fn share(&self) -> Share {
+    pub fn replica_class(&self) -> ReplicaClass {
         match (self.admin, self.health) {
-            (Admin::Decommissioned, _) | (_, NodeLiveness::Dead) => Share::Lost,
-            (Admin::Draining | Admin::Drained, NodeLiveness::Alive | NodeLiveness::Suspect) => Share::Leaving,
-            (Admin::InService | Admin::Maintenance { .. }, NodeLiveness::Alive | NodeLiveness::Suspect) => {
-                Share::Counted
+            (AdminState::Decommissioned, _) | (_, NodeLiveness::Dead) => ReplicaClass::Lost,
+            (AdminState::Draining | AdminState::Drained, NodeLiveness::Alive | NodeLiveness::Suspect) => ReplicaClass::Draining,
+            (AdminState::InService | AdminState::Maintenance { .. }, NodeLiveness::Alive | NodeLiveness::Suspect) => {
+                ReplicaClass::Counted
             }
         }
     }
 
     /// Whether it is draining or drained.
     #[must_use]
-    pub fn is_leaving(&self) -> bool {
-        matches!(self.admin, Admin::Draining | Admin::Drained)
+    pub fn is_draining(&self) -> bool {
+        matches!(self.admin, AdminState::Draining | AdminState::Drained)
     }
 
     /// Whether it belongs to the cluster.
     #[must_use]
     pub fn is_member(&self) -> bool {
-        self.admin != Admin::Decommissioned
+        self.admin != AdminState::Decommissioned
     }
 
-    /// Whether it may be silent at this time.
+    /// Returns whether the node is within a maintenance window at `now_ns`.
     #[must_use]
-    pub fn is_excused(&self, now_ns: i64) -> bool {
-        matches!(self.admin, Admin::Maintenance { until_ns } if now_ns < until_ns)
+    pub fn is_in_maintenance(&self, now_ns: i64) -> bool {
+        matches!(self.admin, AdminState::Maintenance { until_ns } if now_ns < until_ns)
     }
 }
 
-/// A client process.
+/// A client session.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Session {
+pub struct SessionRecord {
     /// Its number.
     pub id: SessionId,
     /// Random id generated by the client.
@@ -390,79 +393,82 @@ pub struct Session {
     pub description: String,
     /// When it was opened, nanoseconds.
     pub opened_ns: i64,
-    /// The client has received the answers up to this sequence number and will not repeat them.
+    /// The client has received all responses up to this sequence number and will not retry them.
     pub acked: u64,
     /// Outcomes above `acked`.
-    pub(super) outcomes: OrdMap<u64, Arc<Outcome>>,
+    pub(super) outcomes: OrdMap<u64, Arc<ApplyResult>>,
 }
 
-impl Session {
-    /// Whether the outcome of this operation is stored, so that a repetition returns it.
+impl SessionRecord {
+    /// Returns whether the result of `seq` is cached for retries.
     #[must_use]
     pub fn has_outcome(&self, seq: u64) -> bool {
         self.outcomes.contains_key(&seq)
     }
 }
 
-/// Figures that are updated with every change instead of being counted.
+/// Cluster-wide counters, maintained incrementally.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Counters {
-    /// Inodes, unpublished ones included.
+pub struct ClusterCounters {
+    /// Inodes, uncommitted ones included.
     pub inodes: u64,
     /// Sessions.
     pub sessions: u64,
-    /// Versions that are being written.
-    pub pending: u64,
+    /// Write leases.
+    pub write_leases: u64,
     /// Versions, including those in the trash and garbage.
     pub versions: u64,
     /// Versions in the trash.
     pub trash_versions: u64,
     /// Chunks that are kept only for the trash.
     pub trash_chunks: u64,
-    /// Bytes of these, counting one copy.
+    /// Bytes of these, counting one replica.
     pub trash_bytes: u64,
-    /// Copies of these.
-    pub trash_copies: u64,
-    /// Bytes of all these copies.
-    pub trash_copy_bytes: u64,
-    /// Chunks kept only for the trash that have at least one live copy, but fewer than wanted.
+    /// Replicas of these.
+    pub trash_replicas: u64,
+    /// Bytes of all these replicas.
+    pub trash_replica_bytes: u64,
+    /// Chunks kept only for the trash that have at least one live replica, but fewer than the
+    /// replication factor.
     pub trash_under_replicated: u64,
-    /// Those of `trash_under_replicated` with one live copy left.
+    /// Those of `trash_under_replicated` with one live replica left.
     pub trash_endangered: u64,
-    /// Chunks kept only for the trash that have no live copy.
+    /// Chunks kept only for the trash that have no live replica.
     pub trash_missing: u64,
     /// Versions that nothing names any more, but that have not been released.
     pub garbage_versions: u64,
     /// Chunks that only garbage versions list.
     pub garbage_chunks: u64,
-    /// Bytes of these, counting one copy.
+    /// Bytes of these, counting one replica.
     pub garbage_bytes: u64,
-    /// Copies of these.
-    pub garbage_copies: u64,
-    /// Bytes of all these copies.
-    pub garbage_copy_bytes: u64,
-    /// Copies that their nodes still have to delete.
-    pub doomed_copies: u64,
+    /// Replicas of these.
+    pub garbage_replicas: u64,
+    /// Bytes of all these replicas.
+    pub garbage_replica_bytes: u64,
+    /// Totals of the pending deletes of one node.
+    pub pending_deletes: u64,
     /// Chunks that current versions list: `full + under_replicated + missing`.
     pub chunks: u64,
-    /// Those with all wanted live copies.
+    /// Those with all wanted live replicas.
     pub full: u64,
-    /// Those with at least one live copy, but fewer than wanted.
+    /// Those with at least one live replica, but fewer than the replication factor.
     pub under_replicated: u64,
-    /// Those of `under_replicated` with one live copy left.
+    /// Those of `under_replicated` with one live replica left.
     pub endangered: u64,
-    /// Those without a live copy.
+    /// Those without a live replica.
     pub missing: u64,
-    /// Bytes of the chunks that current versions list, counting one copy.
-    pub published_bytes: u64,
-    /// Chunks of files, trash and garbage with more copies than wanted, not counting those on draining nodes.
+    /// Bytes of the chunks that current versions list, counting one replica.
+    pub file_bytes: u64,
+    /// Chunks of files, trash and garbage with more replicas than the replication factor, not
+    /// counting those on draining nodes.
     pub over_replicated: u64,
-    /// Those of `full` that need more copies elsewhere, because some are on draining nodes.
+    /// Those of `full` that need more replicas elsewhere, because some are on draining nodes.
     pub moving: u64,
-    /// Number of missing copies of chunks that have a live one, including those of `moving`.
-    pub lacking_copies: u64,
-    /// Bytes of these copies.
-    pub lacking_bytes: u64,
-    /// The chunks that current versions list, by number of live copies: none, one, two, three, more.
-    pub by_live: [Figure; 5],
+    /// Number of missing replicas of chunks that have a live one, including those of `moving`.
+    pub missing_replicas: u64,
+    /// Bytes of these replicas.
+    pub missing_bytes: u64,
+    /// The chunks that current versions list, by number of live replicas: none, one, two, three,
+    /// more.
+    pub by_live: [ChunkTotals; 5],
 }

@@ -1,33 +1,35 @@
-//! Recounts the copies on a storage node when they count differently than before, for example because the node died,
-//! and forgets the copies on a node that was removed.
+//! Incremental reclassification of a node's replicas after its state changes, and removal of the
+//! replicas of a decommissioned node.
 //!
-//! A node may hold millions of chunks, and all other changes wait while a command is applied. So each command deals
-//! with a limited number of copies, and the leader proposes [`Command::Recount`](super::Command::Recount) until all are
-//! done. Until then, some copies on the node still count as before: [`State::share_of`] tells how each copy counts, and
-//! all figures agree with it.
+//! A node may have millions of replicas, and applying a command blocks all other mutations. Each
+//! command therefore processes a bounded number, and the leader proposes
+//! [`Command::Reclassification`](super::Command::Reclassification) until all are done. Meanwhile [`MetaState::replica_class_of`]
+//! gives the effective class of each replica, and all counters are consistent with it.
 
 use dfs_common::{ChunkId, NodeId};
 
 use super::{
-    command::Reply,
-    event::Fact,
+    command::CommandReply,
+    event::EventKind,
     holders::prefix,
-    record::{Counters, Share},
-    state::State,
+    record::{ClusterCounters, ReplicaClass},
+    state::MetaState,
 };
 
-/// Most copies that one command recounts or forgets: about 20 ms of work. Few enough that the entry is not applied to a
-/// clone of the state, which takes longer (see `BLOCKING_CHUNKS_MAX`). Tests have only few chunks.
-pub(super) const COPIES_MAX: usize = if cfg!(test) { 4 } else { 4_000 };
+/// Maximum number of replicas that one command recounts or forgets: about 20 ms of work. Few enough
+/// that the entry is not applied to a clone of the state, which takes longer (see
+/// `BLOCKING_CHUNKS_MAX`). Tests have only few chunks.
+pub(super) const RECLASSIFY_STEP: usize = if cfg!(test) { 4 } else { 4_000 };
 
-/// How the copies on a node count while they are being recounted: ranges of chunk ids, each with its first prefix and
-/// the share of its copies. The first range starts at 0, and neighbours have different shares. A change of the number of
-/// copies has ranges of chunks with that number instead.
+/// How the replicas on a node count while they are being recounted: ranges of chunk ids, each with
+/// its first prefix and the share of its replicas. The first range starts at 0, and neighbours have
+/// different shares. A change of the number of replicas has ranges of chunks with that number
+/// instead.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Recount<T = Share>(Vec<(u32, T)>);
+pub(super) struct Reclassification<T = ReplicaClass>(Vec<(u32, T)>);
 
 /// A range of chunk ids that is not recounted yet.
-pub(super) struct Due<T = Share> {
+pub(super) struct PendingRange<T = ReplicaClass> {
     /// Its position in the list.
     at: usize,
     pub(super) start: u32,
@@ -36,7 +38,7 @@ pub(super) struct Due<T = Share> {
     before: T,
 }
 
-impl<T: Copy + PartialEq> Recount<T> {
+impl<T: Copy + PartialEq> Reclassification<T> {
     /// Everything still counts like `before`.
     pub(super) fn all(before: T) -> Self {
         Self(vec![(0, before)])
@@ -59,10 +61,10 @@ impl<T: Copy + PartialEq> Recount<T> {
     }
 
     /// The first range that does not count like `after`.
-    pub(super) fn due(&self, after: T) -> Option<Due<T>> {
+    pub(super) fn due(&self, after: T) -> Option<PendingRange<T>> {
         let at = self.0.iter().position(|(_, counts)| *counts != after)?;
         let (start, before) = self.0[at];
-        Some(Due {
+        Some(PendingRange {
             at,
             start,
             end: self.0.get(at + 1).map(|(start, _)| *start),
@@ -71,7 +73,7 @@ impl<T: Copy + PartialEq> Recount<T> {
     }
 
     /// A range counts like `after` now, up to the prefix `until` (exclusive).
-    pub(super) fn advance(&mut self, due: &Due<T>, until: Option<u32>, after: T) {
+    pub(super) fn advance(&mut self, due: &PendingRange<T>, until: Option<u32>, after: T) {
         self.0[due.at].1 = after;
         if let Some(until) = until.filter(|_| until != due.end) {
             self.0.insert(due.at + 1, (until, due.before));
@@ -80,102 +82,103 @@ impl<T: Copy + PartialEq> Recount<T> {
     }
 }
 
-impl State {
-    /// How the copy of a chunk on a node counts.
-    pub(super) fn share_of(&self, node: NodeId, id: ChunkId) -> Share {
-        self.recounts
+impl MetaState {
+    /// How the replica of a chunk on a node counts.
+    pub(super) fn replica_class_of(&self, node: NodeId, id: ChunkId) -> ReplicaClass {
+        self.reclassifications
             .get(&node)
             .and_then(|recount| recount.of(id))
-            .unwrap_or_else(|| self.share(node))
+            .unwrap_or_else(|| self.replica_class(node))
     }
 
-    /// Whether some copies do not count yet as the state of their node demands, or some chunks not yet by the number of
-    /// copies that the cluster keeps.
+    /// Returns whether a reclassification is in progress, after a node state change or a change of
+    /// the replication factor.
     #[must_use]
-    pub fn is_recounting(&self) -> bool {
-        !self.recounts.is_empty() || self.rewanted.is_some()
+    pub fn is_reclassifying(&self) -> bool {
+        !self.reclassifications.is_empty() || self.replication_change.is_some()
     }
 
-    /// Recounts or forgets the copies on a node after its record has changed, or the first of them if there are many.
-    /// `before` is how they counted until then.
-    pub(super) fn start_recount(&mut self, node: NodeId, before: Share) {
+    /// Recounts or forgets the replicas on a node after its record has changed, or the first of
+    /// them if there are many. `before` is how they counted until then.
+    pub(super) fn start_reclassification(&mut self, node: NodeId, before: ReplicaClass) {
         // If an earlier recount is not complete, this one takes over what it has left.
-        if !self.recounts.contains_key(&node) {
-            self.recounts.insert(node, Recount::all(before));
+        if !self.reclassifications.contains_key(&node) {
+            self.reclassifications.insert(node, Reclassification::all(before));
         }
-        self.recount_on(node);
+        self.reclassify_node(node);
     }
 
-    /// Recounts more copies. Starts with nodes whose copies are lost, because their chunks may be in danger. At the end,
-    /// an event tells how many are: the events of the nodes could only estimate that.
-    pub(super) fn continue_recounts(&mut self, now_ns: i64) -> Reply {
-        if !self.is_recounting() {
-            return Reply::Done;
+    /// Recounts more replicas. Starts with nodes whose replicas are lost, because their chunks may
+    /// be in danger. At the end, an event tells how many are: the events of the nodes could only
+    /// estimate that.
+    pub(super) fn continue_reclassification(&mut self, now_ns: i64) -> CommandReply {
+        if !self.is_reclassifying() {
+            return CommandReply::Done;
         }
         match self
-            .recounts
+            .reclassifications
             .keys()
             .copied()
-            .min_by_key(|node| (self.share(*node), *node))
+            .min_by_key(|node| (self.replica_class(*node), *node))
         {
-            Some(node) => self.recount_on(node),
-            None => self.recount_wanted(),
+            Some(node) => self.reclassify_node(node),
+            None => self.reclassify_chunks(),
         }
-        if !self.is_recounting() {
-            let Counters {
+        if !self.is_reclassifying() {
+            let ClusterCounters {
                 endangered,
                 missing,
                 ..
             } = self.counters;
             self.event(
                 now_ns,
-                Fact::CopiesCounted {
+                EventKind::ReplicasReclassified {
                     endangered,
                     missing,
                 },
             );
         }
-        Reply::Done
+        CommandReply::Done
     }
 
-    fn recount_on(&mut self, node: NodeId) {
+    fn reclassify_node(&mut self, node: NodeId) {
         let is_member = self.node(node).is_some_and(|node| node.is_member());
         let is_done = if is_member {
-            self.recount_some(node)
+            self.reclassify_step(node)
         } else {
-            self.forget_some(node)
+            self.drop_replicas_step(node)
         };
         if is_done {
-            self.recounts.remove(&node);
+            self.reclassifications.remove(&node);
         }
     }
 
-    /// Returns whether all copies on the node are recounted.
-    fn recount_some(&mut self, node: NodeId) -> bool {
-        let after = self.share(node);
-        let mut left = COPIES_MAX;
+    /// Returns whether all replicas on the node are recounted.
+    fn reclassify_step(&mut self, node: NodeId) -> bool {
+        let after = self.replica_class(node);
+        let mut left = RECLASSIFY_STEP;
         while let Some(due) = self
-            .recounts
+            .reclassifications
             .get(&node)
             .and_then(|recount| recount.due(after))
         {
             if left == 0 {
                 return false;
             }
-            let (ids, until) = self.copies_in(node, &due, left);
-            if let Some(recount) = self.recounts.get_mut(&node) {
+            let (ids, until) = self.replicas_in(node, &due, left);
+            if let Some(recount) = self.reclassifications.get_mut(&node) {
                 recount.advance(&due, until, after);
             }
             left = left.saturating_sub(ids.len());
             ids.into_iter()
-                .for_each(|id| self.recount_copy(id, node, due.before));
+                .for_each(|id| self.reclassify_replica(id, node, due.before));
         }
         true
     }
 
     /// About `limit` chunks on a node that are in a range, and the first prefix behind them. Chunks with the same
     /// prefix stay together.
-    fn copies_in(&self, node: NodeId, range: &Due, limit: usize) -> (Vec<ChunkId>, Option<u32>) {
+    fn replicas_in(&self, node: NodeId, range: &PendingRange, limit: usize) -> (Vec<ChunkId>, Option<u32>) {
         let mut ids = Vec::new();
         let held = self
             .chunks_by_node
@@ -186,21 +189,22 @@ impl State {
             if ids.len() >= limit {
                 return (ids, Some(*prefix));
             }
-            ids.extend(self.held_alike(node, *prefix).map(|(id, _)| id));
+            ids.extend(self.replicas_with_prefix(node, *prefix).map(|(id, _)| id));
         }
         (ids, range.end)
     }
 
-    /// Forgets copies on a node that was removed for good, including doomed ones. Returns whether none are left.
-    fn forget_some(&mut self, node: NodeId) -> bool {
-        let held: Vec<ChunkId> = self.chunks_on(node, None).take(COPIES_MAX).collect();
-        let doomed = self.doomed(node).map(|(chunk, _)| chunk);
-        let doomed: Vec<ChunkId> = doomed.take(COPIES_MAX - held.len()).collect();
+    /// Forgets replicas on a node that was removed permanently, including pending deletion ones.
+    /// Returns whether none are left.
+    fn drop_replicas_step(&mut self, node: NodeId) -> bool {
+        let held: Vec<ChunkId> = self.chunks_on(node, None).take(RECLASSIFY_STEP).collect();
+        let doomed = self.pending_deletes(node).map(|(chunk, _)| chunk);
+        let doomed: Vec<ChunkId> = doomed.take(RECLASSIFY_STEP - held.len()).collect();
         held.into_iter()
             .for_each(|id| self.remove_replica(id, node));
         for id in doomed {
-            self.remove_doomed(node, id);
+            self.remove_pending_delete(node, id);
         }
-        !self.chunks_by_node.contains_key(&node) && !self.doomed_on.contains_key(&node)
+        !self.chunks_by_node.contains_key(&node) && !self.pending_delete_stats.contains_key(&node)
     }
 }

@@ -1,13 +1,13 @@
-//! Rename, with its variants that refuse to replace an entry or exchange two. The tree never gets a cycle.
+//! Rename, including `RENAME_NOREPLACE` and `RENAME_EXCHANGE`. Never creates a directory cycle.
 
 use dfs_common::{ErrorCode, InodeId, SessionId};
 
 use super::{
-    command::{Outcome, Refusal, Reply},
-    name::Name,
-    namespace::Entry,
-    record::{Body, Inode, Reason, Reserved},
-    state::State,
+    command::{ApplyResult, ApplyError, CommandReply},
+    name::EntryName,
+    namespace::ResolvedEntry,
+    record::{InodeKind, Inode, TrashReason, ReservedName},
+    state::MetaState,
 };
 
 /// A name in a directory.
@@ -18,12 +18,12 @@ pub(super) struct DentryKey<'a> {
 }
 
 impl DentryKey<'_> {
-    fn refuse(self, code: ErrorCode) -> Refusal {
-        State::refuse_name(code, self.parent, self.name)
+    fn error(self, code: ErrorCode) -> ApplyError {
+        MetaState::name_error(code, self.parent, self.name)
     }
 }
 
-impl State {
+impl MetaState {
     pub(super) fn rename(
         &mut self,
         now_ns: i64,
@@ -32,22 +32,22 @@ impl State {
         to: DentryKey<'_>,
         no_replace: bool,
         exchange: bool,
-    ) -> Outcome {
+    ) -> ApplyResult {
         if no_replace && exchange {
-            return Err(from.refuse(ErrorCode::InvalidArgument));
+            return Err(from.error(ErrorCode::InvalidArgument));
         }
         self.check_new(from.parent, from.name)?;
         self.check_new(to.parent, to.name)?;
         let source = self
             .resolve(Some(session), from.parent, from.name)
-            .ok_or_else(|| from.refuse(ErrorCode::NotFound))?;
+            .ok_or_else(|| from.error(ErrorCode::NotFound))?;
         if no_replace && self.is_taken(to.parent, to.name) {
-            return Err(to.refuse(ErrorCode::AlreadyExists));
+            return Err(to.error(ErrorCode::AlreadyExists));
         }
         self.check_cycle(source.ino(), to)?;
         let target = self.resolve(Some(session), to.parent, to.name);
         if exchange {
-            let target = target.ok_or_else(|| to.refuse(ErrorCode::NotFound))?;
+            let target = target.ok_or_else(|| to.error(ErrorCode::NotFound))?;
             return self.exchange(now_ns, (from, source), (to, target));
         }
         if target.is_some_and(|target| target.ino() == source.ino()) {
@@ -55,20 +55,20 @@ impl State {
         }
         self.check_replace(source, to, target)?;
         let replaced = match target {
-            Some(Entry::Reserved(ino)) => {
+            Some(ResolvedEntry::Reserved(ino)) => {
                 self.drop_reservation(now_ns, session, ino, to.parent, to.name)
             }
-            Some(Entry::Published(ino)) => Some(ino),
+            Some(ResolvedEntry::Committed(ino)) => Some(ino),
             None => None,
         };
         match source {
-            Entry::Reserved(ino) => {
+            ResolvedEntry::Reserved(ino) => {
                 let left = self.move_reservation(session, ino, from, to, replaced);
-                self.drop_replaced(now_ns, from.parent, from.name, left, Reason::Replaced);
+                self.drop_replaced(now_ns, from.parent, from.name, left, TrashReason::Replaced);
             }
-            Entry::Published(ino) => {
-                self.take_name(now_ns, to.parent, to.name);
-                self.drop_dentry(now_ns, to.parent, to.name, Reason::Replaced);
+            ResolvedEntry::Committed(ino) => {
+                self.revoke_reservations(now_ns, to.parent, to.name);
+                self.drop_dentry(now_ns, to.parent, to.name, TrashReason::Replaced);
                 self.move_dentry(ino, from, to);
             }
         }
@@ -76,8 +76,8 @@ impl State {
         Ok(self.mutated(source.ino()))
     }
 
-    /// Refuses to move a directory into itself or below itself.
-    fn check_cycle(&self, ino: InodeId, to: DentryKey<'_>) -> Result<(), Refusal> {
+    /// Rejects to move a directory into itself or below itself.
+    fn check_cycle(&self, ino: InodeId, to: DentryKey<'_>) -> Result<(), ApplyError> {
         if self.directory(ino).is_err() {
             return Ok(());
         }
@@ -85,31 +85,32 @@ impl State {
         // Bounded by the number of inodes, in case a bug has created a cycle.
         for _ in 0..self.inodes.len() {
             if above == ino {
-                return Err(to.refuse(ErrorCode::InvalidArgument));
+                return Err(to.error(ErrorCode::InvalidArgument));
             }
-            match self.inodes.get(&above).map(|inode| &inode.body) {
-                Some(Body::Directory { parent, .. }) if *parent != above => above = *parent,
+            match self.inodes.get(&above).map(|inode| &inode.kind) {
+                Some(InodeKind::Directory { parent, .. }) if *parent != above => above = *parent,
                 Some(_) | None => return Ok(()),
             }
         }
-        Err(to.refuse(ErrorCode::Internal))
+        Err(to.error(ErrorCode::Internal))
     }
 
-    /// Checks that the source may replace the target: both the entry that this session sees and the published one.
+    /// Checks that the source may replace the target: both the entry that this session sees and the
+    /// committed one.
     fn check_replace(
         &self,
-        source: Entry,
+        source: ResolvedEntry,
         to: DentryKey<'_>,
-        target: Option<Entry>,
-    ) -> Result<(), Refusal> {
+        target: Option<ResolvedEntry>,
+    ) -> Result<(), ApplyError> {
         let source_is_directory = self.directory(source.ino()).is_ok();
-        let published = self.published(to.parent, to.name).map(Entry::Published);
+        let published = self.committed(to.parent, to.name).map(ResolvedEntry::Committed);
         for target in target.into_iter().chain(published) {
             match (source_is_directory, self.directory(target.ino()).is_ok()) {
-                (true, false) => return Err(to.refuse(ErrorCode::NotDirectory)),
-                (false, true) => return Err(to.refuse(ErrorCode::IsDirectory)),
+                (true, false) => return Err(to.error(ErrorCode::NotDirectory)),
+                (false, true) => return Err(to.error(ErrorCode::IsDirectory)),
                 (true, true) if self.is_occupied(target.ino()) => {
-                    return Err(to.refuse(ErrorCode::NotEmpty));
+                    return Err(to.error(ErrorCode::NotEmpty));
                 }
                 (true, true) | (false, false) => {}
             }
@@ -117,8 +118,8 @@ impl State {
         Ok(())
     }
 
-    /// Moves a reserved name to a place where it replaces the published inode `replaces`. Returns the one that it has
-    /// replaced at its old place.
+    /// Moves a reserved name to a place where it replaces the committed inode `replaces`. Returns
+    /// the one that it has replaced at its old place.
     fn move_reservation(
         &mut self,
         session: SessionId,
@@ -127,18 +128,18 @@ impl State {
         to: DentryKey<'_>,
         replaces: Option<InodeId>,
     ) -> Option<InodeId> {
-        let name = Name::from_slice(to.name);
+        let name = EntryName::from_slice(to.name);
         self.reservations
-            .remove(&(from.parent, Name::from_slice(from.name), session));
+            .remove(&(from.parent, EntryName::from_slice(from.name), session));
         self.reservations
             .insert((to.parent, name.clone(), session), ino);
-        let names = &mut self.unpublished.get_mut(&ino)?.names;
+        let names = &mut self.uncommitted.get_mut(&ino)?.names;
         let reserved = names
             .iter_mut()
             .find(|reserved| reserved.is_at(from.parent, from.name))?;
         std::mem::replace(
             reserved,
-            Reserved {
+            ReservedName {
                 parent: to.parent,
                 name,
                 replaces,
@@ -149,14 +150,14 @@ impl State {
 
     fn move_dentry(&mut self, ino: InodeId, from: DentryKey<'_>, to: DentryKey<'_>) {
         self.remove_dentry(from.parent, from.name);
-        self.insert_dentry(to.parent, Name::from_slice(to.name), ino);
+        self.insert_dentry(to.parent, EntryName::from_slice(to.name), ino);
         self.reparent(ino, from.parent, to.parent);
     }
 
     /// If the inode is a directory, updates its parent and the counts of sub-directories.
     fn reparent(&mut self, ino: InodeId, from: InodeId, to: InodeId) {
         if let Some(Inode {
-            body: Body::Directory { parent, .. },
+            kind: InodeKind::Directory { parent, .. },
             ..
         }) = self.inode_mut(ino)
         {
@@ -174,33 +175,33 @@ impl State {
         }
     }
 
-    /// Swaps two published entries. Unpublished ones are refused, because the swap could not become visible to everyone
-    /// at once.
+    /// Swaps two committed entries. Uncommitted ones are rejected, because the swap could not
+    /// become visible to everyone at once.
     fn exchange(
         &mut self,
         now_ns: i64,
-        a: (DentryKey<'_>, Entry),
-        b: (DentryKey<'_>, Entry),
-    ) -> Outcome {
+        a: (DentryKey<'_>, ResolvedEntry),
+        b: (DentryKey<'_>, ResolvedEntry),
+    ) -> ApplyResult {
         let (from, source) = a;
         let (to, target) = b;
-        let (Entry::Published(source), Entry::Published(target)) = (source, target) else {
-            return Err(from.refuse(ErrorCode::NotSupported));
+        let (ResolvedEntry::Committed(source), ResolvedEntry::Committed(target)) = (source, target) else {
+            return Err(from.error(ErrorCode::NotSupported));
         };
         self.check_cycle(target, from)?;
         if source != target {
-            self.take_name(now_ns, from.parent, from.name);
-            self.take_name(now_ns, to.parent, to.name);
+            self.revoke_reservations(now_ns, from.parent, from.name);
+            self.revoke_reservations(now_ns, to.parent, to.name);
             self.remove_dentry(from.parent, from.name);
             self.remove_dentry(to.parent, to.name);
-            self.insert_dentry(to.parent, Name::from_slice(to.name), source);
-            self.insert_dentry(from.parent, Name::from_slice(from.name), target);
+            self.insert_dentry(to.parent, EntryName::from_slice(to.name), source);
+            self.insert_dentry(from.parent, EntryName::from_slice(from.name), target);
             self.reparent(source, from.parent, to.parent);
             self.reparent(target, to.parent, from.parent);
             self.touch(target, |inode| inode.ctime_ns = now_ns);
             self.moved(now_ns, source, from, to);
         }
-        Ok(Reply::Mutated {
+        Ok(CommandReply::Mutated {
             attr: self.attr(source),
             file_id: None,
             existed: false,

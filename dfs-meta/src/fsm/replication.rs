@@ -1,22 +1,21 @@
-//! Changes the number of copies and the write quorum of the cluster.
+//! Changes to the replication factor and the write quorum.
 //!
-//! With another number of copies, every chunk counts differently, and there may be many millions of them. So they are
-//! recounted in steps, like the copies on a node (see `recount`). Until then, [`State::wanted`] tells by which number a
-//! chunk counts, and all figures agree with it.
+//! A new replication factor affects the classification of every chunk, so the chunks are
+//! reclassified incrementally. Meanwhile [`MetaState::target_replication`] gives the effective factor of each
+//! chunk, and all counters are consistent with it.
 //!
-//! A chunk keeps the promise that held when its nodes were chosen. So what was stored by an earlier write quorum can
-//! still be published.
+//! Chunks that were placed under a lower write quorum can still be committed with that quorum.
 
 use dfs_common::ChunkId;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    command::{Outcome, Reply},
-    event::Fact,
+    command::{ApplyResult, CommandReply},
+    event::EventKind,
     holders::{first_with, prefix},
-    record::{Chunk, Pending},
-    recount::{COPIES_MAX, Due, Recount},
-    state::State,
+    record::{ChunkRecord, WriteLease},
+    recount::{RECLASSIFY_STEP, PendingRange, Reclassification},
+    state::MetaState,
 };
 
 /// Files opened this long after a change may still contain chunks that were placed before it. Clients keep placements
@@ -31,16 +30,17 @@ pub(super) struct EarlierQuorum {
     until_ns: i64,
 }
 
-impl State {
-    /// Changes the number of copies and the write quorum. Recounts the chunks, or the first of them if there are many.
+impl MetaState {
+    /// Changes the number of replicas and the write quorum. Recounts the chunks, or the first of
+    /// them if there are many.
     pub(super) fn set_replication(
         &mut self,
         now_ns: i64,
         replication: u32,
         write_quorum: u32,
-    ) -> Outcome {
+    ) -> ApplyResult {
         let before = self.settings;
-        self.settings = before.with_copies(replication, write_quorum)?;
+        self.settings = before.with_replication(replication, write_quorum)?;
         let changes = [
             ("replication", before.replication, replication),
             ("write-quorum", before.write_quorum, write_quorum),
@@ -49,7 +49,7 @@ impl State {
             let name = name.to_owned();
             let from = from.to_string();
             let to = to.to_string();
-            self.event(now_ns, Fact::SettingChanged { name, from, to });
+            self.event(now_ns, EventKind::SettingChanged { name, from, to });
         }
         if write_quorum > before.write_quorum {
             let earlier = self
@@ -63,23 +63,23 @@ impl State {
         }
         if replication != before.replication {
             // If an earlier change is not complete, this one takes over what it has left.
-            self.rewanted
-                .get_or_insert_with(|| Recount::all(before.replication));
-            self.recount_wanted();
+            self.replication_change
+                .get_or_insert_with(|| Reclassification::all(before.replication));
+            self.reclassify_chunks();
         }
-        Ok(Reply::Done)
+        Ok(CommandReply::Done)
     }
 
-    /// The number of copies by which a chunk counts.
-    pub(super) fn wanted(&self, id: ChunkId) -> u32 {
-        self.rewanted
+    /// The number of replicas by which a chunk counts.
+    pub(super) fn target_replication(&self, id: ChunkId) -> u32 {
+        self.replication_change
             .as_ref()
             .and_then(|recount| recount.of(id))
             .unwrap_or(self.settings.replication)
     }
 
-    /// Copies that a new chunk of this version needs to be published.
-    pub(super) fn quorum_of(&self, pending: &Pending) -> u32 {
+    /// Replicas that a new chunk of this version needs to be committed.
+    pub(super) fn quorum_of(&self, pending: &WriteLease) -> u32 {
         let earlier = self
             .earlier_quorum
             .filter(|earlier| pending.opened_ns < earlier.until_ns);
@@ -88,12 +88,12 @@ impl State {
             .min(self.settings.write_quorum)
     }
 
-    /// Recounts some of the chunks that count by an earlier number of copies.
-    pub(super) fn recount_wanted(&mut self) {
+    /// Recounts some of the chunks that count by an earlier number of replicas.
+    pub(super) fn reclassify_chunks(&mut self) {
         let wanted = self.settings.replication;
-        let mut left = COPIES_MAX;
+        let mut left = RECLASSIFY_STEP;
         while let Some(due) = self
-            .rewanted
+            .replication_change
             .as_ref()
             .and_then(|recount| recount.due(wanted))
         {
@@ -104,7 +104,7 @@ impl State {
             chunks
                 .iter()
                 .for_each(|(id, chunk)| self.tally(*id, chunk, false));
-            if let Some(recount) = &mut self.rewanted {
+            if let Some(recount) = &mut self.replication_change {
                 recount.advance(&due, until, wanted);
             }
             chunks
@@ -112,12 +112,12 @@ impl State {
                 .for_each(|(id, chunk)| self.tally(*id, chunk, true));
             left = left.saturating_sub(chunks.len());
         }
-        self.rewanted = None;
+        self.replication_change = None;
     }
 
     /// About `limit` chunks in a range, and the first prefix behind them. Chunks with the same prefix stay together.
-    fn chunks_in(&self, range: &Due<u32>, limit: usize) -> (Vec<(ChunkId, Chunk)>, Option<u32>) {
-        let mut chunks: Vec<(ChunkId, Chunk)> = Vec::new();
+    fn chunks_in(&self, range: &PendingRange<u32>, limit: usize) -> (Vec<(ChunkId, ChunkRecord)>, Option<u32>) {
+        let mut chunks: Vec<(ChunkId, ChunkRecord)> = Vec::new();
         for (id, chunk) in self.chunks.range(first_with(range.start)..) {
             let next = prefix(*id);
             if range.end.is_some_and(|end| next >= end) {

@@ -1,21 +1,21 @@
-//! Continues a cluster from an older state, which was restored from a backup or rescued from the last remaining
+//! Resumes a cluster from an older state, after a restore from a backup or a rescue of the last
 //! metadata node.
 //!
-//! The storage nodes may know more than this state. Therefore:
+//! The storage nodes and clients may be ahead of this state. Therefore:
 //!
-//! - Until an administrator has reviewed the result, chunks that no version lists are **not** deleted. They may have
-//!   been written after the time of this state.
-//! - Numbers of inodes, sessions and storage nodes that were assigned since then must not be assigned again, because
-//!   kernels, clients and data directories may still hold them. So the counters jump far ahead.
-//! - All sessions end, because their clients have made changes that this state does not contain.
+//! - Orphan chunks are **not** deleted until an administrator finishes the restore. They may belong
+//!   to newer files.
+//! - The counters for inode, session and node ids jump far ahead, because kernels, clients and data
+//!   directories may still use ids that were assigned later.
+//! - All sessions end, because their clients have made changes that this state lacks.
 
 use dfs_common::{ErrorCode, SessionId};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    command::{Outcome, Refusal, Reply},
-    event::Fact,
-    state::State,
+    command::{ApplyResult, ApplyError, CommandReply},
+    event::EventKind,
+    state::MetaState,
 };
 
 /// More inodes or sessions than any cluster creates between two backups.
@@ -25,7 +25,7 @@ const NODES_SKIPPED: u32 = 1 << 16;
 
 /// Describes a restore or rescue that no administrator has finished yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Restored {
+pub struct RestoreInfo {
     /// The state is as of this time, nanoseconds since the Unix epoch.
     pub as_of_ns: i64,
     /// When it was restored or rescued.
@@ -34,30 +34,30 @@ pub struct Restored {
     pub rescued: bool,
 }
 
-impl State {
+impl MetaState {
     /// The restore or rescue that has not been finished yet.
     #[must_use]
-    pub fn restored(&self) -> Option<Restored> {
+    pub fn restored(&self) -> Option<RestoreInfo> {
         self.restored
     }
 
-    /// Prepares this state, which is as of log entry `index`, for a cluster that continues from it. Not a command,
-    /// because it happens offline. `leap`, at least 1, differs between two clusters that continue from the same state:
-    /// otherwise the second one would give out the numbers that files and mounts have from the first one.
-    pub(crate) fn go_on_from(&mut self, index: u64, restored: Restored, leap: u64) {
-        // What the sessions were writing becomes unknown chunks. These are kept, because they may have been published
-        // since.
+    /// Prepares this state, which is as of log entry `index`, for resuming the cluster. This
+    /// happens offline, so it is not a command. `leap` (at least 1) scales the id jump and must
+    /// differ between two restores of the same state, or both would assign the same ids.
+    pub(crate) fn resume_from(&mut self, index: u64, restored: RestoreInfo, generation: u64) {
+        // What the sessions were writing becomes orphan chunks. These are kept, because they may
+        // have been committed since.
         let sessions: Vec<SessionId> = self.sessions.keys().copied().collect();
         sessions
             .into_iter()
             .for_each(|session| self.end_session(restored.done_ns, session));
-        self.next_ino += leap * NUMBERS_SKIPPED;
-        self.next_session += leap * NUMBERS_SKIPPED;
+        self.next_ino += generation * NUMBERS_SKIPPED;
+        self.next_session += generation * NUMBERS_SKIPPED;
         self.next_node = self.next_node.saturating_add(NODES_SKIPPED);
         if !restored.rescued {
             self.event(
                 restored.done_ns,
-                Fact::BackupRestored {
+                EventKind::BackupRestored {
                     index,
                     taken_ns: restored.as_of_ns,
                 },
@@ -66,12 +66,12 @@ impl State {
         self.restored = Some(restored);
     }
 
-    pub(super) fn finish_restore(&mut self) -> Outcome {
+    pub(super) fn finish_restore(&mut self) -> ApplyResult {
         match self.restored.take() {
-            Some(_) => Ok(Reply::Done),
-            None => Err(Refusal::new(
+            Some(_) => Ok(CommandReply::Done),
+            None => Err(ApplyError::new(
                 ErrorCode::NotFound,
-                "this cluster was not restored, or that was finished already",
+                "the cluster was not restored, or the restore is already finished",
             )),
         }
     }
@@ -82,17 +82,17 @@ mod tests {
     use dfs_common::{ChunkId, ClusterId, FileId, Uuid};
 
     use super::*;
-    use crate::fsm::{Batch, Command, Settings, check};
+    use crate::fsm::{CommandBatch, Command, ClusterSettings, check};
 
-    const RESTORED: Restored = Restored {
+    const RESTORED: RestoreInfo = RestoreInfo {
         as_of_ns: 5,
         done_ns: 9,
         rescued: false,
     };
 
-    fn apply(state: &mut State, command: Command) -> Outcome {
+    fn apply(state: &mut MetaState, command: Command) -> ApplyResult {
         state
-            .apply(&Batch {
+            .apply(&CommandBatch {
                 now_ns: 7,
                 entropy: 0,
                 commands: vec![command],
@@ -100,9 +100,9 @@ mod tests {
             .remove(0)
     }
 
-    fn grown() -> State {
-        let mut state = State::default();
-        let settings = Settings::default();
+    fn grown() -> MetaState {
+        let mut state = MetaState::default();
+        let settings = ClusterSettings::default();
         apply(
             &mut state,
             Command::InitCluster {
@@ -135,12 +135,12 @@ mod tests {
     }
 
     #[test]
-    fn sessions_end_and_no_number_is_given_again() {
+    fn restore_ends_sessions_and_skips_ids() {
         let mut state = grown();
         let before = (state.next_ino, state.next_session, state.next_node);
         let mut second = state.clone();
-        state.go_on_from(77, RESTORED, 1);
-        second.go_on_from(77, RESTORED, 2);
+        state.resume_from(77, RESTORED, 1);
+        second.resume_from(77, RESTORED, 2);
         assert!(second.next_ino > state.next_ino && second.next_session > state.next_session);
         assert_eq!(state.sessions().count(), 0);
         assert!(
@@ -152,30 +152,30 @@ mod tests {
         let mut bytes = Vec::new();
         state.write_snapshot(&mut bytes).unwrap();
         assert_eq!(
-            State::read_snapshot(&mut &bytes[..]).unwrap(),
+            MetaState::read_snapshot(&mut &bytes[..]).unwrap(),
             state,
             "it is in snapshots"
         );
     }
 
     #[test]
-    fn unknown_chunks_are_kept_until_the_administrator_says_so() {
+    fn orphans_are_kept_until_restore_finishes() {
         let mut state = grown();
-        state.go_on_from(77, RESTORED, 1);
+        state.resume_from(77, RESTORED, 1);
         let node = state.nodes().next().unwrap().id;
-        let doom = || Command::DoomUnknown {
+        let doom = || Command::DeleteOrphans {
             node,
             chunks: vec![(ChunkId([3; 32]), FileId([3; 16]))],
         };
-        let refusal = apply(&mut state, doom()).unwrap_err();
-        assert_eq!(refusal.code, ErrorCode::NotPermitted);
-        assert!(!state.is_doomed(node, ChunkId([3; 32])));
+        let error = apply(&mut state, doom()).unwrap_err();
+        assert_eq!(error.code, ErrorCode::NotPermitted);
+        assert!(!state.is_pending_delete(node, ChunkId([3; 32])));
         apply(&mut state, Command::FinishRestore).unwrap();
         assert_eq!(
             apply(&mut state, Command::FinishRestore).unwrap_err().code,
             ErrorCode::NotFound
         );
         apply(&mut state, doom()).unwrap();
-        assert!(state.is_doomed(node, ChunkId([3; 32])));
+        assert!(state.is_pending_delete(node, ChunkId([3; 32])));
     }
 }

@@ -1,30 +1,28 @@
-//! What the next failure would cost: for each storage node, the chunks of files whose only live copy is on it, and
-//! those that would have only one live copy left without it. Here, copies on draining nodes count like any others.
-//! Also, what still depends on a draining node: its chunks that have too few copies elsewhere. And what the removal of
-//! a node would cost, including chunks that are not part of files.
+//! Per-node redundancy statistics: the chunks that a node's failure would lose or endanger, the
+//! chunks that block its drain, and the cost of its removal.
 //!
-//! The figures are updated with every change of a chunk (see `State::change_chunk`) and never counted by a scan. Chunks
-//! with three or more live copies, which are normally almost all, cost nothing here.
+//! The statistics are updated with every chunk change and never require a scan. Chunks with three
+//! or more live replicas, normally almost all, cost nothing here.
 
 use std::collections::BTreeMap;
 
 use dfs_common::{ChunkId, NodeId, layout::Replicas, node::NodeLiveness};
 
 use super::{
-    record::{Chunk, Share},
-    state::State,
+    record::{ChunkRecord, ReplicaClass},
+    state::MetaState,
 };
 
 /// A number of chunks and their bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Figure {
+pub struct ChunkTotals {
     /// Number of chunks.
     pub chunks: u64,
-    /// Their bytes, counting one copy.
+    /// Their bytes, counting one replica.
     pub bytes: u64,
 }
 
-impl Figure {
+impl ChunkTotals {
     pub(super) fn count(&mut self, length: u64, enter: bool) {
         if enter {
             (self.chunks, self.bytes) = (
@@ -42,90 +40,90 @@ impl Figure {
 
 /// What the loss of one node would cost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Risk {
-    /// Chunks of files that would have no live copy.
-    pub lost: Figure,
-    /// Chunks of files that would have one live copy left.
-    pub endangered: Figure,
+pub struct NodeRisk {
+    /// Chunks of files that would have no live replica.
+    pub lost: ChunkTotals,
+    /// Chunks of files that would have one live replica left.
+    pub endangered: ChunkTotals,
 }
 
-/// What is at stake if the nodes that are silent now do not return.
+/// The failure risks, assuming that the unresponsive nodes do not return.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Risks {
-    /// The figures of each node whose loss would have consequences.
-    pub by_node: BTreeMap<NodeId, Risk>,
-    /// Chunks of files whose live copies are all on silent nodes.
+pub struct ClusterRisks {
+    /// The risk of each node whose failure would lose or endanger chunks.
+    pub by_node: BTreeMap<NodeId, NodeRisk>,
+    /// Chunks of files whose live replicas are all on unresponsive nodes.
     pub unreadable: u64,
 }
 
-/// What depends on the copies on one node, whether or not the node is dead.
+/// What depends on the replicas on one node, whether or not the node is dead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Ties {
-    /// Chunks without a live copy elsewhere.
-    pub(super) last: Figure,
-    /// Chunks with one live copy elsewhere, unless more are not wanted.
-    pub(super) second: Figure,
+pub(super) struct NodeDependency {
+    /// Chunks without a live replica elsewhere.
+    pub(super) last: ChunkTotals,
+    /// Chunks with one live replica elsewhere, unless more are not wanted.
+    pub(super) second: ChunkTotals,
     /// Chunks that repair still has to copy, if the node is dead: it may hold what they lack.
-    pub(super) lacking: Figure,
+    pub(super) lacking: ChunkTotals,
 }
 
-/// What a chunk means for the nodes that hold its copies.
-pub(super) struct Stake {
-    /// The nodes with live copies, if a single failure would lose or endanger the chunk.
+/// What a chunk means for the nodes that hold its replicas.
+pub(super) struct ChunkExposure {
+    /// The nodes with live replicas, if a single failure would lose or endanger the chunk.
     holders: Replicas,
     /// The draining nodes that cannot be removed yet because of it.
     leavers: Replicas,
-    /// The nodes without which the chunk has no live copy.
+    /// The nodes without which the chunk has no live replica.
     last: Replicas,
     /// The nodes without which it has only one, although more are wanted.
     second: Replicas,
-    /// The dead nodes with a copy, if it has too few live ones.
+    /// The dead nodes with a replica, if it has too few live ones.
     lacking: Replicas,
     length: u64,
 }
 
-impl State {
-    /// The stake of a chunk; `None` if no single failure would lose or endanger it, no draining node waits for it, and
-    /// it has enough live copies.
-    /// `moved` is a node whose share has changed, with the share that the chunk's record is still based on.
-    pub(super) fn stake(
+impl MetaState {
+    /// The stake of a chunk; `None` if no single failure would lose or endanger it, no draining
+    /// node waits for it, and it has enough live replicas. `moved` is a node whose share has
+    /// changed, with the share that the chunk's record is still based on.
+    pub(super) fn exposure(
         &self,
         id: ChunkId,
-        chunk: &Chunk,
-        moved: Option<(NodeId, Share)>,
-    ) -> Option<Stake> {
-        let wanted = self.wanted(id);
+        chunk: &ChunkRecord,
+        moved: Option<(NodeId, ReplicaClass)>,
+    ) -> Option<ChunkExposure> {
+        let wanted = self.target_replication(id);
         let is_tied = chunk.live() <= 2 && chunk.refs() > 0;
-        let is_at_stake = chunk.is_published() && (1..=2).contains(&chunk.live());
-        let is_awaited = chunk.leaving > 0 && chunk.refs() > 0 && chunk.counted() < wanted;
+        let is_at_stake = chunk.is_current() && (1..=2).contains(&chunk.live());
+        let is_awaited = chunk.draining > 0 && chunk.refs() > 0 && chunk.counted() < wanted;
         let is_lacking = chunk.is_acknowledged() && chunk.live() < wanted;
         if !is_tied && !is_awaited && !is_lacking {
             return None;
         }
-        let share = |node: &NodeId| match moved {
+        let class = |node: &NodeId| match moved {
             Some((moved, before)) if moved == *node => before,
-            Some(_) | None => self.share_of(*node, id),
+            Some(_) | None => self.replica_class_of(*node, id),
         };
-        let those = |wanted: bool, of: &dyn Fn(Share) -> bool| -> Replicas {
+        let those = |wanted: bool, of: &dyn Fn(ReplicaClass) -> bool| -> Replicas {
             chunk
                 .replicas
                 .iter()
                 .copied()
-                .filter(|node| wanted && of(share(node)))
+                .filter(|node| wanted && of(class(node)))
                 .collect()
         };
-        let holders = those(is_at_stake, &|share| share != Share::Lost);
-        let leavers = those(is_awaited, &|share| share == Share::Leaving);
-        let last = those(is_tied, &|share| {
-            chunk.live() == u32::from(share != Share::Lost)
+        let holders = those(is_at_stake, &|class| class != ReplicaClass::Lost);
+        let leavers = those(is_awaited, &|class| class == ReplicaClass::Draining);
+        let last = those(is_tied, &|class| {
+            chunk.live() == u32::from(class != ReplicaClass::Lost)
         });
-        let second = those(is_tied, &|share| {
-            let live = u32::from(share != Share::Lost);
-            let counted = u32::from(share == Share::Counted);
+        let second = those(is_tied, &|class| {
+            let live = u32::from(class != ReplicaClass::Lost);
+            let counted = u32::from(class == ReplicaClass::Counted);
             chunk.live() == live + 1 && chunk.counted() < wanted + counted
         });
-        let lacking = those(is_lacking, &|share| share == Share::Lost);
-        Some(Stake {
+        let lacking = those(is_lacking, &|class| class == ReplicaClass::Lost);
+        Some(ChunkExposure {
             holders,
             leavers,
             last,
@@ -135,76 +133,77 @@ impl State {
         })
     }
 
-    /// Adds a stake to the figures of its nodes, or removes it.
-    pub(super) fn count_stake(&mut self, stake: &Stake, enter: bool) {
-        for node in &stake.holders {
+    /// Adds a stake to the stats of its nodes, or removes it.
+    pub(super) fn count_exposure(&mut self, exposure: &ChunkExposure, enter: bool) {
+        for node in &exposure.holders {
             let mut risk = self.risks.get(node).copied().unwrap_or_default();
-            let figure = if stake.holders.len() == 1 {
+            let figure = if exposure.holders.len() == 1 {
                 &mut risk.lost
             } else {
                 &mut risk.endangered
             };
-            figure.count(stake.length, enter);
-            if risk == Risk::default() {
+            figure.count(exposure.length, enter);
+            if risk == NodeRisk::default() {
                 self.risks.remove(node);
             } else {
                 self.risks.insert(*node, risk);
             }
         }
-        for node in &stake.leavers {
-            let mut rests = self.rests.get(node).copied().unwrap_or_default();
-            rests.count(stake.length, enter);
-            if rests == Figure::default() {
-                self.rests.remove(node);
+        for node in &exposure.leavers {
+            let mut rests = self.drain_remaining.get(node).copied().unwrap_or_default();
+            rests.count(exposure.length, enter);
+            if rests == ChunkTotals::default() {
+                self.drain_remaining.remove(node);
             } else {
-                self.rests.insert(*node, rests);
+                self.drain_remaining.insert(*node, rests);
             }
         }
-        self.count_ties(&stake.last, |ties| ties.last.count(stake.length, enter));
-        self.count_ties(&stake.second, |ties| ties.second.count(stake.length, enter));
-        self.count_ties(&stake.lacking, |ties| {
-            ties.lacking.count(stake.length, enter)
+        self.count_dependency(&exposure.last, |ties| ties.last.count(exposure.length, enter));
+        self.count_dependency(&exposure.second, |ties| ties.second.count(exposure.length, enter));
+        self.count_dependency(&exposure.lacking, |ties| {
+            ties.lacking.count(exposure.length, enter)
         });
     }
 
-    fn count_ties(&mut self, nodes: &Replicas, count: impl Fn(&mut Ties)) {
+    fn count_dependency(&mut self, nodes: &Replicas, count: impl Fn(&mut NodeDependency)) {
         for node in nodes {
-            let ties = self.ties.entry(*node).or_default();
+            let ties = self.dependencies.entry(*node).or_default();
             count(ties);
-            if *ties == Ties::default() {
-                self.ties.remove(node);
+            if *ties == NodeDependency::default() {
+                self.dependencies.remove(node);
             }
         }
     }
 
-    /// Chunks on a draining node that have too few copies elsewhere. The node cannot be removed as long as there are
-    /// any.
+    /// Chunks on a draining node that have too few replicas elsewhere. The node cannot be removed
+    /// as long as there are any.
     #[must_use]
-    pub fn rests(&self, node: NodeId) -> Figure {
-        self.rests.get(&node).copied().unwrap_or_default()
+    pub fn drain_remaining(&self, node: NodeId) -> ChunkTotals {
+        self.drain_remaining.get(&node).copied().unwrap_or_default()
     }
 
-    /// What the loss of each node would cost in addition to what is already lost, if currently silent nodes return.
-    /// Nodes whose loss would cost nothing are left out.
+    /// Returns the additional damage that each node's failure would cause, assuming that the
+    /// unresponsive nodes return. Nodes without risk are omitted.
     #[must_use]
-    pub fn kept_risks(&self) -> BTreeMap<NodeId, Risk> {
+    pub fn node_risks(&self) -> BTreeMap<NodeId, NodeRisk> {
         self.risks
             .iter()
             .map(|(node, risk)| (*node, *risk))
             .collect()
     }
 
-    /// Whether [`State::risks`] may differ from [`State::kept_risks`].
+    /// Whether [`MetaState::scan_risks`] may differ from [`MetaState::node_risks`].
     #[must_use]
-    pub fn has_silent_nodes(&self) -> bool {
+    pub fn has_unresponsive_nodes(&self) -> bool {
         self.nodes()
-            .any(|node| node.health == NodeLiveness::Suspect && node.share() != Share::Lost)
+            .any(|node| node.health == NodeLiveness::Suspect && node.replica_class() != ReplicaClass::Lost)
     }
 
-    /// Like [`State::kept_risks`], but if currently silent nodes do not return. Visits every chunk on them.
+    /// Like [`MetaState::node_risks`], but assumes that the unresponsive nodes do not return. Scans all
+    /// their chunks.
     #[must_use]
-    pub fn risks(&self) -> Risks {
-        let mut risks = self.kept_risks();
+    pub fn scan_risks(&self) -> ClusterRisks {
+        let mut risks = self.node_risks();
         let mut unreadable = 0;
         let is_silent = |node: &NodeId| {
             self.node(*node)
@@ -212,7 +211,7 @@ impl State {
         };
         for silent in self
             .nodes()
-            .filter(|node| is_silent(&node.id) && node.share() != Share::Lost)
+            .filter(|node| is_silent(&node.id) && node.replica_class() != ReplicaClass::Lost)
         {
             for (id, chunk) in self
                 .chunks_on(silent.id, None)
@@ -222,10 +221,10 @@ impl State {
                     chunk
                         .replicas
                         .iter()
-                        .filter(|node| self.share_of(**node, id) != Share::Lost)
+                        .filter(|node| self.replica_class_of(**node, id) != ReplicaClass::Lost)
                 };
-                // A chunk on several silent nodes is only counted for the first of them.
-                if !chunk.is_published() || live().find(|node| is_silent(node)) != Some(&silent.id)
+                // A chunk on several unresponsive nodes is only counted for the first of them.
+                if !chunk.is_current() || live().find(|node| is_silent(node)) != Some(&silent.id)
                 {
                     continue;
                 }
@@ -246,8 +245,8 @@ impl State {
                 }
             }
         }
-        risks.retain(|_, risk| *risk != Risk::default());
-        Risks {
+        risks.retain(|_, risk| *risk != NodeRisk::default());
+        ClusterRisks {
             by_node: risks,
             unreadable,
         }

@@ -6,27 +6,28 @@ use dfs_common::{ErrorCode, FileId, SessionId, Uuid};
 use imbl::OrdMap;
 
 use super::{
-    command::{Op, Outcome, Refusal, Reply},
-    record::Session,
-    state::State,
-    version::Remains,
+    command::{FsOp, ApplyResult, ApplyError, CommandReply},
+    record::SessionRecord,
+    state::MetaState,
+    version::ChunkDisposal,
 };
 
-/// Most outcomes kept for one session. Clients acknowledge outcomes with every call, so a session normally has no more
-/// of them than calls in flight. The limit protects against clients that do not acknowledge.
+/// Maximum number of outcomes kept for one session. Clients acknowledge outcomes with every call,
+/// so a session normally has no more of them than calls in flight. The limit protects against
+/// clients that do not acknowledge.
 pub(super) const OUTCOMES_MAX: usize = 4096;
 /// Longest description of a session in bytes.
 const DESCRIPTION_MAX: usize = 1024;
 
-impl State {
+impl MetaState {
     pub(super) fn open_session(
         &mut self,
         now_ns: i64,
         client_id: Uuid,
         description: &str,
-    ) -> Outcome {
+    ) -> ApplyResult {
         if let Some(session) = self.sessions_by_client.get(&client_id) {
-            return Ok(Reply::Session { session: *session });
+            return Ok(CommandReply::Session { session: *session });
         }
         let id = SessionId(self.next_session);
         self.next_session += 1;
@@ -34,7 +35,7 @@ impl State {
             .rev()
             .find(|at| description.is_char_boundary(*at))
             .unwrap_or(0);
-        let session = Session {
+        let session = SessionRecord {
             id,
             client_id,
             description: description[..end].to_owned(),
@@ -44,51 +45,53 @@ impl State {
         };
         self.sessions.insert(id, Arc::new(session));
         self.sessions_by_client.insert(client_id, id);
-        Ok(Reply::Session { session: id })
+        Ok(CommandReply::Session { session: id })
     }
 
-    /// Ends a session, together with its pending versions, unpublished inodes and reservations.
+    /// Ends a session, together with its write leases, uncommitted inodes and reservations.
     pub(super) fn end_session(&mut self, now_ns: i64, id: SessionId) {
         let Some(session) = self.sessions.remove(&id) else {
             return;
         };
         self.sessions_by_client.remove(&session.client_id);
-        let pending: Vec<FileId> = self.pending_of(id).collect();
+        let pending: Vec<FileId> = self.leases_of(id).collect();
         for file_id in pending {
             // A client that died may return and resume its upload.
-            self.end_pending(now_ns, file_id, Remains::Left);
+            self.end_lease(now_ns, file_id, ChunkDisposal::Orphan);
         }
     }
 
     /// Runs one client operation exactly once.
     ///
-    /// Retryable refusals are not stored: they changed nothing, and the client retries with the same number.
+    /// Retryable errors are not stored: they changed nothing, and the client retries with the same
+    /// number.
     pub(super) fn mutate(
         &mut self,
         now_ns: i64,
         id: SessionId,
         seq: u64,
         acked: u64,
-        op: &Op,
-    ) -> Outcome {
+        op: &FsOp,
+    ) -> ApplyResult {
         let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) else {
-            return Err(Refusal::new(
+            return Err(ApplyError::new(
                 ErrorCode::SessionExpired,
-                format!("session {id} has ended"),
+                format!("session {id} has expired"),
             ));
         };
         if acked >= seq {
-            return Err(Refusal::new(
+            return Err(ApplyError::new(
                 ErrorCode::InvalidArgument,
-                format!("seq {seq} is acknowledged by itself"),
+                format!("request {seq} acknowledges its own response"),
             ));
         }
         session.acknowledge(acked);
         if seq <= session.acked {
             let acked = session.acked;
-            return Err(Refusal::new(
+            return Err(ApplyError::new(
                 ErrorCode::AlreadyAcknowledged,
-                format!("seq {seq} of session {id}: acknowledged up to {acked}"),
+                format!("request {seq} of session {id} is a duplicate: responses up to {acked} were \
+                 acknowledged"),
             ));
         }
         if let Some(outcome) = session.outcomes.get(&seq) {
@@ -96,12 +99,12 @@ impl State {
         }
         if session.outcomes.len() >= OUTCOMES_MAX {
             let message = format!("session {id} has {OUTCOMES_MAX} unacknowledged operations");
-            return Err(Refusal::new(ErrorCode::Overloaded, message));
+            return Err(ApplyError::new(ErrorCode::Overloaded, message));
         }
         let outcome = self.run(now_ns, id, op);
         let is_final = outcome
             .as_ref()
-            .map_or_else(|refusal| !refusal.code.is_retryable(), |_| true);
+            .map_or_else(|error| !error.code.is_retryable(), |_| true);
         if is_final && let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) {
             session.outcomes.insert(seq, Arc::new(outcome.clone()));
         }
@@ -109,7 +112,7 @@ impl State {
     }
 }
 
-impl Session {
+impl SessionRecord {
     /// Forgets the outcomes that the client has received.
     fn acknowledge(&mut self, acked: u64) {
         self.acked = self.acked.max(acked);

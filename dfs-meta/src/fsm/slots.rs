@@ -1,42 +1,43 @@
-//! The slots of a version: which chunk is in each of them.
+//! The chunk map of a version: the chunk in each slot.
 //!
-//! Databases and virtual machines change a little of a large file and sync it, again and again. Each time, a new version
-//! is published. Versions with many slots consist of pages, and a new version shares all pages that have not changed:
+//! Databases and virtual machines repeatedly modify and sync small parts of a large file, and each
+//! sync commits a new version. A large chunk map therefore consists of immutable blocks, and a new
+//! version shares all unchanged blocks:
 //!
 //! ```text
-//!   version 1 ──► page 1  page 2  page 3
-//!                   ▲               ▲
-//!   version 2 ──────┴───► page 4 ───┘        a slot of page 2 was changed
+//!   version 1 ──► block 1  block 2  block 3
+//!                    ▲                 ▲
+//!   version 2 ───────┴───► block 4 ────┘        a slot of block 2 was changed
 //! ```
 //!
-//! A page counts only once for its chunks, whatever the number of versions that list it. It has the best state of
-//! these versions: current before trashed before garbage. So the records of chunks change only if a page is new, goes,
-//! or gets another state.
+//! A block holds one reference to each of its chunks, however many versions share it. The reference
+//! has the strongest state of those versions: current, then trashed, then garbage. Chunk records
+//! change only when a block is created, is dropped or changes state.
 
 use std::slice;
 
 use dfs_common::{ChunkId, FileId};
 
-use super::{record::Shared, state::State, version::VersionState};
+use super::{record::Shared, state::MetaState, version::VersionState};
 
 /// Slots of a page, and most slots of a version that has none. The larger it is, the more a changed slot costs; the
 /// smaller it is, the more an unchanged page does. Changes only with the rules: see the module `command`.
-pub(super) const PAGE_SLOTS: usize = 64;
+pub(super) const BLOCK_SLOTS: usize = 64;
 
 /// The chunk of each slot, zeros for a hole.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Slots {
+pub(super) enum ChunkMap {
     /// The only one. Most files have one chunk, which needs no separate allocation.
     One(ChunkId),
     /// None, or up to as many as a page has.
     Few(Box<[ChunkId]>),
     /// Several pages, of which only the last one may have room.
-    Paged(Box<[Shared<Page>]>),
+    Blocks(Box<[Shared<MapBlock>]>),
 }
 
 /// Consecutive slots that versions share. Immutable.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Page {
+pub(super) struct MapBlock {
     /// Unique among the pages of the state.
     pub(super) id: u64,
     pub(super) chunks: Box<[ChunkId]>,
@@ -44,13 +45,13 @@ pub(super) struct Page {
 
 /// A page with the number of versions that list it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Listed {
-    pub(super) page: Shared<Page>,
+pub(super) struct RefCountedBlock {
+    pub(super) block: Shared<MapBlock>,
     /// By [`VersionState`].
     pub(super) versions: [u32; 3],
 }
 
-impl Slots {
+impl ChunkMap {
     /// At most as many as a page has.
     pub(super) fn few(chunks: &[ChunkId]) -> Self {
         if let [chunk] = chunks {
@@ -61,22 +62,22 @@ impl Slots {
     }
 
     /// `None` unless these are several pages that are full, except for the last one.
-    pub(super) fn paged(pages: Vec<Shared<Page>>, page_slots: usize) -> Option<Self> {
+    pub(super) fn from_blocks(pages: Vec<Shared<MapBlock>>, page_slots: usize) -> Option<Self> {
         let (_, full) = pages.split_last()?;
         let is_valid = !full.is_empty() && full.iter().all(|page| page.chunks.len() == page_slots);
-        is_valid.then(|| Self::Paged(pages.into()))
+        is_valid.then(|| Self::Blocks(pages.into()))
     }
 
     /// Either chunks or pages.
-    pub(super) fn parts(&self) -> (&[ChunkId], &[Shared<Page>]) {
+    pub(super) fn parts(&self) -> (&[ChunkId], &[Shared<MapBlock>]) {
         match self {
             Self::One(chunk) => (slice::from_ref(chunk), &[]),
             Self::Few(chunks) => (chunks, &[]),
-            Self::Paged(pages) => (&[], pages),
+            Self::Blocks(pages) => (&[], pages),
         }
     }
 
-    pub(super) fn pages(&self) -> &[Shared<Page>] {
+    pub(super) fn blocks(&self) -> &[Shared<MapBlock>] {
         self.parts().1
     }
 
@@ -93,10 +94,10 @@ impl Slots {
     }
 }
 
-impl Listed {
-    pub(super) fn new(page: Shared<Page>) -> Self {
+impl RefCountedBlock {
+    pub(super) fn new(page: Shared<MapBlock>) -> Self {
         Self {
-            page,
+            block: page,
             versions: [0; 3],
         }
     }
@@ -115,32 +116,32 @@ impl Listed {
     }
 }
 
-impl State {
+impl MetaState {
     /// The slots of a new version that replaces `replaced`, from which it takes all pages that are the same.
-    pub(super) fn new_slots<'a>(
+    pub(super) fn new_chunk_map<'a>(
         &self,
         chunks: impl Iterator<Item = &'a ChunkId>,
-        replaced: Option<&Slots>,
-    ) -> Slots {
-        let replaced = replaced.map_or(&[][..], Slots::pages);
+        replaced: Option<&ChunkMap>,
+    ) -> ChunkMap {
+        let replaced = replaced.map_or(&[][..], ChunkMap::blocks);
         // Pages without versions are forgotten, so this is free.
-        let mut free = self.pages.get_max().map_or(0, |(last, _)| last + 1);
-        let mut pages: Vec<Shared<Page>> = Vec::new();
+        let mut free = self.blocks.get_max().map_or(0, |(last, _)| last + 1);
+        let mut pages: Vec<Shared<MapBlock>> = Vec::new();
         let mut chunks = chunks.copied().peekable();
         loop {
-            let page: Vec<ChunkId> = chunks.by_ref().take(self.page_slots).collect();
+            let page: Vec<ChunkId> = chunks.by_ref().take(self.block_slots).collect();
             if pages.is_empty() && chunks.peek().is_none() {
-                return Slots::few(&page);
+                return ChunkMap::few(&page);
             }
             if page.is_empty() {
-                return Slots::Paged(pages.into());
+                return ChunkMap::Blocks(pages.into());
             }
             let same = replaced
                 .get(pages.len())
                 .filter(|other| *other.chunks == *page);
             pages.push(same.cloned().unwrap_or_else(|| {
                 free += 1;
-                Shared::new(Page {
+                Shared::new(MapBlock {
                     id: free - 1,
                     chunks: page.into(),
                 })
@@ -151,29 +152,29 @@ impl State {
     /// Changes how the slots of a version count. `None` is for a version that is not there.
     pub(super) fn count_slots(
         &mut self,
-        slots: &Slots,
+        slots: &ChunkMap,
         from: Option<VersionState>,
         to: Option<VersionState>,
     ) {
         let (chunks, pages) = slots.parts();
         self.count_chunks(chunks, from, to);
         for page in pages {
-            let (before, after) = self.count_page(page, from, to);
+            let (before, after) = self.count_block(page, from, to);
             self.count_chunks(&page.chunks, before, after);
         }
     }
 
     /// Returns the state of the page before and after.
-    pub(super) fn count_page(
+    pub(super) fn count_block(
         &mut self,
-        page: &Shared<Page>,
+        page: &Shared<MapBlock>,
         from: Option<VersionState>,
         to: Option<VersionState>,
     ) -> (Option<VersionState>, Option<VersionState>) {
         let listed = self
-            .pages
+            .blocks
             .entry(page.id)
-            .or_insert_with(|| Listed::new(Shared::clone(page)));
+            .or_insert_with(|| RefCountedBlock::new(Shared::clone(page)));
         let before = listed.version_state();
         if let Some(from) = from {
             let versions = &mut listed.versions[from as usize];
@@ -184,7 +185,7 @@ impl State {
         }
         let after = listed.version_state();
         if after.is_none() {
-            self.pages.remove(&page.id);
+            self.blocks.remove(&page.id);
         }
         (before, after)
     }
@@ -223,11 +224,11 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::record::Version, *};
+    use super::{super::record::FileVersion, *};
 
     #[test]
-    fn a_version_of_one_chunk_is_small() {
+    fn single_chunk_version_is_small() {
         // There is one for each file. See docs/benchmarks.md before making it larger.
-        assert_eq!((size_of::<Slots>(), size_of::<Version>()), (40, 64));
+        assert_eq!((size_of::<ChunkMap>(), size_of::<FileVersion>()), (40, 64));
     }
 }

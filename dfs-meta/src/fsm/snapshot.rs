@@ -1,12 +1,12 @@
-//! The state as a stream of records.
+//! Snapshot format: the state as a stream of records.
 //!
 //! ```text
 //!   | format u32 | length u32 | postcard(Header) | length u32 | postcard(Record) | ... | length u32 | postcard(End) |
 //! ```
 //!
-//! Little endian. Records have a fixed order, so equal states produce equal bytes. Derived data is not written, but
-//! rebuilt while reading: references, live copies, figures, indexes. The enclosing file has the magic number and the
-//! checksum.
+//! Integers are little endian. The record order is fixed, so equal states produce equal bytes.
+//! Derived data (reference counts, counters, indexes) is rebuilt on load. The enclosing file
+//! provides the magic number and the checksum.
 
 mod read;
 
@@ -19,14 +19,14 @@ use dfs_common::{ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, Uuid, l
 use serde::{Deserialize, Serialize};
 
 use super::{
-    command::{Outcome, RULES, RepairLimits, Settings},
+    command::{ApplyResult, FEATURE_VERSION_MAX, RepairLimits, ClusterSettings},
     event::Event,
-    name::Name,
-    rebalance::Rebalance,
-    record::{Admin, Inode, Node, Origin, Pending, Reserved, Share, Shared, Trashed, Version},
+    name::EntryName,
+    rebalance::RebalanceState,
+    record::{AdminState, Inode, StorageNode, TrashOrigin, WriteLease, ReservedName, ReplicaClass, Shared, TrashEntry, FileVersion},
     replication::EarlierQuorum,
-    restore::Restored,
-    state::State,
+    restore::RestoreInfo,
+    state::MetaState,
 };
 
 /// Version of the format. Members of two releases read each other's snapshots, so records change with the rules and not
@@ -45,15 +45,15 @@ pub enum SnapshotError {
     #[error("cannot read the snapshot: {0}")]
     Io(#[from] io::Error),
     /// Written by a newer dfs-meta, or not a snapshot.
-    #[error("the snapshot has format {found}, this dfs-meta reads format {FORMAT}")]
+    #[error("the snapshot has format {found}, but this release reads format {FORMAT}")]
     Format {
         /// The format number in the snapshot.
         found: u32,
     },
-    /// The state follows rules of a newer dfs-meta.
-    #[error("the state follows rules {found}, this dfs-meta knows rules up to {RULES}")]
-    Rules {
-        /// The rules in force.
+    /// The snapshot needs a newer release.
+    #[error("the snapshot has feature version {found}, but this release supports only up to {FEATURE_VERSION_MAX}")]
+    FeatureVersion {
+        /// The feature version of the snapshot.
         found: u32,
     },
     /// A record cannot be decoded.
@@ -65,35 +65,35 @@ pub enum SnapshotError {
         source: postcard::Error,
     },
     /// A record is longer than allowed.
-    #[error("record {index} of the snapshot claims {length} bytes")]
+    #[error("record {index} of the snapshot is too long: {length} bytes")]
     TooLong {
         /// Number of the record, counted from 0.
         index: u64,
         /// The length that it claims, in bytes.
         length: usize,
     },
-    /// The records do not fit together.
-    #[error("the snapshot contradicts itself at record {index}: {what}")]
+    /// The records violate an invariant.
+    #[error("the snapshot is inconsistent at record {index}: {what}")]
     Inconsistent {
         /// Number of the record, counted from 0.
         index: u64,
-        /// Which rule the record breaks.
+        /// The violated invariant.
         what: &'static str,
     },
 }
 
 /// Variants may only be appended, and their fields never change: see the module `command`.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Record {
+pub(super) enum SnapshotRecord {
     Header {
         cluster_id: Option<ClusterId>,
-        settings: Settings,
+        settings: ClusterSettings,
         next_ino: u64,
         next_session: u64,
         next_node: u32,
         trash_retention_ns: i64,
     },
-    Node(Arc<Node>),
+    Node(Arc<StorageNode>),
     Session {
         id: SessionId,
         client_id: Uuid,
@@ -104,7 +104,7 @@ pub(super) enum Record {
     Outcome {
         session: SessionId,
         seq: u64,
-        outcome: Arc<Outcome>,
+        outcome: Arc<ApplyResult>,
     },
     Inode {
         ino: InodeId,
@@ -112,17 +112,17 @@ pub(super) enum Record {
     },
     Dentry {
         parent: InodeId,
-        name: Name,
+        name: EntryName,
         ino: InodeId,
     },
-    Unpublished {
+    Uncommitted {
         ino: InodeId,
         session: SessionId,
     },
     Reserved {
         ino: InodeId,
         parent: InodeId,
-        name: Name,
+        name: EntryName,
         replaces: Option<InodeId>,
     },
     Chunk {
@@ -136,26 +136,26 @@ pub(super) enum Record {
         ino: InodeId,
         size: u64,
         chunk_size: u32,
-        published_s: u32,
+        committed_s: u32,
         freed_ns: Option<i64>,
     },
     Slots {
         id: FileId,
         chunks: Vec<ChunkId>,
     },
-    Pending {
+    WriteLease {
         id: FileId,
         session: SessionId,
         ino: InodeId,
         chunk_size: u32,
-        publications: u64,
+        commits: u64,
         opened_ns: i64,
     },
-    Held {
+    Staged {
         id: FileId,
         chunks: Vec<ChunkId>,
     },
-    Doomed {
+    PendingDeletes {
         node: NodeId,
         chunks: Vec<(ChunkId, u32)>,
     },
@@ -164,11 +164,11 @@ pub(super) enum Record {
     },
     Trashed {
         id: FileId,
-        entry: Arc<Trashed>,
+        entry: Arc<TrashEntry>,
     },
-    Orphan {
+    UnlinkedOpen {
         ino: InodeId,
-        origin: Origin,
+        origin: TrashOrigin,
     },
     RepairLimits(RepairLimits),
     /// Number of the newest event. The events follow in order.
@@ -176,54 +176,54 @@ pub(super) enum Record {
         last: u64,
     },
     Event(Arc<Event>),
-    Restored(Restored),
+    Restored(RestoreInfo),
     /// Comes after the nodes, but before their chunks.
     Admin {
         node: NodeId,
-        admin: Admin,
+        admin: AdminState,
     },
-    Rebalance(Rebalance),
-    /// How the copies on a node count while they are being recounted. Comes before the chunks.
-    Recount {
+    Rebalance(RebalanceState),
+    /// How the replicas on a node count while they are being recounted. Comes before the chunks.
+    Reclassification {
         node: NodeId,
-        ranges: Vec<(u32, Share)>,
+        ranges: Vec<(u32, ReplicaClass)>,
     },
     Backup {
         at_s: u32,
     },
     /// The rules in force. Comes right after the header, because the records behind it may follow them. Not written for
     /// the first rules.
-    Rules(u32),
+    FeatureVersion(u32),
     /// Comes before the versions.
-    Page {
+    Block {
         id: u64,
         chunks: Vec<ChunkId>,
     },
     /// The pages of a version that consists of such.
-    Pages {
+    Blocks {
         id: FileId,
         pages: Vec<u64>,
     },
     /// A leap of cluster time.
-    Leap {
+    ClockJump {
         to_ns: i64,
         by_ns: i64,
     },
-    /// By which number of copies the chunks count while they are being recounted.
-    Wanted {
+    /// By which number of replicas the chunks count while they are being recounted.
+    ReplicationChange {
         ranges: Vec<(u32, u32)>,
     },
     EarlierQuorum(EarlierQuorum),
 }
 
-struct Output<W: Write> {
+struct RecordWriter<W: Write> {
     sink: BufWriter<W>,
     buffer: Vec<u8>,
     records: u64,
 }
 
-impl<W: Write> Output<W> {
-    fn put(&mut self, record: &Record) -> io::Result<()> {
+impl<W: Write> RecordWriter<W> {
+    fn put(&mut self, record: &SnapshotRecord) -> io::Result<()> {
         self.buffer.clear();
         self.buffer = postcard::to_extend(record, std::mem::take(&mut self.buffer))
             .map_err(io::Error::other)?;
@@ -231,7 +231,7 @@ impl<W: Write> Output<W> {
         // No snapshot is better than an unreadable one, because the log is purged after a snapshot.
         if self.buffer.len() > RECORD_MAX {
             return Err(io::Error::other(format!(
-                "a record of {length} bytes does not fit into a snapshot"
+                "cannot write the snapshot: a record of {length} bytes exceeds the limit"
             )));
         }
         self.sink.write_all(&length.to_le_bytes())?;
@@ -244,7 +244,7 @@ impl<W: Write> Output<W> {
     fn put_pieces<T>(
         &mut self,
         ids: impl Iterator<Item = T>,
-        record: impl Fn(Vec<T>) -> Record,
+        record: impl Fn(Vec<T>) -> SnapshotRecord,
     ) -> io::Result<()> {
         let mut ids = ids.peekable();
         while ids.peek().is_some() {
@@ -256,19 +256,19 @@ impl<W: Write> Output<W> {
 }
 
 /// Writing.
-impl State {
+impl MetaState {
     /// Writes the whole state, record by record.
     ///
     /// # Errors
     /// The errors of the sink.
     pub fn write_snapshot(&self, sink: &mut impl Write) -> io::Result<()> {
-        let mut out = Output {
+        let mut out = RecordWriter {
             sink: BufWriter::with_capacity(1 << 18, sink),
             buffer: Vec::new(),
             records: 0,
         };
         out.sink.write_all(&FORMAT.to_le_bytes())?;
-        out.put(&Record::Header {
+        out.put(&SnapshotRecord::Header {
             cluster_id: self.cluster_id,
             settings: self.settings,
             next_ino: self.next_ino,
@@ -276,65 +276,65 @@ impl State {
             next_node: self.next_node,
             trash_retention_ns: self.trash_retention_ns,
         })?;
-        if self.rules > 1 {
-            out.put(&Record::Rules(self.rules))?;
+        if self.feature_version > 1 {
+            out.put(&SnapshotRecord::FeatureVersion(self.feature_version))?;
         }
-        out.put(&Record::RepairLimits(self.repair_limits))?;
+        out.put(&SnapshotRecord::RepairLimits(self.repair_limits))?;
         for node in self.nodes.values() {
-            out.put(&Record::Node(Arc::clone(node)))?;
-            if node.admin != Admin::InService {
-                out.put(&Record::Admin {
+            out.put(&SnapshotRecord::Node(Arc::clone(node)))?;
+            if node.admin != AdminState::InService {
+                out.put(&SnapshotRecord::Admin {
                     node: node.id,
                     admin: node.admin,
                 })?;
             }
         }
-        for (node, recount) in &self.recounts {
-            out.put(&Record::Recount {
+        for (node, recount) in &self.reclassifications {
+            out.put(&SnapshotRecord::Reclassification {
                 node: *node,
                 ranges: recount.ranges().to_vec(),
             })?;
         }
-        if let Some(recount) = &self.rewanted {
-            out.put(&Record::Wanted {
+        if let Some(recount) = &self.replication_change {
+            out.put(&SnapshotRecord::ReplicationChange {
                 ranges: recount.ranges().to_vec(),
             })?;
         }
         if let Some(earlier) = self.earlier_quorum {
-            out.put(&Record::EarlierQuorum(earlier))?;
+            out.put(&SnapshotRecord::EarlierQuorum(earlier))?;
         }
         self.write_sessions(&mut out)?;
         self.write_tree(&mut out)?;
         self.write_content(&mut out)?;
-        out.put(&Record::Events {
+        out.put(&SnapshotRecord::Events {
             last: self.events.last(),
         })?;
         for event in self.events.events() {
-            out.put(&Record::Event(Arc::clone(event)))?;
+            out.put(&SnapshotRecord::Event(Arc::clone(event)))?;
         }
-        if self.rebalance != Rebalance::default() {
-            out.put(&Record::Rebalance(self.rebalance))?;
+        if self.rebalance != RebalanceState::default() {
+            out.put(&SnapshotRecord::Rebalance(self.rebalance))?;
         }
         if let Some(restored) = self.restored {
-            out.put(&Record::Restored(restored))?;
+            out.put(&SnapshotRecord::Restored(restored))?;
         }
         if let Some(at_s) = self.backup_s {
-            out.put(&Record::Backup { at_s })?;
+            out.put(&SnapshotRecord::Backup { at_s })?;
         }
-        for (to_ns, by_ns) in &self.leaps {
-            out.put(&Record::Leap {
+        for (to_ns, by_ns) in &self.clock_jumps {
+            out.put(&SnapshotRecord::ClockJump {
                 to_ns: *to_ns,
                 by_ns: *by_ns,
             })?;
         }
         let records = out.records;
-        out.put(&Record::End { records })?;
+        out.put(&SnapshotRecord::End { records })?;
         out.sink.flush()
     }
 
-    fn write_sessions(&self, out: &mut Output<impl Write>) -> io::Result<()> {
+    fn write_sessions(&self, out: &mut RecordWriter<impl Write>) -> io::Result<()> {
         for (id, session) in &self.sessions {
-            out.put(&Record::Session {
+            out.put(&SnapshotRecord::Session {
                 id: *id,
                 client_id: session.client_id,
                 description: session.description.clone(),
@@ -342,7 +342,7 @@ impl State {
                 acked: session.acked,
             })?;
             for (seq, outcome) in &session.outcomes {
-                out.put(&Record::Outcome {
+                out.put(&SnapshotRecord::Outcome {
                     session: *id,
                     seq: *seq,
                     outcome: Arc::clone(outcome),
@@ -352,26 +352,26 @@ impl State {
         Ok(())
     }
 
-    fn write_tree(&self, out: &mut Output<impl Write>) -> io::Result<()> {
+    fn write_tree(&self, out: &mut RecordWriter<impl Write>) -> io::Result<()> {
         for (ino, inode) in &self.inodes {
-            out.put(&Record::Inode {
+            out.put(&SnapshotRecord::Inode {
                 ino: *ino,
                 inode: Shared::clone(inode),
             })?;
         }
         for ((parent, name), ino) in &self.dentries {
-            out.put(&Record::Dentry {
+            out.put(&SnapshotRecord::Dentry {
                 parent: *parent,
                 name: name.clone(),
                 ino: *ino,
             })?;
         }
-        for (ino, unpublished) in &self.unpublished {
-            out.put(&Record::Unpublished {
+        for (ino, unpublished) in &self.uncommitted {
+            out.put(&SnapshotRecord::Uncommitted {
                 ino: *ino,
                 session: unpublished.session,
             })?;
-            for Reserved {
+            for ReservedName {
                 parent,
                 name,
                 replaces,
@@ -379,7 +379,7 @@ impl State {
             {
                 let parent = *parent;
                 let replaces = *replaces;
-                out.put(&Record::Reserved {
+                out.put(&SnapshotRecord::Reserved {
                     ino: *ino,
                     parent,
                     name: name.clone(),
@@ -387,8 +387,8 @@ impl State {
                 })?;
             }
         }
-        for (ino, origin) in &self.orphans {
-            out.put(&Record::Orphan {
+        for (ino, origin) in &self.unlinked_open {
+            out.put(&SnapshotRecord::UnlinkedOpen {
                 ino: *ino,
                 origin: origin.clone(),
             })?;
@@ -396,12 +396,12 @@ impl State {
         Ok(())
     }
 
-    fn write_content(&self, out: &mut Output<impl Write>) -> io::Result<()> {
+    fn write_content(&self, out: &mut RecordWriter<impl Write>) -> io::Result<()> {
         for (id, chunk) in &self.chunks {
             let length = chunk.length;
             let sha256 = chunk.sha256;
             let replicas = chunk.replicas.iter().copied().collect();
-            out.put(&Record::Chunk {
+            out.put(&SnapshotRecord::Chunk {
                 id: *id,
                 length,
                 sha256,
@@ -410,68 +410,68 @@ impl State {
         }
         // Must come before the versions: how references count has to be known when the slots of a version are read.
         for (id, entry) in &self.trash {
-            out.put(&Record::Trashed {
+            out.put(&SnapshotRecord::Trashed {
                 id: *id,
                 entry: Arc::clone(entry),
             })?;
         }
-        for (id, listed) in &self.pages {
-            out.put(&Record::Page {
+        for (id, listed) in &self.blocks {
+            out.put(&SnapshotRecord::Block {
                 id: *id,
-                chunks: listed.page.chunks.to_vec(),
+                chunks: listed.block.chunks.to_vec(),
             })?;
         }
         for (id, version) in &self.versions {
-            let Version {
+            let FileVersion {
                 ino,
                 size,
                 chunk_size,
-                published_s,
+                committed_s,
                 ..
             } = **version;
             let freed_ns = self.garbage.get(id).copied();
-            out.put(&Record::Version {
+            out.put(&SnapshotRecord::Version {
                 id: *id,
                 ino,
                 size,
                 chunk_size,
-                published_s,
+                committed_s,
                 freed_ns,
             })?;
-            match version.chunks.pages() {
-                [] => out.put_pieces(version.chunks.iter().copied(), |chunks| Record::Slots {
+            match version.chunks.blocks() {
+                [] => out.put_pieces(version.chunks.iter().copied(), |chunks| SnapshotRecord::Slots {
                     id: *id,
                     chunks,
                 })?,
                 pages => out.put_pieces(pages.iter().map(|page| page.id), |pages| {
-                    Record::Pages { id: *id, pages }
+                    SnapshotRecord::Blocks { id: *id, pages }
                 })?,
             }
         }
-        for (id, pending) in &self.pending {
-            let Pending {
+        for (id, pending) in &self.write_leases {
+            let WriteLease {
                 session,
                 ino,
                 chunk_size,
-                publications,
+                commits,
                 opened_ns,
                 ..
             } = *pending;
-            out.put(&Record::Pending {
+            out.put(&SnapshotRecord::WriteLease {
                 id: *id,
                 session,
                 ino,
                 chunk_size,
-                publications,
+                commits,
                 opened_ns,
             })?;
-            out.put_pieces(pending.held.iter().copied(), |chunks| Record::Held {
+            out.put_pieces(pending.staged.iter().copied(), |chunks| SnapshotRecord::Staged {
                 id: *id,
                 chunks,
             })?;
         }
         for node in self.nodes.keys() {
-            out.put_pieces(self.doomed(*node), |chunks| Record::Doomed {
+            out.put_pieces(self.pending_deletes(*node), |chunks| SnapshotRecord::PendingDeletes {
                 node: *node,
                 chunks,
             })?;

@@ -1,7 +1,7 @@
-//! The state and how a batch is applied to it.
+//! The replicated state and command dispatch.
 //!
-//! Persistent maps make `clone` O(1), so a snapshot can be written from a clone while new entries are applied. Maps
-//! that are derived from others (marked "index") are not part of a snapshot; `check` verifies them.
+//! Persistent maps make `clone` O(1), so a snapshot can be written from a clone while new entries
+//! are applied. Derived maps (marked "index") are not stored in snapshots; `check` verifies them.
 
 use std::sync::Arc;
 
@@ -11,130 +11,134 @@ use dfs_common::{
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    change::Change,
-    command::{Batch, Command, Op, Outcome, Refusal, RepairLimits, Reply, Settings},
-    event::{EventLog, Fact},
-    name::Name,
-    rebalance::Rebalance,
+    change::Invalidation,
+    command::{CommandBatch, Command, FsOp, ApplyResult, ApplyError, RepairLimits, CommandReply, ClusterSettings},
+    event::{EventLog, EventKind},
+    name::EntryName,
+    rebalance::RebalanceState,
     record::{
-        Body, Chunk, Counters, DoomedOn, Inode, Node, Origin, Pending, Session, Shared, Trashed,
-        Unpublished, Version,
+        InodeKind, ChunkRecord, ClusterCounters, PendingDeleteStats, Inode, StorageNode, TrashOrigin, WriteLease, SessionRecord, Shared, TrashEntry,
+        UncommittedInode, FileVersion,
     },
-    recount::Recount,
+    recount::Reclassification,
     replication::EarlierQuorum,
-    restore::Restored,
-    risk::{Figure, Risk, Ties},
-    slots::{Listed, PAGE_SLOTS},
-    trash::Cursor,
-    version::{Changes, Content},
+    restore::RestoreInfo,
+    risk::{ChunkTotals, NodeRisk, NodeDependency},
+    slots::{RefCountedBlock, BLOCK_SLOTS},
+    trash::TrashCursor,
+    version::{IncrementalCommit, FullCommit},
 };
 
-/// Everything that the metadata cluster agrees on. Cloning is O(1).
+/// The replicated metadata state. Cloning is O(1).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct State {
-    /// See [`State::rules`].
-    pub(super) rules: u32,
+pub struct MetaState {
+    /// See [`MetaState::version`].
+    pub(super) feature_version: u32,
     pub(super) cluster_id: Option<ClusterId>,
-    pub(super) settings: Settings,
+    pub(super) settings: ClusterSettings,
     pub(super) repair_limits: RepairLimits,
     pub(super) next_ino: u64,
     pub(super) next_session: u64,
     pub(super) next_node: u32,
 
     pub(super) inodes: OrdMap<InodeId, Shared<Inode>>,
-    pub(super) dentries: OrdMap<(InodeId, Name), InodeId>,
-    /// Index of `dentries`: inode, directory and name of inodes with several published names.
-    pub(super) links: OrdSet<(InodeId, InodeId, Name)>,
-    pub(super) unpublished: OrdMap<InodeId, Unpublished>,
+    pub(super) dentries: OrdMap<(InodeId, EntryName), InodeId>,
+    /// Index of `dentries`: inode, directory and name of inodes with several committed names.
+    pub(super) links: OrdSet<(InodeId, InodeId, EntryName)>,
+    pub(super) uncommitted: OrdMap<InodeId, UncommittedInode>,
     /// Index of `unpublished` by name.
-    pub(super) reservations: OrdMap<(InodeId, Name, SessionId), InodeId>,
+    pub(super) reservations: OrdMap<(InodeId, EntryName, SessionId), InodeId>,
 
-    pub(super) versions: OrdMap<FileId, Shared<Version>>,
+    pub(super) versions: OrdMap<FileId, Shared<FileVersion>>,
     /// The pages that versions list, by their id.
-    pub(super) pages: OrdMap<u64, Listed>,
-    /// Slots of a page: [`PAGE_SLOTS`]. Tests have smaller pages.
-    pub(super) page_slots: usize,
+    pub(super) blocks: OrdMap<u64, RefCountedBlock>,
+    /// Slots of a page: [`BLOCK_SLOTS`]. Tests have smaller pages.
+    pub(super) block_slots: usize,
     /// How long content stays in the trash; 0 if nothing is kept.
     pub(super) trash_retention_ns: i64,
     /// Versions that can be restored.
-    pub(super) trash: OrdMap<FileId, Arc<Trashed>>,
+    pub(super) trash: OrdMap<FileId, Arc<TrashEntry>>,
     /// Index of `trash`.
     pub(super) trash_by_age: OrdSet<(i64, FileId)>,
     /// Index of `trash`.
-    pub(super) trash_by_path: OrdSet<Cursor>,
+    pub(super) trash_by_path: OrdSet<TrashCursor>,
     /// Time of the last backup, seconds since the Unix epoch.
     pub(super) backup_s: Option<u32>,
     /// Orphans (files that lost their last name while they are being written), with their last location.
-    pub(super) orphans: OrdMap<InodeId, Origin>,
+    pub(super) unlinked_open: OrdMap<InodeId, TrashOrigin>,
     /// When each garbage version was freed.
     pub(super) garbage: OrdMap<FileId, i64>,
     /// Index of `garbage` by age.
     pub(super) garbage_by_age: OrdSet<(i64, FileId)>,
     /// Where cluster time was after each leap, and how far it leapt: see `leap`.
-    pub(super) leaps: OrdMap<i64, i64>,
-    pub(super) pending: OrdMap<FileId, Pending>,
+    pub(super) clock_jumps: OrdMap<i64, i64>,
+    pub(super) write_leases: OrdMap<FileId, WriteLease>,
     /// Index of `pending`.
-    pub(super) pending_by_ino: OrdSet<(InodeId, FileId)>,
+    pub(super) leases_by_ino: OrdSet<(InodeId, FileId)>,
     /// Index of `pending`.
-    pub(super) pending_by_session: OrdSet<(SessionId, FileId)>,
+    pub(super) leases_by_session: OrdSet<(SessionId, FileId)>,
 
     /// Contains exactly those chunks that have references.
-    pub(super) chunks: OrdMap<ChunkId, Chunk>,
-    /// Index of the copies of chunks: see `holders`.
+    pub(super) chunks: OrdMap<ChunkId, ChunkRecord>,
+    /// Index of the replicas of chunks: see `holders`.
     pub(super) chunks_by_node: OrdMap<NodeId, OrdSet<u32>>,
-    /// Copies to be deleted, with their length in bytes, or 0 if it is unknown.
-    pub(super) doomed: OrdMap<(NodeId, ChunkId), u32>,
+    /// Replicas to be deleted, with their length in bytes, or 0 if it is unknown.
+    pub(super) pending_deletes: OrdMap<(NodeId, ChunkId), u32>,
     /// Index of `doomed`: totals of each node.
-    pub(super) doomed_on: OrdMap<NodeId, DoomedOn>,
-    /// Index: chunks of files, trash and garbage with fewer copies than wanted, not counting those on draining nodes.
-    /// The key starts with the number of live copies.
+    pub(super) pending_delete_stats: OrdMap<NodeId, PendingDeleteStats>,
+    /// Index: chunks of files, trash and garbage with fewer replicas than the replication factor,
+    /// not counting those on draining nodes. The key starts with the number of live replicas.
     pub(super) under_replicated: OrdSet<(u32, ChunkId)>,
-    /// Index: chunks of files, trash and garbage with more copies than wanted, not counting those on draining nodes.
+    /// Index: chunks of files, trash and garbage with more replicas than the replication factor,
+    /// not counting those on draining nodes.
     pub(super) over_replicated: OrdSet<ChunkId>,
 
-    pub(super) nodes: OrdMap<NodeId, Arc<Node>>,
+    pub(super) nodes: OrdMap<NodeId, Arc<StorageNode>>,
     /// Index of `nodes`.
     pub(super) nodes_by_uuid: OrdMap<Uuid, NodeId>,
 
-    pub(super) sessions: OrdMap<SessionId, Arc<Session>>,
+    pub(super) sessions: OrdMap<SessionId, Arc<SessionRecord>>,
     /// Index of `sessions`.
     pub(super) sessions_by_client: OrdMap<Uuid, SessionId>,
 
-    /// Index of the chunks with one or two live copies: what the loss of each node would cost.
-    pub(super) risks: OrdMap<NodeId, Risk>,
+    /// Index of the chunks with one or two live replicas: what the loss of each node would cost.
+    pub(super) risks: OrdMap<NodeId, NodeRisk>,
 
-    /// Index: for each draining node, its chunks that have too few copies elsewhere.
-    pub(super) rests: OrdMap<NodeId, Figure>,
+    /// Index: for each draining node, its chunks that have too few replicas elsewhere.
+    pub(super) drain_remaining: OrdMap<NodeId, ChunkTotals>,
 
-    /// Index of the chunks with at most two live copies: what the removal of each node would cost.
-    pub(super) ties: OrdMap<NodeId, Ties>,
+    /// Index of the chunks with at most two live replicas: what the removal of each node would
+    /// cost.
+    pub(super) dependencies: OrdMap<NodeId, NodeDependency>,
 
-    /// Nodes whose copies are being recounted or forgotten: see `recount`.
-    pub(super) recounts: OrdMap<NodeId, Recount>,
-    /// By which number of copies the chunks count while they are being recounted: see `replication`.
-    pub(super) rewanted: Option<Recount<u32>>,
+    /// Nodes whose replicas are being recounted or forgotten: see `recount`.
+    pub(super) reclassifications: OrdMap<NodeId, Reclassification>,
+    /// By which number of replicas the chunks count while they are being recounted: see
+    /// `replication`.
+    pub(super) replication_change: Option<Reclassification<u32>>,
     pub(super) earlier_quorum: Option<EarlierQuorum>,
 
     pub(super) events: EventLog,
 
     /// The running rebalance, or the last one.
-    pub(super) rebalance: Rebalance,
+    pub(super) rebalance: RebalanceState,
 
-    /// Set after a restore or rescue. Unknown chunks are not deleted until an administrator finishes it.
-    pub(super) restored: Option<Restored>,
+    /// Set after a restore or rescue. Orphan chunks are not deleted until an administrator finishes
+    /// it.
+    pub(super) restored: Option<RestoreInfo>,
 
-    /// Derived figures, except for those that are just the length of a map.
-    pub(super) counters: Counters,
+    /// Derived stats, except for those that are just the length of a map.
+    pub(super) counters: ClusterCounters,
 
     /// Changes made by the command that is being applied. Empty between commands, and so not part of the state.
-    pub(super) changes: Vec<Change>,
+    pub(super) changes: Vec<Invalidation>,
 }
 
-impl Default for State {
+impl Default for MetaState {
     /// An empty root directory, in a cluster without an id.
     fn default() -> Self {
         let root = Inode {
-            body: Body::Directory {
+            kind: InodeKind::Directory {
                 parent: InodeId::ROOT,
                 subdirs: 0,
             },
@@ -156,13 +160,13 @@ impl Default for State {
     }
 }
 
-impl State {
+impl MetaState {
     /// A state without even a root directory, into which a snapshot is read.
     pub(super) fn empty() -> Self {
         Self {
-            rules: 1,
+            feature_version: 1,
             cluster_id: None,
-            settings: Settings::default(),
+            settings: ClusterSettings::default(),
             repair_limits: RepairLimits::default(),
             next_ino: InodeId::ROOT.0 + 1,
             next_session: 1,
@@ -170,27 +174,27 @@ impl State {
             inodes: OrdMap::new(),
             dentries: OrdMap::new(),
             links: OrdSet::new(),
-            unpublished: OrdMap::new(),
+            uncommitted: OrdMap::new(),
             reservations: OrdMap::new(),
             versions: OrdMap::new(),
-            pages: OrdMap::new(),
-            page_slots: PAGE_SLOTS,
+            blocks: OrdMap::new(),
+            block_slots: BLOCK_SLOTS,
             trash_retention_ns: 0,
             trash: OrdMap::new(),
             trash_by_age: OrdSet::new(),
             trash_by_path: OrdSet::new(),
             backup_s: None,
-            orphans: OrdMap::new(),
+            unlinked_open: OrdMap::new(),
             garbage: OrdMap::new(),
             garbage_by_age: OrdSet::new(),
-            leaps: OrdMap::new(),
-            pending: OrdMap::new(),
-            pending_by_ino: OrdSet::new(),
-            pending_by_session: OrdSet::new(),
+            clock_jumps: OrdMap::new(),
+            write_leases: OrdMap::new(),
+            leases_by_ino: OrdSet::new(),
+            leases_by_session: OrdSet::new(),
             chunks: OrdMap::new(),
             chunks_by_node: OrdMap::new(),
-            doomed: OrdMap::new(),
-            doomed_on: OrdMap::new(),
+            pending_deletes: OrdMap::new(),
+            pending_delete_stats: OrdMap::new(),
             under_replicated: OrdSet::new(),
             over_replicated: OrdSet::new(),
             nodes: OrdMap::new(),
@@ -198,52 +202,52 @@ impl State {
             sessions: OrdMap::new(),
             sessions_by_client: OrdMap::new(),
             risks: OrdMap::new(),
-            rests: OrdMap::new(),
-            ties: OrdMap::new(),
-            recounts: OrdMap::new(),
-            rewanted: None,
+            drain_remaining: OrdMap::new(),
+            dependencies: OrdMap::new(),
+            reclassifications: OrdMap::new(),
+            replication_change: None,
             earlier_quorum: None,
             events: EventLog::default(),
-            rebalance: Rebalance::default(),
+            rebalance: RebalanceState::default(),
             restored: None,
-            counters: Counters::default(),
+            counters: ClusterCounters::default(),
             changes: Vec::new(),
         }
     }
 
-    /// The rules by which commands are proposed and applied; see the module [`command`](super::command). They never
-    /// fall.
+    /// Returns the active feature version, which never decreases. See [`Command::SetFeatureVersion`].
     #[must_use]
-    pub fn rules(&self) -> u32 {
-        self.rules
+    pub fn feature_version(&self) -> u32 {
+        self.feature_version
     }
 
-    /// The rules that will be in force after `batch`.
+    /// Returns the feature version that will be active after `batch`.
     #[must_use]
-    pub fn rules_after(&self, batch: &Batch) -> u32 {
+    pub fn feature_version_after(&self, batch: &CommandBatch) -> u32 {
         let set = |command: &Command| match command {
-            Command::SetRules { rules } => Some(*rules),
+            Command::SetFeatureVersion { version: rules } => Some(*rules),
             _ => None,
         };
         batch
             .commands
             .iter()
             .filter_map(set)
-            .fold(self.rules, u32::max)
+            .fold(self.feature_version, u32::max)
     }
 
-    /// Applies the commands in order and returns the outcome of each. A refused command changes nothing.
-    pub fn apply(&mut self, batch: &Batch) -> Vec<Outcome> {
+    /// Applies the commands in order and returns the outcome of each. A rejected command changes
+    /// nothing.
+    pub fn apply(&mut self, batch: &CommandBatch) -> Vec<ApplyResult> {
         self.apply_with_changes(batch, |_, _| {})
     }
 
-    /// Like [`State::apply`], but also calls `on_change` for each change of something that clients cache, with the
+    /// Like [`MetaState::apply`], but also calls `on_change` for each change of something that clients cache, with the
     /// session that made it.
     pub fn apply_with_changes(
         &mut self,
-        batch: &Batch,
-        mut on_change: impl FnMut(Option<SessionId>, Change),
-    ) -> Vec<Outcome> {
+        batch: &CommandBatch,
+        mut on_change: impl FnMut(Option<SessionId>, Invalidation),
+    ) -> Vec<ApplyResult> {
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         for command in &batch.commands {
             outcomes.push(self.apply_one(batch.now_ns, command));
@@ -258,7 +262,7 @@ impl State {
         outcomes
     }
 
-    fn apply_one(&mut self, now_ns: i64, command: &Command) -> Outcome {
+    fn apply_one(&mut self, now_ns: i64, command: &Command) -> ApplyResult {
         match command {
             Command::InitCluster {
                 cluster_id,
@@ -270,13 +274,13 @@ impl State {
             } => self.open_session(now_ns, *client_id, description),
             Command::CloseSession { session } => {
                 self.end_session(now_ns, *session);
-                Ok(Reply::Done)
+                Ok(CommandReply::Done)
             }
             Command::ExpireSessions { sessions } => {
                 sessions
                     .iter()
                     .for_each(|session| self.end_session(now_ns, *session));
-                Ok(Reply::Done)
+                Ok(CommandReply::Done)
             }
             Command::Mutate {
                 session,
@@ -308,33 +312,33 @@ impl State {
             Command::SetNodeHealth { node, health, from } => {
                 self.set_node_health(now_ns, *node, *health, *from)
             }
-            Command::CommitChunks { receipts } => Ok(self.commit_chunks(receipts)),
+            Command::CommitChunks { acks } => Ok(self.commit_chunks(acks)),
             Command::ReplicasAdded { replicas } => Ok(self.replicas_added(replicas)),
             Command::ReplicasLost { node, chunks } => Ok(self.replicas_lost(*node, chunks)),
             Command::ReleaseVersions { file_ids } => {
                 file_ids.iter().for_each(|id| self.release_version(*id));
-                Ok(Reply::Done)
+                Ok(CommandReply::Done)
             }
             Command::ConfirmDeleted { node, chunks } => Ok(self.confirm_deleted(*node, chunks)),
-            Command::DoomUnknown { node, chunks } => self.doom_unknown(*node, chunks),
+            Command::DeleteOrphans { node, chunks } => self.delete_orphans(*node, chunks),
             Command::SetTrashRetention { retention_ns } => self.set_trash_retention(*retention_ns),
             Command::DropTrash { file_ids } => Ok(self.drop_trash(file_ids)),
             Command::SetRepairLimits { limits } => self.set_repair_limits(*limits),
-            Command::RecordEvents { facts } => {
-                for fact in facts {
-                    self.note_moved(fact);
-                    self.event(now_ns, fact.clone());
+            Command::RecordEvents { events: facts } => {
+                for kind in facts {
+                    self.record_rebalance_progress(kind);
+                    self.event(now_ns, kind.clone());
                 }
-                Ok(Reply::Done)
+                Ok(CommandReply::Done)
             }
             Command::FinishRestore => self.finish_restore(),
             Command::Rebalance { change } => Ok(self.change_rebalance(now_ns, change)),
             Command::Administer { node, action } => self.administer(now_ns, *node, *action),
-            Command::Recount => Ok(self.continue_recounts(now_ns)),
+            Command::Reclassify => Ok(self.continue_reclassification(now_ns)),
             Command::NoteBackup => Ok(self.note_backup(now_ns)),
-            Command::SetRules { rules } => {
-                self.rules = self.rules.max(*rules);
-                Ok(Reply::Done)
+            Command::SetFeatureVersion { version: rules } => {
+                self.feature_version = self.feature_version.max(*rules);
+                Ok(CommandReply::Done)
             }
             Command::SetReplication {
                 replication,
@@ -343,10 +347,11 @@ impl State {
         }
     }
 
-    /// Runs one client operation. It either takes effect completely, or is refused before it has changed anything.
-    pub(super) fn run(&mut self, now_ns: i64, session: SessionId, op: &Op) -> Outcome {
+    /// Runs one client operation. It either takes effect completely, or is rejected before it has
+    /// changed anything.
+    pub(super) fn run(&mut self, now_ns: i64, session: SessionId, op: &FsOp) -> ApplyResult {
         match op {
-            Op::Create {
+            FsOp::Create {
                 parent,
                 name,
                 mode,
@@ -355,7 +360,7 @@ impl State {
                 exclusive,
                 file_id,
             } => {
-                let new = super::namespace::New {
+                let new = super::namespace::NewEntry {
                     parent: *parent,
                     name,
                     mode: *mode,
@@ -364,14 +369,14 @@ impl State {
                 };
                 self.create(now_ns, session, &new, *exclusive, *file_id)
             }
-            Op::Mkdir {
+            FsOp::Mkdir {
                 parent,
                 name,
                 mode,
                 uid,
                 gid,
             } => {
-                let new = super::namespace::New {
+                let new = super::namespace::NewEntry {
                     parent: *parent,
                     name,
                     mode: *mode,
@@ -380,14 +385,14 @@ impl State {
                 };
                 self.mkdir(now_ns, &new)
             }
-            Op::Symlink {
+            FsOp::Symlink {
                 parent,
                 name,
                 target,
                 uid,
                 gid,
             } => {
-                let new = super::namespace::New {
+                let new = super::namespace::NewEntry {
                     parent: *parent,
                     name,
                     mode: 0o777,
@@ -396,7 +401,7 @@ impl State {
                 };
                 self.symlink(now_ns, &new, target)
             }
-            Op::Mknod {
+            FsOp::Mknod {
                 parent,
                 name,
                 kind,
@@ -406,7 +411,7 @@ impl State {
                 rdev,
                 file_id,
             } => {
-                let new = super::namespace::New {
+                let new = super::namespace::NewEntry {
                     parent: *parent,
                     name,
                     mode: *mode,
@@ -415,10 +420,10 @@ impl State {
                 };
                 self.mknod(now_ns, &new, *kind, *rdev, *file_id)
             }
-            Op::Link { ino, parent, name } => self.link(now_ns, session, *ino, *parent, name),
-            Op::Unlink { parent, name } => self.unlink(now_ns, session, *parent, name),
-            Op::Rmdir { parent, name } => self.rmdir(now_ns, session, *parent, name),
-            Op::Rename {
+            FsOp::Link { ino, parent, name } => self.link(now_ns, session, *ino, *parent, name),
+            FsOp::Unlink { parent, name } => self.unlink(now_ns, session, *parent, name),
+            FsOp::Rmdir { parent, name } => self.rmdir(now_ns, session, *parent, name),
+            FsOp::Rename {
                 parent,
                 name,
                 new_parent,
@@ -436,46 +441,46 @@ impl State {
                 };
                 self.rename(now_ns, session, from, to, *no_replace, *exchange)
             }
-            Op::SetAttr { ino, set } => self.set_attr(now_ns, session, *ino, set),
-            Op::SetXattr {
+            FsOp::SetAttr { ino, attrs: set } => self.set_attr(now_ns, session, *ino, set),
+            FsOp::SetXattr {
                 ino,
                 name,
                 value,
                 create,
                 replace,
             } => self.set_xattr(now_ns, session, *ino, name, value, *create, *replace),
-            Op::RemoveXattr { ino, name } => self.remove_xattr(now_ns, session, *ino, name),
-            Op::OpenWrite { ino, file_id } => self.open_write(now_ns, session, *ino, *file_id),
-            Op::CommitFile {
+            FsOp::RemoveXattr { ino, name } => self.remove_xattr(now_ns, session, *ino, name),
+            FsOp::OpenWrite { ino, file_id } => self.open_write(now_ns, session, *ino, *file_id),
+            FsOp::CommitFile {
                 file_id,
                 size,
                 chunks,
-                set,
-                done,
+                attrs: set,
+                release_lease: done,
             } => {
-                let content = Content {
+                let content = FullCommit {
                     size: *size,
                     chunks,
                     set,
                 };
                 self.commit_file(now_ns, session, *file_id, &content, *done)
             }
-            Op::AbortFile { file_id } => self.abort_file(now_ns, session, *file_id),
-            Op::Restore {
+            FsOp::AbortFile { file_id } => self.abort_file(now_ns, session, *file_id),
+            FsOp::Restore {
                 file_id,
                 parent,
                 name,
             } => self.restore(now_ns, *file_id, *parent, name),
-            Op::LeaveFile { file_id } => self.leave_file(now_ns, session, *file_id),
-            Op::CommitChanges {
+            FsOp::AbandonFile { file_id } => self.abandon_file(now_ns, session, *file_id),
+            FsOp::CommitChanges {
                 file_id,
                 base,
                 size,
                 chunks,
-                set,
-                done,
+                attrs: set,
+                release_lease: done,
             } => {
-                let changes = Changes {
+                let changes = IncrementalCommit {
                     base: *base,
                     size: *size,
                     chunks,
@@ -486,28 +491,28 @@ impl State {
         }
     }
 
-    fn init_cluster(&mut self, now_ns: i64, cluster_id: ClusterId, settings: Settings) -> Outcome {
+    fn init_cluster(&mut self, now_ns: i64, cluster_id: ClusterId, settings: ClusterSettings) -> ApplyResult {
         if let Some(cluster_id) = self.cluster_id {
-            return Ok(Reply::Cluster { cluster_id });
+            return Ok(CommandReply::Cluster { cluster_id });
         }
         let sane =
             settings.chunk_size > 0 && (1..=settings.replication).contains(&settings.write_quorum);
         if cluster_id.is_zero() || !sane {
-            return Err(Refusal::new(
+            return Err(ApplyError::new(
                 ErrorCode::InvalidArgument,
-                format!("cannot set up a cluster with {settings:?}"),
+                format!("cannot create a cluster with {settings:?}"),
             ));
         }
         self.cluster_id = Some(cluster_id);
         self.settings = settings;
-        let Settings {
+        let ClusterSettings {
             chunk_size,
             replication,
             write_quorum,
         } = settings;
         self.event(
             now_ns,
-            Fact::ClusterMade {
+            EventKind::ClusterCreated {
                 replication,
                 write_quorum,
                 chunk_size,
@@ -518,7 +523,7 @@ impl State {
             root.mtime_ns = now_ns;
             root.ctime_ns = now_ns;
         }
-        Ok(Reply::Cluster { cluster_id })
+        Ok(CommandReply::Cluster { cluster_id })
     }
 
     pub(super) fn inode_mut(&mut self, ino: InodeId) -> Option<&mut Inode> {
@@ -541,7 +546,7 @@ impl State {
         ino: InodeId,
     ) -> Result<&Inode, ErrorCode> {
         let inode = self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?;
-        match self.unpublished.get(&ino) {
+        match self.uncommitted.get(&ino) {
             Some(unpublished) if Some(unpublished.session) != session => Err(ErrorCode::NotFound),
             Some(_) | None => Ok(inode),
         }
@@ -550,34 +555,34 @@ impl State {
     /// The inode, which must be a directory.
     pub(super) fn directory(&self, ino: InodeId) -> Result<&Inode, ErrorCode> {
         let inode = self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?;
-        match inode.body {
-            Body::Directory { .. } => Ok(inode),
-            Body::File { .. } | Body::Symlink { .. } | Body::Special { .. } => {
+        match inode.kind {
+            InodeKind::Directory { .. } => Ok(inode),
+            InodeKind::File { .. } | InodeKind::Symlink { .. } | InodeKind::Special { .. } => {
                 Err(ErrorCode::NotDirectory)
             }
         }
     }
 
-    /// Attributes of an inode, even if it is unpublished.
+    /// Attributes of an inode, even if it is uncommitted.
     pub(super) fn attr(&self, ino: InodeId) -> Option<Attr> {
         self.inodes.get(&ino).map(|inode| self.attr_of(ino, inode))
     }
 
     pub(super) fn attr_of(&self, ino: InodeId, inode: &Inode) -> Attr {
-        let (kind, size, nlink, rdev, file_id) = match &inode.body {
-            Body::File { version } => {
+        let (kind, size, nlink, rdev, file_id) = match &inode.kind {
+            InodeKind::File { version } => {
                 let size = version
                     .and_then(|id| self.versions.get(&id))
                     .map_or(0, |version| version.size);
                 (FileKind::File, size, inode.names, 0, *version)
             }
-            Body::Directory { subdirs, .. } => {
+            InodeKind::Directory { subdirs, .. } => {
                 (FileKind::Directory, 0, subdirs.saturating_add(2), 0, None)
             }
-            Body::Symlink { target } => {
+            InodeKind::Symlink { target } => {
                 (FileKind::Symlink, target.len() as u64, inode.names, 0, None)
             }
-            Body::Special { kind, rdev } => (*kind, 0, inode.names, *rdev, None),
+            InodeKind::Special { kind, rdev } => (*kind, 0, inode.names, *rdev, None),
         };
         Attr {
             ino,
@@ -596,22 +601,22 @@ impl State {
         }
     }
 
-    pub(super) fn mutated(&self, ino: InodeId) -> Reply {
-        Reply::Mutated {
+    pub(super) fn mutated(&self, ino: InodeId) -> CommandReply {
+        CommandReply::Mutated {
             attr: self.attr(ino),
             file_id: None,
             existed: false,
         }
     }
 
-    /// A refusal that names an inode.
-    pub(super) fn refuse_ino(code: ErrorCode, ino: InodeId) -> Refusal {
-        Refusal::new(code, format!("inode {ino}: {code}"))
+    /// An error that names an inode.
+    pub(super) fn inode_error(code: ErrorCode, ino: InodeId) -> ApplyError {
+        ApplyError::new(code, format!("inode {ino}: {code}"))
     }
 
-    /// A refusal that names an entry of a directory.
-    pub(super) fn refuse_name(code: ErrorCode, parent: InodeId, name: &[u8]) -> Refusal {
-        Refusal::new(
+    /// An error that names an entry of a directory.
+    pub(super) fn name_error(code: ErrorCode, parent: InodeId, name: &[u8]) -> ApplyError {
+        ApplyError::new(
             code,
             format!("\"{}\" in directory {parent}: {code}", name.escape_ascii()),
         )

@@ -1,20 +1,20 @@
-//! The trash: removed or replaced content, which can be restored for a while.
+//! The trash: deleted or replaced versions that can be restored until they expire.
 //!
 //! ```text
-//!   current ──removed, replaced──► trash ──expired, emptied, space needed──► garbage ──► gone
+//!   current ──removed, replaced──► trash ──expired, emptied, evicted──► garbage ──► released
 //!      ▲                             │
 //!      └───────── restored ──────────┘
 //! ```
 //!
-//! Content in the trash keeps its wanted number of copies. Two rules prevent programs that write constantly from
-//! filling the trash:
-//! - if one open file publishes several versions, only the version from before it was opened is kept;
-//! - content that was current for less than `YOUNG_AGE_S` is kept only while the trash has fewer than
-//!   `YOUNG_ENTRIES_MAX` entries of the same path.
+//! The trash stays fully replicated. Two rules keep frequent rewrites from filling it:
+//! - of the versions that one write lease replaces, only the one from before the lease is kept;
+//! - a version that was current for less than `YOUNG_AGE_S` is kept only while the trash has fewer
+//!   than `YOUNG_ENTRIES_MAX` entries for its path.
 //!
-//! Neither applies to what was current when the last backup was made: a tree that is restored from it needs the chunks.
+//! Neither rule applies to versions that were current at the last backup, because a restore needs
+//! their chunks.
 //!
-//! When a version leaves the trash and becomes garbage, its age as garbage counts from when it entered the trash,
+//! The grace period of a version that leaves the trash counts from when it entered the trash,
 //! because it cannot have been opened since.
 
 use std::{ops::Bound, sync::Arc};
@@ -22,11 +22,11 @@ use std::{ops::Bound, sync::Arc};
 use dfs_common::{ErrorCode, FileId, InodeId};
 
 use super::{
-    command::{Outcome, Refusal, Reply},
-    event::Fact,
-    name::Name,
-    record::{Body, Inode, Origin, Shared, Trashed},
-    state::State,
+    command::{ApplyResult, ApplyError, CommandReply},
+    event::EventKind,
+    name::EntryName,
+    record::{InodeKind, Inode, TrashOrigin, Shared, TrashEntry},
+    state::MetaState,
     version::{VersionState, seconds},
 };
 
@@ -37,7 +37,7 @@ const YOUNG_ENTRIES_MAX: usize = 8;
 
 /// Position of an entry in the trash, which is sorted by path and then by age, oldest first.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Cursor {
+pub struct TrashCursor {
     /// Path.
     pub path: Arc<[u8]>,
     /// When it entered the trash, in nanoseconds.
@@ -46,7 +46,7 @@ pub struct Cursor {
     pub id: FileId,
 }
 
-impl Cursor {
+impl TrashCursor {
     /// The position before all entries of a path.
     #[must_use]
     pub fn before(path: &[u8]) -> Self {
@@ -59,7 +59,7 @@ impl Cursor {
 }
 
 /// Changes.
-impl State {
+impl MetaState {
     pub(super) fn keeps_trash(&self) -> bool {
         self.trash_retention_ns > 0
     }
@@ -71,17 +71,17 @@ impl State {
         id: FileId,
         ino: InodeId,
         inode: &Inode,
-        origin: Origin,
+        origin: TrashOrigin,
     ) {
         let Some(version) = self.versions.get(&id) else {
             return;
         };
-        let was_current_s = seconds(now_ns).saturating_sub(version.published_s);
+        let was_current_s = seconds(now_ns).saturating_sub(version.committed_s);
         let is_young = was_current_s < YOUNG_AGE_S && !self.is_in_backup(id);
         if !self.keeps_trash() || (is_young && self.has_many(&origin.path)) {
             return self.free_version(now_ns, id);
         }
-        let entry = Trashed {
+        let entry = TrashEntry {
             ino,
             parent: origin.parent,
             path: origin.path,
@@ -99,15 +99,15 @@ impl State {
         self.move_version(id, VersionState::Current, VersionState::Trashed);
     }
 
-    pub(super) fn note_backup(&mut self, now_ns: i64) -> Reply {
+    pub(super) fn note_backup(&mut self, now_ns: i64) -> CommandReply {
         self.backup_s = Some(seconds(now_ns));
-        Reply::Done
+        CommandReply::Done
     }
 
-    /// Whether a version that is current, or was until now, is also current in the last backup. May be wrong for one
-    /// that was published in the same second.
+    /// Whether a version that is current, or was until now, is also current in the last backup. May
+    /// be wrong for one that was committed in the same second.
     pub(super) fn is_in_backup(&self, id: FileId) -> bool {
-        let published_s = self.versions.get(&id).map(|version| version.published_s);
+        let published_s = self.versions.get(&id).map(|version| version.committed_s);
         published_s
             .zip(self.backup_s)
             .is_some_and(|(published_s, backup_s)| published_s <= backup_s)
@@ -116,15 +116,15 @@ impl State {
     fn has_many(&self, path: &Arc<[u8]>) -> bool {
         let same = self
             .trash_by_path
-            .range(Cursor::before(path)..)
+            .range(TrashCursor::before(path)..)
             .take_while(|other| other.path == *path);
         same.take(YOUNG_ENTRIES_MAX).count() == YOUNG_ENTRIES_MAX
     }
 
     /// Adds an entry. The caller updates the references to its chunks.
-    pub(super) fn enter_trash(&mut self, id: FileId, entry: Arc<Trashed>) {
+    pub(super) fn enter_trash(&mut self, id: FileId, entry: Arc<TrashEntry>) {
         self.trash_by_age.insert((entry.at_ns, id));
-        self.trash_by_path.insert(Cursor {
+        self.trash_by_path.insert(TrashCursor {
             path: Arc::clone(&entry.path),
             at_ns: entry.at_ns,
             id,
@@ -132,10 +132,10 @@ impl State {
         self.trash.insert(id, entry);
     }
 
-    fn leave_trash(&mut self, id: FileId) -> Option<Arc<Trashed>> {
+    fn leave_trash(&mut self, id: FileId) -> Option<Arc<TrashEntry>> {
         let entry = self.trash.remove(&id)?;
         self.trash_by_age.remove(&(entry.at_ns, id));
-        self.trash_by_path.remove(&Cursor {
+        self.trash_by_path.remove(&TrashCursor {
             path: Arc::clone(&entry.path),
             at_ns: entry.at_ns,
             id,
@@ -144,7 +144,7 @@ impl State {
     }
 
     /// Turns entries into garbage. Those that are not in the trash are skipped.
-    pub(super) fn drop_trash(&mut self, ids: &[FileId]) -> Reply {
+    pub(super) fn drop_trash(&mut self, ids: &[FileId]) -> CommandReply {
         let mut versions = 0;
         let mut bytes = 0;
         for id in ids {
@@ -157,18 +157,18 @@ impl State {
             self.garbage.insert(*id, entry.at_ns);
             self.garbage_by_age.insert((entry.at_ns, *id));
         }
-        Reply::TrashDropped { versions, bytes }
+        CommandReply::TrashDropped { versions, bytes }
     }
 
-    pub(super) fn set_trash_retention(&mut self, retention_ns: i64) -> Outcome {
+    pub(super) fn set_trash_retention(&mut self, retention_ns: i64) -> ApplyResult {
         if retention_ns < 0 {
-            return Err(Refusal::new(
+            return Err(ApplyError::new(
                 ErrorCode::InvalidArgument,
-                "the retention of the trash is a time, 0 or more",
+                "the trash retention must not be negative",
             ));
         }
         self.trash_retention_ns = retention_ns;
-        Ok(Reply::Done)
+        Ok(CommandReply::Done)
     }
 
     /// Restores an entry as a file with a new inode. The name must be free.
@@ -178,9 +178,9 @@ impl State {
         id: FileId,
         parent: InodeId,
         name: &[u8],
-    ) -> Outcome {
+    ) -> ApplyResult {
         if !self.trash.contains_key(&id) {
-            return Err(Refusal::new(
+            return Err(ApplyError::new(
                 ErrorCode::NotFound,
                 format!("version {id} is not in the trash"),
             ));
@@ -192,7 +192,7 @@ impl State {
         let ino = InodeId(self.next_ino);
         self.next_ino += 1;
         let inode = Inode {
-            body: Body::File { version: Some(id) },
+            kind: InodeKind::File { version: Some(id) },
             mode: entry.mode,
             uid: entry.uid,
             gid: entry.gid,
@@ -207,15 +207,15 @@ impl State {
         self.inodes.insert(ino, Shared::new(inode));
         if let Some(version) = self.versions.get_mut(&id).map(Shared::make_mut) {
             version.ino = ino;
-            version.published_s = seconds(now_ns);
+            version.committed_s = seconds(now_ns);
         }
         self.move_version(id, VersionState::Trashed, VersionState::Current);
-        self.insert_dentry(parent, Name::from_slice(name), ino);
+        self.insert_dentry(parent, EntryName::from_slice(name), ino);
         self.entries_changed(now_ns, parent);
         let bytes = self.versions.get(&id).map_or(0, |version| version.size);
         let name = String::from_utf8_lossy(&self.path_of_entry(parent, name)).into_owned();
-        self.event(now_ns, Fact::TrashRestored { name, bytes });
-        Ok(Reply::Mutated {
+        self.event(now_ns, EventKind::TrashRestored { name, bytes });
+        Ok(CommandReply::Mutated {
             attr: self.attr(ino),
             file_id: Some(id),
             existed: false,
@@ -224,7 +224,7 @@ impl State {
 }
 
 /// Queries.
-impl State {
+impl MetaState {
     /// How long content stays in the trash, nanoseconds; 0 if nothing is kept.
     #[must_use]
     pub fn trash_retention_ns(&self) -> i64 {
@@ -247,7 +247,7 @@ impl State {
 
     /// An entry and the size of its content.
     #[must_use]
-    pub fn trashed(&self, id: FileId) -> Option<(&Trashed, u64)> {
+    pub fn trashed(&self, id: FileId) -> Option<(&TrashEntry, u64)> {
         let entry = self.trash.get(&id)?;
         Some((
             entry,
@@ -261,8 +261,8 @@ impl State {
     }
 
     /// Entries after `after`, sorted by path.
-    pub fn trash_after(&self, after: Cursor) -> impl Iterator<Item = &Cursor> + '_ {
+    pub fn trash_after(&self, after: TrashCursor) -> impl Iterator<Item = &TrashCursor> + '_ {
         self.trash_by_path
-            .range::<_, Cursor>((Bound::Excluded(after), Bound::Unbounded))
+            .range::<_, TrashCursor>((Bound::Excluded(after), Bound::Unbounded))
     }
 }

@@ -1,13 +1,14 @@
-//! Versions: writing, publishing, garbage, release.
+//! File versions: write leases, commits, garbage and release.
 //!
 //! ```text
-//!   open_write / create ──► pending ──commit──► published (current) ──replaced, unlinked──► trash ──► garbage ──release──► gone
-//!                             │  ▲    │
-//!                             │  └────┘ every flush publishes; `done`, abort or the end of the session ends it
+//!   create, open_write ──► write lease ──commit──► current ──replaced, unlinked──► trash ──► garbage ──► released
 //! ```
 //!
-//! Each publication has its own file id, because a version is immutable. The first one has the id of the pending
-//! version; later ids are hashes of this id and a counter.
+//! Every flush commits. A write lease ends with its final commit, an abort, or the end of its
+//! session.
+//!
+//! Versions are immutable, so each commit has its own file id. The first commit uses the id of the
+//! write lease; later ids are hashes of that id and a counter.
 
 use std::{collections::BTreeMap, iter};
 
@@ -18,32 +19,32 @@ use dfs_common::{
 use imbl::OrdSet;
 
 use super::{
-    Chunk,
-    command::{CommittedChunk, Outcome, Refusal, Reply},
-    record::{Body, Origin, Pending, Reason, Shared, Version},
-    slots::Slots,
-    state::State,
+    ChunkRecord,
+    command::{CommittedChunk, ApplyResult, ApplyError, CommandReply},
+    record::{InodeKind, TrashOrigin, WriteLease, TrashReason, Shared, FileVersion},
+    slots::ChunkMap,
+    state::MetaState,
 };
 
-/// What happens to chunks that only an ended pending version held.
+/// What happens to chunks that only an ended write lease held.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Remains {
+pub(super) enum ChunkDisposal {
     /// They are deleted immediately.
-    Doomed,
-    /// They become unknown chunks and are kept for their grace time.
-    Left,
+    Delete,
+    /// They become orphan chunks and are kept for their grace period.
+    Orphan,
 }
 
-/// What a writer publishes.
-pub(super) struct Content<'a> {
+/// What a writer commits.
+pub(super) struct FullCommit<'a> {
     pub(super) size: u64,
     pub(super) chunks: &'a [CommittedChunk],
     pub(super) set: &'a SetAttr,
 }
 
-/// What a writer publishes, compared with the current version.
-pub(super) struct Changes<'a> {
-    /// The version that must be current; zero if the file must not have been published yet.
+/// What a writer commits, compared with the current version.
+pub(super) struct IncrementalCommit<'a> {
+    /// The version that must be current; zero if the file must not have been committed yet.
     pub(super) base: FileId,
     pub(super) size: u64,
     /// Chunks with the index of their first slot, in order.
@@ -51,23 +52,23 @@ pub(super) struct Changes<'a> {
     pub(super) set: &'a SetAttr,
 }
 
-impl Changes<'_> {
+impl IncrementalCommit<'_> {
     /// The chunk of each slot. Slots behind the end of `base` are holes unless they are listed.
     pub(super) fn apply(
         &self,
-        base: Option<&Slots>,
+        base: Option<&ChunkMap>,
         chunk_size: u32,
-    ) -> Result<Vec<ChunkId>, Refusal> {
+    ) -> Result<Vec<ChunkId>, ApplyError> {
         let count = check_size(self.size, chunk_size)?;
-        let mut slots: Vec<ChunkId> = base.into_iter().flat_map(Slots::iter).copied().collect();
+        let mut slots: Vec<ChunkId> = base.into_iter().flat_map(ChunkMap::iter).copied().collect();
         slots.resize(count, ChunkId([0; 32]));
         let mut next = 0;
         for (index, chunk) in self.chunks {
             let from = *index as usize;
-            let to = *index as usize + chunk.slots as usize;
+            let to = *index as usize + chunk.hole_run as usize;
             let changed = slots.get_mut(from..to).filter(|_| from >= next);
             let changed = changed
-                .ok_or_else(|| refuse_chunk(u64::from(*index), chunk, "out of order or too far"))?;
+                .ok_or_else(|| chunk_error(u64::from(*index), chunk, "the slot is out of order or beyond the end of the file"))?;
             changed.fill(chunk.chunk);
             next = to;
         }
@@ -75,27 +76,27 @@ impl Changes<'_> {
     }
 }
 
-/// What a writer publishes, after it was checked.
-struct Checked<'a> {
+/// What a writer commits, after it was checked.
+struct ValidatedCommit<'a> {
     size: u64,
     /// The chunk of each slot.
     slots: Vec<ChunkId>,
-    /// The chunks that may be new or name new copies.
-    news: Vec<&'a CommittedChunk>,
+    /// The chunks that may be new or name new replicas.
+    new_chunks: Vec<&'a CommittedChunk>,
     set: &'a SetAttr,
 }
 
-impl Content<'_> {
+impl FullCommit<'_> {
     /// Number of slots that the chunks cover.
     pub(super) fn slot_count(&self) -> u64 {
-        self.chunks.iter().map(|chunk| u64::from(chunk.slots)).sum()
+        self.chunks.iter().map(|chunk| u64::from(chunk.hole_run)).sum()
     }
 
     /// The chunk of each slot. Only called after their number has been checked against the file size.
     pub(super) fn slots(&self) -> impl Iterator<Item = &ChunkId> {
         self.chunks
             .iter()
-            .flat_map(|chunk| iter::repeat_n(&chunk.chunk, chunk.slots as usize))
+            .flat_map(|chunk| iter::repeat_n(&chunk.chunk, chunk.hole_run as usize))
     }
 }
 
@@ -113,37 +114,37 @@ pub(super) fn seconds(ns: i64) -> u32 {
 }
 
 /// Number of slots of a file of `size` bytes.
-fn check_size(size: u64, chunk_size: u32) -> Result<usize, Refusal> {
+fn check_size(size: u64, chunk_size: u32) -> Result<usize, ApplyError> {
     if i64::try_from(size).is_err() {
-        return Err(Refusal::new(
+        return Err(ApplyError::new(
             ErrorCode::TooLarge,
-            format!("a file of {size} bytes"),
+            format!("a file of {size} bytes is too large"),
         ));
     }
     let wanted = chunk_count(size, chunk_size);
     if wanted > CHUNKS_MAX {
-        let message = format!("{size} bytes are {wanted} chunks, {CHUNKS_MAX} are the limit");
-        return Err(Refusal::new(ErrorCode::TooLarge, message));
+        let message = format!("a file of {size} bytes needs {wanted} chunks, but the limit is {CHUNKS_MAX}");
+        return Err(ApplyError::new(ErrorCode::TooLarge, message));
     }
     Ok(wanted as usize)
 }
 
-fn refuse_chunk(index: u64, chunk: &CommittedChunk, fault: &str) -> Refusal {
-    Refusal::new(
+fn chunk_error(index: u64, chunk: &CommittedChunk, fault: &str) -> ApplyError {
+    ApplyError::new(
         ErrorCode::InvalidArgument,
         format!("chunk {index} ({}): {fault}", chunk.chunk),
     )
 }
 
-/// Pending versions.
-impl State {
+/// Write leases.
+impl MetaState {
     /// Checks that a newly generated id is not in use.
-    pub(super) fn check_fresh(&self, file_id: FileId) -> Result<(), Refusal> {
+    pub(super) fn check_fresh(&self, file_id: FileId) -> Result<(), ApplyError> {
         if file_id.is_zero()
-            || self.pending.contains_key(&file_id)
+            || self.write_leases.contains_key(&file_id)
             || self.versions.contains_key(&file_id)
         {
-            return Err(Refusal::new(
+            return Err(ApplyError::new(
                 ErrorCode::InvalidArgument,
                 format!("file id {file_id} is zero or in use"),
             ));
@@ -151,7 +152,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn add_pending(
+    pub(super) fn grant_lease(
         &mut self,
         now_ns: i64,
         session: SessionId,
@@ -162,17 +163,17 @@ impl State {
             .current_version(ino)
             .and_then(|id| self.versions.get(&id));
         let chunk_size = current.map_or(self.settings.chunk_size, |version| version.chunk_size);
-        let pending = Pending {
+        let pending = WriteLease {
             session,
             ino,
             chunk_size,
-            publications: 0,
+            commits: 0,
             opened_ns: now_ns,
-            held: OrdSet::new(),
+            staged: OrdSet::new(),
         };
-        self.pending.insert(file_id, pending);
-        self.pending_by_ino.insert((ino, file_id));
-        self.pending_by_session.insert((session, file_id));
+        self.write_leases.insert(file_id, pending);
+        self.leases_by_ino.insert((ino, file_id));
+        self.leases_by_session.insert((session, file_id));
     }
 
     pub(super) fn open_write(
@@ -181,19 +182,19 @@ impl State {
         session: SessionId,
         ino: InodeId,
         file_id: FileId,
-    ) -> Outcome {
+    ) -> ApplyResult {
         let inode = self
             .visible(Some(session), ino)
-            .map_err(|code| Self::refuse_ino(code, ino))?;
-        match inode.body {
-            Body::File { .. } => self.check_fresh(file_id)?,
-            Body::Directory { .. } => return Err(Self::refuse_ino(ErrorCode::IsDirectory, ino)),
-            Body::Symlink { .. } | Body::Special { .. } => {
-                return Err(Self::refuse_ino(ErrorCode::InvalidArgument, ino));
+            .map_err(|code| Self::inode_error(code, ino))?;
+        match inode.kind {
+            InodeKind::File { .. } => self.check_fresh(file_id)?,
+            InodeKind::Directory { .. } => return Err(Self::inode_error(ErrorCode::IsDirectory, ino)),
+            InodeKind::Symlink { .. } | InodeKind::Special { .. } => {
+                return Err(Self::inode_error(ErrorCode::InvalidArgument, ino));
             }
         }
-        self.add_pending(now_ns, session, ino, file_id);
-        Ok(Reply::Mutated {
+        self.grant_lease(now_ns, session, ino, file_id);
+        Ok(CommandReply::Mutated {
             attr: self.attr(ino),
             file_id: Some(file_id),
             existed: false,
@@ -205,82 +206,84 @@ impl State {
         now_ns: i64,
         session: SessionId,
         file_id: FileId,
-    ) -> Outcome {
-        if self.pending.contains_key(&file_id) {
-            self.own_pending(session, file_id)?;
-            self.end_pending(now_ns, file_id, Remains::Doomed);
+    ) -> ApplyResult {
+        if self.write_leases.contains_key(&file_id) {
+            self.own_lease(session, file_id)?;
+            self.end_lease(now_ns, file_id, ChunkDisposal::Delete);
         }
-        Ok(Reply::Done)
+        Ok(CommandReply::Done)
     }
 
-    /// Like [`Self::abort_file`], but keeps the chunks for a while, because another pending version may list them soon.
-    pub(super) fn leave_file(
+    /// Like [`Self::abort_file`], but keeps the chunks for a while, because another write lease may
+    /// list them soon.
+    pub(super) fn abandon_file(
         &mut self,
         now_ns: i64,
         session: SessionId,
         file_id: FileId,
-    ) -> Outcome {
-        if self.pending.contains_key(&file_id) {
-            self.own_pending(session, file_id)?;
-            self.end_pending(now_ns, file_id, Remains::Left);
+    ) -> ApplyResult {
+        if self.write_leases.contains_key(&file_id) {
+            self.own_lease(session, file_id)?;
+            self.end_lease(now_ns, file_id, ChunkDisposal::Orphan);
         }
-        Ok(Reply::Done)
+        Ok(CommandReply::Done)
     }
 
-    fn own_pending(&self, session: SessionId, file_id: FileId) -> Result<&Pending, Refusal> {
-        self.pending
+    fn own_lease(&self, session: SessionId, file_id: FileId) -> Result<&WriteLease, ApplyError> {
+        self.write_leases
             .get(&file_id)
             .filter(|pending| pending.session == session)
             .ok_or_else(|| {
-                Refusal::new(
+                ApplyError::new(
                     ErrorCode::NoWriteLease,
-                    format!("session {session} is not writing {file_id}"),
+                    format!("session {session} does not hold write lease {file_id}"),
                 )
             })
     }
 
-    /// Forgets a pending version and what it held, and also its inode if that has neither names nor other writers.
-    pub(super) fn end_pending(&mut self, now_ns: i64, file_id: FileId, remains: Remains) {
-        let Some(pending) = self.pending.remove(&file_id) else {
+    /// Forgets a write lease and what it held, and also its inode if that has neither names nor
+    /// other writers.
+    pub(super) fn end_lease(&mut self, now_ns: i64, file_id: FileId, disposal: ChunkDisposal) {
+        let Some(pending) = self.write_leases.remove(&file_id) else {
             return;
         };
-        self.pending_by_ino.remove(&(pending.ino, file_id));
-        self.pending_by_session.remove(&(pending.session, file_id));
-        for chunk in &pending.held {
+        self.leases_by_ino.remove(&(pending.ino, file_id));
+        self.leases_by_session.remove(&(pending.session, file_id));
+        for chunk in &pending.staged {
             let is_last = self
                 .chunks
                 .get(chunk)
                 .is_some_and(|chunk| chunk.refs() == 1);
-            if is_last && remains == Remains::Left {
+            if is_last && disposal == ChunkDisposal::Orphan {
                 self.forget_chunk(*chunk);
                 continue;
             }
-            self.change_chunk(*chunk, |chunk| chunk.held = chunk.held.saturating_sub(1));
+            self.change_chunk(*chunk, |chunk| chunk.staged = chunk.staged.saturating_sub(1));
         }
         self.reap(now_ns, pending.ino);
     }
 }
 
-/// Publishing.
-impl State {
+/// Committing.
+impl MetaState {
     pub(super) fn commit_file(
         &mut self,
         now_ns: i64,
         session: SessionId,
         file_id: FileId,
-        content: &Content<'_>,
+        content: &FullCommit<'_>,
         done: bool,
-    ) -> Outcome {
-        let pending = self.own_pending(session, file_id)?;
-        let news = self.check_content(pending, content)?;
+    ) -> ApplyResult {
+        let pending = self.own_lease(session, file_id)?;
+        let new_chunks = self.check_content(pending, content)?;
         let slots = content.slots().copied().collect();
         self.commit(
             now_ns,
             file_id,
-            &Checked {
+            &ValidatedCommit {
                 size: content.size,
                 slots,
-                news,
+                new_chunks,
                 set: content.set,
             },
             done,
@@ -292,18 +295,18 @@ impl State {
         now_ns: i64,
         session: SessionId,
         file_id: FileId,
-        changes: &Changes<'_>,
+        changes: &IncrementalCommit<'_>,
         done: bool,
-    ) -> Outcome {
-        let pending = self.own_pending(session, file_id)?;
+    ) -> ApplyResult {
+        let pending = self.own_lease(session, file_id)?;
         let ino = pending.ino;
         let chunk_size = pending.chunk_size;
         let stale = || {
             let message = format!(
-                "version {} is not the current one of inode {ino}",
+                "version {} is not the current version of inode {ino}",
                 changes.base
             );
-            Refusal::new(ErrorCode::VersionConflict, message)
+            ApplyError::new(ErrorCode::VersionConflict, message)
         };
         let base = (!changes.base.is_zero()).then_some(changes.base);
         let before = base.map(|id| {
@@ -318,30 +321,30 @@ impl State {
         );
         let current = self.current_version(ino);
         if current != base {
-            // The client sends a publication again if the answer was lost.
+            // The client sends a commit again if the response was lost.
             let is_now = |slots: &[ChunkId]| {
-                current.is_some_and(|id| self.holds(id, chunk_size, changes.size, slots))
+                current.is_some_and(|id| self.has_content(id, chunk_size, changes.size, slots))
             };
             if !slots.as_ref().is_ok_and(|slots| is_now(slots)) {
                 return Err(stale());
             }
         } else if base.is_none() {
-            self.check_unbeaten(ino)?;
+            self.check_create_race(ino)?;
         }
         let slots = slots?;
         let mut new = BTreeMap::new();
         for (index, chunk) in changes.chunks {
             self.check_chunk(pending, chunk, &mut new)
-                .map_err(|fault| refuse_chunk(u64::from(*index), chunk, &fault))?;
+                .map_err(|fault| chunk_error(u64::from(*index), chunk, &fault))?;
         }
-        let news = changes.chunks.iter().map(|(_, chunk)| chunk).collect();
+        let new_chunks = changes.chunks.iter().map(|(_, chunk)| chunk).collect();
         self.commit(
             now_ns,
             file_id,
-            &Checked {
+            &ValidatedCommit {
                 size: changes.size,
                 slots,
-                news,
+                new_chunks,
                 set: changes.set,
             },
             done,
@@ -352,20 +355,20 @@ impl State {
         &mut self,
         now_ns: i64,
         file_id: FileId,
-        content: &Checked<'_>,
+        content: &ValidatedCommit<'_>,
         done: bool,
-    ) -> Outcome {
-        let Some(pending) = self.pending.get(&file_id) else {
+    ) -> ApplyResult {
+        let Some(pending) = self.write_leases.get(&file_id) else {
             return Err(ErrorCode::Internal.into());
         };
         let ino = pending.ino;
         let chunk_size = pending.chunk_size;
-        let publications = pending.publications;
-        self.check_publishable(ino, content.size == 0)?;
-        for chunk in &content.news {
-            self.learn_chunk(chunk.chunk, chunk.length, chunk.sha256, &chunk.replicas);
+        let publications = pending.commits;
+        self.check_committable(ino, content.size == 0)?;
+        for chunk in &content.new_chunks {
+            self.record_chunk(chunk.chunk, chunk.length, chunk.sha256, &chunk.replicas);
         }
-        let is_same = |id: &FileId| self.holds(*id, chunk_size, content.size, &content.slots);
+        let is_same = |id: &FileId| self.has_content(*id, chunk_size, content.size, &content.slots);
         let published = match self.current_version(ino).filter(is_same) {
             Some(current) => {
                 if *content.set != SetAttr::default() {
@@ -375,18 +378,18 @@ impl State {
             }
             None => {
                 let id = file_id.commit_id(publications);
-                self.publish(now_ns, file_id, id, content);
+                self.install_version(now_ns, file_id, id, content);
                 id
             }
         };
-        let reply = Reply::Mutated {
+        let reply = CommandReply::Mutated {
             attr: self.attr(ino),
             file_id: Some(published),
             existed: false,
         };
         // Without a name, the inode goes with its last writer, but other processes may still have this one open.
         if done && self.inodes.get(&ino).is_some_and(|inode| inode.names > 0) {
-            self.end_pending(now_ns, file_id, Remains::Doomed);
+            self.end_lease(now_ns, file_id, ChunkDisposal::Delete);
         }
         Ok(reply)
     }
@@ -394,53 +397,53 @@ impl State {
     /// The version that a file has now; `None` if it has none yet or is no file.
     #[must_use]
     pub fn current_version(&self, ino: InodeId) -> Option<FileId> {
-        match self.inodes.get(&ino)?.body {
-            Body::File { version } => version,
-            Body::Directory { .. } | Body::Symlink { .. } | Body::Special { .. } => None,
+        match self.inodes.get(&ino)?.kind {
+            InodeKind::File { version } => version,
+            InodeKind::Directory { .. } | InodeKind::Symlink { .. } | InodeKind::Special { .. } => None,
         }
     }
 
     /// Whether a version already has this content.
-    fn holds(&self, id: FileId, chunk_size: u32, size: u64, slots: &[ChunkId]) -> bool {
+    fn has_content(&self, id: FileId, chunk_size: u32, size: u64, slots: &[ChunkId]) -> bool {
         self.versions.get(&id).is_some_and(|version| {
             (version.size, version.chunk_size) == (size, chunk_size)
                 && version.chunks.iter().eq(slots)
         })
     }
 
-    /// Makes the content the current version of the pending version's inode, with the id `id`, and publishes the
-    /// reserved names of the inode. The content must have been checked.
-    fn publish(&mut self, now_ns: i64, file_id: FileId, id: FileId, content: &Checked<'_>) {
-        let Some(pending) = self.pending.get_mut(&file_id) else {
+    /// Makes the content the current version of the write lease's inode, with the id `id`, and
+    /// commits the reserved names of the inode. The content must have been checked.
+    fn install_version(&mut self, now_ns: i64, file_id: FileId, id: FileId, content: &ValidatedCommit<'_>) {
+        let Some(pending) = self.write_leases.get_mut(&file_id) else {
             return;
         };
-        pending.publications += 1;
+        pending.commits += 1;
         let ino = pending.ino;
         let chunk_size = pending.chunk_size;
-        let publications = pending.publications;
+        let publications = pending.commits;
         let replaced = self.current_version(ino);
-        let chunks = self.new_slots(content.slots.iter(), self.slots_of(replaced));
+        let chunks = self.new_chunk_map(content.slots.iter(), self.slots_of(replaced));
         // Add new references before removing old ones: a shared chunk must never be without a reference.
         self.count_slots(&chunks, None, Some(VersionState::Current));
         let published_s = seconds(now_ns);
         self.versions.insert(
             id,
-            Shared::new(Version {
+            Shared::new(FileVersion {
                 ino,
                 size: content.size,
                 chunk_size,
-                published_s,
+                committed_s: published_s,
                 chunks,
             }),
         );
-        self.drop_holds(file_id, &content.slots);
-        self.publish_names(now_ns, ino, content.size == 0);
+        self.unstage(file_id, &content.slots);
+        self.commit_names(now_ns, ino, content.size == 0);
         let before = self.inodes.get(&ino).cloned();
         // Closing a file that was only created is not a change.
         let is_untouched =
             replaced.is_none() && content.size == 0 && *content.set == SetAttr::default();
         self.touch(ino, |inode| {
-            inode.body = Body::File { version: Some(id) };
+            inode.kind = InodeKind::File { version: Some(id) };
             if !is_untouched {
                 inode.mtime_ns = now_ns;
                 inode.set(now_ns, content.set);
@@ -449,7 +452,8 @@ impl State {
         let (Some(replaced), Some(before)) = (replaced, before) else {
             return;
         };
-        // The writer's own previous publication is only an intermediate state, unless a backup refers to it.
+        // The writer's own previous commit is only an intermediate state, unless a backup refers to
+        // it.
         let is_own = publications > 1 && replaced == file_id.commit_id(publications - 2);
         match self
             .origin(ino)
@@ -461,90 +465,92 @@ impl State {
     }
 
     /// Location of a file whose content is replaced, or its last location if it has no name any more.
-    fn origin(&self, ino: InodeId) -> Option<Origin> {
+    fn origin(&self, ino: InodeId) -> Option<TrashOrigin> {
         if !self.keeps_trash() {
             return None;
         }
-        match self.orphans.get(&ino) {
+        match self.unlinked_open.get(&ino) {
             Some(orphan) => Some(orphan.clone()),
             None => {
                 let (parent, name) = self.places(ino).next()?;
-                Some(Origin {
+                Some(TrashOrigin {
                     parent,
                     path: self.path_of_entry(parent, &name),
-                    reason: Reason::Replaced,
+                    reason: TrashReason::Replaced,
                 })
             }
         }
     }
 
-    /// Removes the pending version's references to chunks that its publication references now.
-    fn drop_holds(&mut self, file_id: FileId, slots: &[ChunkId]) {
-        let Some(pending) = self.pending.get_mut(&file_id) else {
+    /// Removes the write lease's references to chunks that its commit references now.
+    fn unstage(&mut self, file_id: FileId, slots: &[ChunkId]) {
+        let Some(pending) = self.write_leases.get_mut(&file_id) else {
             return;
         };
         let is_held =
-            |chunk: &ChunkId| pending.held.contains(chunk) && pending.held.remove(chunk).is_some();
+            |chunk: &ChunkId| pending.staged.contains(chunk) && pending.staged.remove(chunk).is_some();
         let dropped: Vec<ChunkId> = slots.iter().copied().filter(is_held).collect();
         for chunk in dropped {
-            self.change_chunk(chunk, |chunk| chunk.held = chunk.held.saturating_sub(1));
+            self.change_chunk(chunk, |chunk| chunk.staged = chunk.staged.saturating_sub(1));
         }
     }
 
-    pub(super) fn slots_of(&self, id: Option<FileId>) -> Option<&Slots> {
+    pub(super) fn slots_of(&self, id: Option<FileId>) -> Option<&ChunkMap> {
         self.versions.get(&id?).map(|version| &version.chunks)
     }
 
-    /// Checks all chunks of a publication in advance, so that it cannot fail halfway. Returns those that may be new or
-    /// name new copies. The others need no look at their records: the current version lists them in the same slots.
+    /// Checks all chunks of a commit in advance, so that it cannot fail halfway. Returns those that
+    /// may be new or name new replicas. The others need no look at their records: the current
+    /// version lists them in the same slots.
     fn check_content<'a>(
         &self,
-        pending: &Pending,
-        content: &Content<'a>,
-    ) -> Result<Vec<&'a CommittedChunk>, Refusal> {
+        pending: &WriteLease,
+        content: &FullCommit<'a>,
+    ) -> Result<Vec<&'a CommittedChunk>, ApplyError> {
         let chunk_size = pending.chunk_size;
         let wanted = check_size(content.size, chunk_size)?;
         let given = content.slot_count();
         if wanted as u64 != given {
             let message = format!(
-                "{} bytes are {wanted} chunks of {chunk_size}, {given} are given",
+                "a file of {} bytes needs {wanted} chunks of {chunk_size} bytes, but the \
+                 commit lists {given}",
                 content.size
             );
-            return Err(Refusal::new(ErrorCode::InvalidArgument, message));
+            return Err(ApplyError::new(ErrorCode::InvalidArgument, message));
         }
         let mut listed = self
             .slots_of(self.current_version(pending.ino))
             .into_iter()
-            .flat_map(Slots::iter);
-        let mut news = Vec::new();
+            .flat_map(ChunkMap::iter);
+        let mut new_chunks = Vec::new();
         let mut new = BTreeMap::new();
         let mut next = 0;
         for chunk in content.chunks {
             let index = next;
-            next += u64::from(chunk.slots);
-            let before = (chunk.slots as usize)
+            next += u64::from(chunk.hole_run);
+            let before = (chunk.hole_run as usize)
                 .checked_sub(1)
                 .and_then(|skipped| listed.nth(skipped));
             let is_listed =
-                chunk.slots == 1 && before == Some(&chunk.chunk) && !chunk.chunk.is_zero();
+                chunk.hole_run == 1 && before == Some(&chunk.chunk) && !chunk.chunk.is_zero();
             if is_listed && chunk.replicas.is_empty() {
                 continue;
             }
             self.check_chunk(pending, chunk, &mut new)
-                .map_err(|fault| refuse_chunk(index, chunk, &fault))?;
-            news.push(chunk);
+                .map_err(|fault| chunk_error(index, chunk, &fault))?;
+            new_chunks.push(chunk);
         }
-        Ok(news)
+        Ok(new_chunks)
     }
 
-    /// Checks one chunk. `new` contains the unknown chunks that were checked before it.
+    /// Checks one chunk. `new` contains the orphan chunks that were checked before it.
     fn check_chunk(
         &self,
-        pending: &Pending,
+        pending: &WriteLease,
         chunk: &CommittedChunk,
         new: &mut BTreeMap<ChunkId, (u32, [u8; 32])>,
     ) -> Result<(), String> {
-        if chunk.slots == 0 {
+        if chunk.hole_run == 0 {
             return Err("it stands for no slot".to_owned());
         }
         if chunk.chunk.is_zero() {
@@ -554,7 +560,7 @@ impl State {
                 Err("a hole has no bytes".to_owned())
             };
         }
-        if chunk.slots > 1 {
+        if chunk.hole_run > 1 {
             return Err("only holes come in rows".to_owned());
         }
         if chunk.length == 0 || chunk.length > pending.chunk_size {
@@ -570,14 +576,14 @@ impl State {
         if facts.is_some_and(|facts| facts != (chunk.length, chunk.sha256)) {
             return Err("it is recorded with another length or SHA-256".to_owned());
         }
-        let is_safe = known.is_some_and(Chunk::is_acknowledged) || new.contains_key(&chunk.chunk);
+        let is_safe = known.is_some_and(ChunkRecord::is_acknowledged) || new.contains_key(&chunk.chunk);
         if is_safe {
             return Ok(());
         }
         if known.is_none() && chunk.replicas.is_empty() {
             return Err("it is unknown and names no nodes that hold it".to_owned());
         }
-        // The copies on a node that was removed are not forgotten all at once.
+        // The replicas on a node that was removed are not forgotten all at once.
         let known = known
             .into_iter()
             .flat_map(|known| known.replicas.iter().copied());
@@ -606,7 +612,7 @@ impl State {
 }
 
 /// Garbage.
-impl State {
+impl MetaState {
     /// Turns a version that is no longer current into garbage, which is kept for its readers.
     pub(super) fn free_version(&mut self, now_ns: i64, id: FileId) {
         if !self.versions.contains_key(&id) {

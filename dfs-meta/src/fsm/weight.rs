@@ -1,7 +1,8 @@
-//! Estimates how many records of chunks and pages a batch changes.
+//! Estimates the cost of applying a batch, as the number of chunk and block records that it
+//! modifies.
 //!
-//! All reads wait while a batch is applied to the state. One that changes very many records is applied to a clone
-//! instead, and the leader divides work that would change even more.
+//! Applying a batch blocks all reads. An expensive batch is therefore applied to a clone, and the
+//! leader splits work that would be more expensive still.
 
 use std::collections::BTreeMap;
 
@@ -11,95 +12,96 @@ use dfs_common::{
 };
 
 use super::{
-    command::{Batch, Command, Op},
-    record::{Node, Pending, Shared},
-    recount::COPIES_MAX,
-    slots::{Page, Slots},
-    state::State,
-    version::{Changes, Content},
+    command::{CommandBatch, Command, FsOp},
+    record::{StorageNode, WriteLease, Shared},
+    recount::RECLASSIFY_STEP,
+    slots::{MapBlock, ChunkMap},
+    state::MetaState,
+    version::{IncrementalCommit, FullCommit},
 };
 
-/// Pages that versions would no longer list: see [`State::weight_of_leaving`].
+/// Accumulates the chunk map blocks that a series of versions releases; see
+/// [`MetaState::cost_of_release`].
 #[derive(Default, Debug)]
-pub struct Leaving(BTreeMap<u64, u32>);
+pub struct ReleaseCost(BTreeMap<u64, u32>);
 
 /// Commands.
-impl State {
+impl MetaState {
     /// Estimates how many records of chunks and pages `batch` changes. Only commands that may change very many are
     /// counted.
     #[must_use]
-    pub fn weight(&self, batch: &Batch) -> u64 {
+    pub fn apply_cost(&self, batch: &CommandBatch) -> u64 {
         batch
             .commands
             .iter()
-            .map(|command| self.weight_of(command))
+            .map(|command| self.cost_of(command))
             .sum()
     }
 
-    fn weight_of(&self, command: &Command) -> u64 {
+    fn cost_of(&self, command: &Command) -> u64 {
         match command {
-            Command::CloseSession { session } => self.weight_of_session(*session),
+            Command::CloseSession { session } => self.cost_of_session(*session),
             Command::ExpireSessions { sessions } => {
-                sessions.iter().map(|id| self.weight_of_session(*id)).sum()
+                sessions.iter().map(|id| self.cost_of_session(*id)).sum()
             }
             Command::SetNodeHealth { node: id, .. }
             | Command::DeregisterNode { node: id, .. }
-            | Command::Administer { node: id, .. } => self.weight_of_nodes(|node| node.id == *id),
+            | Command::Administer { node: id, .. } => self.cost_of_nodes(|node| node.id == *id),
             Command::RegisterNode {
                 uuid,
                 name,
                 address,
                 ..
-            } => self.weight_of_nodes(|node| {
+            } => self.cost_of_nodes(|node| {
                 node.uuid == *uuid || node.name == *name || node.address == *address
             }),
-            Command::Recount if self.is_recounting() => COPIES_MAX as u64,
-            Command::SetReplication { .. } => self.chunks.len().min(COPIES_MAX) as u64,
+            Command::Reclassify if self.is_reclassifying() => RECLASSIFY_STEP as u64,
+            Command::SetReplication { .. } => self.chunks.len().min(RECLASSIFY_STEP) as u64,
             Command::ReleaseVersions { file_ids } | Command::DropTrash { file_ids } => {
-                let mut leaving = Leaving::default();
+                let mut leaving = ReleaseCost::default();
                 file_ids
                     .iter()
-                    .map(|id| self.weight_of_leaving(&mut leaving, *id))
+                    .map(|id| self.cost_of_release(&mut leaving, *id))
                     .sum()
             }
-            Command::Mutate { op, .. } => self.weight_of_op(op),
+            Command::Mutate { op, .. } => self.cost_of_op(op),
             _ => 0,
         }
     }
 
-    fn weight_of_op(&self, op: &Op) -> u64 {
+    fn cost_of_op(&self, op: &FsOp) -> u64 {
         match op {
-            Op::Unlink { parent, name } => self.weight_of_name(*parent, name),
-            Op::Rename {
+            FsOp::Unlink { parent, name } => self.cost_of_name(*parent, name),
+            FsOp::Rename {
                 new_parent,
                 new_name,
                 ..
-            } => self.weight_of_name(*new_parent, new_name),
-            Op::Restore { file_id, .. } => self.chunks_of(*file_id),
-            Op::AbortFile { file_id } | Op::LeaveFile { file_id } => {
-                self.weight_of_pending(*file_id)
+            } => self.cost_of_name(*new_parent, new_name),
+            FsOp::Restore { file_id, .. } => self.chunks_of(*file_id),
+            FsOp::AbortFile { file_id } | FsOp::AbandonFile { file_id } => {
+                self.cost_of_lease(*file_id)
             }
-            Op::CommitFile {
+            FsOp::CommitFile {
                 file_id,
                 size,
                 chunks,
-                set,
+                attrs: set,
                 ..
-            } => self.weight_of_content(
+            } => self.cost_of_full_commit(
                 *file_id,
-                &Content {
+                &FullCommit {
                     size: *size,
                     chunks,
                     set,
                 },
             ),
-            Op::CommitChanges {
+            FsOp::CommitChanges {
                 base,
                 size,
                 chunks,
-                set,
+                attrs: set,
                 ..
-            } => self.weight_of_changes(&Changes {
+            } => self.cost_of_incremental_commit(&IncrementalCommit {
                 base: *base,
                 size: *size,
                 chunks,
@@ -110,26 +112,26 @@ impl State {
     }
 
     /// For the end of a session, which ends everything that it writes.
-    fn weight_of_session(&self, id: SessionId) -> u64 {
-        self.pending_of(id)
-            .map(|file| self.weight_of_pending(file))
+    fn cost_of_session(&self, id: SessionId) -> u64 {
+        self.leases_of(id)
+            .map(|file| self.cost_of_lease(file))
             .sum()
     }
 
-    fn weight_of_pending(&self, id: FileId) -> u64 {
-        self.pending(id).map_or(0, Pending::held_count)
+    fn cost_of_lease(&self, id: FileId) -> u64 {
+        self.write_lease(id).map_or(0, WriteLease::staged_count)
     }
 
-    /// For nodes whose copies are recounted, of which one entry does only a part.
-    fn weight_of_nodes(&self, is_changed: impl Fn(&Node) -> bool) -> u64 {
+    /// For nodes whose replicas are recounted, of which one entry does only a part.
+    fn cost_of_nodes(&self, is_changed: impl Fn(&StorageNode) -> bool) -> u64 {
         let changed = self.nodes().filter(|node| is_changed(node));
         changed
-            .map(|node| node.chunk_count.min(COPIES_MAX as u64))
+            .map(|node| node.chunk_count.min(RECLASSIFY_STEP as u64))
             .sum()
     }
 
     /// For a name that is removed or replaced, perhaps with its file.
-    fn weight_of_name(&self, parent: InodeId, name: &[u8]) -> u64 {
+    fn cost_of_name(&self, parent: InodeId, name: &[u8]) -> u64 {
         let chunk_size = u64::from(self.settings.chunk_size.max(1));
         self.lookup(None, parent, name)
             .map_or(0, |attr| attr.size / chunk_size)
@@ -137,46 +139,47 @@ impl State {
 }
 
 /// Versions.
-impl State {
-    /// For a publication. Its pending version may begin earlier in the same log entries.
-    fn weight_of_content(&self, file_id: FileId, content: &Content<'_>) -> u64 {
+impl MetaState {
+    /// For a commit. Its write lease may begin earlier in the same log entries.
+    fn cost_of_full_commit(&self, file_id: FileId, content: &FullCommit<'_>) -> u64 {
         if content.slot_count() > CHUNKS_MAX {
-            return 0; // It is refused.
+            return 0; // It is rejected.
         }
-        let Some(pending) = self.pending.get(&file_id) else {
+        let Some(pending) = self.write_leases.get(&file_id) else {
             return content.slot_count();
         };
-        self.weight_of_slots(
+        self.cost_of_slots(
             content.slots(),
             self.slots_of(self.current_version(pending.ino)),
         )
     }
 
-    /// For the publication of changes. Its base may be published earlier in the same log entries.
-    fn weight_of_changes(&self, changes: &Changes<'_>) -> u64 {
+    /// For the commit of changes. Its base may be committed earlier in the same log entries.
+    fn cost_of_incremental_commit(&self, changes: &IncrementalCommit<'_>) -> u64 {
         let Some(base) = self.versions.get(&changes.base) else {
-            let slots = changes.chunks.len().saturating_mul(self.page_slots) as u64;
+            let slots = changes.chunks.len().saturating_mul(self.block_slots) as u64;
             return 2 * slots.min(chunk_count(changes.size, self.settings.chunk_size));
         };
         let slots = changes.apply(Some(&base.chunks), base.chunk_size);
         slots.map_or(0, |slots| {
-            self.weight_of_slots(slots.iter(), Some(&base.chunks))
+            self.cost_of_slots(slots.iter(), Some(&base.chunks))
         })
     }
 
-    fn weight_of_slots<'a>(
+    fn cost_of_slots<'a>(
         &self,
         slots: impl Iterator<Item = &'a ChunkId>,
-        replaced: Option<&Slots>,
+        replaced: Option<&ChunkMap>,
     ) -> u64 {
-        let new = self.new_slots(slots, replaced);
-        new.weight_beside(replaced)
-            + replaced.map_or(0, |replaced| replaced.weight_beside(Some(&new)))
+        let new = self.new_chunk_map(slots, replaced);
+        new.cost_relative_to(replaced)
+            + replaced.map_or(0, |replaced| replaced.cost_relative_to(Some(&new)))
     }
 
-    /// For a version that leaves the trash or is released, after those that `leaving` has already seen.
+    /// Estimates the cost of dropping a version from the trash or releasing it, after the versions
+    /// that `leaving` has already seen.
     #[must_use]
-    pub fn weight_of_leaving(&self, leaving: &mut Leaving, id: FileId) -> u64 {
+    pub fn cost_of_release(&self, leaving: &mut ReleaseCost, id: FileId) -> u64 {
         let Some(version) = self.versions.get(&id) else {
             return 0;
         };
@@ -185,7 +188,7 @@ impl State {
         let changes = pages.iter().filter(|page| {
             let left = leaving.0.entry(page.id).or_default();
             *left += 1;
-            let listed = self.pages.get(&page.id);
+            let listed = self.blocks.get(&page.id);
             listed.is_some_and(|listed| {
                 listed.version_state() == Some(version_state)
                     && listed.versions[version_state as usize] <= *left
@@ -195,12 +198,12 @@ impl State {
     }
 }
 
-impl Slots {
+impl ChunkMap {
     /// Number of records of chunks and pages that change if a version gets these slots instead of `other`.
-    fn weight_beside(&self, other: Option<&Self>) -> u64 {
+    fn cost_relative_to(&self, other: Option<&Self>) -> u64 {
         let (chunks, pages) = self.parts();
-        let others = other.map_or(&[][..], Self::pages);
-        let is_shared = |at: usize, page: &Shared<Page>| {
+        let others = other.map_or(&[][..], Self::blocks);
+        let is_shared = |at: usize, page: &Shared<MapBlock>| {
             others.get(at).is_some_and(|other| other.id == page.id)
         };
         let own = pages

@@ -19,7 +19,7 @@ use dfs_proto::status::RpcError;
 use lru::LruCache;
 
 use super::Handle;
-use crate::fsm::{Chunk, CommittedChunk, State};
+use crate::fsm::{ChunkRecord, CommittedChunk, MetaState};
 
 /// Maximum number of tracked chunks: a few seconds of commits on a busy cluster.
 const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
@@ -45,10 +45,10 @@ impl Default for Arriving {
 impl Arriving {
     /// Number of chunks in `state` that lack copies only because they were published less than `patience` ago. A chunk
     /// with fewer live copies than its writer has named has lost one, and does not count.
-    fn count(&self, state: &State, patience: Duration, now: Instant) -> u64 {
+    fn count(&self, state: &MetaState, patience: Duration, now: Instant) -> u64 {
         let wanted = state.settings().replication;
         let is_arriving = |(id, new): &(&ChunkId, &PendingChunk)| {
-            let chunk = state.chunk(**id).filter(|chunk| chunk.is_published());
+            let chunk = state.chunk(**id).filter(|chunk| chunk.is_current());
             chunk.is_some_and(|chunk| (new.replicas.max(1)..wanted).contains(&chunk.live()))
         };
         let recent = self
@@ -71,7 +71,7 @@ impl Controller {
                 let short = chunks.iter().filter(|chunk| chunk.replicas.len() < wanted);
                 // The others have lacked copies for longer.
                 let new = short
-                    .filter(|chunk| !state.chunk(chunk.chunk).is_some_and(Chunk::is_acknowledged));
+                    .filter(|chunk| !state.chunk(chunk.chunk).is_some_and(ChunkRecord::is_acknowledged));
                 for CommittedChunk {
                     chunk, replicas, ..
                 } in new
@@ -92,7 +92,7 @@ impl Controller {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn arriving(&self, state: &State) -> Result<u64, RpcError> {
+    pub fn arriving(&self, state: &MetaState) -> Result<u64, RpcError> {
         let patience = self.settings().repair.grace;
         self.lead(|soft, now| soft.arriving.count(state, patience, now))
     }

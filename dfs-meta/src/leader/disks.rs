@@ -14,7 +14,7 @@ use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
 
 use super::Handle;
-use crate::fsm::{Command, Fact, Node};
+use crate::fsm::{Command, EventKind, StorageNode};
 
 /// Maximum number of events kept per node for deduplication.
 const EVENTS_MAX: usize = 64;
@@ -170,11 +170,11 @@ impl Controller {
                     let lost_ns = self.inner.raft.now_ns();
                     self.lead(|soft, now| soft.lost_disk(node, lost_ns, now))?;
                     tracing::warn!(%node, disk, reason, copies, "a volume of a storage node failed");
-                    self.record_event(Fact::DiskFailed {
+                    self.record_event(EventKind::DiskFailed {
                         node,
                         disk,
                         reason,
-                        copies,
+                        replicas: copies,
                     });
                 }
                 DiskEventKind::Returned => {
@@ -183,7 +183,7 @@ impl Controller {
                         // The node names again what is still missing.
                         soft.lost.remove_node(node);
                     })?;
-                    self.record_event(Fact::DiskReturned { node, disk });
+                    self.record_event(EventKind::DiskReturned { node, disk });
                 }
                 DiskEventKind::Pass(pass) => {
                     let took_s = u64::try_from(
@@ -193,12 +193,12 @@ impl Controller {
                     let chunks = pass.chunks;
                     let bytes = pass.bytes;
                     let bad = pass.bad;
-                    self.record_event(Fact::ScrubPass {
+                    self.record_event(EventKind::ScrubPass {
                         node,
                         disk,
                         chunks,
                         bytes,
-                        bad,
+                        corrupt: bad,
                         took_s,
                     });
                 }
@@ -268,14 +268,14 @@ impl Controller {
                 } else {
                     tracing::warn!(%chunk, %node, reason, "a replica is corrupt and was quarantined");
                 }
-                self.record_event(Fact::CopyCorrupt {
+                self.record_event(EventKind::ReplicaCorrupt {
                     chunk,
                     node,
                     reason,
                     last,
                 });
             }
-            self.record_event(Fact::CopyQuarantined { chunk, node, disk });
+            self.record_event(EventKind::ReplicaQuarantined { chunk, node, disk });
         }
         if !known.is_empty() {
             // Replace them now, not in the next round.
@@ -288,7 +288,7 @@ impl Controller {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn disks(&self, nodes: &[Node]) -> Result<Vec<Vec<DiskReport>>, RpcError> {
+    pub fn disks(&self, nodes: &[StorageNode]) -> Result<Vec<Vec<DiskReport>>, RpcError> {
         self.lead(|soft, _| {
             nodes
                 .iter()
@@ -301,9 +301,9 @@ impl Controller {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn scrubs(&self, nodes: &[Node]) -> Result<Vec<NodeScrubStatus>, RpcError> {
+    pub fn scrubs(&self, nodes: &[StorageNode]) -> Result<Vec<NodeScrubStatus>, RpcError> {
         self.lead(|soft, _| {
-            let of_node = |node: &Node| NodeScrubStatus {
+            let of_node = |node: &StorageNode| NodeScrubStatus {
                 disks: soft.disks.reports(node.id),
                 executed_command: soft
                     .disks

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::Handle;
-use crate::fsm::{Command, Fact};
+use crate::fsm::{Command, EventKind};
 
 /// Minimum interval between two log entries with events.
 const ENTRY_GAP: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ const REPEAT_GAP: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 struct QueuedEvent {
-    event: Fact,
+    event: EventKind,
     /// When the first merged event arrived or, if later, when its kind's rate limit expires.
     first: Instant,
     last: Instant,
@@ -42,7 +42,7 @@ struct QueuedEvent {
 impl QueuedEvent {
     fn due(&self) -> Instant {
         match self.event {
-            Fact::RepairProgress { .. } | Fact::RebalanceProgress { .. } => {
+            EventKind::RepairProgress { .. } | EventKind::RebalanceProgress { .. } => {
                 (self.last + PROGRESS_IDLE).min(self.first + PROGRESS_SPAN)
             }
             _ => self.first,
@@ -61,10 +61,10 @@ struct EventBatcher {
 }
 
 impl EventBatcher {
-    fn push(&mut self, event: Fact, now: Instant) {
+    fn push(&mut self, event: EventKind, now: Instant) {
         let mut event = event;
         for earlier in self.queue.iter_mut().rev() {
-            match earlier.event.absorb(event) {
+            match earlier.event.merge(event) {
                 Ok(()) => {
                     earlier.last = now;
                     return;
@@ -73,7 +73,7 @@ impl EventBatcher {
             }
         }
         if self.queue.len() < QUEUE_MAX {
-            let until = self.rate_limited.get(event.kind()).filter(|_| is_recurring(&event));
+            let until = self.rate_limited.get(event.name()).filter(|_| is_recurring(&event));
             let first = until.map_or(now, |until| now.max(*until));
             self.queue.push(QueuedEvent {
                 event,
@@ -96,30 +96,30 @@ impl EventBatcher {
 
     /// Takes the events for the next entry: all queued ones, to preserve their order, except those
     /// that are rate-limited.
-    fn take(&mut self, now: Instant) -> Vec<Fact> {
+    fn take(&mut self, now: Instant) -> Vec<EventKind> {
         self.last_entry = Some(now);
         let (held, due): (Vec<_>, Vec<_>) = self
             .queue
             .drain(..)
             .partition(|waiting| waiting.first > now);
         self.queue = held;
-        let mut facts: Vec<Fact> = due.into_iter().map(|waiting| waiting.event).collect();
+        let mut facts: Vec<EventKind> = due.into_iter().map(|waiting| waiting.event).collect();
         let repeated = facts
             .iter()
             .filter(|event| is_recurring(event))
-            .map(|event| (event.kind(), now + REPEAT_GAP));
+            .map(|event| (event.name(), now + REPEAT_GAP));
         self.rate_limited.extend(repeated);
         let dropped = std::mem::take(&mut self.dropped);
-        facts.extend((dropped > 0).then_some(Fact::EventsDropped { events: dropped }));
+        facts.extend((dropped > 0).then_some(EventKind::EventsDropped { events: dropped }));
         facts
     }
 }
 
 /// Returns whether a full cluster causes this event continuously.
-fn is_recurring(event: &Fact) -> bool {
+fn is_recurring(event: &EventKind) -> bool {
     match event {
-        Fact::RepairFailed { reason, .. } => reason.starts_with(&ErrorCode::NoSpace.to_string()),
-        event => matches!(event, Fact::TrashFreedEarly { .. }),
+        EventKind::RepairFailed { reason, .. } => reason.starts_with(&ErrorCode::NoSpace.to_string()),
+        event => matches!(event, EventKind::TrashEvicted { .. }),
     }
 }
 
@@ -145,7 +145,7 @@ impl Controller {
     /// Adds something that this leader observed to the event log, within about a second. Never fails and never waits.
     /// Does nothing on a node that does not lead. The effects of commands are recorded by the state machine itself, not
     /// here.
-    pub fn record_event(&self, event: Fact) {
+    pub fn record_event(&self, event: EventKind) {
         if self.inner.leadership.borrow().is_leader {
             self.inner
                 .recorder
@@ -157,7 +157,7 @@ impl Controller {
     /// Adds a changed setting to the event log, unless the value is the same.
     pub fn setting_changed(&self, name: &str, from: u64, to: u64) {
         if from != to {
-            self.record_event(Fact::SettingChanged {
+            self.record_event(EventKind::SettingChanged {
                 name: name.to_owned(),
                 from: from.to_string(),
                 to: to.to_string(),
@@ -175,7 +175,7 @@ impl Controller {
             .recorder
             .with(|batcher| batcher.take(Instant::now()));
         if !events.is_empty() {
-            self.apply(Command::RecordEvents { facts: events }).await?;
+            self.apply(Command::RecordEvents { events: events }).await?;
         }
         Ok(())
     }
@@ -199,7 +199,7 @@ impl Controller {
                 .inner
                 .recorder
                 .with(|batcher| batcher.take(Instant::now()));
-            if let Err(error) = self.apply(Command::RecordEvents { facts: events }).await {
+            if let Err(error) = self.apply(Command::RecordEvents { events: events }).await {
                 tracing::info!(%error, "events were not recorded");
             }
         }
@@ -212,9 +212,9 @@ mod tests {
 
     use super::*;
 
-    fn bad(n: u16) -> Fact {
+    fn bad(n: u16) -> EventKind {
         let chunk = ChunkId(std::array::from_fn(|at| n.to_be_bytes()[at % 2]));
-        Fact::CopyCorrupt {
+        EventKind::ReplicaCorrupt {
             chunk,
             node: NodeId(1),
             reason: "test".into(),
@@ -222,8 +222,8 @@ mod tests {
         }
     }
 
-    fn progress(live: u32, at_ns: i64) -> Fact {
-        Fact::RepairProgress {
+    fn progress(live: u32, at_ns: i64) -> EventKind {
+        EventKind::RepairProgress {
             live,
             chunks: 1,
             bytes: 4,
@@ -248,7 +248,7 @@ mod tests {
         assert_eq!(facts.len(), QUEUE_MAX + 1);
         assert_eq!(
             facts.last(),
-            Some(&Fact::EventsDropped {
+            Some(&EventKind::EventsDropped {
                 events: 600 - QUEUE_MAX as u64
             })
         );
@@ -258,7 +258,7 @@ mod tests {
     #[test]
     fn recurring_events_are_limited_to_one_per_minute() {
         let t0 = Instant::now();
-        let failed = |node, failures| Fact::RepairFailed {
+        let failed = |node, failures| EventKind::RepairFailed {
             chunk: ChunkId([1; 32]),
             source: NodeId(node),
             target: NodeId(node + 1),
@@ -310,14 +310,14 @@ mod tests {
         assert_eq!(
             events,
             [
-                Fact::RepairProgress {
+                EventKind::RepairProgress {
                     live: 1,
                     chunks: 100,
                     bytes: 400,
                     from_ns: 0,
                     to_ns: 99
                 },
-                Fact::RepairProgress {
+                EventKind::RepairProgress {
                     live: 2,
                     chunks: 99,
                     bytes: 396,

@@ -27,7 +27,7 @@ use super::{
     space,
     trim::VerifiedTrim,
 };
-use crate::fsm::{Command, Fact, Node, Reply, State};
+use crate::fsm::{Command, EventKind, StorageNode, CommandReply, MetaState};
 
 /// Most chunks in one command: about 200 KiB in the log.
 const COMMAND_CHUNKS_MAX: usize = 4096;
@@ -176,7 +176,7 @@ impl Controller {
             }
         })?;
         failpoint::hit(Failpoint::RegistrationApplied);
-        let Reply::Node { node, created } = reply else {
+        let CommandReply::Node { node, created } = reply else {
             return Err(RpcError::new(
                 ErrorCode::Internal,
                 "registration was answered with something else",
@@ -221,13 +221,13 @@ impl Controller {
     /// Refuses an identity that a live node already uses at another address.
     fn check_place(&self, uuid: Uuid, address: &str, incarnation: u64) -> Result<(), RpcError> {
         let rival = self.inner.raft.read_local(|state| {
-            let is_rival = |node: &&Node| {
+            let is_rival = |node: &&StorageNode| {
                 let is_same = node.uuid == uuid && node.is_member() && node.health == NodeLiveness::Alive;
                 is_same && node.address != address && node.incarnation != incarnation
             };
             state.nodes().find(is_rival).cloned()
         });
-        let Some(Node {
+        let Some(StorageNode {
             id,
             name,
             address: place,
@@ -250,7 +250,7 @@ impl Controller {
     /// as alive has missed a heartbeat, it becomes suspect at once, and the next attempt to register replaces it.
     fn displaced(&self, uuid: Uuid, address: &str) {
         let rivals: Vec<NodeId> = self.inner.raft.read_local(|state| {
-            let is_rival = |n: &&Node| (n.uuid == uuid) != (n.address == address);
+            let is_rival = |n: &&StorageNode| (n.uuid == uuid) != (n.address == address);
             state.nodes().filter(is_rival).map(|n| n.id).collect()
         });
         // Without leadership there is nothing to note.
@@ -343,8 +343,8 @@ impl Controller {
     fn may_repair(&self, node: NodeId) -> Result<bool, RpcError> {
         let alarm = self.inner.raft.read_local(|state| {
             let now_ns = self.inner.raft.now_ns();
-            let is_alarming = |n: &Node| {
-                n.health == NodeLiveness::Suspect && n.chunk_count > 0 && !n.is_excused(now_ns)
+            let is_alarming = |n: &StorageNode| {
+                n.health == NodeLiveness::Suspect && n.chunk_count > 0 && !n.is_in_maintenance(now_ns)
             };
             state.nodes().any(is_alarming) && state.node(node).is_some_and(|n| n.chunk_count > 0)
         });
@@ -420,7 +420,7 @@ impl Controller {
     pub(super) fn note_return(&self, soft: &mut Soft, node: NodeId, now: Instant) {
         if let Some(times) = soft.detector.record_return(node, now) {
             tracing::warn!(%node, times, "storage node is flapping: placement avoids it for a while");
-            self.record_event(Fact::NodeFlapping {
+            self.record_event(EventKind::NodeFlapping {
                 node,
                 times: times.into(),
             });
@@ -437,7 +437,7 @@ impl Controller {
             true if !was_low => {
                 soft.low_on_space.insert(node);
                 tracing::info!(%node, used_bytes, capacity_bytes, "storage node is nearly full");
-                self.record_event(Fact::SpaceLow {
+                self.record_event(EventKind::SpaceLow {
                     node,
                     used_bytes,
                     capacity_bytes,
@@ -446,7 +446,7 @@ impl Controller {
             false if was_low => {
                 soft.low_on_space.remove(&node);
                 tracing::info!(%node, used_bytes, capacity_bytes, "storage node is no longer nearly full");
-                self.record_event(Fact::SpaceRecovered {
+                self.record_event(EventKind::SpaceRecovered {
                     node,
                     used_bytes,
                     capacity_bytes,
@@ -483,7 +483,7 @@ impl Controller {
             beat.deleted
                 .iter()
                 .copied()
-                .filter(|chunk| state.is_doomed(node, *chunk))
+                .filter(|chunk| state.is_pending_delete(node, *chunk))
                 .collect()
         });
         for chunks in confirmed.chunks(COMMAND_CHUNKS_MAX) {
@@ -593,9 +593,9 @@ impl Controller {
                 chunks: chunks.to_vec(),
             })
             .await?;
-            self.record_event(Fact::CopiesLost {
+            self.record_event(EventKind::ReplicasLost {
                 node,
-                copies: chunks.len() as u64,
+                replicas: chunks.len() as u64,
                 reason: why.to_owned(),
             });
         }
@@ -670,9 +670,9 @@ impl Controller {
                     .read_local(|state| state.chunk(*chunk).map_or(0, |c| u64::from(c.length)))
             };
             let bytes = chunks.iter().map(length).sum();
-            self.record_event(Fact::CopiesTrimmed {
+            self.record_event(EventKind::ReplicasTrimmed {
                 node: victim,
-                copies: chunks.len() as u64,
+                replicas: chunks.len() as u64,
                 bytes,
             });
         }
@@ -688,7 +688,7 @@ impl Controller {
                 // After a restore, an older backup may still be needed, and it may list the doomed chunks.
                 let doomed =
                     state
-                        .doomed(node)
+                        .pending_deletes(node)
                         .take(if state.restored().is_none() { page } else { 0 });
                 let mut delete: Vec<ChunkId> = doomed.map(|(chunk, _)| chunk).collect();
                 let room = page - delete.len();
@@ -737,19 +737,19 @@ impl Controller {
     }
 }
 
-fn sighting(state: &State, node: NodeId, held: &ReportedReplica) -> ReplicaStatus {
+fn sighting(state: &MetaState, node: NodeId, held: &ReportedReplica) -> ReplicaStatus {
     match state.chunk(held.chunk) {
         Some(chunk) if chunk.length != held.length => ReplicaStatus::WrongLength,
         Some(chunk) if chunk.replicas.contains(&node) => ReplicaStatus::Known,
         Some(_) => ReplicaStatus::Unrecorded,
-        None if state.is_doomed(node, held.chunk) => ReplicaStatus::Known,
+        None if state.is_pending_delete(node, held.chunk) => ReplicaStatus::Known,
         None => ReplicaStatus::Orphan,
     }
 }
 
 /// Whether a copy may be deleted now: either the chunk is not needed, or this copy is not recorded and enough others on
 /// live nodes are. More copies may be wanted than when it was trimmed.
-pub(super) fn may_trim(state: &State, node: NodeId, chunk: ChunkId, others: u32) -> bool {
+pub(super) fn may_trim(state: &MetaState, node: NodeId, chunk: ChunkId, others: u32) -> bool {
     let is_sure = |id: &&NodeId| {
         state
             .node(**id)
@@ -762,7 +762,7 @@ pub(super) fn may_trim(state: &State, node: NodeId, chunk: ChunkId, others: u32)
 }
 
 /// Whether all confirmed copies are still recorded and on live nodes, in addition to the one that is to go.
-fn is_still_over_replicated(state: &State, ready: &VerifiedTrim) -> bool {
+fn is_still_over_replicated(state: &MetaState, ready: &VerifiedTrim) -> bool {
     let VerifiedTrim {
         chunk,
         victim,
@@ -786,9 +786,9 @@ fn is_still_over_replicated(state: &State, ready: &VerifiedTrim) -> bool {
 }
 
 /// Whether the copy that a job makes is still missing.
-fn is_wanted(state: &State, job: &RepairJob) -> bool {
+fn is_wanted(state: &MetaState, job: &RepairJob) -> bool {
     state.chunk(job.chunk).is_some_and(|chunk| {
-        let is_moved = job.is_move && state.rebalance().running && chunk.is_published();
+        let is_moved = job.is_move && state.rebalance().running && chunk.is_current();
         let missing = chunk.counted() < state.settings().replication || job.urgent || is_moved;
         let is_between =
             chunk.replicas.contains(&job.source) && !chunk.replicas.contains(&job.target);

@@ -21,7 +21,7 @@ use dfs_proto::status::RpcError;
 use lru::LruCache;
 
 use super::{Controller, soft::Soft};
-use crate::fsm::{Chunk, State};
+use crate::fsm::{ChunkRecord, MetaState};
 
 /// Maximum number of tracked chunks. A full chunk report finds the lost replicas of evicted ones.
 const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
@@ -60,11 +60,11 @@ impl Default for LostReplicaTable {
 impl LostReplicaTable {
     /// Records that `node` has lost those of `chunks` that are not committed. Returns the number of
     /// new entries.
-    fn insert(&mut self, state: &State, node: NodeId, chunks: &[ChunkId], now_ns: i64) -> usize {
+    fn insert(&mut self, state: &MetaState, node: NodeId, chunks: &[ChunkId], now_ns: i64) -> usize {
         let mut added = 0;
         for chunk in chunks
             .iter()
-            .filter(|id| !state.chunk(**id).is_some_and(Chunk::is_acknowledged))
+            .filter(|id| !state.chunk(**id).is_some_and(ChunkRecord::is_acknowledged))
         {
             let LostChunk { nodes, .. } = self.chunks.get_or_insert_mut(*chunk, || LostChunk {
                 nodes: Vec::new(),
@@ -99,10 +99,10 @@ impl LostReplicaTable {
     /// Compares the next batch with the metadata. Returns the chunks that have been committed, each
     /// with the lost replicas that the commit recorded. Drops chunks that can no longer be
     /// committed, because all write leases that were open at the time of the loss have ended.
-    fn find_committed(&mut self, state: &State, now_ns: i64) -> Vec<(ChunkId, Vec<NodeId>)> {
+    fn find_committed(&mut self, state: &MetaState, now_ns: i64) -> Vec<(ChunkId, Vec<NodeId>)> {
         if self.unchecked.is_empty() && !self.chunks.is_empty() {
             self.unchecked = self.chunks.iter().map(|(id, _)| *id).collect();
-            self.oldest_ns = state.oldest_pending_ns().unwrap_or(now_ns);
+            self.oldest_ns = state.oldest_lease_ns().unwrap_or(now_ns);
         }
         let mut published = Vec::new();
         for id in self
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn obsolete_entries_are_dropped_in_batches() {
         let mut lost = LostReplicaTable::default();
-        let state = State::default();
+        let state = MetaState::default();
         let ids: Vec<ChunkId> = (0..=2 * COMPARED_MAX as u64)
             .map(|n| ChunkId::derive(FileId([1; 16]), n, 0))
             .collect();
@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn chunk_without_lost_replicas_is_dropped() {
         let mut lost = LostReplicaTable::default();
-        let state = State::default();
+        let state = MetaState::default();
         let id = ChunkId([1; 32]);
         lost.insert(&state, NodeId(1), &[id], 5);
         lost.insert(&state, NodeId(2), &[id], 5);

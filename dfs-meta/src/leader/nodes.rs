@@ -13,7 +13,7 @@ use super::{
     patience::{CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET, ScanBudget},
     placement::Candidate,
 };
-use crate::fsm::{Action, Admin, Command, Figure, Impact, Node, State, check_decision};
+use crate::fsm::{AdminAction, AdminState, Command, ChunkTotals, NodeImpact, StorageNode, MetaState, check_admin_action};
 
 /// Maximum number of listed paths of endangered files.
 const ENDANGERED_MAX: usize = 20;
@@ -46,9 +46,9 @@ pub enum NodeChange {
 #[derive(Clone, Debug)]
 pub struct NodeChangePreview {
     /// The node before the change.
-    pub node: Node,
+    pub node: StorageNode,
     /// What the absence of the node means for its chunks.
-    pub impact: Impact,
+    pub impact: NodeImpact,
     /// Whether the scan of the node's chunks was cut short, so that most counts in `impact` are
     /// lower bounds.
     pub is_partial: bool,
@@ -89,14 +89,14 @@ impl Controller {
         change: NodeChange,
         dry_run: bool,
     ) -> Result<NodeChangePreview, RpcError> {
-        let state = self.inner.raft.read_linearizable(State::clone).await?;
+        let state = self.inner.raft.read_linearizable(MetaState::clone).await?;
         let node = find(&state, name)?.clone();
-        if matches!(change, NodeChange::Remove { .. }) && !dry_run && state.is_recounting() {
+        if matches!(change, NodeChange::Remove { .. }) && !dry_run && state.is_reclassifying() {
             let message = "replicas are still being reclassified after a node change: try again in a minute";
             return Err(RpcError::new(ErrorCode::Overloaded, message));
         }
         let action = action(change, self.inner.raft.now_ns());
-        check_decision(self.inner.raft.now_ns(), &node, action)
+        check_admin_action(self.inner.raft.now_ns(), &node, action)
             .map_err(|refusal| RpcError::new(refusal.code, refusal.message))?;
         let window = self.settings().placement_valid;
         let candidates = self.lead(|soft, now| soft.candidates(state.nodes(), window, now))?;
@@ -121,7 +121,7 @@ impl Controller {
         {
             let id = outlook.node.id;
             // Once a drain is complete, no such chunks come to the node any more.
-            let is_known = outlook.node.admin != Admin::Draining
+            let is_known = outlook.node.admin != AdminState::Draining
                 || self.lead(|soft, now| soft.inventories.ensure_reported(id, now))?;
             let written = self.rests(&outlook.node)?.chunks;
             if !is_known {
@@ -160,7 +160,7 @@ impl Controller {
     /// Refuses to give up chunks that can be read. The node may have returned since the administrator saw the losses and
     /// accepted them, and a request does not tell what was seen.
     fn check_loss(&self, outlook: &NodeChangePreview) -> Result<(), RpcError> {
-        let Node { id, name, .. } = &outlook.node;
+        let StorageNode { id, name, .. } = &outlook.node;
         let lost = outlook.impact.lost.chunks;
         // Not taken from the outlook, which may be seconds old.
         let is_alive = self.inner.raft.read_local(|state| {
@@ -185,20 +185,20 @@ impl Controller {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn rests(&self, node: &Node) -> Result<Figure, RpcError> {
-        let is_emptied = node.is_leaving() && node.health != NodeLiveness::Dead;
+    pub fn rests(&self, node: &StorageNode) -> Result<ChunkTotals, RpcError> {
+        let is_emptied = node.is_draining() && node.health != NodeLiveness::Dead;
         let written: Vec<FileId> = if is_emptied {
             self.lead(|soft, _| soft.unknown.files_on(node.id).collect())?
         } else {
             Vec::new()
         };
         Ok(self.inner.raft.read_local(|state| {
-            let Figure { chunks, bytes } = state.rests(node.id);
+            let ChunkTotals { chunks, bytes } = state.drain_remaining(node.id);
             let written = written
                 .iter()
-                .filter(|file| state.pending(**file).is_some())
+                .filter(|file| state.write_lease(**file).is_some())
                 .count() as u64;
-            Figure {
+            ChunkTotals {
                 chunks: chunks + written,
                 bytes: bytes + written * u64::from(state.settings().chunk_size),
             }
@@ -211,21 +211,21 @@ impl Controller {
         // Uploads to placements made before the drain may still be in progress.
         let valid_ns =
             i64::try_from(self.settings().placement_valid.as_nanos()).unwrap_or(i64::MAX);
-        let due: Vec<(Node, Action)> = self.inner.raft.read_local(|state| {
-            let due = |node: &Node| match node.admin {
-                Admin::Draining => {
-                    let is_counted = node.state() == NodeState::Draining && !state.is_recounting();
-                    let is_done = is_counted && state.rests(node.id) == Figure::default();
+        let due: Vec<(StorageNode, AdminAction)> = self.inner.raft.read_local(|state| {
+            let due = |node: &StorageNode| match node.admin {
+                AdminState::Draining => {
+                    let is_counted = node.state() == NodeState::Draining && !state.is_reclassifying();
+                    let is_done = is_counted && state.drain_remaining(node.id) == ChunkTotals::default();
                     (is_done && node.since_ns.saturating_add(valid_ns) <= now_ns)
-                        .then_some(Action::FinishDrain)
+                        .then_some(AdminAction::FinishDrain)
                 }
-                Admin::Maintenance { until_ns } if until_ns <= now_ns => {
-                    Some(Action::EndMaintenance { expired: true })
+                AdminState::Maintenance { until_ns } if until_ns <= now_ns => {
+                    Some(AdminAction::EndMaintenance { expired: true })
                 }
-                Admin::Maintenance { .. }
-                | Admin::InService
-                | Admin::Drained
-                | Admin::Decommissioned => None,
+                AdminState::Maintenance { .. }
+                | AdminState::InService
+                | AdminState::Drained
+                | AdminState::Decommissioned => None,
             };
             state
                 .nodes()
@@ -235,8 +235,8 @@ impl Controller {
         for (node, action) in due {
             // Chunks of files that are being written are known only from its inventory.
             let is_known = |id| self.lead(|soft, now| soft.inventories.ensure_reported(id, now));
-            if action == Action::FinishDrain
-                && (!is_known(node.id)? || self.rests(&node)? != Figure::default())
+            if action == AdminAction::FinishDrain
+                && (!is_known(node.id)? || self.rests(&node)? != ChunkTotals::default())
             {
                 continue;
             }
@@ -259,24 +259,24 @@ impl Controller {
     }
 }
 
-fn action(change: NodeChange, now_ns: i64) -> Action {
+fn action(change: NodeChange, now_ns: i64) -> AdminAction {
     match change {
-        NodeChange::Drain => Action::Drain,
-        NodeChange::Undrain => Action::Undrain,
+        NodeChange::Drain => AdminAction::Drain,
+        NodeChange::Undrain => AdminAction::Undrain,
         NodeChange::Maintenance(time) => {
             let span_ns = i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
-            Action::StartMaintenance {
+            AdminAction::StartMaintenance {
                 until_ns: now_ns.saturating_add(span_ns),
             }
         }
-        NodeChange::EndMaintenance => Action::EndMaintenance { expired: false },
-        NodeChange::Remove { force } => Action::Remove { lose: force },
+        NodeChange::EndMaintenance => AdminAction::EndMaintenance { expired: false },
+        NodeChange::Remove { force } => AdminAction::Remove { force: force },
     }
 }
 
 /// Finds a member by name, or else by id.
-fn find<'a>(state: &'a State, name: &str) -> Result<&'a Node, RpcError> {
-    let named: Vec<&Node> = state
+fn find<'a>(state: &'a MetaState, name: &str) -> Result<&'a StorageNode, RpcError> {
+    let named: Vec<&StorageNode> = state
         .nodes()
         .filter(|node| node.is_member() && node.name == name)
         .collect();
@@ -300,7 +300,7 @@ fn find<'a>(state: &'a State, name: &str) -> Result<&'a Node, RpcError> {
         .parse()
         .ok()
         .and_then(|number| state.node(NodeId(number)));
-    let is_member = numbered.is_some_and(Node::is_member);
+    let is_member = numbered.is_some_and(StorageNode::is_member);
     // A retry after the node with this name was removed must not hit the node with this id.
     let was_removed = state.nodes().any(|node| node.name == name);
     match numbered {
@@ -332,7 +332,7 @@ fn find<'a>(state: &'a State, name: &str) -> Result<&'a Node, RpcError> {
 
 /// Result of scanning the chunks of a node.
 struct ChunkScan {
-    impact: Impact,
+    impact: NodeImpact,
     /// Some of the chunks that would be lost.
     lost: BTreeSet<ChunkId>,
     /// Some of the chunks that would be endangered.
@@ -344,7 +344,7 @@ struct ChunkScan {
     is_partial: bool,
 }
 
-fn scan_chunks(state: &State, node: &Node, time: Duration) -> ChunkScan {
+fn scan_chunks(state: &MetaState, node: &StorageNode, time: Duration) -> ChunkScan {
     let mut lost = BTreeSet::new();
     let mut endangered = BTreeSet::new();
     let mut unsure = 0;
@@ -361,8 +361,8 @@ fn scan_chunks(state: &State, node: &Node, time: Duration) -> ChunkScan {
         // These totals are maintained without a scan. They are exact if no node is unresponsive,
         // and decide whether a removal is allowed.
         let known = state.removal_impact(node);
-        let more = |a: Figure, b: Figure| if a.chunks > b.chunks { a } else { b };
-        impact.holds = Figure {
+        let more = |a: ChunkTotals, b: ChunkTotals| if a.chunks > b.chunks { a } else { b };
+        impact.stored = ChunkTotals {
             chunks: node.chunk_count,
             bytes: node.chunk_bytes,
         };
@@ -382,8 +382,8 @@ fn scan_chunks(state: &State, node: &Node, time: Duration) -> ChunkScan {
 
 /// `times` has the budgets for scanning the node's chunks and for scanning all files.
 fn outlook(
-    state: &State,
-    node: Node,
+    state: &MetaState,
+    node: StorageNode,
     change: NodeChange,
     candidates: &[Candidate],
     reserve: u64,
@@ -411,9 +411,9 @@ fn outlook(
     let obstacles = match change {
         NodeChange::Drain => drain_blockers(state, &impact, room_bytes, targets),
         NodeChange::Remove { .. } => {
-            let unseen = (is_partial && state.has_silent_nodes()).then(|| partial_scan_blocker(state));
+            let unseen = (is_partial && state.has_unresponsive_nodes()).then(|| partial_scan_blocker(state));
             state
-                .removal_obstacle(&node, &impact)
+                .removal_blocker(&node, &impact)
                 .into_iter()
                 .chain(unseen)
                 .collect()
@@ -460,7 +460,7 @@ fn outlook(
 }
 
 /// Warns about chunks whose other replicas are all on unresponsive nodes.
-fn unresponsive_warning(state: &State, chunks: u64) -> String {
+fn unresponsive_warning(state: &MetaState, chunks: u64) -> String {
     format!(
         "{chunks} chunks on this node have their other replicas only on unresponsive nodes \
          ({})",
@@ -469,7 +469,7 @@ fn unresponsive_warning(state: &State, chunks: u64) -> String {
 }
 
 /// Without a complete scan, replicas on unresponsive nodes cannot be distinguished from others.
-fn partial_scan_blocker(state: &State) -> String {
+fn partial_scan_blocker(state: &MetaState) -> String {
     let silent = unresponsive_nodes(state);
     format!(
         "holds too many chunks to scan, and some may have their other replicas only on \
@@ -477,7 +477,7 @@ fn partial_scan_blocker(state: &State) -> String {
     )
 }
 
-fn unresponsive_nodes(state: &State) -> String {
+fn unresponsive_nodes(state: &MetaState) -> String {
     let silent = state
         .nodes()
         .filter(|node| node.health == NodeLiveness::Suspect)
@@ -505,7 +505,7 @@ fn write_warning(replication: usize, write_quorum: usize, left: usize) -> Option
 }
 
 /// Reasons why a drain could not be completed.
-fn drain_blockers(state: &State, impact: &Impact, room_bytes: u64, targets: usize) -> Vec<String> {
+fn drain_blockers(state: &MetaState, impact: &NodeImpact, room_bytes: u64, targets: usize) -> Vec<String> {
     let mut obstacles = Vec::new();
     let wanted = state.settings().replication as usize;
     if impact.to_copy.chunks > 0 && targets < wanted {
@@ -527,7 +527,7 @@ fn drain_blockers(state: &State, impact: &Impact, room_bytes: u64, targets: usiz
 /// Returns the number of files that contain any of `chunks`, and up to `most` of their paths,
 /// sorted. Scans every version, within the budget.
 fn paths_of(
-    state: &State,
+    state: &MetaState,
     chunks: &BTreeSet<ChunkId>,
     most: usize,
     budget: &mut ScanBudget,
@@ -553,15 +553,15 @@ mod tests {
     use dfs_common::{ClusterId, InodeId, SessionId, SetAttr, Uuid};
 
     use super::*;
-    use crate::fsm::{Batch, CommittedChunk, Op, Settings};
+    use crate::fsm::{CommandBatch, CommittedChunk, FsOp, ClusterSettings};
 
     /// One file of one chunk on the nodes 1, 2 and 3 of 4.
-    fn state() -> State {
-        let mut state = State::default();
+    fn state() -> MetaState {
+        let mut state = MetaState::default();
         let file_id = FileId([7; 16]);
-        let settings = Settings {
+        let settings = ClusterSettings {
             chunk_size: 100,
-            ..Settings::default()
+            ..ClusterSettings::default()
         };
         let mut commands = vec![Command::InitCluster {
             cluster_id: ClusterId([1; 16]),
@@ -591,10 +591,10 @@ mod tests {
             length: 100,
             sha256: [9; 32],
             replicas,
-            slots: 1,
+            hole_run: 1,
         };
         let ops = [
-            Op::Create {
+            FsOp::Create {
                 parent,
                 name,
                 mode,
@@ -603,12 +603,12 @@ mod tests {
                 exclusive,
                 file_id,
             },
-            Op::CommitFile {
+            FsOp::CommitFile {
                 file_id,
                 size: 100,
                 chunks: vec![chunk],
-                set: SetAttr::default(),
-                done: true,
+                attrs: SetAttr::default(),
+                release_lease: true,
             },
         ];
         let mutate = |(op, seq)| Command::Mutate {
@@ -622,8 +622,8 @@ mod tests {
         state
     }
 
-    fn apply(state: &mut State, commands: Vec<Command>) {
-        let outcomes = state.apply(&Batch {
+    fn apply(state: &mut MetaState, commands: Vec<Command>) {
+        let outcomes = state.apply(&CommandBatch {
             now_ns: 1,
             entropy: 0,
             commands,
@@ -642,7 +642,7 @@ mod tests {
     #[test]
     fn exhausted_budget_yields_partial_preview() {
         let mut state = state();
-        let look = |state: &State, time| {
+        let look = |state: &MetaState, time| {
             let node = state.node(NodeId(1)).cloned().expect("registered");
             outlook(
                 state,
@@ -657,7 +657,7 @@ mod tests {
         assert!(!full.is_partial && !full.more_files);
         assert_eq!(
             (
-                full.impact.holds.chunks,
+                full.impact.stored.chunks,
                 full.impact.under_replicated.chunks
             ),
             (1, 1)
@@ -666,7 +666,7 @@ mod tests {
         assert!(partial.is_partial && partial.more_files);
         assert_eq!(
             (
-                partial.impact.holds.chunks,
+                partial.impact.stored.chunks,
                 partial.impact.under_replicated.chunks
             ),
             (1, 0)
@@ -715,7 +715,7 @@ mod tests {
             &mut state,
             vec![Command::Administer {
                 node: NodeId(5),
-                action: Action::Remove { lose: true },
+                action: AdminAction::Remove { force: true },
             }],
         );
         for again in ["2", "5"] {

@@ -16,7 +16,7 @@ use super::{
     soft::Soft,
     spread::{MisplacedCount, Topology},
 };
-use crate::fsm::{Chunk, Command, Fact, Node, Rebalance, RebalanceChange, State};
+use crate::fsm::{ChunkRecord, Command, EventKind, StorageNode, RebalanceState, RebalanceChange, MetaState};
 
 /// Maximum number of chunks scanned per round for moves to emptier nodes.
 const WINDOW_CHUNKS: usize = 2048;
@@ -31,7 +31,7 @@ const REPAIR_SAMPLE: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub struct RebalanceStatus {
     /// The current rebalance, or the last one.
-    pub rebalance: Rebalance,
+    pub rebalance: RebalanceState,
     /// The nodes in service, and whether each is within the tolerance.
     pub nodes: Vec<(NodeUsage, bool)>,
     /// Chunks that are being moved.
@@ -45,7 +45,7 @@ pub struct RebalanceStatus {
 /// Input of the search for moves.
 #[derive(Clone, Copy)]
 struct Search<'a> {
-    state: &'a State,
+    state: &'a MetaState,
     candidates: &'a [Candidate],
     now: Instant,
 }
@@ -122,7 +122,7 @@ impl Controller {
         self.lead(|soft, now| {
             self.inner.raft.read_local(|state| {
                 let candidates = soft.candidates(state.nodes(), window, now);
-                let Rebalance {
+                let RebalanceState {
                     running,
                     started_ns,
                     ..
@@ -156,7 +156,7 @@ impl Controller {
 
     /// Whether a copy may be moved to `node` although the node is not empty. Enough stays free that no trash has to be
     /// deleted early.
-    fn can_take(&self, state: &State, node: &Candidate) -> bool {
+    fn can_take(&self, state: &MetaState, node: &Candidate) -> bool {
         let settings = self.settings();
         let spare = node.capacity_bytes / 1000 * settings.trash_spare;
         node.has_space(
@@ -174,7 +174,7 @@ impl Controller {
                 let candidates = soft.candidates(state.nodes(), window, now);
                 self.settle_moves(soft, state);
                 // A move ends with the deletion of a surplus copy, and after a restore none is deleted.
-                let is_held_up = state.counters().lacking_copies > 0 && soft.planner.is_throttled();
+                let is_held_up = state.counters().missing_replicas > 0 && soft.planner.is_throttled();
                 let must_wait =
                     soft.planner.is_repairing() || is_held_up || state.restored().is_some();
                 if !state.rebalance().running || must_wait {
@@ -241,7 +241,7 @@ impl Controller {
             .any(|c| c.state == NodeState::Alive && c.recently_failed);
         // Chunks that lack copies do not move. Those that are about to get them, as after an increase of the number of
         // copies, can move later.
-        let is_one_lacking = state.is_recounting() || self.is_one_waiting(soft, search);
+        let is_one_lacking = state.is_reclassifying() || self.is_one_waiting(soft, search);
         if is_one_away || is_one_avoided || is_one_lacking {
             // There may be room for these chunks later, so they are searched again.
             soft.rebalancer.invalidate_scans();
@@ -283,7 +283,7 @@ impl Controller {
     }
 
     /// Forgets moves whose old copy is gone or that can no longer be completed. Records the completed ones.
-    fn settle_moves(&self, soft: &mut Soft, state: &State) {
+    fn settle_moves(&self, soft: &mut Soft, state: &MetaState) {
         let Soft {
             rebalancer,
             planner,
@@ -298,7 +298,7 @@ impl Controller {
         let is_too_many = |chunk: ChunkId| {
             state
                 .chunk(chunk)
-                .is_some_and(|c| c.is_published() && c.counted() > state.settings().replication)
+                .is_some_and(|c| c.is_current() && c.counted() > state.settings().replication)
         };
         let goes_on = |chunk: ChunkId, moved: ReplicaMove| {
             let is_copying = planner.job_of(chunk).is_some_and(|job| job.is_move);
@@ -311,7 +311,7 @@ impl Controller {
         let now_ns = unix_now_ns();
         for moved in done {
             let bytes = u64::from(moved.length);
-            self.record_event(Fact::RebalanceProgress {
+            self.record_event(EventKind::RebalanceProgress {
                 chunks: 1,
                 bytes,
                 from_ns: now_ns,
@@ -425,7 +425,7 @@ impl Controller {
             candidates,
             now,
         } = search;
-        if state.is_doomed(moved.to, id) {
+        if state.is_pending_delete(moved.to, id) {
             return false;
         }
         let Some(need) = runner::need(state, id) else {
@@ -444,15 +444,15 @@ impl Controller {
 
 /// Whether one copy of a chunk can be moved. Only published chunks can be trimmed afterwards. And only chunks with all
 /// copies, none of them on a node that is being emptied, can spare one.
-fn can_spare_one(state: &State, chunk: &Chunk) -> bool {
-    chunk.is_published()
+fn can_spare_one(state: &MetaState, chunk: &ChunkRecord) -> bool {
+    chunk.is_current()
         && chunk.counted() == state.settings().replication
         && chunk.live() == chunk.counted()
 }
 
 /// The chunk, if one of its copies can be moved now.
-fn movable<'a>(soft: &Soft, search: Search<'a>, id: ChunkId) -> Option<&'a Chunk> {
-    let is_movable = |chunk: &&Chunk| {
+fn movable<'a>(soft: &Soft, search: Search<'a>, id: ChunkId) -> Option<&'a ChunkRecord> {
+    let is_movable = |chunk: &&ChunkRecord| {
         can_spare_one(search.state, chunk)
             && replica_states_known(&chunk.replicas, search.candidates)
             && !soft.is_trimmed(id, &chunk.replicas)
@@ -462,13 +462,13 @@ fn movable<'a>(soft: &Soft, search: Search<'a>, id: ChunkId) -> Option<&'a Chunk
 
 fn end(why: &str) -> RebalanceChange {
     RebalanceChange::End {
-        why: why.to_owned(),
+        reason: why.to_owned(),
     }
 }
 
 /// How full the nodes in service will be when all moves in progress are done.
-fn fills(soft: &Soft, state: &State) -> ClusterUsage {
-    let fill = |node: &Node| NodeUsage {
+fn fills(soft: &Soft, state: &MetaState) -> ClusterUsage {
+    let fill = |node: &StorageNode| NodeUsage {
         node: node.id,
         bytes: node.chunk_bytes,
         capacity_bytes: soft

@@ -3,7 +3,7 @@
 use tokio_util::sync::CancellationToken;
 
 use super::Handle;
-use crate::fsm::{Command, State};
+use crate::fsm::{Command, MetaState};
 
 impl Controller {
     /// Proposes recounts until `cancel`, while this node leads and there are any.
@@ -14,7 +14,7 @@ impl Controller {
         loop {
             newest_event.mark_unchanged();
             let is_leader = leadership.borrow_and_update().is_leader;
-            if !is_leader || !self.inner.raft.read_local(State::is_recounting) {
+            if !is_leader || !self.inner.raft.read_local(MetaState::is_reclassifying) {
                 let changed = tokio::select! {
                     () = cancel.cancelled() => return,
                     changed = leadership.changed() => changed,
@@ -35,11 +35,11 @@ impl Controller {
 
     /// Other changes are applied between two of these commands.
     async fn recount(&self) {
-        if let Err(error) = self.apply(Command::Recount).await {
+        if let Err(error) = self.apply(Command::Reclassify).await {
             tracing::debug!(%error, "copies are not recounted now");
             // A leader that is overloaded refuses at once, and no event tells when it has time again.
             tokio::time::sleep(self.settings().tick).await;
-        } else if !self.inner.raft.read_local(State::is_recounting) {
+        } else if !self.inner.raft.read_local(MetaState::is_reclassifying) {
             // More chunks that need copies may be known now.
             self.inner.finished.notify_one();
         }

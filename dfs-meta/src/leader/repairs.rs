@@ -10,7 +10,7 @@ use super::{
     repair::{RepairFailure, RepairJob, RepairRequest, PlanOutcome, progress::Throughput},
     runner::{self, MISSING_CHUNKS_END},
 };
-use crate::fsm::{Command, Counters, Node, RepairLimits, State};
+use crate::fsm::{Command, ClusterCounters, StorageNode, RepairLimits, MetaState};
 
 /// Number of chunks, those with the fewest replicas, that are sampled to detect whether repair is
 /// out of space.
@@ -103,7 +103,7 @@ impl Controller {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn repair_figures(&self, counters: &Counters) -> Result<RepairStats, RpcError> {
+    pub fn repair_figures(&self, counters: &ClusterCounters) -> Result<RepairStats, RpcError> {
         let made: Vec<_> = self.lead(|soft, _| {
             soft.planner
                 .jobs()
@@ -123,12 +123,12 @@ impl Controller {
                 .map(|job| u64::from(job.length));
             lengths.fold((0, 0), |(count, bytes), length| (count + 1, bytes + length))
         });
-        let no_room = counters.lacking_copies > 0 && self.lacks_room()?;
+        let no_room = counters.missing_replicas > 0 && self.lacks_room()?;
         self.lead(|soft, now| {
             let mut figures = RepairStats {
                 out_of_space: no_room,
-                missing: counters.lacking_copies,
-                missing_bytes: counters.lacking_bytes,
+                missing: counters.missing_replicas,
+                missing_bytes: counters.missing_bytes,
                 completed: soft.planner.progress().made_in_all(),
                 rate: soft.planner.progress().rate(now),
                 over_replicated: counters.over_replicated,
@@ -143,8 +143,8 @@ impl Controller {
             // Includes copies that are recorded but do not count as made yet. Without them the total would shrink for a
             // moment.
             let rest = (
-                counters.lacking_copies + recorded.0,
-                counters.lacking_bytes + recorded.1,
+                counters.missing_replicas + recorded.0,
+                counters.missing_bytes + recorded.1,
             );
             figures.eta = soft
                 .planner
@@ -156,7 +156,7 @@ impl Controller {
 
     /// Whether a copy cannot be made because no node has room for it, although there are nodes without one.
     fn lacks_room(&self) -> Result<bool, RpcError> {
-        let (chunks, nodes): (Vec<ChunkId>, Vec<Node>) = self.inner.raft.read_local(|state| {
+        let (chunks, nodes): (Vec<ChunkId>, Vec<StorageNode>) = self.inner.raft.read_local(|state| {
             let chunks = state
                 .under_replicated(Some(MISSING_CHUNKS_END))
                 .take(SPACE_SAMPLE)
@@ -192,7 +192,7 @@ impl Controller {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn repair_loads(&self, nodes: &[Node]) -> Result<Vec<NodeRepairLoad>, RpcError> {
+    pub fn repair_loads(&self, nodes: &[StorageNode]) -> Result<Vec<NodeRepairLoad>, RpcError> {
         self.lead(|soft, _| {
             let mut loads: Vec<NodeRepairLoad> = nodes
                 .iter()
@@ -291,7 +291,7 @@ impl Controller {
         &self,
         change: LimitChange,
     ) -> Result<RepairLimits, RpcError> {
-        let limits = self.inner.raft.read_linearizable(State::repair_limits).await?;
+        let limits = self.inner.raft.read_linearizable(MetaState::repair_limits).await?;
         let new = RepairLimits {
             streams_per_node: change.streams_per_node.unwrap_or(limits.streams_per_node),
             streams_total: change.streams_total.unwrap_or(limits.streams_total),
@@ -328,7 +328,7 @@ impl Controller {
 
     /// Plans the named chunks before all others.
     fn plan_these(&self, chunks: &[ChunkId]) -> Result<(), RpcError> {
-        let nodes: Vec<Node> = self
+        let nodes: Vec<StorageNode> = self
             .inner
             .raft
             .read_local(|state| state.nodes().cloned().collect());
@@ -339,7 +339,7 @@ impl Controller {
                 soft.planner.begin_round(state.repair_limits(), now);
                 for chunk in chunks
                     .iter()
-                    .filter(|id| state.chunk(**id).is_some_and(|c| c.is_published()))
+                    .filter(|id| state.chunk(**id).is_some_and(|c| c.is_current()))
                 {
                     let Some(need) = runner::need(state, *chunk) else {
                         continue;
@@ -351,7 +351,7 @@ impl Controller {
     }
 
     fn queued(&self, chunks: &[ChunkId]) -> Result<Vec<ChunkRepairStatus>, RpcError> {
-        let nodes: Vec<Node> = self
+        let nodes: Vec<StorageNode> = self
             .inner
             .raft
             .read_local(|state| state.nodes().cloned().collect());

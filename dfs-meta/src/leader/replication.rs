@@ -7,7 +7,7 @@ use dfs_common::{ErrorCode, NodeId, node::NodeState};
 use dfs_proto::status::RpcError;
 
 use super::{Controller, LeaderSettings, placement::Candidate};
-use crate::fsm::{self, Command, Counters, Figure, Node};
+use crate::fsm::{self, Command, ClusterCounters, ChunkTotals, StorageNode};
 
 /// The effects of a replication change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,17 +31,17 @@ impl Controller {
         replication: u32,
         write_quorum: u32,
         dry_run: bool,
-    ) -> Result<(fsm::Settings, ReplicationPreview), RpcError> {
+    ) -> Result<(fsm::ClusterSettings, ReplicationPreview), RpcError> {
         let read = self.inner.raft.read_linearizable(|state| {
             (
                 state.settings(),
                 state.counters(),
-                state.nodes().cloned().collect::<Vec<Node>>(),
+                state.nodes().cloned().collect::<Vec<StorageNode>>(),
             )
         });
         let (before, counters, nodes) = read.await?;
         let after = before
-            .with_copies(replication, write_quorum)
+            .with_replication(replication, write_quorum)
             .map_err(|refusal| RpcError::new(refusal.code, refusal.message))?;
         let window = self.settings().placement_valid;
         let candidates = self.lead(|soft, now| soft.candidates(&nodes, window, now))?;
@@ -73,15 +73,15 @@ impl Controller {
 
 /// `held` returns the bytes of all chunks on a node.
 fn preview(
-    before: fsm::Settings,
-    after: fsm::Settings,
-    counters: &Counters,
+    before: fsm::ClusterSettings,
+    after: fsm::ClusterSettings,
+    counters: &ClusterCounters,
     candidates: &[Candidate],
     held: impl Fn(NodeId) -> u64,
     settings: &LeaderSettings,
 ) -> Result<ReplicationPreview, RpcError> {
     let refused = |message| Err(RpcError::new(ErrorCode::NotPermitted, message));
-    let fsm::Settings {
+    let fsm::ClusterSettings {
         replication,
         write_quorum,
         ..
@@ -106,7 +106,7 @@ fn preview(
     let free_bytes = in_service().map(room).fold(0, u64::saturating_add);
     // Excess replicas may remain from an earlier setting, so check whether the final state fits. A
     // node holds at most one replica of each chunk.
-    let one_copy = counters.published_bytes + counters.trash_bytes + counters.garbage_bytes;
+    let one_copy = counters.file_bytes + counters.trash_bytes + counters.garbage_bytes;
     let takes = |c: &Candidate| room(c).saturating_add(held(c.id)).min(one_copy);
     let fits = in_service().map(takes).fold(0, u64::saturating_add);
     let needed = one_copy.saturating_mul(nodes.min(replication as usize) as u64);
@@ -141,8 +141,8 @@ fn preview(
 }
 
 /// Returns the bytes to copy until every chunk has this many replicas.
-fn bytes_to_copy(replicas: u32, counters: &Counters) -> u64 {
-    let lacks = |(live, figure): (u64, &Figure)| {
+fn bytes_to_copy(replicas: u32, counters: &ClusterCounters) -> u64 {
+    let lacks = |(live, figure): (u64, &ChunkTotals)| {
         u64::from(replicas)
             .saturating_sub(live)
             .saturating_mul(figure.bytes)
@@ -156,7 +156,7 @@ fn bytes_to_copy(replicas: u32, counters: &Counters) -> u64 {
     let trash = counters
         .trash_bytes
         .saturating_mul(replicas.into())
-        .saturating_sub(counters.trash_copy_bytes);
+        .saturating_sub(counters.trash_replica_bytes);
     current.saturating_add(trash)
 }
 
@@ -188,13 +188,13 @@ mod tests {
         (stored, held): (u64, u64),
         nodes: &[Candidate],
     ) -> Result<ReplicationPreview, ErrorCode> {
-        let settings = |(replication, write_quorum)| fsm::Settings {
+        let settings = |(replication, write_quorum)| fsm::ClusterSettings {
             replication,
             write_quorum,
             ..Default::default()
         };
-        let counters = Counters {
-            published_bytes: stored,
+        let counters = ClusterCounters {
+            file_bytes: stored,
             ..Default::default()
         };
         let preview = preview(
@@ -248,9 +248,9 @@ mod tests {
 
     #[test]
     fn copy_estimate_includes_missing_replicas() {
-        let mut counters = Counters {
+        let mut counters = ClusterCounters {
             trash_bytes: 10,
-            trash_copy_bytes: 20,
+            trash_replica_bytes: 20,
             ..Default::default()
         };
         for (live, bytes) in [(0, 1000), (1, 100), (2, 7)] {

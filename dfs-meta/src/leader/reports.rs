@@ -10,7 +10,7 @@ use super::{
     Controller,
     repair::{FailureCause, RepairJob},
 };
-use crate::fsm::{Command, Fact, Receipt, Reply};
+use crate::fsm::{Command, EventKind, ReplicaAck, CommandReply};
 
 /// Outcome of a repair job as its source reports it.
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ impl Controller {
     ///
     /// # Errors
     /// The errors of [`crate::raft::Handle::propose`].
-    pub async fn commit_chunks(&self, receipts: Vec<Receipt>) -> Result<(), RpcError> {
+    pub async fn commit_chunks(&self, receipts: Vec<ReplicaAck>) -> Result<(), RpcError> {
         if receipts.is_empty() {
             return Ok(());
         }
@@ -51,9 +51,9 @@ impl Controller {
             .iter()
             .map(|r| ((r.chunk, r.replicas.clone()), (r.chunk, r.file)))
             .unzip();
-        let reply = self.apply(Command::CommitChunks { receipts }).await?;
+        let reply = self.apply(Command::CommitChunks { acks: receipts }).await?;
         failpoint::hit(Failpoint::ReplicaAcksApplied);
-        let Reply::Chunks { skipped } = reply else {
+        let CommandReply::Chunks { skipped } = reply else {
             return Ok(());
         };
         // Their version is neither pending nor published: a writer that gave up has left them behind.
@@ -104,7 +104,7 @@ impl Controller {
             self.apply(Command::ReplicasAdded { replicas }).await?;
             let now_ns = unix_now_ns();
             for (live, bytes) in before {
-                self.record_event(Fact::RepairProgress {
+                self.record_event(EventKind::RepairProgress {
                     live,
                     chunks: 1,
                     bytes,
@@ -154,7 +154,7 @@ impl Controller {
             };
             let record = |(chunk, target): &(ChunkId, NodeId)| {
                 // The target may already have reported the new copy itself.
-                let before = |c: &crate::fsm::Chunk| {
+                let before = |c: &crate::fsm::ChunkRecord| {
                     c.live()
                         .saturating_sub(u32::from(c.replicas.contains(target)))
                 };
@@ -180,7 +180,7 @@ impl Controller {
         let RepairResult { chunk, target, .. } = *result;
         let FailureCause { code, message } = cause;
         if *code == ErrorCode::ChunkMissing {
-            let recorded = |c: &crate::fsm::Chunk| c.replicas.contains(&source);
+            let recorded = |c: &crate::fsm::ChunkRecord| c.replicas.contains(&source);
             if self
                 .inner
                 .raft
@@ -193,7 +193,7 @@ impl Controller {
         }
         tracing::info!(%chunk, %source, %target, %code, message, "repair job failed and will be retried");
         let reason = format!("{code}: {message}");
-        self.record_event(Fact::RepairFailed {
+        self.record_event(EventKind::RepairFailed {
             chunk,
             source,
             target,
@@ -227,7 +227,7 @@ impl Controller {
             reason,
             missing,
         } = bad;
-        let is_recorded = |c: &crate::fsm::Chunk| c.replicas.contains(&node);
+        let is_recorded = |c: &crate::fsm::ChunkRecord| c.replicas.contains(&node);
         // A copy that is not recorded was reported before, or by a client with an outdated layout.
         if self
             .inner

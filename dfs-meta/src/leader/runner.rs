@@ -21,7 +21,7 @@ use super::{
     soft::Soft,
 };
 use crate::{
-    fsm::{Command, Fact, LEAP_MIN_NS, Leaving, Node, Reply, State},
+    fsm::{Command, EventKind, CLOCK_JUMP_MIN_NS, ReleaseCost, StorageNode, CommandReply, MetaState},
     raft::Leadership,
 };
 
@@ -102,7 +102,7 @@ impl Controller {
             if self.lead(|_, _| ()).is_ok() {
                 tracing::info!(term, "leader tasks started");
                 if let Some(me) = leader {
-                    self.record_event(Fact::LeaderChanged {
+                    self.record_event(EventKind::LeaderChanged {
                         raft_id: me.raft_id,
                         name: me.name,
                         term,
@@ -118,14 +118,14 @@ impl Controller {
         if !self.inner.leadership.borrow().is_leader {
             return Ok(());
         }
-        let nodes: Vec<Node> = self
+        let nodes: Vec<StorageNode> = self
             .inner
             .raft
             .read_local(|state| state.nodes().cloned().collect());
         self.lead(|soft, now| {
             soft.settle(&nodes, self.settings(), now);
             if !soft.losses.is_empty() {
-                soft.look_again(self.inner.raft.read_local(State::oldest_pending_ns), now);
+                soft.look_again(self.inner.raft.read_local(MetaState::oldest_lease_ns), now);
             }
         })?;
         // First, because the silence of a node counts again when its maintenance is over.
@@ -169,7 +169,7 @@ impl Controller {
         let left: Vec<_> = self.inner.raft.read_local(|state| {
             expired
                 .iter()
-                .flat_map(|id| state.held_by_session(*id))
+                .flat_map(|id| state.staged_by_session(*id))
                 .collect()
         });
         self.apply(Command::ExpireSessions {
@@ -188,7 +188,7 @@ impl Controller {
     }
 
     /// Forgets repairs and trims that took too long or depend on nodes that are gone.
-    fn expire_repairs(&self, nodes: &[Node]) -> Result<(), RpcError> {
+    fn expire_repairs(&self, nodes: &[StorageNode]) -> Result<(), RpcError> {
         let window = self.settings().placement_valid;
         self.lead(|soft, now| {
             let candidates = soft.candidates(nodes, window, now);
@@ -251,9 +251,9 @@ impl Controller {
                 // Without a live node no copy can be made, and the figures show no missing copies. Nor do they show the
                 // copies that are made while too many nodes are suspect. That does not mean that the repair has ended.
                 let is_served = state.nodes().any(|node| node.health == NodeLiveness::Alive);
-                if state.counters().lacking_copies == 0
+                if state.counters().missing_replicas == 0
                     && is_served
-                    && !state.is_recounting()
+                    && !state.is_reclassifying()
                     && (!may_endanger(&suspects, state) || soft.planner.is_idle(now))
                     && let Some(made) = soft.planner.end_of_repair()
                 {
@@ -271,7 +271,7 @@ impl Controller {
                     let to_ns = self.inner.raft.now_ns();
                     let from_ns =
                         to_ns.saturating_sub(i64::try_from(took.as_nanos()).unwrap_or(i64::MAX));
-                    self.record_event(Fact::RepairDone {
+                    self.record_event(EventKind::RepairDone {
                         chunks,
                         bytes,
                         from_ns,
@@ -296,7 +296,7 @@ impl Controller {
             let Some(time) = self.time()? else { break };
             let file_ids = self.inner.raft.read_local(|state| {
                 let retention_ns = state.trash_retention_ns();
-                let aged = state.aged(state.trash_by_age(), time.now_ns, retention_ns);
+                let aged = state.older_than(state.trash_by_age(), time.now_ns, retention_ns);
                 in_one_entry(state, garbage::expired(aged, retention_ns, time, batch))
             });
             if file_ids.is_empty() {
@@ -320,13 +320,13 @@ impl Controller {
                 bytes,
                 "space is low: evicting the oldest trash before its retention ends"
             );
-            if let Reply::TrashDropped { versions, bytes } =
+            if let CommandReply::TrashDropped { versions, bytes } =
                 self.apply(Command::DropTrash { file_ids }).await?
             {
                 failpoint::hit(Failpoint::TrashDropped);
                 self.lead(|soft, now| soft.trash_given_up(versions, now))?;
                 let reason = "space was low".to_owned();
-                self.record_event(Fact::TrashFreedEarly {
+                self.record_event(EventKind::TrashEvicted {
                     versions,
                     bytes,
                     reason,
@@ -341,9 +341,9 @@ impl Controller {
     /// the time that passes would be a leap, by which nothing becomes older.
     async fn keep_time(&self) -> Result<(), RpcError> {
         let raft = &self.inner.raft;
-        let is_due = raft.now_ns().saturating_sub(raft.applied_ns()) > LEAP_MIN_NS / 2;
-        if is_due && raft.read_local(State::oldest_removal_ns).is_some() {
-            self.apply(Command::RecordEvents { facts: Vec::new() })
+        let is_due = raft.now_ns().saturating_sub(raft.applied_ns()) > CLOCK_JUMP_MIN_NS / 2;
+        if is_due && raft.read_local(MetaState::oldest_removal_ns).is_some() {
+            self.apply(Command::RecordEvents { events: Vec::new() })
                 .await?;
         }
         Ok(())
@@ -356,7 +356,7 @@ impl Controller {
         // If the clock has just leapt, the state does not know it yet.
         let now_ns = raft
             .now_ns()
-            .min(raft.applied_ns().saturating_add(LEAP_MIN_NS));
+            .min(raft.applied_ns().saturating_add(CLOCK_JUMP_MIN_NS));
         let ahead_ns = self.lead(|soft, now| {
             soft.watch_clock(raft.now_ns(), now);
             raft.read_local(|state| soft.ahead_ns(state.nodes(), now_ns, now))
@@ -387,7 +387,7 @@ impl Controller {
                         .is_some_and(|node| node.health != NodeLiveness::Dead)
                 };
                 let doomed: u64 = state
-                    .doomed_on()
+                    .pending_delete_stats()
                     .filter(|(node, _)| deletes(*node))
                     .map(|(_, on)| on.bytes)
                     .sum();
@@ -395,7 +395,7 @@ impl Controller {
                     .pinned
                     .bytes
                     .saturating_mul(state.settings().replication.into());
-                let garbage = state.counters().garbage_copy_bytes.saturating_sub(pinned);
+                let garbage = state.counters().garbage_replica_bytes.saturating_sub(pinned);
                 let lacking = lacking.saturating_sub(garbage).saturating_sub(doomed);
                 // Some room must be left for what is written until the surplus copies are gone.
                 if lacking == 0
@@ -403,13 +403,13 @@ impl Controller {
                 {
                     return lacking;
                 }
-                lacking.saturating_sub(state.surplus_bytes(SURPLUS_SAMPLE))
+                lacking.saturating_sub(state.excess_bytes(SURPLUS_SAMPLE))
             })
         })
     }
 
     /// The requirements that repair has to meet for every chunk.
-    pub(super) fn wanted(&self, state: &State) -> ReplicationPolicy {
+    pub(super) fn wanted(&self, state: &MetaState) -> ReplicationPolicy {
         ReplicationPolicy {
             replication: state.settings().replication as usize,
             reserve_bytes: self.settings().reserve_bytes,
@@ -418,7 +418,7 @@ impl Controller {
 
     /// Starts to trim chunks with too many copies, if their nodes have been stable for the grace time. Does nothing after
     /// a restore, because the number of copies may have been raised since the backup.
-    fn plan_trims(&self, nodes: &[Node]) -> Result<(), RpcError> {
+    fn plan_trims(&self, nodes: &[StorageNode]) -> Result<(), RpcError> {
         if self.is_restored() {
             return Ok(());
         }
@@ -433,7 +433,7 @@ impl Controller {
             if now.saturating_duration_since(soft.since) < grace || !soft.trimmer.has_capacity() {
                 return;
             }
-            let is_at_rest = |node: &&Node| {
+            let is_at_rest = |node: &&StorageNode| {
                 node.since_ns <= rested_since && soft.disks.is_stable(node.id, grace, now)
             };
             let at_rest: HashSet<NodeId> = nodes
@@ -523,7 +523,7 @@ impl Controller {
                     }
                     is_pinned
                 };
-                let aged = state.aged(state.garbage(), time.now_ns, gate.min_age_ns());
+                let aged = state.older_than(state.garbage(), time.now_ns, gate.min_age_ns());
                 let found =
                     garbage::releasable(aged, gate, time, is_pinned, settings.release_batch);
                 soft.pinned = held;
@@ -561,17 +561,17 @@ impl Controller {
             let kept = state.restored().is_some();
             for due in due {
                 match state.chunk(due.chunk) {
-                    _ if !state.node(due.node).is_some_and(Node::is_member) => {
+                    _ if !state.node(due.node).is_some_and(StorageNode::is_member) => {
                         settled.push((due.node, due.chunk))
                     }
                     Some(chunk) if chunk.replicas.contains(&due.node) => {
                         settled.push((due.node, due.chunk))
                     }
                     Some(_) => found.push((due.chunk, due.node)),
-                    None if state.is_doomed(due.node, due.chunk) => {
+                    None if state.is_pending_delete(due.node, due.chunk) => {
                         settled.push((due.node, due.chunk))
                     }
-                    None if state.pending(due.file).is_some() => {
+                    None if state.write_lease(due.file).is_some() => {
                         written.push((due.node, due.chunk))
                     }
                     None if due.overdue && !kept => doom.push(due),
@@ -601,7 +601,7 @@ impl Controller {
             let node = self.inner.raft.read_local(|state| {
                 unknown.take_overflowed_node(
                     |node| !inventories.is_in_progress(node),
-                    |file| state.pending(file).is_some(),
+                    |file| state.write_lease(file).is_some(),
                 )
             });
             if let Some(node) = node {
@@ -620,15 +620,15 @@ impl Controller {
             let chunks: Vec<_> = of_node.iter().map(|due| (due.chunk, due.file)).collect();
             tracing::info!(%node, chunks = chunks.len(), "deleting orphan chunks");
             let found = chunks.len() as u64;
-            if let Reply::Chunks { skipped } =
-                self.apply(Command::DoomUnknown { node, chunks }).await?
+            if let CommandReply::Chunks { skipped } =
+                self.apply(Command::DeleteOrphans { node, chunks }).await?
             {
                 let copies = found.saturating_sub(skipped.len() as u64);
                 if copies > 0 {
                     failpoint::hit(Failpoint::OrphanDeleteScheduled);
-                    self.record_event(Fact::CopiesEvicted {
+                    self.record_event(EventKind::ReplicasEvicted {
                         node,
-                        copies,
+                        replicas: copies,
                         reason: "no version references them".into(),
                     });
                 }
@@ -648,7 +648,7 @@ impl Controller {
 /// cannot be repaired at the moment do not hide those after them.
 fn scan_under_replicated(
     soft: &mut Soft,
-    state: &State,
+    state: &MetaState,
     window: usize,
     consider: &mut impl FnMut(&mut Soft, ChunkId) -> Option<PlanOutcome>,
 ) {
@@ -676,7 +676,7 @@ pub(super) const MISSING_CHUNKS_END: (u32, ChunkId) = (0, ChunkId([0xff; 32]));
 /// Looks at `window` chunks after `start` that have at most `live` copies. Returns the last one, or `None` at the end.
 fn scan_window(
     soft: &mut Soft,
-    state: &State,
+    state: &MetaState,
     (start, live): ((u32, ChunkId), u32),
     window: usize,
     consider: &mut impl FnMut(&mut Soft, ChunkId) -> Option<PlanOutcome>,
@@ -708,7 +708,7 @@ fn scan_window(
 const SUSPECT_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether there may be chunks with only one copy on a node that is not suspect, and other copies on suspect nodes.
-fn may_endanger(suspects: &[NodeId], state: &State) -> bool {
+fn may_endanger(suspects: &[NodeId], state: &MetaState) -> bool {
     let replication = state.settings().replication as usize;
     let is_short = !suspects.is_empty()
         && state
@@ -722,7 +722,7 @@ fn may_endanger(suspects: &[NodeId], state: &State) -> bool {
 /// counts copies on suspect nodes, so these chunks must be searched for among the chunks of suspect nodes.
 fn scan_suspects(
     soft: &mut Soft,
-    state: &State,
+    state: &MetaState,
     suspects: &[NodeId],
     consider: &mut impl FnMut(&mut Soft, ChunkId) -> Option<PlanOutcome>,
 ) {
@@ -762,12 +762,12 @@ fn scan_suspects(
 }
 
 /// The first of `versions` that one log entry may free, at least one.
-fn in_one_entry(state: &State, mut versions: Vec<FileId>) -> Vec<FileId> {
+fn in_one_entry(state: &MetaState, mut versions: Vec<FileId>) -> Vec<FileId> {
     let mut weight = 0;
-    let mut leaving = Leaving::default();
+    let mut leaving = ReleaseCost::default();
     let fits = versions.iter().take_while(|id| {
         let before = weight;
-        weight += state.weight_of_leaving(&mut leaving, **id);
+        weight += state.cost_of_release(&mut leaving, **id);
         before == 0 || weight <= ENTRY_CHUNKS
     });
     let fits = fits.count();
@@ -777,7 +777,7 @@ fn in_one_entry(state: &State, mut versions: Vec<FileId>) -> Vec<FileId> {
 
 /// Bytes of copies that must be freed so that enough nodes have room for a few chunks and `spare` thousandths of their
 /// capacity.
-fn shortage(soft: &mut Soft, state: &State, settings: &LeaderSettings, spare: u64, now: Instant) -> u64 {
+fn shortage(soft: &mut Soft, state: &MetaState, settings: &LeaderSettings, spare: u64, now: Instant) -> u64 {
     let candidates = soft.candidates(state.nodes(), settings.placement_valid, now);
     let replication = state.settings().replication as usize;
     // At least two chunks, or a small node would be full before space counts as short.
@@ -787,17 +787,17 @@ fn shortage(soft: &mut Soft, state: &State, settings: &LeaderSettings, spare: u6
 
 /// The oldest entries of the trash whose copies add up to `bytes`, at most `limit`, and the bytes of these copies.
 /// Content that other files share frees less; the next round notices that.
-fn oldest_trash(state: &State, bytes: u64, limit: usize) -> (Vec<FileId>, u64) {
+fn oldest_trash(state: &MetaState, bytes: u64, limit: usize) -> (Vec<FileId>, u64) {
     let copies = u64::from(state.settings().replication);
     let mut file_ids = Vec::new();
     let mut found = 0_u64;
     let mut weight = 0;
-    let mut leaving = Leaving::default();
+    let mut leaving = ReleaseCost::default();
     for (_, id) in state.trash_by_age().take(limit) {
         if found >= bytes || weight >= ENTRY_CHUNKS {
             break;
         }
-        weight += state.weight_of_leaving(&mut leaving, id);
+        weight += state.cost_of_release(&mut leaving, id);
         found = found.saturating_add(
             state
                 .trashed(id)
@@ -812,7 +812,7 @@ fn oldest_trash(state: &State, bytes: u64, limit: usize) -> (Vec<FileId>, u64) {
 /// the new one, too. This is looked up only for the chosen target, because there may be thousands of nodes.
 pub(super) fn consider_chunk(
     soft: &mut Soft,
-    state: &State,
+    state: &MetaState,
     need: &RepairRequest,
     candidates: &mut [Candidate],
     wanted: ReplicationPolicy,
@@ -821,7 +821,7 @@ pub(super) fn consider_chunk(
     let Soft { planner, rng, .. } = soft;
     loop {
         let verdict = planner.plan(need, candidates, wanted, now, rng);
-        let is_doomed = |job: &RepairJob| state.is_doomed(job.target, job.chunk);
+        let is_doomed = |job: &RepairJob| state.is_pending_delete(job.target, job.chunk);
         if verdict != PlanOutcome::Planned || !planner.job_of(need.chunk).is_some_and(is_doomed) {
             return verdict;
         }
@@ -829,7 +829,7 @@ pub(super) fn consider_chunk(
     }
 }
 
-pub(super) fn need(state: &State, chunk: ChunkId) -> Option<RepairRequest> {
+pub(super) fn need(state: &MetaState, chunk: ChunkId) -> Option<RepairRequest> {
     let found = state.chunk(chunk)?;
     Some(RepairRequest {
         chunk,

@@ -27,7 +27,7 @@ use super::{
     spread::PlacementAudit,
     trim::TrimPlanner,
 };
-use crate::fsm::{self, Node};
+use crate::fsm::{self, StorageNode};
 
 /// Most trimmed copies that are remembered. The next reader or inventory finds the others again.
 const TRIMMED_MAX: usize = 10_000;
@@ -225,7 +225,7 @@ impl Soft {
     /// The nodes as placement and repair see them. `window` is how long placed bytes count as outstanding.
     pub(super) fn candidates<'a>(
         &mut self,
-        nodes: impl IntoIterator<Item = &'a Node>,
+        nodes: impl IntoIterator<Item = &'a StorageNode>,
         window: Duration,
         now: Instant,
     ) -> Vec<Candidate> {
@@ -236,7 +236,7 @@ impl Soft {
                 Candidate {
                     id: node.id,
                     state: node.state(),
-                    leaving: node.is_leaving(),
+                    leaving: node.is_draining(),
                     rack: node.rack.clone(),
                     host: node
                         .address
@@ -258,7 +258,7 @@ impl Soft {
     }
 
     /// The figures of a node from its last report, or from the record if it has not reported yet.
-    pub(super) fn figures(&self, node: &Node, now: Instant) -> NodeStats {
+    pub(super) fn figures(&self, node: &StorageNode, now: Instant) -> NodeStats {
         let silent = self.detector.last_seen(node.id, now);
         let counts_losses = self.inventories.is_rescan_pending(node.id);
         match self.reports.get(&node.id) {
@@ -313,16 +313,16 @@ impl Soft {
     /// have sent a heartbeat to this leader.
     pub(super) fn ahead_ns<'a>(
         &mut self,
-        nodes: impl Iterator<Item = &'a Node>,
+        nodes: impl Iterator<Item = &'a StorageNode>,
         now_ns: i64,
         now: Instant,
     ) -> Option<i64> {
-        let has_beaten = |node: &&Node| self.has_beaten(node.id);
-        let members: Vec<&Node> = nodes.filter(|node| node.is_member()).collect();
+        let has_beaten = |node: &&StorageNode| self.has_beaten(node.id);
+        let members: Vec<&StorageNode> = nodes.filter(|node| node.is_member()).collect();
         if members.is_empty() {
             return Some(0);
         }
-        let expected: Vec<&Node> = members
+        let expected: Vec<&StorageNode> = members
             .into_iter()
             .filter(|node| node.health == NodeLiveness::Alive)
             .collect();
@@ -377,7 +377,7 @@ impl Soft {
     pub(super) fn wait_for_space(
         &self,
         error: RpcError,
-        settings: fsm::Settings,
+        settings: fsm::ClusterSettings,
         freeable: FreeableSpace,
         now: Instant,
     ) -> RpcError {
@@ -477,7 +477,7 @@ impl Soft {
     }
 
     /// Schedules a first inventory of each node, spread over time, and forgets nodes that are gone.
-    pub(super) fn settle(&mut self, nodes: &[Node], settings: &LeaderSettings, now: Instant) {
+    pub(super) fn settle(&mut self, nodes: &[StorageNode], settings: &LeaderSettings, now: Instant) {
         for node in nodes {
             self.inventories.ensure_scheduled(
                 node.id,

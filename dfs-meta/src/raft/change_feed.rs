@@ -11,7 +11,7 @@ use dfs_common::SessionId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use crate::fsm::Change;
+use crate::fsm::Invalidation;
 
 /// Maximum number of retained changes. Each takes about 50 bytes plus its name.
 const CAPACITY: usize = 65_536;
@@ -33,7 +33,7 @@ pub struct ChangeBatch {
     /// Some changes are no longer retained, so the client must invalidate its whole cache.
     pub is_reset: bool,
     /// The changes, excluding those made by the requesting session.
-    pub changes: Vec<Change>,
+    pub changes: Vec<Invalidation>,
     /// Whether the batch reaches the end of the feed.
     pub is_complete: bool,
 }
@@ -43,7 +43,7 @@ struct Ring {
     epoch: u64,
     /// Sequence number of the oldest retained change.
     first: u64,
-    changes: VecDeque<(Option<SessionId>, Change)>,
+    changes: VecDeque<(Option<SessionId>, Invalidation)>,
 }
 
 impl Ring {
@@ -76,7 +76,7 @@ impl ChangeFeed {
 
     /// Appends changes. Called under the state's write lock, so a reader of the state also finds
     /// its changes in the feed.
-    pub(crate) fn append(&self, changes: impl IntoIterator<Item = (Option<SessionId>, Change)>) {
+    pub(crate) fn append(&self, changes: impl IntoIterator<Item = (Option<SessionId>, Invalidation)>) {
         let mut ring = self.ring();
         let before = ring.end();
         ring.changes.extend(changes);
@@ -157,14 +157,14 @@ mod tests {
 
     const ME: SessionId = SessionId(7);
 
-    fn change(session: u64, ino: u64) -> (Option<SessionId>, Change) {
-        (Some(SessionId(session)), Change::Inode(InodeId(ino)))
+    fn change(session: u64, ino: u64) -> (Option<SessionId>, Invalidation) {
+        (Some(SessionId(session)), Invalidation::Inode(InodeId(ino)))
     }
 
     fn inodes(batch: &ChangeBatch) -> Vec<u64> {
-        let ino = |change: &Change| match change {
-            Change::Inode(ino) => ino.0,
-            Change::Entry { .. } => 0,
+        let ino = |change: &Invalidation| match change {
+            Invalidation::Inode(ino) => ino.0,
+            Invalidation::Entry { .. } => 0,
         };
         batch.changes.iter().map(ino).collect()
     }

@@ -19,7 +19,7 @@ use futures::future::join_all;
 
 use super::{core::RaftNodeState, lease, members::probe, proposer::propose};
 use crate::{
-    fsm::{Command, State},
+    fsm::{Command, MetaState},
     store::StoreError,
 };
 
@@ -34,7 +34,7 @@ use crate::{
 /// # Cancel safety
 /// Cancel safe; the version may or may not have been raised.
 pub(crate) async fn raise(core: &RaftNodeState) -> Result<u32, RpcError> {
-    let current = core.state_machine.read_local(State::rules);
+    let current = core.state_machine.read_local(MetaState::feature_version);
     if current >= core.settings.feature_version_max {
         return Ok(current);
     }
@@ -62,7 +62,7 @@ pub(crate) async fn raise(core: &RaftNodeState) -> Result<u32, RpcError> {
     if lease::leading(core).is_none_or(|(_, now)| now != membership) {
         return Ok(current);
     }
-    propose(core, Command::SetRules { rules })
+    propose(core, Command::SetFeatureVersion { version: rules })
         .await?
         .map_err(|refusal| RpcError::new(refusal.code, refusal.message))?;
     tracing::info!(
@@ -87,7 +87,7 @@ pub(super) fn check_peer(core: &RaftNodeState, peer: &HelloResponse) -> Result<(
 
 /// Checks that a node being added supports the cluster's feature version.
 pub(super) fn check_candidate(core: &RaftNodeState, candidate: &HelloResponse) -> Result<(), RpcError> {
-    let needed = core.state_machine.read_local(State::rules);
+    let needed = core.state_machine.read_local(MetaState::feature_version);
     let known = candidate.rules_max.max(1);
     if known >= needed {
         return Ok(());

@@ -15,7 +15,7 @@ use super::{
     leader_transfer, members, proposer,
     types::{LogId, MetaNode, RaftId},
 };
-use crate::fsm::{Command, Outcome, State};
+use crate::fsm::{Command, ApplyResult, MetaState};
 
 /// A metadata node in the membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -105,7 +105,7 @@ impl RaftHandle {
     ///
     /// # Cancel safety
     /// The command may still take effect after the future is dropped.
-    pub async fn propose(&self, command: Command) -> Result<Outcome, RpcError> {
+    pub async fn propose(&self, command: Command) -> Result<ApplyResult, RpcError> {
         proposer::propose(&self.core, command).await
     }
 
@@ -116,7 +116,7 @@ impl RaftHandle {
     /// # Errors
     /// `NotLeader` with the leader's address, if known; `Unavailable` if no quorum confirmed the
     /// leadership.
-    pub async fn read_linearizable<R>(&self, f: impl FnOnce(&State) -> R) -> Result<R, RpcError> {
+    pub async fn read_linearizable<R>(&self, f: impl FnOnce(&MetaState) -> R) -> Result<R, RpcError> {
         let core = &self.core;
         core.wait_for_transfer().await;
         let term = core.serving()?;
@@ -139,16 +139,16 @@ impl RaftHandle {
     /// Those of [`RaftHandle::read_linearizable`]; `Internal` if `f` panicked.
     pub async fn read_blocking<R: Send + 'static>(
         &self,
-        f: impl FnOnce(&State) -> R + Send + 'static,
+        f: impl FnOnce(&MetaState) -> R + Send + 'static,
     ) -> Result<R, RpcError> {
-        let state = self.read_linearizable(State::clone).await?;
+        let state = self.read_linearizable(MetaState::clone).await?;
         let done = dfs_rpc::sim_hooks::spawn_blocking(move || f(&state)).await;
         done.map_err(|error| RpcError::new(ErrorCode::Internal, format!("cannot read the state: {error}")))
     }
 
     /// Reads this node's local state, which may be stale. For control loops whose proposals are
     /// validated on apply.
-    pub fn read_local<R>(&self, f: impl FnOnce(&State) -> R) -> R {
+    pub fn read_local<R>(&self, f: impl FnOnce(&MetaState) -> R) -> R {
         self.core.state_machine.read_local(f)
     }
 
@@ -221,7 +221,7 @@ impl RaftHandle {
             role: "joining",
             log_disk_bytes: core.log.size_bytes(),
             leader: core.leadership.borrow().leader.clone(),
-            feature_version: core.state_machine.read_local(State::rules),
+            feature_version: core.state_machine.read_local(MetaState::feature_version),
             feature_version_max: core.settings.feature_version_max,
             ..RaftStatus::default()
         };
@@ -339,7 +339,7 @@ impl RaftHandle {
     /// Returns a clone of the local state with the index and term of its last entry, in constant
     /// time.
     #[must_use]
-    pub fn clone_state(&self) -> (State, u64, u64) {
+    pub fn clone_state(&self) -> (MetaState, u64, u64) {
         let (state, applied) = self.core.state_machine.clone_state();
         (
             state,

@@ -16,7 +16,7 @@ use super::{
     proposer,
     types::{LogId, MetaNode, Raft, RaftId},
 };
-use crate::fsm::State;
+use crate::fsm::MetaState;
 
 /// Term and last log index at process start.
 #[derive(Clone, Copy, Debug, Default)]
@@ -188,7 +188,7 @@ fn publish(core: &RaftNodeState, raft: &Raft, seen: ServingState, last: ServingS
             serving = seen.serves(),
             "this node serves as the leader"
         );
-        let agreed = core.state_machine.read_local(State::settings);
+        let agreed = core.state_machine.read_local(MetaState::settings);
         let configured = core.settings.cluster;
         if seen.serves() && agreed.chunk_size != configured.chunk_size {
             let agreed = agreed.chunk_size;

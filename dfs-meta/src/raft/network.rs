@@ -30,7 +30,7 @@ use super::{
     snapshot_transfer,
     types::{LogId, MetaNode, RaftId, TypeConfig, Vote},
 };
-use crate::fsm::decode_whole;
+use crate::fsm::decode_exact;
 
 /// Pause after a failed call.
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -147,7 +147,7 @@ fn encode<Q: Serialize>(call: Call, rpc: &Q) -> Result<Vec<u8>, RpcError> {
 }
 
 fn decode<A: DeserializeOwned>(call: Call, bytes: &[u8]) -> Result<A, RpcError> {
-    decode_whole(bytes)
+    decode_exact(bytes)
         .map_err(|e| RpcError::new(ErrorCode::Internal, format!("{call:?} answer: {e}")))
 }
 

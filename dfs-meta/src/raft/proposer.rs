@@ -15,7 +15,7 @@ use super::{
     peers::MESSAGE_BYTES_MAX,
     types::{BatchOutcomes, Raft},
 };
-use crate::fsm::{Batch, Command, Outcome};
+use crate::fsm::{CommandBatch, Command, ApplyResult};
 
 /// Maximum number of queued commands.
 pub(crate) const QUEUE_MAX: usize = 4096;
@@ -36,11 +36,11 @@ const DEADLINE: Duration = Duration::from_secs(10);
 pub(crate) struct Proposal {
     command: Command,
     bytes: usize,
-    reply: oneshot::Sender<Result<Outcome, RpcError>>,
+    reply: oneshot::Sender<Result<ApplyResult, RpcError>>,
 }
 
 /// Queues a command and waits for its outcome.
-pub(crate) async fn propose(core: &RaftNodeState, command: Command) -> Result<Outcome, RpcError> {
+pub(crate) async fn propose(core: &RaftNodeState, command: Command) -> Result<ApplyResult, RpcError> {
     core.wait_for_transfer().await;
     core.serving()?;
     let size = postcard::serialize_with_flavor(&command, postcard::ser_flavors::Size::default());
@@ -118,7 +118,7 @@ pub(crate) async fn run(core: Arc<RaftNodeState>, mut queue: mpsc::Receiver<Prop
     }
 }
 
-type Replies = Vec<oneshot::Sender<Result<Outcome, RpcError>>>;
+type Replies = Vec<oneshot::Sender<Result<ApplyResult, RpcError>>>;
 
 struct Batcher {
     /// A command that did not fit into the last entry.
@@ -133,7 +133,7 @@ impl Batcher {
         core: &RaftNodeState,
         first: Proposal,
         queue: &mut mpsc::Receiver<Proposal>,
-    ) -> (Batch, Replies) {
+    ) -> (CommandBatch, Replies) {
         let mut commands = Vec::new();
         let mut replies = Vec::new();
         let mut bytes = 0;
@@ -158,7 +158,7 @@ impl Batcher {
         // Log timestamps are monotonic, whatever the clocks of successive leaders say.
         self.last_ns = core.clock.now_ns(self.last_ns.max(core.state_machine.now_ns()));
         (
-            Batch {
+            CommandBatch {
                 now_ns: self.last_ns,
                 entropy: rand::random(),
                 commands,
@@ -169,7 +169,7 @@ impl Batcher {
 }
 
 /// Proposes a batch. A separate task delivers its outcomes.
-async fn submit(core: &Arc<RaftNodeState>, batch: Batch, replies: Replies, slot: OwnedSemaphorePermit) {
+async fn submit(core: &Arc<RaftNodeState>, batch: CommandBatch, replies: Replies, slot: OwnedSemaphorePermit) {
     if batch.commands.is_empty() {
         return;
     }
@@ -246,7 +246,7 @@ pub(crate) async fn init_cluster(
     commands: Vec<Command>,
 ) -> Result<(), String> {
     let now_ns = core.clock.now_ns(core.state_machine.now_ns());
-    let batch = Batch {
+    let batch = CommandBatch {
         now_ns,
         entropy: rand::random(),
         commands,

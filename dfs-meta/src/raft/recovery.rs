@@ -35,7 +35,7 @@ use super::{
     types::{LogId, MetaNode, SnapshotMeta, StoredMembership, Vote},
 };
 use crate::{
-    fsm::{RULES, Restored, SnapshotError, State},
+    fsm::{FEATURE_VERSION_MAX, RestoreInfo, SnapshotError, MetaState},
     store::{
         SnapshotHeader, LogStore, SnapshotDir, StoreError,
         journal::{self, SalvagedLog},
@@ -128,7 +128,7 @@ fn raft(error: impl ToString) -> RecoveryError {
 
 /// The state from which the recovered cluster starts.
 struct RecoveredState {
-    state: State,
+    state: MetaState,
     last: LogId,
     /// The highest term in which the node is known to have voted.
     voted: u64,
@@ -168,7 +168,7 @@ pub async fn restore(
     let (head, _) = backup::verify(fs::File::open(from).map_err(io(from))?).map_err(bad)?;
     let mut file = std::io::BufReader::new(fs::File::open(from).map_err(io(from))?);
     backup::skip_header(&mut file).map_err(bad)?;
-    let state = State::read_snapshot(&mut file).map_err(|source| RecoveryError::State {
+    let state = MetaState::read_snapshot(&mut file).map_err(|source| RecoveryError::State {
         path: from.to_owned(),
         source,
     })?;
@@ -215,7 +215,7 @@ pub async fn restore(
         has_lost: false,
         next,
     };
-    let restored = Restored {
+    let restored = RestoreInfo {
         as_of_ns: head.created_ns,
         done_ns,
         rescued: false,
@@ -279,7 +279,7 @@ pub async fn rescue(
     if let Some(address) = address {
         address.clone_into(&mut me.address);
     }
-    let restored = Restored {
+    let restored = RestoreInfo {
         as_of_ns: inspect.last_ns,
         done_ns: unix_now_ns(),
         rescued: true,
@@ -309,7 +309,7 @@ fn nothing_to_rescue(path: &Path) -> RecoveryError {
 async fn replay(dir: &DataDir) -> Result<(RescueReport, RecoveredState), RecoveryError> {
     let path = dir.path().join("snapshots");
     let snapshots = Arc::new(SnapshotDir::open(&path)?);
-    let mut replica = StateMachine::open(snapshots, &path, None, RULES)?;
+    let mut replica = StateMachine::open(snapshots, &path, None, FEATURE_VERSION_MAX)?;
     let covered = replica.applied().map(|id| id.index);
     let after_snapshot = covered.map_or(0, |index| index + 1);
     let mut next = after_snapshot;
@@ -389,7 +389,7 @@ async fn bootstrap_single_node(
     dir: &DataDir,
     me: &Member,
     origin: RecoveredState,
-    restored: Restored,
+    restored: RestoreInfo,
 ) -> Result<u64, RecoveryError> {
     let RecoveredState {
         mut state,
@@ -408,12 +408,12 @@ async fn bootstrap_single_node(
     failpoint::hit(Failpoint::RecoveryStarted);
     let done_ns = restored.done_ns.max(now_ns);
     // Trash entries do not age while the cluster is down.
-    state.pass_time(now_ns, done_ns);
+    state.advance_clock(now_ns, done_ns);
     // Small enough for applications that store inode numbers as floating-point values.
     let leap = 1 + u64::from(rand::random::<u16>());
-    state.go_on_from(
+    state.resume_from(
         last.index,
-        Restored {
+        RestoreInfo {
             done_ns,
             ..restored
         },
@@ -471,7 +471,7 @@ mod tests {
     use dfs_common::{FileId, FileKind, InodeId, Uuid};
 
     use super::*;
-    use crate::fsm::{Batch, Command, Op, Reply, Settings};
+    use crate::fsm::{CommandBatch, Command, FsOp, CommandReply, ClusterSettings};
 
     const YEAR_NS: i64 = 365 * 86_400_000_000_000;
 
@@ -485,8 +485,8 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId([1; 16]);
 
-    fn apply(state: &mut State, now_ns: i64, commands: Vec<Command>) -> Reply {
-        let outcomes = state.apply(&Batch {
+    fn apply(state: &mut MetaState, now_ns: i64, commands: Vec<Command>) -> CommandReply {
+        let outcomes = state.apply(&CommandBatch {
             now_ns,
             entropy: 0,
             commands,
@@ -500,16 +500,16 @@ mod tests {
 
     /// Writes a backup that was made at `created_ns`, in epoch 7, while cluster time was `now_ns`.
     fn back_up(path: &Path, created_ns: i64, now_ns: i64) {
-        let mut state = State::default();
+        let mut state = MetaState::default();
         let init = Command::InitCluster {
             cluster_id: CLUSTER,
-            settings: Settings::default(),
+            settings: ClusterSettings::default(),
         };
         apply(&mut state, now_ns, vec![init, Command::NoteBackup]);
         write(path, created_ns, &state);
     }
 
-    fn write(path: &Path, created_ns: i64, state: &State) {
+    fn write(path: &Path, created_ns: i64, state: &MetaState) {
         let head = backup::BackupHeader {
             cluster_id: CLUSTER.to_string(),
             epoch: 7,
@@ -573,10 +573,10 @@ mod tests {
         let from = tmp.path().join("backup");
         let data_dir = tmp.path().join("a");
         let removed_ns = unix_now_ns() - YEAR_NS;
-        let mut state = State::default();
+        let mut state = MetaState::default();
         let init = Command::InitCluster {
             cluster_id: CLUSTER,
-            settings: Settings::default(),
+            settings: ClusterSettings::default(),
         };
         let keep = Command::SetTrashRetention {
             retention_ns: YEAR_NS,
@@ -585,7 +585,7 @@ mod tests {
             client_id: Uuid([9; 16]),
             description: String::new(),
         };
-        let Reply::Session { session } = apply(&mut state, removed_ns, vec![init, keep, open])
+        let CommandReply::Session { session } = apply(&mut state, removed_ns, vec![init, keep, open])
         else {
             panic!("a session was opened");
         };
@@ -593,7 +593,7 @@ mod tests {
         let name = b"f".to_vec();
         let kind = FileKind::File;
         let file_id = FileId([1; 16]);
-        let make = Op::Mknod {
+        let make = FsOp::Mknod {
             parent,
             name: name.clone(),
             kind,
@@ -603,7 +603,7 @@ mod tests {
             rdev: 0,
             file_id,
         };
-        let changes = (1..).zip([make, Op::Unlink { parent, name }]);
+        let changes = (1..).zip([make, FsOp::Unlink { parent, name }]);
         let changes = changes.map(|(seq, op)| Command::Mutate {
             session,
             seq,
@@ -624,7 +624,7 @@ mod tests {
             .expect("it has a snapshot");
         assert!(inspect.last_ns > removed_ns + YEAR_NS / 2);
         assert_eq!(restored.state.trash_by_age().count(), 1);
-        let aged = restored.state.aged(
+        let aged = restored.state.older_than(
             restored.state.trash_by_age(),
             inspect.last_ns,
             3_600_000_000_000,

@@ -34,7 +34,7 @@ use super::{
     types::{Raft, RaftId, TypeConfig, Vote},
 };
 use crate::{
-    fsm::{State, decode_whole},
+    fsm::{MetaState, decode_exact},
     store::SnapshotDir,
 };
 
@@ -148,7 +148,7 @@ impl RaftRpcService {
             ready: *core.phase.borrow() == Phase::Member,
             process: core.incarnation,
             recorded: recorded_address(core),
-            rules: core.state_machine.read_local(State::rules),
+            rules: core.state_machine.read_local(MetaState::feature_version),
             rules_max: core.settings.feature_version_max,
             ..HelloResponse::default()
         };
@@ -225,7 +225,7 @@ fn check_term(raft: &Raft, vote: &Vote) -> Result<(), RpcError> {
 }
 
 fn decode<T: DeserializeOwned>(payload: &Bytes) -> Result<T, RpcError> {
-    decode_whole(payload)
+    decode_exact(payload)
         .map_err(|e| RpcError::new(ErrorCode::InvalidArgument, format!("message: {e}")))
 }
 

@@ -37,7 +37,7 @@ pub struct RaftSettings {
     /// How long removed and replaced content can be restored in a cluster that this node forms.
     pub trash_retention: std::time::Duration,
     /// Settings of a cluster that this node forms.
-    pub cluster: fsm::Settings,
+    pub cluster: fsm::ClusterSettings,
 }
 
 /// [`RaftSettings::log_bytes_max`] in production: far more than a healthy log has.
@@ -98,12 +98,12 @@ impl RaftSettings {
         }
         if min >= max {
             return Err(format!(
-                "--election-min {min:?} must be shorter than --election-max {max:?}"
+                "--election-timeout-min {min:?} must be shorter than --election-timeout-max {max:?}"
             ));
         }
         if max < heartbeat * 6 {
             return Err(format!(
-                "--election-max {max:?} must be at least six times --raft-heartbeat {heartbeat:?}"
+                "--election-timeout-max {max:?} must be at least six times --raft-heartbeat {heartbeat:?}"
             ));
         }
         Ok(())

@@ -25,7 +25,7 @@ use super::{
     types::{RaftId, SnapshotMeta, TypeConfig, Vote},
 };
 use crate::{
-    fsm::decode_whole,
+    fsm::decode_exact,
     store::{SnapshotDir, SnapshotFile, StoreError},
 };
 
@@ -106,7 +106,7 @@ pub(crate) async fn send(
             format!("cannot decode the snapshot response: {e}"),
         ))
     };
-    decode_whole(&reply.payload).map_err(unknown)
+    decode_exact(&reply.payload).map_err(unknown)
 }
 
 async fn feed(
@@ -196,7 +196,7 @@ impl SnapshotReceiver {
         let malformed =
             |e| RpcError::new(ErrorCode::InvalidArgument, format!("cannot decode the snapshot header: {e}"));
         let (vote, meta): (Vote, SnapshotMeta) =
-            decode_whole(&header.payload).map_err(malformed)?;
+            decode_exact(&header.payload).map_err(malformed)?;
         let dir = self.dir.clone();
         let free = storing(move || dir.free_bytes()).await?;
         self.check_rejected(&meta, free)?;

@@ -30,14 +30,14 @@ use super::{
     types::{BatchOutcomes, Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
 };
 use crate::{
-    fsm::{Change, State},
+    fsm::{Invalidation, MetaState},
     store::{SnapshotHeader, SnapshotDir, SnapshotFile, StoreError},
 };
 
 /// The state with its position in the log.
 #[derive(Default)]
 struct AppliedState {
-    state: State,
+    state: MetaState,
     applied: Option<LogId>,
     membership: StoredMembership,
     /// Timestamp of the last applied batch, in nanoseconds since the Unix epoch.
@@ -127,12 +127,12 @@ impl StateMachine {
     }
 
     /// Runs `f` on the state.
-    pub(crate) fn read_local<R>(&self, f: impl FnOnce(&State) -> R) -> R {
+    pub(crate) fn read_local<R>(&self, f: impl FnOnce(&MetaState) -> R) -> R {
         f(&self.read().state)
     }
 
     /// Returns a clone of the state with the id of its last entry.
-    pub(crate) fn clone_state(&self) -> (State, Option<LogId>) {
+    pub(crate) fn clone_state(&self) -> (MetaState, Option<LogId>) {
         let position = self.read();
         (position.state.clone(), position.applied)
     }
@@ -275,13 +275,13 @@ const BLOCKING_CHUNKS_MAX: u64 = 5_000;
 /// Result of applying entries.
 struct ApplyOutput {
     applied: Vec<BatchOutcomes>,
-    changed: Vec<(Option<SessionId>, Change)>,
+    changed: Vec<(Option<SessionId>, Invalidation)>,
 }
 
 impl AppliedState {
     fn weight(&self, entries: &[Entry]) -> u64 {
         let weight = |entry: &Entry| match &entry.payload {
-            EntryPayload::Normal(batch) => self.state.weight(batch),
+            EntryPayload::Normal(batch) => self.state.apply_cost(batch),
             EntryPayload::Blank | EntryPayload::Membership(_) => 0,
         };
         entries.iter().map(weight).sum()
@@ -291,8 +291,8 @@ impl AppliedState {
     /// version.
     fn first_unsupported(&self, entries: &[Entry], known: u32) -> Option<(LogId, u32)> {
         let needed = |entry: &Entry| match &entry.payload {
-            EntryPayload::Normal(batch) => self.state.rules_after(batch),
-            EntryPayload::Blank | EntryPayload::Membership(_) => self.state.rules(),
+            EntryPayload::Normal(batch) => self.state.feature_version_after(batch),
+            EntryPayload::Blank | EntryPayload::Membership(_) => self.state.feature_version(),
         };
         entries
             .iter()
@@ -309,12 +309,12 @@ impl AppliedState {
         ApplyOutput { applied, changed }
     }
 
-    fn apply(&mut self, entry: Entry, changed: &mut Vec<(Option<SessionId>, Change)>) -> BatchOutcomes {
+    fn apply(&mut self, entry: Entry, changed: &mut Vec<(Option<SessionId>, Invalidation)>) -> BatchOutcomes {
         self.applied = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => BatchOutcomes::default(),
             EntryPayload::Normal(batch) => {
-                self.state.pass_time(self.now_ns, batch.now_ns);
+                self.state.advance_clock(self.now_ns, batch.now_ns);
                 self.now_ns = self.now_ns.max(batch.now_ns);
                 BatchOutcomes(
                     self.state.apply_with_changes(&batch, |session, change| {
@@ -372,7 +372,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let done = position.apply_all(entries);
             self.publish(&position, done)
         };
-        let newest = self.read_local(State::last_event);
+        let newest = self.read_local(MetaState::last_event);
         self.publish_newest_event(newest);
         Ok(applied)
     }
@@ -435,7 +435,7 @@ const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Writes one snapshot.
 pub(crate) struct SnapshotBuilder {
     head: SnapshotHeader,
-    state: State,
+    state: MetaState,
     state_machine: StateMachine,
 }
 
@@ -487,7 +487,7 @@ mod tests {
     use openraft::CommittedLeaderId;
 
     use super::*;
-    use crate::fsm::{Batch, Command, CommittedChunk, Op, RULES, Settings};
+    use crate::fsm::{CommandBatch, Command, CommittedChunk, FsOp, FEATURE_VERSION_MAX, ClusterSettings};
 
     fn commands() -> Vec<Command> {
         let name = b"large".to_vec();
@@ -505,7 +505,7 @@ mod tests {
             length: 4 << 20,
             sha256: [1; 32],
             replicas: (1..=3).map(NodeId).collect(),
-            slots: 1,
+            hole_run: 1,
         };
         let mutate = |seq, op| Command::Mutate {
             session: SessionId(1),
@@ -523,7 +523,7 @@ mod tests {
         vec![
             Command::InitCluster {
                 cluster_id: ClusterId([1; 16]),
-                settings: Settings::default(),
+                settings: ClusterSettings::default(),
             },
             register(1),
             register(2),
@@ -534,7 +534,7 @@ mod tests {
             },
             mutate(
                 1,
-                Op::Create {
+                FsOp::Create {
                     parent,
                     name: name.clone(),
                     mode,
@@ -546,15 +546,15 @@ mod tests {
             ),
             mutate(
                 2,
-                Op::CommitFile {
+                FsOp::CommitFile {
                     file_id,
                     size,
                     chunks,
-                    set: SetAttr::default(),
-                    done: true,
+                    attrs: SetAttr::default(),
+                    release_lease: true,
                 },
             ),
-            mutate(3, Op::Unlink { parent, name }),
+            mutate(3, FsOp::Unlink { parent, name }),
         ]
     }
 
@@ -562,9 +562,9 @@ mod tests {
     async fn unsupported_feature_version_stops_apply() {
         let tmp = tempfile::tempdir().expect("tmp");
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
-        let mut state_machine = StateMachine::open(snapshots, tmp.path(), None, RULES).expect("empty");
+        let mut state_machine = StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
         let entry = |index, commands| {
-            let payload = EntryPayload::Normal(Arc::new(Batch {
+            let payload = EntryPayload::Normal(Arc::new(CommandBatch {
                 now_ns: 1,
                 entropy: 0,
                 commands,
@@ -579,11 +579,11 @@ mod tests {
             description: String::new(),
         };
         state_machine
-            .apply([entry(1, vec![Command::SetRules { rules: RULES }])])
+            .apply([entry(1, vec![Command::SetFeatureVersion { version: FEATURE_VERSION_MAX }])])
             .await
             .expect("known");
         let before = state_machine.clone_state();
-        let set = vec![session(), Command::SetRules { rules: RULES + 1 }];
+        let set = vec![session(), Command::SetFeatureVersion { version: FEATURE_VERSION_MAX + 1 }];
         let error = state_machine
             .apply([entry(2, vec![session()]), entry(3, set)])
             .await
@@ -607,9 +607,9 @@ mod tests {
         const HOUR_NS: i64 = 3600 * 1_000_000_000;
         let tmp = tempfile::tempdir().expect("tmp");
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
-        let mut state_machine = StateMachine::open(snapshots, tmp.path(), None, RULES).expect("empty");
+        let mut state_machine = StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
         let mut apply = async |index, now_ns, commands| {
-            let payload = EntryPayload::Normal(Arc::new(Batch {
+            let payload = EntryPayload::Normal(Arc::new(CommandBatch {
                 now_ns,
                 entropy: 0,
                 commands,
@@ -620,7 +620,7 @@ mod tests {
             };
             state_machine.apply([entry]).await.expect("applied");
             state_machine.read_local(|state| {
-                let aged = state.aged(state.garbage(), now_ns, 60_000_000_000);
+                let aged = state.older_than(state.garbage(), now_ns, 60_000_000_000);
                 (state.garbage().count(), aged.count())
             })
         };
@@ -628,13 +628,13 @@ mod tests {
         let start_ns = 1000 * HOUR_NS;
         assert_eq!(apply(1, start_ns, commands()).await, (1, 0));
         let corrected_ns = start_ns + 24 * HOUR_NS;
-        assert_eq!(apply(2, corrected_ns, vec![Command::Recount]).await, (1, 0));
+        assert_eq!(apply(2, corrected_ns, vec![Command::Reclassify]).await, (1, 0));
         assert_eq!(
-            apply(3, corrected_ns + 59_000_000_000, vec![Command::Recount]).await,
+            apply(3, corrected_ns + 59_000_000_000, vec![Command::Reclassify]).await,
             (1, 0)
         );
         assert_eq!(
-            apply(4, corrected_ns + 60_000_000_000, vec![Command::Recount]).await,
+            apply(4, corrected_ns + 60_000_000_000, vec![Command::Reclassify]).await,
             (1, 1)
         );
     }
@@ -643,10 +643,10 @@ mod tests {
     async fn apply_on_clone_matches_inline_apply() {
         let tmp = tempfile::tempdir().expect("tmp");
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
-        let mut state_machine = StateMachine::open(snapshots, tmp.path(), None, RULES).expect("empty");
-        let mut alone = State::default();
+        let mut state_machine = StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
+        let mut alone = MetaState::default();
         for (index, command) in (1..).zip(commands()) {
-            let batch = Arc::new(Batch {
+            let batch = Arc::new(CommandBatch {
                 now_ns: 1_000 * index as i64,
                 entropy: 0,
                 commands: vec![command],
@@ -656,7 +656,7 @@ mod tests {
                 log_id,
                 payload: EntryPayload::Normal(batch.clone()),
             };
-            let is_long = state_machine.read_local(|state| state.weight(&batch)) > BLOCKING_CHUNKS_MAX;
+            let is_long = state_machine.read_local(|state| state.apply_cost(&batch)) > BLOCKING_CHUNKS_MAX;
             assert_eq!(is_long, index >= 7, "only the commit and the unlink of the large file are expensive");
             let applied = state_machine.apply([entry]).await.expect("applied");
             assert_eq!(applied[0].0, alone.apply(&batch));
@@ -666,7 +666,7 @@ mod tests {
                 (Some(log_id), batch.now_ns)
             );
         }
-        let bytes = |state: &State| {
+        let bytes = |state: &MetaState| {
             let mut bytes = Vec::new();
             state.write_snapshot(&mut bytes).expect("in memory");
             bytes

@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    fsm::{Batch, Outcome},
+    fsm::{CommandBatch, ApplyResult},
     store::SnapshotFile,
 };
 
@@ -29,7 +29,7 @@ impl fmt::Display for MetaNode {
 
 /// Result of applying one entry: an outcome for each command of its batch.
 #[derive(Debug, Default)]
-pub(crate) struct BatchOutcomes(pub(crate) Vec<Outcome>);
+pub(crate) struct BatchOutcomes(pub(crate) Vec<ApplyResult>);
 
 // openraft requires answers to be serializable, although it never sends them: outcomes go from the state machine to the
 // proposer in the same process.
@@ -53,7 +53,7 @@ openraft::declare_raft_types!(
     /// The types for openraft. A batch is shared, because the log's cache, the state machine and the replication
     /// streams hold it at the same time.
     pub(crate) TypeConfig:
-        D = Arc<Batch>,
+        D = Arc<CommandBatch>,
         R = BatchOutcomes,
         NodeId = RaftId,
         Node = MetaNode,

@@ -1,4 +1,4 @@
-//! The administrator's queries. Nearly all figures are maintained in the state, not counted here.
+//! Status RPCs. Most statistics are maintained incrementally by the state machine.
 
 use dfs_common::{ErrorCode, FileId, InodeId, NodeId, SessionId, disk_report::DiskReport, node::NodeLiveness};
 use dfs_proto::{
@@ -8,61 +8,60 @@ use dfs_proto::{
 };
 
 use super::{
-    Service, drain::count_to_wire, invalid, repair::figures_to_wire, session::millis,
+    MetaService, drain::misplaced_to_wire, invalid, repair::repair_progress_to_wire, session::millis,
     trash::retention_ms,
 };
 use crate::{
     leader::{ReclaimableSpace, NodeStats},
-    fsm::{Admin, Command, Counters, DoomedOn, Figure, Node, Pending, Risk, Risks},
+    fsm::{AdminState, Command, ClusterCounters, PendingDeleteStats, ChunkTotals, StorageNode, WriteLease, NodeRisk, ClusterRisks},
     raft::MemberStatus,
 };
 
-/// Most writers, and most readers, listed for one file.
+/// Maximum number of writers, and of readers, listed for one file.
 const USERS_MAX: usize = 1000;
-/// Most versions whose readers can be requested at once.
+/// Maximum number of versions in a `FileUsers` request.
 const VERSIONS_MAX: usize = 1024;
 
 /// Approximate size of the footer of a large chunk on disk.
 const FOOTER_BYTES: u64 = 512;
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_cluster_status(
         &self,
         _: v1::ClusterStatusRequest,
     ) -> Result<v1::ClusterStatusResponse, RpcError> {
-        let (cluster_id, settings, counters, nodes, state, doomed, retention_ms) = self
+        let (cluster_id, settings, counters, nodes, state, pending_deletes, retention_ms) = self
             .raft
             .read_linearizable(|state| {
-                // Decommissioned nodes are no longer of interest.
-                let nodes: Vec<Node> = state
+                let nodes: Vec<StorageNode> = state
                     .nodes()
                     .filter(|node| node.is_member())
                     .cloned()
                     .collect();
-                let doomed: Vec<_> = state.doomed_on().collect();
+                let pending_deletes: Vec<_> = state.pending_delete_stats().collect();
                 (
                     state.cluster_id(),
                     state.settings(),
                     state.counters(),
                     nodes,
                     state.clone(),
-                    doomed,
+                    pending_deletes,
                     retention_ms(state),
                 )
             })
             .await?;
         let arriving = self.control.arriving(&state)?;
-        let Risks {
+        let ClusterRisks {
             by_node,
             unreadable,
         } = self.risks.risks(state).await;
-        let risks: Vec<Risk> = nodes
+        let risks: Vec<NodeRisk> = nodes
             .iter()
             .map(|node| by_node.get(&node.id).copied().unwrap_or_default())
             .collect();
-        let figures = self.control.figures(&nodes)?;
+        let stats = self.control.figures(&nodes)?;
         let disks = self.control.disks(&nodes)?;
-        let rests = nodes
+        let drain_remaining = nodes
             .iter()
             .map(|node| self.control.rests(node))
             .collect::<Result<Vec<_>, _>>()?;
@@ -79,13 +78,13 @@ impl Service {
                 .read_local(|s| s.session(id).map(|s| s.description.clone()))
         });
         let space_held = v1::ReclaimableSpace {
-            untracked_bytes: unlisted_bytes(&nodes, &figures, &doomed),
-            ..space_to_wire(
+            untracked_bytes: untracked_bytes(&nodes, &stats, &pending_deletes),
+            ..reclaimable_to_wire(
                 counters,
                 retention_ms,
                 &held,
                 client,
-                doomed_to_wire(&doomed, &nodes),
+                pending_deletes_to_wire(&pending_deletes, &nodes),
             )
         };
         let repair = self.control.repair_figures(&counters)?;
@@ -93,7 +92,7 @@ impl Service {
         let no_room = self.control.no_room(&nodes)?.unwrap_or_default();
         Ok(v1::ClusterStatusResponse {
             out_of_space: no_room,
-            misplaced: self.control.badly_spread()?.map(count_to_wire),
+            misplaced: self.control.badly_spread()?.map(misplaced_to_wire),
             restored: self.restored(),
             reclaimable: Some(space_held),
             cluster_id: cluster_id
@@ -103,21 +102,21 @@ impl Service {
             members: members.into_iter().map(member_to_wire).collect(),
             nodes: nodes
                 .iter()
-                .zip(figures)
-                .zip(risks.into_iter().zip(rests).zip(disks))
-                .map(|((node, figures), (risks, disks))| node_to_wire(node, figures, risks, &disks))
+                .zip(stats)
+                .zip(risks.into_iter().zip(drain_remaining).zip(disks))
+                .map(|((node, stats), (risks, disks))| node_to_wire(node, stats, risks, &disks))
                 .collect(),
             chunks: Some(chunks_to_wire(counters)),
             replicating: arriving,
             unreadable,
             inodes: counters.inodes,
             sessions: counters.sessions,
-            write_leases: counters.pending,
+            write_leases: counters.write_leases,
             garbage_bytes: counters.garbage_bytes,
             garbage_chunks: counters.garbage_chunks,
             repair_queue: counters.under_replicated.saturating_sub(repair_active),
             repair_active,
-            repair: Some(figures_to_wire(repair)),
+            repair: Some(repair_progress_to_wire(repair)),
             detector: Some(v1::DetectorSettings {
                 suspect_ms: millis(tunables.suspect),
                 dead_ms: millis(tunables.dead),
@@ -126,7 +125,7 @@ impl Service {
                 write_quorum: settings.write_quorum,
                 chunk_size: settings.chunk_size,
             }),
-            replica_histogram: copies_to_wire(&counters),
+            replica_histogram: replica_histogram(&counters),
             now_ns: self.raft.now_ns(),
         })
     }
@@ -137,7 +136,7 @@ impl Service {
     ) -> Result<v1::MetaStatusResponse, RpcError> {
         let status = self.raft.status();
         let (disk_free_bytes, disk_bytes) = self.raft.disk_space().unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot tell how much space is free on the disk of this node");
+            tracing::warn!(%error, "cannot determine the free space of the data directory");
             (0, 0)
         });
         Ok(v1::MetaStatusResponse {
@@ -179,7 +178,7 @@ impl Service {
     ) -> Result<v1::FileUsersResponse, RpcError> {
         if request.versions.len() > VERSIONS_MAX {
             return Err(invalid(format!(
-                "readers are told of {VERSIONS_MAX} versions at a time, at most"
+                "cannot list the readers of more than {VERSIONS_MAX} versions per request"
             )));
         }
         let versions: Vec<FileId> = request
@@ -195,13 +194,13 @@ impl Service {
                     .map(|s| s.description.clone())
                     .unwrap_or_default()
             };
-            let writer = |(file_id, pending): (FileId, &Pending)| v1::FileWriter {
+            let writer = |(file_id, pending): (FileId, &WriteLease)| v1::FileWriter {
                 file_id: id_bytes(file_id.as_bytes()),
                 session_id: pending.session.0,
                 client: client(pending.session),
                 opened_ns: pending.opened_ns,
-                commits: pending.publications,
-                chunks: pending.held_count(),
+                commits: pending.commits,
+                chunks: pending.staged_count(),
             };
             let reader = |(file_id, session): (FileId, SessionId)| v1::FileReader {
                 file_id: id_bytes(file_id.as_bytes()),
@@ -226,7 +225,7 @@ impl Service {
             as_of_ns: restored.as_of_ns,
             done_ns: restored.done_ns,
             rescued: restored.rescued,
-            // Only the leader knows this number.
+            // Only the leader tracks orphan chunks.
             orphan_chunks: self.control.unknown_chunks().unwrap_or(0),
         })
     }
@@ -246,7 +245,7 @@ impl Service {
         match self.control.apply(Command::FinishRestore).await {
             Ok(_) => {
                 tracing::info!(
-                    "the time after the restore was ended: chunks that no version lists may be deleted"
+                    "restore finished: orphan chunks can be deleted again"
                 );
                 Ok(v1::FinishRestoreResponse {
                     was_restored: true,
@@ -293,22 +292,22 @@ fn member_to_wire(status: MemberStatus) -> v1::MetaMember {
 }
 
 pub(super) fn node_to_wire(
-    node: &Node,
-    figures: NodeStats,
-    (risk, rests): (Risk, Figure),
+    node: &StorageNode,
+    stats: NodeStats,
+    (risk, rests): (NodeRisk, ChunkTotals),
     disks: &[DiskReport],
 ) -> v1::NodeStatus {
     let (admin, until_ns) = match node.admin {
-        Admin::InService => (v1::AdminState::InService, 0),
-        Admin::Draining => (v1::AdminState::Draining, 0),
-        // It received copies again, because others were lost and there was no other place for them. It is needed until
-        // they are gone.
-        Admin::Drained if rests.chunks > 0 && node.health != NodeLiveness::Dead => {
+        AdminState::InService => (v1::AdminState::InService, 0),
+        AdminState::Draining => (v1::AdminState::Draining, 0),
+        // A drained node can receive replicas again as a last resort. It counts as draining until
+        // they have moved.
+        AdminState::Drained if rests.chunks > 0 && node.health != NodeLiveness::Dead => {
             (v1::AdminState::Draining, 0)
         }
-        Admin::Drained => (v1::AdminState::Drained, 0),
-        Admin::Maintenance { until_ns } => (v1::AdminState::Maintenance, until_ns),
-        Admin::Decommissioned => (v1::AdminState::Decommissioned, 0),
+        AdminState::Drained => (v1::AdminState::Drained, 0),
+        AdminState::Maintenance { until_ns } => (v1::AdminState::Maintenance, until_ns),
+        AdminState::Decommissioned => (v1::AdminState::Decommissioned, 0),
     };
     v1::NodeStatus {
         node_id: node.id.0,
@@ -316,31 +315,31 @@ pub(super) fn node_to_wire(
         address: node.address.clone(),
         rack: node.rack.clone(),
         state: state_to_wire(node.state()).into(),
-        capacity_bytes: figures.capacity_bytes,
-        used_bytes: figures.used_bytes,
-        chunk_count: figures.chunk_count,
-        last_seen_ms: millis(figures.last_seen),
+        capacity_bytes: stats.capacity_bytes,
+        used_bytes: stats.used_bytes,
+        chunk_count: stats.chunk_count,
+        last_seen_ms: millis(stats.last_seen),
         node_uuid: id_bytes(node.uuid.as_bytes()),
         since_ns: node.since_ns,
-        lost_on_failure: Some(figure_to_wire(risk.lost)),
-        endangered_on_failure: Some(figure_to_wire(risk.endangered)),
+        lost_on_failure: Some(totals_to_wire(risk.lost)),
+        endangered_on_failure: Some(totals_to_wire(risk.endangered)),
         disks: disks.iter().map(Into::into).collect(),
         admin: admin.into(),
         maintenance_until_ns: until_ns,
-        drain_remaining: Some(figure_to_wire(rests)),
-        rescan_pending: figures.rescan_pending,
+        drain_remaining: Some(totals_to_wire(rests)),
+        rescan_pending: stats.rescan_pending,
     }
 }
 
-pub(super) fn figure_to_wire(figure: Figure) -> v1::ChunkTotals {
+pub(super) fn totals_to_wire(figure: ChunkTotals) -> v1::ChunkTotals {
     v1::ChunkTotals {
         chunks: figure.chunks,
         bytes: figure.bytes,
     }
 }
 
-fn copies_to_wire(counters: &Counters) -> Vec<v1::ReplicaHistogramBucket> {
-    let class = |(live, figure): (u32, &Figure)| v1::ReplicaHistogramBucket {
+fn replica_histogram(counters: &ClusterCounters) -> Vec<v1::ReplicaHistogramBucket> {
+    let class = |(live, figure): (u32, &ChunkTotals)| v1::ReplicaHistogramBucket {
         live,
         chunks: figure.chunks,
         bytes: figure.bytes,
@@ -348,7 +347,7 @@ fn copies_to_wire(counters: &Counters) -> Vec<v1::ReplicaHistogramBucket> {
     (0..).zip(&counters.by_live).map(class).collect()
 }
 
-pub(super) fn chunks_to_wire(counters: Counters) -> v1::ChunkCounts {
+pub(super) fn chunks_to_wire(counters: ClusterCounters) -> v1::ChunkCounts {
     v1::ChunkCounts {
         total: counters.chunks,
         full: counters.full,
@@ -359,12 +358,12 @@ pub(super) fn chunks_to_wire(counters: Counters) -> v1::ChunkCounts {
     }
 }
 
-fn space_to_wire(
-    counters: Counters,
+fn reclaimable_to_wire(
+    counters: ClusterCounters,
     trash_retention_ms: u64,
     held: &ReclaimableSpace,
     client: Option<String>,
-    doomed: Vec<v1::PendingDeletes>,
+    pending_deletes: Vec<v1::PendingDeletes>,
 ) -> v1::ReclaimableSpace {
     let short = counters.trash_under_replicated + counters.trash_missing;
     v1::ReclaimableSpace {
@@ -372,15 +371,15 @@ fn space_to_wire(
             versions: counters.trash_versions,
             chunks: counters.trash_chunks,
             bytes: counters.trash_bytes,
-            replicas: counters.trash_copies,
-            replica_bytes: counters.trash_copy_bytes,
+            replicas: counters.trash_replicas,
+            replica_bytes: counters.trash_replica_bytes,
         }),
         garbage: Some(v1::SpaceUsage {
             versions: counters.garbage_versions,
             chunks: counters.garbage_chunks,
             bytes: counters.garbage_bytes,
-            replicas: counters.garbage_copies,
-            replica_bytes: counters.garbage_copy_bytes,
+            replicas: counters.garbage_replicas,
+            replica_bytes: counters.garbage_replica_bytes,
         }),
         pinned: Some(v1::PinnedSpace {
             versions: held.pinned.versions,
@@ -389,7 +388,7 @@ fn space_to_wire(
             session_id: held.holder.map_or(0, |session| session.0),
             client: client.unwrap_or_default(),
         }),
-        pending_deletes: doomed,
+        pending_deletes: pending_deletes,
         orphan_replicas: held.orphans,
         trash_retention_ms,
         trash_chunks: Some(v1::ChunkCounts {
@@ -405,39 +404,39 @@ fn space_to_wire(
     }
 }
 
-/// Bytes that storage nodes hold beyond their recorded copies. Only as accurate as their reports are recent.
-fn unlisted_bytes(nodes: &[Node], figures: &[NodeStats], doomed: &[(NodeId, DoomedOn)]) -> u64 {
-    let on_node = |(node, figures): (&Node, &NodeStats)| {
-        let doomed = doomed
+/// Returns the bytes that storage nodes use beyond their recorded replicas, as of their last
+/// heartbeats.
+fn untracked_bytes(nodes: &[StorageNode], stats: &[NodeStats], pending_deletes: &[(NodeId, PendingDeleteStats)]) -> u64 {
+    let on_node = |(node, stats): (&StorageNode, &NodeStats)| {
+        let pending_deletes = pending_deletes
             .iter()
             .find(|(id, _)| *id == node.id)
             .map_or(0, |(_, on)| on.bytes);
-        // Each chunk has a footer.
-        let footers = figures.chunk_count * FOOTER_BYTES;
-        figures
+        let footers = stats.chunk_count * FOOTER_BYTES;
+        stats
             .used_bytes
             .saturating_sub(node.chunk_bytes)
-            .saturating_sub(doomed)
+            .saturating_sub(pending_deletes)
             .saturating_sub(footers)
     };
     nodes
         .iter()
-        .zip(figures)
+        .zip(stats)
         .filter(|(node, _)| node.health != NodeLiveness::Dead)
         .map(on_node)
         .sum()
 }
 
-fn doomed_to_wire(doomed: &[(NodeId, DoomedOn)], nodes: &[Node]) -> Vec<v1::PendingDeletes> {
-    let space = |(id, on): &(NodeId, DoomedOn)| {
+fn pending_deletes_to_wire(pending_deletes: &[(NodeId, PendingDeleteStats)], nodes: &[StorageNode]) -> Vec<v1::PendingDeletes> {
+    let space = |(id, on): &(NodeId, PendingDeleteStats)| {
         let node = nodes.iter().find(|node| node.id == *id)?;
         Some(v1::PendingDeletes {
             node_id: id.0,
             node: node.name.clone(),
             state: state_to_wire(node.state()).into(),
-            replicas: on.copies,
+            replicas: on.replicas,
             bytes: on.bytes,
         })
     };
-    doomed.iter().filter_map(space).collect()
+    pending_deletes.iter().filter_map(space).collect()
 }

@@ -1,4 +1,4 @@
-//! Backups: the state at one moment, streamed while the cluster continues to work.
+//! Online backups: streams a point-in-time copy of the state.
 
 use std::{
     io::{self, Write},
@@ -12,53 +12,53 @@ use tokio::{runtime::Handle, sync::mpsc};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::Status;
 
-use super::Service;
-use crate::fsm::{Command, Fact, State};
+use super::MetaService;
+use crate::fsm::{Command, EventKind, MetaState};
 
 /// Size of one message, in bytes.
 const PART_BYTES: usize = 1 << 20;
-/// Most messages that wait for the client.
+/// Maximum number of messages buffered for the client.
 const QUEUE_PARTS: usize = 4;
-/// A client that reads nothing for this long is given up, because a clone of the state costs more and more memory as
-/// the state changes.
+/// The backup is aborted if the client stalls for this long, because the frozen state uses more
+/// memory the further the live state diverges from it.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
 type Part = Result<v1::BackupPart, Status>;
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_backup(
         &self,
         _: v1::BackupRequest,
     ) -> Result<impl Stream<Item = Part> + Send + use<>, RpcError> {
-        let (state, last_index, last_term) = self.freeze_noted().await?;
-        let head = self.head(&state, last_index, last_term);
+        let (state, last_index, last_term) = self.freeze_for_backup().await?;
+        let backup_header = self.backup_header(&state, last_index, last_term);
         let (parts, stream) = mpsc::channel::<Part>(QUEUE_PARTS);
         let runtime = Handle::current();
         let control = self.control.clone();
         tokio::task::spawn_blocking(move || {
-            let mut sink = Parts {
+            let mut sink = PartWriter {
                 parts: parts.clone(),
                 buffer: BytesMut::new(),
                 runtime: runtime.clone(),
                 sent: 0,
             };
-            let written = backup::write(&mut sink, &head, |out| state.write_snapshot(out));
+            let written = backup::write(&mut sink, &backup_header, |out| state.write_snapshot(out));
             match written {
                 Ok(()) => {
                     tracing::info!(
                         last_index,
-                        inodes = head.inodes,
+                        inodes = backup_header.inodes,
                         bytes = sink.sent,
-                        "a backup was taken"
+                        "backup complete"
                     );
-                    control.record_event(Fact::BackupMade {
+                    control.record_event(EventKind::BackupCreated {
                         index: last_index,
                         bytes: sink.sent,
                     });
                 }
                 Err(error) => {
-                    tracing::info!(%error, "a backup was not finished");
-                    // For the client, a stream that ends without a trailer is not a backup anyway.
+                    tracing::info!(%error, "backup aborted");
+                    // Best effort: the client rejects a stream without a trailer anyway.
                     drop(runtime.block_on(tokio::time::timeout(
                         STALL_MAX,
                         parts.send(Err(Status::aborted(error.to_string()))),
@@ -69,21 +69,22 @@ impl Service {
         Ok(ReceiverStream::new(stream))
     }
 
-    /// The state with index and term of its last entry. It contains everything that was acknowledged before the call.
-    /// The content of its files goes into the trash when it is replaced.
-    async fn freeze_noted(&self) -> Result<(State, u64, u64), RpcError> {
+    /// Freezes the state and returns it with the index and term of its last entry. The state
+    /// includes every mutation acknowledged before the call. Its file versions go to the trash when
+    /// they are replaced.
+    async fn freeze_for_backup(&self) -> Result<(MetaState, u64, u64), RpcError> {
         loop {
             self.control.apply(Command::NoteBackup).await?;
             let frozen = self.raft.clone_state();
-            // The command covers what was published up to the second of its own time. If later ones were applied before the
-            // state was frozen, it may contain newer content.
+            // `NoteBackup` covers versions committed up to the second in which it was applied.
+            // Retry if later entries were applied before the freeze.
             if frozen.0.is_covered_by_backup(self.raft.applied_ns()) {
                 return Ok(frozen);
             }
         }
     }
 
-    fn head(&self, state: &State, last_index: u64, last_term: u64) -> backup::BackupHeader {
+    fn backup_header(&self, state: &MetaState, last_index: u64, last_term: u64) -> backup::BackupHeader {
         let counters = state.counters();
         let settings = state.settings();
         backup::BackupHeader {
@@ -103,20 +104,20 @@ impl Service {
             inodes: counters.inodes,
             chunks: counters.chunks,
             nodes: state.nodes().filter(|node| node.is_member()).count() as u64,
-            pending: counters.pending,
+            pending: counters.write_leases,
         }
     }
 }
 
-/// Splits what is written into messages.
-struct Parts {
+/// A writer that splits its input into `BackupPart` messages.
+struct PartWriter {
     parts: mpsc::Sender<Part>,
     buffer: BytesMut,
     runtime: Handle,
     sent: u64,
 }
 
-impl Parts {
+impl PartWriter {
     fn send(&mut self) -> io::Result<()> {
         let data: Bytes = self.buffer.split().freeze();
         self.sent += data.len() as u64;
@@ -126,15 +127,15 @@ impl Parts {
         let sent = self.parts.send(Ok(v1::BackupPart { data }));
         match self.runtime.block_on(tokio::time::timeout(STALL_MAX, sent)) {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(io::Error::other("the client has gone")),
+            Ok(Err(_)) => Err(io::Error::other("the client disconnected")),
             Err(_) => Err(io::Error::other(format!(
-                "the client took nothing for {STALL_MAX:?}"
+                "the client stalled for {STALL_MAX:?}"
             ))),
         }
     }
 }
 
-impl Write for Parts {
+impl Write for PartWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let room = PART_BYTES - self.buffer.len();
         let taken = &bytes[..bytes.len().min(room)];

@@ -1,4 +1,4 @@
-//! What an administrator decides about storage nodes, and the rebalance.
+//! Node administration (drain, maintenance, removal) and rebalancing.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,8 +7,8 @@ use dfs_common::NodeId;
 use dfs_proto::{status::RpcError, v1};
 
 use super::{
-    Service,
-    admin::{figure_to_wire, node_to_wire},
+    MetaService,
+    admin::{totals_to_wire, node_to_wire},
     invalid,
 };
 use crate::leader::{
@@ -18,14 +18,14 @@ use crate::leader::{
     spread::MisplacedCount,
 };
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_change_node(
         &self,
         request: v1::ChangeNodeRequest,
     ) -> Result<v1::ChangeNodeResponse, RpcError> {
-        let verb = match request.action() {
+        let action = match request.action() {
             v1::NodeAction::Unspecified => {
-                return Err(invalid("no verb for a storage node".to_owned()));
+                return Err(invalid("the node action is not specified".to_owned()));
             }
             v1::NodeAction::Drain => NodeChange::Drain,
             v1::NodeAction::Undrain => NodeChange::Undrain,
@@ -33,48 +33,48 @@ impl Service {
             v1::NodeAction::EndMaintenance => NodeChange::EndMaintenance,
             v1::NodeAction::Remove => NodeChange::Remove { force: request.force },
         };
-        let outlook = self
+        let preview = self
             .control
-            .change_node(&request.node, verb, request.dry_run)
+            .change_node(&request.node, action, request.dry_run)
             .await?;
-        let id = outlook.node.id;
+        let id = preview.node.id;
         let (now, risk) = self
             .raft
-            .read_linearizable(|state| (state.node(id).cloned(), state.kept_risks().remove(&id)))
+            .read_linearizable(|state| (state.node(id).cloned(), state.node_risks().remove(&id)))
             .await?;
         let risk = risk.unwrap_or_default();
-        let now = now.unwrap_or_else(|| outlook.node.clone());
-        let rests = self.control.rests(&now)?;
-        let figures = self.control.figures(std::slice::from_ref(&now))?;
+        let now = now.unwrap_or_else(|| preview.node.clone());
+        let drain_remaining = self.control.rests(&now)?;
+        let stats = self.control.figures(std::slice::from_ref(&now))?;
         let disks = self
             .control
             .disks(std::slice::from_ref(&now))?
             .pop()
             .unwrap_or_default();
-        let node = figures
+        let node = stats
             .into_iter()
             .next()
-            .map(|figures| node_to_wire(&now, figures, (risk, rests), &disks));
-        let done = outlook.done;
-        let obstacles = outlook.blockers.clone();
-        let warnings = outlook.warnings.clone();
+            .map(|stats| node_to_wire(&now, stats, (risk, drain_remaining), &disks));
+        let done = preview.done;
+        let blockers = preview.blockers.clone();
+        let warnings = preview.warnings.clone();
         Ok(v1::ChangeNodeResponse {
             node,
-            impact: Some(impact_to_wire(outlook)),
+            impact: Some(impact_to_wire(preview)),
             applied: done,
-            blockers: obstacles,
+            blockers: blockers,
             warnings,
         })
     }
 }
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_rebalance(
         &self,
         request: v1::RebalanceRequest,
     ) -> Result<v1::RebalanceResponse, RpcError> {
         let run = match request.action() {
-            v1::RebalanceAction::Unspecified => return Err(invalid("no verb for the rebalance")),
+            v1::RebalanceAction::Unspecified => return Err(invalid("the rebalance action is not specified")),
             v1::RebalanceAction::Status => None,
             v1::RebalanceAction::Start => Some(true),
             v1::RebalanceAction::Stop => Some(false),
@@ -106,12 +106,12 @@ impl Service {
             active,
             bytes_per_s: rate.bytes_per_s,
             nodes: nodes.into_iter().map(fill).collect(),
-            misplaced: badly_spread.map(count_to_wire),
+            misplaced: badly_spread.map(misplaced_to_wire),
         })
     }
 }
 
-pub(super) fn count_to_wire(count: MisplacedCount) -> v1::MisplacedChunks {
+pub(super) fn misplaced_to_wire(count: MisplacedCount) -> v1::MisplacedChunks {
     v1::MisplacedChunks {
         chunks: count.chunks,
         at_ns: count.at_ns,
@@ -125,21 +125,21 @@ fn paths_to_wire(paths: &[Arc<[u8]>]) -> Vec<Bytes> {
         .collect()
 }
 
-fn impact_to_wire(outlook: NodeChangePreview) -> v1::NodeImpact {
-    let impact = outlook.impact;
+fn impact_to_wire(preview: NodeChangePreview) -> v1::NodeImpact {
+    let impact = preview.impact;
     v1::NodeImpact {
-        stored: Some(figure_to_wire(impact.holds)),
-        under_replicated: Some(figure_to_wire(impact.under_replicated)),
-        endangered: Some(figure_to_wire(impact.endangered)),
-        lost: Some(figure_to_wire(impact.lost)),
-        to_copy: Some(figure_to_wire(impact.to_copy)),
-        free_bytes: outlook.free_bytes,
-        targets: u32::try_from(outlook.targets).unwrap_or(u32::MAX),
-        lost_paths: paths_to_wire(&outlook.lost_paths),
-        lost_files: outlook.lost_files,
-        endangered_paths: paths_to_wire(&outlook.endangered_paths),
-        endangered_files: outlook.endangered_files,
-        files_incomplete: outlook.more_files,
-        partial: outlook.is_partial,
+        stored: Some(totals_to_wire(impact.stored)),
+        under_replicated: Some(totals_to_wire(impact.under_replicated)),
+        endangered: Some(totals_to_wire(impact.endangered)),
+        lost: Some(totals_to_wire(impact.lost)),
+        to_copy: Some(totals_to_wire(impact.to_copy)),
+        free_bytes: preview.free_bytes,
+        targets: u32::try_from(preview.targets).unwrap_or(u32::MAX),
+        lost_paths: paths_to_wire(&preview.lost_paths),
+        lost_files: preview.lost_files,
+        endangered_paths: paths_to_wire(&preview.endangered_paths),
+        endangered_files: preview.endangered_files,
+        files_incomplete: preview.more_files,
+        partial: preview.is_partial,
     }
 }

@@ -1,18 +1,18 @@
-//! The event log: returns a page of events, or waits for the next ones.
+//! `ListEvents`: pages through the event log, with optional long polling.
 
 use std::time::Duration;
 
 use dfs_proto::{status::RpcError, v1};
 
-use super::{Service, invalid};
-use crate::fsm::{Event, Fact, Severity, State, event::Field};
+use super::{MetaService, invalid};
+use crate::fsm::{Event, EventKind, Severity, MetaState, event::EventField};
 
-/// Most events in one answer: less than 1 MiB, including their texts.
+/// Maximum number of events per response, which keeps it below 1 MiB.
 const PAGE_MAX: usize = 1000;
-/// Longest wait for the next event. Shorter than the timeout of any caller.
+/// Maximum duration of a long poll. Must be shorter than every client's timeout.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_list_events(
         &self,
         request: v1::ListEventsRequest,
@@ -20,11 +20,11 @@ impl Service {
         if let Some(unknown) = request
             .kinds
             .iter()
-            .find(|kind| !Fact::KINDS.contains(&kind.as_str()))
+            .find(|kind| !EventKind::NAMES.contains(&kind.as_str()))
         {
             return Err(invalid(format!(
-                "there is no kind of event {unknown:?}; there are {}",
-                Fact::KINDS.join(", ")
+                "unknown event kind {unknown:?}; valid kinds: {}",
+                EventKind::NAMES.join(", ")
             )));
         }
         let mut newest = self.raft.newest_event();
@@ -41,7 +41,7 @@ impl Service {
             }
             tokio::select! {
                 changed = newest.changed() => if changed.is_err() { return Ok(page) },
-                // Read again: a node that no longer leads answers with the new leader.
+                // Read again, so that a deposed leader redirects the client.
                 _ = leadership.changed() => {}
                 () = tokio::time::sleep_until(deadline) => return Ok(page),
             }
@@ -49,17 +49,17 @@ impl Service {
     }
 }
 
-fn page(state: &State, request: &v1::ListEventsRequest) -> v1::ListEventsResponse {
+fn page(state: &MetaState, request: &v1::ListEventsRequest) -> v1::ListEventsResponse {
     let limit = match request.limit as usize {
         0 => PAGE_MAX,
         limit => limit.min(PAGE_MAX),
     };
-    // A number from before a restore must not hide new events.
+    // A cursor from before a restore may be ahead of the log and must not hide new events.
     let after = request.after.min(state.last_event());
     let is_wanted = |event: &&Event| {
         event.at_ns >= request.since_ns
             && (request.kinds.is_empty()
-                || request.kinds.iter().any(|kind| kind == event.fact.kind()))
+                || request.kinds.iter().any(|kind| kind == event.kind.name()))
     };
     let wanted = state.events_after(after).filter(is_wanted);
     let events: Vec<v1::Event> = if request.newest {
@@ -85,17 +85,17 @@ fn page(state: &State, request: &v1::ListEventsRequest) -> v1::ListEventsRespons
     }
 }
 
-fn to_wire(state: &State, event: &Event) -> v1::Event {
-    let severity = match event.fact.severity() {
+fn to_wire(state: &MetaState, event: &Event) -> v1::Event {
+    let severity = match event.kind.severity() {
         Severity::Info => v1::Severity::Info,
         Severity::Warning => v1::Severity::Warning,
         Severity::Error => v1::Severity::Error,
     };
-    let field = |(key, field): (&'static str, Field)| {
+    let field = |(key, field): (&'static str, EventField)| {
         let value = match field {
-            Field::Number(number) => v1::event_field::Value::Number(number),
-            Field::Text(text) => v1::event_field::Value::Text(text),
-            Field::Node(id) => {
+            EventField::Number(number) => v1::event_field::Value::Number(number),
+            EventField::Text(text) => v1::event_field::Value::Text(text),
+            EventField::Node(id) => {
                 let name = state
                     .node(id)
                     .map_or_else(|| id.to_string(), |node| node.name.clone());
@@ -108,11 +108,11 @@ fn to_wire(state: &State, event: &Event) -> v1::Event {
         }
     };
     v1::Event {
-        seq: event.number,
+        seq: event.seq,
         time_ns: event.at_ns,
-        kind: event.fact.kind().to_owned(),
+        kind: event.kind.name().to_owned(),
         severity: severity.into(),
-        text: event.fact.text(state),
-        fields: event.fact.fields().into_iter().map(field).collect(),
+        text: event.kind.text(state),
+        fields: event.kind.fields().into_iter().map(field).collect(),
     }
 }

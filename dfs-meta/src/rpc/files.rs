@@ -1,4 +1,4 @@
-//! Layouts, placements, locations and reports about bad copies.
+//! File layouts, chunk placement, replica locations and corruption reports.
 
 use dfs_common::{
     ChunkRef, ErrorCode, FileId, InodeId, Layout, NodeId, SessionId, layout::Replicas,
@@ -10,75 +10,76 @@ use dfs_proto::{
     v1::{self, get_file_request::By},
 };
 
-use super::{SHORT_CHUNKS_MAX, Service, addresses, invalid, namespace::of_inode, session::millis};
+use super::{INLINE_CHUNKS_MAX, MetaService, addresses, invalid, namespace::inode_error, session::millis};
 use crate::{
     leader::reports::BadReplicaReport,
-    fsm::{FileLayout, State},
+    fsm::{FileLayout, MetaState},
 };
 
-/// Most placements in one call.
+/// Maximum number of placements per request.
 const PLACEMENTS_MAX: u32 = 256;
-/// Most nodes that a client may ask to avoid.
+/// Maximum length of the `avoid` list.
 const AVOID_MAX: usize = 256;
-/// Most chunks whose locations one call returns.
+/// Maximum number of chunks per `GetChunkLocations` request.
 const LOCATIONS_MAX: usize = 4096;
-/// Longest reason of a report that is logged, in characters.
+/// The reason in a corruption report is truncated to this many characters.
 const REASON_MAX: usize = 512;
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_get_file(
         &self,
         request: v1::GetFileRequest,
     ) -> Result<v1::GetFileResponse, RpcError> {
         let by = request
             .by
-            .ok_or_else(|| invalid("a file is named by its inode or its version"))?;
+            .ok_or_else(|| invalid("the request has neither an inode nor a file id"))?;
         match by {
             By::Ino(ino) => {
                 let ino = InodeId(ino);
                 let found = self
-                    .file(
+                    .build_layout(
                         move |state| state.current_version(ino),
                         move |state| state.layout(ino),
                     )
                     .await?;
-                found.map_err(|code| of_inode(code, ino))
+                found.map_err(|code| inode_error(code, ino))
             }
             By::FileId(id) => {
                 let id = convert::file_id(&id)?;
                 let found = self
-                    .file(move |_| Some(id), move |state| state.layout_of(id))
+                    .build_layout(move |_| Some(id), move |state| state.layout_of(id))
                     .await?;
                 found.map_err(|code| RpcError::new(code, format!("version {id}: {code}")))
             }
         }
     }
 
-    /// The layout that `find` returns, for the wire. Many chunks take long, so the threads of the runtime are spared then.
-    async fn file(
+    /// Builds the response for the layout that `find` returns. Large layouts are built on the
+    /// blocking pool.
+    async fn build_layout(
         &self,
-        version: impl FnOnce(&State) -> Option<FileId>,
-        find: impl FnOnce(&State) -> Result<FileLayout, ErrorCode> + Send + 'static,
+        version: impl FnOnce(&MetaState) -> Option<FileId>,
+        find: impl FnOnce(&MetaState) -> Result<FileLayout, ErrorCode> + Send + 'static,
     ) -> Result<Result<v1::GetFileResponse, ErrorCode>, RpcError> {
-        let look = move |state: &State| find(state).map(|file| file_to_wire(state, file));
-        let looked = self.raft.read_linearizable(|state| {
+        let build = move |state: &MetaState| find(state).map(|file| file_to_wire(state, file));
+        let inline = self.raft.read_linearizable(|state| {
             let chunks = version(state).map_or(0, |id| state.chunks_of(id));
-            if chunks <= SHORT_CHUNKS_MAX as u64 {
-                Ok(look(state))
+            if chunks <= INLINE_CHUNKS_MAX as u64 {
+                Ok(build(state))
             } else {
-                Err(look)
+                Err(build)
             }
         });
-        let look = match looked.await? {
+        let build = match inline.await? {
             Ok(found) => return Ok(found),
-            Err(look) => look,
+            Err(build) => build,
         };
-        let turn = self.long_layouts.clone().acquire_owned().await;
+        let permit = self.large_layouts.clone().acquire_owned().await;
         self.raft
             .read_blocking(move |state| {
-                // The work goes on even if the client gives up, so the turn belongs to it and not to the call.
-                let _turn = turn;
-                look(state)
+                // The blocking task outlives a cancelled request, so the task must own the permit.
+                let _permit = permit;
+                build(state)
             })
             .await
     }
@@ -89,7 +90,8 @@ impl Service {
     ) -> Result<v1::AllocateChunksResponse, RpcError> {
         if request.count > PLACEMENTS_MAX || request.avoid.len() > AVOID_MAX {
             return Err(invalid(format!(
-                "at most {PLACEMENTS_MAX} placements, avoiding {AVOID_MAX} nodes"
+                "cannot allocate more than {PLACEMENTS_MAX} placements or avoid more than \
+                 {AVOID_MAX} nodes per request"
             )));
         }
         let avoid = convert::replicas(&request.avoid);
@@ -121,7 +123,7 @@ impl Service {
     ) -> Result<v1::GetChunkLocationsResponse, RpcError> {
         if request.chunk_ids.len() > LOCATIONS_MAX {
             return Err(invalid(format!(
-                "locations of at most {LOCATIONS_MAX} chunks in one call"
+                "cannot locate more than {LOCATIONS_MAX} chunks per request"
             )));
         }
         let ids = request
@@ -175,7 +177,7 @@ impl Service {
     }
 }
 
-fn file_to_wire(state: &State, file: FileLayout) -> v1::GetFileResponse {
+fn file_to_wire(state: &MetaState, file: FileLayout) -> v1::GetFileResponse {
     let FileLayout { attr, mut layout } = file;
     let Layout::Replicated { chunks, .. } = &mut layout;
     for chunk in chunks.iter_mut() {
@@ -193,8 +195,8 @@ fn file_to_wire(state: &State, file: FileLayout) -> v1::GetFileResponse {
     }
 }
 
-/// Sorts copies by the state of their nodes, because readers try them in this order.
-fn live_first(state: &State, replicas: &mut Replicas) {
+/// Sorts replicas by node state, healthiest first, because readers try them in order.
+fn live_first(state: &MetaState, replicas: &mut Replicas) {
     let rank = |id: &NodeId| {
         state
             .node(*id)
@@ -209,7 +211,7 @@ fn live_first(state: &State, replicas: &mut Replicas) {
     });
 }
 
-/// An error about a path.
-pub(super) fn of_path(code: ErrorCode, path: &[u8]) -> RpcError {
+/// Creates an error that names a path.
+pub(super) fn path_error(code: ErrorCode, path: &[u8]) -> RpcError {
     RpcError::new(code, format!("\"{}\": {code}", path.escape_ascii()))
 }

@@ -1,38 +1,38 @@
-//! `ListFiles`: a recursive listing in byte order of whole paths, with a cursor.
+//! `ListFiles`: a paginated recursive listing, sorted bytewise by full path.
 //!
-//! A directory is walked in byte order of names, but its children sort by `name + "/"`: `a!` and `a-b` come between `a`
-//! (a directory) and its children, because `!` and `-` are smaller than `/`. So a directory is put aside until the next
-//! name no longer sorts before its children. The names that are put aside at the same time are prefixes of each other,
-//! with the longest on top.
+//! A directory is scanned in name order, but the children of a subdirectory sort as `name + "/"`:
+//! `a!` and `a-b` come between the directory `a` and its children, because `!` and `-` are smaller
+//! than `/`. A subdirectory is therefore deferred until the next name no longer sorts before its
+//! children. The deferred names form a stack in which each is a prefix of the next.
 //!
-//! One read of the state is limited by the number of entries looked at, not only by the number of files found, because
-//! a tree of empty directories must not hold the lock for long.
+//! Each read of the state is bounded by the entries visited, not only by the files found, so that a
+//! tree of empty directories cannot hold the lock for long.
 
 use std::collections::VecDeque;
 
 use dfs_common::{Attr, ErrorCode, FileKind, InodeId, name::PATH_MAX};
 use dfs_proto::{status::RpcError, v1};
 
-use super::{Service, files::of_path, invalid};
-use crate::fsm::State;
+use super::{MetaService, files::path_error, invalid};
+use crate::fsm::MetaState;
 
-/// Most files in one answer.
+/// Maximum number of files per response.
 const LIST_MAX: usize = 4096;
-/// Most entries looked at in one read of the state: about a millisecond.
+/// Maximum number of entries visited per read of the state (about 1 ms).
 const ENTRIES_PER_READ: usize = 8192;
-/// Entries of a directory that are read from the state at a time.
+/// Directory entries fetched at a time.
 const READDIR_PAGE_ENTRIES: usize = 256;
-/// Deepest directory that is listed. A path has at most 2048 components; deeper trees can only be made by renaming.
+/// Maximum depth listed. A path has at most 2048 components; only renames can create deeper trees.
 const DEPTH_MAX: usize = 2048;
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_list_files(
         &self,
         request: v1::ListFilesRequest,
     ) -> Result<v1::ListFilesResponse, RpcError> {
         let prefix = absolute(&request.prefix);
         if prefix.len() > PATH_MAX {
-            return Err(of_path(ErrorCode::NameTooLong, &prefix));
+            return Err(path_error(ErrorCode::NameTooLong, &prefix));
         }
         let limit = match request.limit as usize {
             0 => LIST_MAX,
@@ -44,14 +44,14 @@ impl Service {
             absolute(&request.after)
         };
         if after.len() > PATH_MAX * 256 {
-            return Err(invalid("the path to go on behind is too long"));
+            return Err(invalid("the cursor path is too long"));
         }
         loop {
             let page = self
                 .raft
                 .read_linearizable(|state| list(state, &prefix, &after, limit, ENTRIES_PER_READ))
                 .await?;
-            let page = page.map_err(|code| of_path(code, &prefix))?;
+            let page = page.map_err(|code| path_error(code, &prefix))?;
             match page.resume {
                 Some(resume) if page.files.is_empty() => after = resume,
                 resume => {
@@ -75,69 +75,69 @@ fn absolute(path: &[u8]) -> Vec<u8> {
     [slash, path].concat()
 }
 
-/// Files in order.
+/// One page of the listing.
 #[derive(Debug, Default, PartialEq)]
-struct Page {
+struct ListPage {
     files: Vec<(Vec<u8>, Attr)>,
-    /// Where to continue, if there is more. The position of a directory itself ends with `/`.
+    /// Cursor for the next page, if any. The cursor of a directory ends with `/`.
     resume: Option<Vec<u8>>,
 }
 
-/// What comes next in a directory.
-enum Next {
+/// The next step of a directory scan.
+enum ScanStep {
     File(Vec<u8>, Attr),
     Directory(Vec<u8>, InodeId),
-    /// The page of entries is used up; more may follow.
+    /// The buffer is empty, but the directory may have more entries.
     Refill,
     End,
 }
 
-/// A directory that is being walked.
-struct Frame {
+/// The scan state of one directory.
+struct DirScan {
     ino: InodeId,
-    /// Its path, with a `/` at the end.
+    /// Path of the directory, with a trailing `/`.
     path: Vec<u8>,
     /// Only names with this prefix are listed.
     name_prefix: Vec<u8>,
-    /// Last name taken from the state.
+    /// Last name fetched from the state.
     after: Vec<u8>,
     buffer: VecDeque<(Vec<u8>, Attr)>,
     end: bool,
-    /// Directories that are put aside until their children are due.
-    aside: Vec<(Vec<u8>, InodeId)>,
+    /// Subdirectories whose children sort after the current position.
+    deferred: Vec<(Vec<u8>, InodeId)>,
 }
 
-/// Lists at most `limit` files after `after`, and looks at about `budget` entries at most.
+/// Lists at most `limit` files after `after`, visiting about `budget` entries at most.
 fn list(
-    state: &State,
+    state: &MetaState,
     prefix: &[u8],
     after: &[u8],
     limit: usize,
     budget: usize,
-) -> Result<Page, ErrorCode> {
+) -> Result<ListPage, ErrorCode> {
     let cut = prefix
         .iter()
         .rposition(|b| *b == b'/')
         .map_or(0, |slash| slash + 1);
     let (base, name_prefix) = prefix.split_at(cut);
     let Some(ino) = find_directory(state, base)? else {
-        return Ok(Page::default());
+        return Ok(ListPage::default());
     };
     let rest = match after.strip_prefix(base) {
         Some(rest) => rest,
         None if after < base => b"",
-        None => return Ok(Page::default()),
+        None => return Ok(ListPage::default()),
     };
     let mut frames = resume(
         state,
-        Frame::new(ino, base.to_vec(), name_prefix.to_vec()),
+        DirScan::new(ino, base.to_vec(), name_prefix.to_vec()),
         rest,
     );
-    let mut page = Page::default();
+    let mut page = ListPage::default();
     let mut left = budget;
     while let Some(frame) = frames.last_mut() {
         match frame.next() {
-            Next::File(name, attr) => {
+            ScanStep::File(name, attr) => {
                 page.files
                     .push(([frame.path.as_slice(), &name].concat(), attr));
                 if page.files.len() == limit {
@@ -145,27 +145,27 @@ fn list(
                     return Ok(page);
                 }
             }
-            Next::Directory(name, ino) => {
+            ScanStep::Directory(name, ino) => {
                 let path = [frame.path.as_slice(), &name, b"/"].concat();
                 if left == 0 {
-                    // Only stop here: files are already limited by `limit`, and this position can be expressed as a
-                    // path.
+                    // The budget is only checked here, where the position can be expressed as a
+                    // path. Files are bounded by `limit`.
                     page.resume = Some(path);
                     return Ok(page);
                 }
                 if frames.len() < DEPTH_MAX {
-                    frames.push(Frame::new(ino, path, Vec::new()));
+                    frames.push(DirScan::new(ino, path, Vec::new()));
                 }
             }
-            Next::Refill => left = left.saturating_sub(frame.refill(state)?.max(1)),
-            Next::End => drop(frames.pop()),
+            ScanStep::Refill => left = left.saturating_sub(frame.refill(state)?.max(1)),
+            ScanStep::End => drop(frames.pop()),
         }
     }
     Ok(page)
 }
 
-/// Finds the directory of a path that ends with `/`. Returns `None` if there is none.
-fn find_directory(state: &State, path: &[u8]) -> Result<Option<InodeId>, ErrorCode> {
+/// Resolves a directory path with a trailing `/`. Returns `None` if it is not a directory.
+fn find_directory(state: &MetaState, path: &[u8]) -> Result<Option<InodeId>, ErrorCode> {
     let mut ino = InodeId::ROOT;
     for name in dfs_common::name::split(path)? {
         match directory(state, ino, name) {
@@ -176,14 +176,14 @@ fn find_directory(state: &State, path: &[u8]) -> Result<Option<InodeId>, ErrorCo
     Ok(Some(ino))
 }
 
-fn directory(state: &State, parent: InodeId, name: &[u8]) -> Option<InodeId> {
+fn directory(state: &MetaState, parent: InodeId, name: &[u8]) -> Option<InodeId> {
     dfs_common::name::check(name).ok()?;
     let attr = state.lookup(None, parent, name).ok()?;
     (attr.kind == FileKind::Directory).then_some(attr.ino)
 }
 
-/// The frames that continue the listing after `rest`, a path below the first frame.
-fn resume(state: &State, mut frame: Frame, mut rest: &[u8]) -> Vec<Frame> {
+/// Rebuilds the frame stack that continues the listing after `rest`, a path relative to `frame`.
+fn resume(state: &MetaState, mut frame: DirScan, mut rest: &[u8]) -> Vec<DirScan> {
     let mut frames = Vec::new();
     if rest < frame.name_prefix.as_slice() {
         frame.start_at_prefix(state);
@@ -193,16 +193,16 @@ fn resume(state: &State, mut frame: Frame, mut rest: &[u8]) -> Vec<Frame> {
         let slash = rest.iter().position(|b| *b == b'/');
         let name = &rest[..slash.unwrap_or(rest.len())];
         if !name.is_empty() {
-            frame.start_behind(state, name, slash.is_some());
+            frame.start_after(state, name, slash.is_some());
         }
         let child = slash
             .and_then(|_| directory(state, frame.ino, name))
-            .filter(|_| frame.takes(name));
+            .filter(|_| frame.matches_prefix(name));
         let path = [frame.path.as_slice(), name, b"/"].concat();
         frames.push(frame);
         match (child, slash) {
             (Some(ino), Some(slash)) if frames.len() < DEPTH_MAX => {
-                frame = Frame::new(ino, path, Vec::new());
+                frame = DirScan::new(ino, path, Vec::new());
                 rest = &rest[slash + 1..];
             }
             _ => return frames,
@@ -210,7 +210,7 @@ fn resume(state: &State, mut frame: Frame, mut rest: &[u8]) -> Vec<Frame> {
     }
 }
 
-impl Frame {
+impl DirScan {
     fn new(ino: InodeId, path: Vec<u8>, name_prefix: Vec<u8>) -> Self {
         Self {
             ino,
@@ -219,16 +219,16 @@ impl Frame {
             after: Vec::new(),
             buffer: VecDeque::new(),
             end: false,
-            aside: Vec::new(),
+            deferred: Vec::new(),
         }
     }
 
-    fn takes(&self, name: &[u8]) -> bool {
+    fn matches_prefix(&self, name: &[u8]) -> bool {
         name.starts_with(&self.name_prefix)
     }
 
-    /// Starts with the first name that has the prefix.
-    fn start_at_prefix(&mut self, state: &State) {
+    /// Positions the scan at the first name that has the prefix.
+    fn start_at_prefix(&mut self, state: &MetaState) {
         if self.name_prefix.is_empty() {
             return;
         }
@@ -240,9 +240,10 @@ impl Frame {
         }
     }
 
-    /// Starts after `name`, or after the children of `name` if `and_children` is set. Directories whose names sort
-    /// before this position but whose children sort after it are put aside again.
-    fn start_behind(&mut self, state: &State, name: &[u8], and_children: bool) {
+    /// Positions the scan after `name`, or after its children if `and_children` is set.
+    /// Subdirectories that sort before this position but whose children sort after it are deferred
+    /// again.
+    fn start_after(&mut self, state: &MetaState, name: &[u8], and_children: bool) {
         for length in 1..=name.len() {
             let behind = match name.get(length) {
                 Some(next) => *next < b'/',
@@ -250,10 +251,10 @@ impl Frame {
             };
             let candidate = &name[..length];
             if behind
-                && self.takes(candidate)
+                && self.matches_prefix(candidate)
                 && let Some(ino) = directory(state, self.ino, candidate)
             {
-                self.aside.push((candidate.to_vec(), ino));
+                self.deferred.push((candidate.to_vec(), ino));
             }
         }
         self.after = name.to_vec();
@@ -264,40 +265,40 @@ impl Frame {
         }
     }
 
-    fn next(&mut self) -> Next {
+    fn next(&mut self) -> ScanStep {
         loop {
             let Some((name, attr)) = self.buffer.front() else {
                 if !self.end {
-                    return Next::Refill;
+                    return ScanStep::Refill;
                 }
                 return self
-                    .aside
+                    .deferred
                     .pop()
-                    .map_or(Next::End, |(name, ino)| Next::Directory(name, ino));
+                    .map_or(ScanStep::End, |(name, ino)| ScanStep::Directory(name, ino));
             };
-            let sorts_before = |aside: &[u8]| {
-                name.strip_prefix(aside)
+            let sorts_before = |deferred: &[u8]| {
+                name.strip_prefix(deferred)
                     .is_some_and(|tail| tail.first() < Some(&b'/'))
             };
-            if let Some((name, ino)) = self.aside.pop_if(|(aside, _)| !sorts_before(aside)) {
-                return Next::Directory(name, ino);
+            if let Some((name, ino)) = self.deferred.pop_if(|(deferred, _)| !sorts_before(deferred)) {
+                return ScanStep::Directory(name, ino);
             }
             let is_directory = attr.kind == FileKind::Directory;
             let Some((name, attr)) = self.buffer.pop_front() else {
                 continue;
             };
             if !is_directory {
-                return Next::File(name, attr);
+                return ScanStep::File(name, attr);
             }
-            self.aside.push((name, attr.ino));
+            self.deferred.push((name, attr.ino));
         }
     }
 
-    /// Reads the next entries, and returns how many.
-    fn refill(&mut self, state: &State) -> Result<usize, ErrorCode> {
+    /// Fetches the next entries and returns their number.
+    fn refill(&mut self, state: &MetaState) -> Result<usize, ErrorCode> {
         let page = match state.readdir(None, self.ino, &self.after, READDIR_PAGE_ENTRIES) {
             Ok(page) => page,
-            // Removed since its parent was read.
+            // The directory was removed since its parent was read.
             Err(ErrorCode::NotFound | ErrorCode::NotDirectory) => {
                 self.end = true;
                 return Ok(0);
@@ -312,7 +313,7 @@ impl Frame {
             self.end = true;
         }
         for entry in page.entries {
-            if !self.takes(&entry.name) {
+            if !self.matches_prefix(&entry.name) {
                 self.end = true;
                 break;
             }

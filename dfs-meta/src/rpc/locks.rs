@@ -5,20 +5,20 @@ use std::time::Duration;
 use dfs_common::SessionId;
 use dfs_proto::{convert, status::RpcError, v1};
 
-use super::{Service, invalid};
+use super::{MetaService, invalid};
 
-/// How long a call may wait for a lock before the client has to ask again. Shorter than the silence after which a
-/// client looks for another leader.
+/// Maximum time that a lock request blocks before the client must retry. Shorter than the timeout
+/// after which a client looks for another leader.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_lock(
         &self,
         request: v1::LockRequest,
     ) -> Result<v1::LockResponse, RpcError> {
         let wire = request
             .lock
-            .ok_or_else(|| invalid("a request about no lock"))?;
+            .ok_or_else(|| invalid("the lock request has no lock"))?;
         let (ino, lock) = convert::lock(SessionId(request.session_id), &wire)?;
         let conflict = match convert::lock_action(request.action)? {
             convert::LockAction::TryLock => self.control.take_lock(ino, lock, Duration::ZERO).await?,

@@ -1,4 +1,4 @@
-//! Changes to the membership of metadata nodes.
+//! Raft membership changes and leader transfer.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,15 +8,15 @@ use dfs_rpc::transport::check_address;
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 
-use super::{Service, invalid};
+use super::{MetaService, invalid};
 use crate::{
     config::{check_name, raft_id},
     leader,
-    fsm::Fact,
+    fsm::EventKind,
     raft::{RaftHandle, Member, MembershipProgress},
 };
 
-/// Most progress messages that wait for the client.
+/// Maximum number of progress messages buffered for the client.
 const STEPS_MAX: usize = 16;
 
 fn find(raft: &RaftHandle, name: &str) -> Option<Member> {
@@ -26,31 +26,33 @@ fn find(raft: &RaftHandle, name: &str) -> Option<Member> {
         .find(|member| member.name == name)
 }
 
-fn removed(member: Member) -> Fact {
+fn removed(member: Member) -> EventKind {
     let Member {
         raft_id,
         name,
         address,
     } = member;
-    Fact::MemberRemoved {
+    EventKind::MemberRemoved {
         raft_id,
         name,
         address,
     }
 }
 
-/// Longest wait until others know a new member. The client that asks for the change gives up after half a minute.
+/// Maximum wait for a new member's address to propagate. Must be below the client's 30 s timeout.
 const ANNOUNCE_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// Storage nodes and clients learn of a new member with their next heartbeat or renewal. Until then, the members that
-/// they know must not all leave. Returns the time until at least one of the members that stay without `leaves` has been
-/// there for long enough.
-fn until_others_are_known(raft: &RaftHandle, control: &leader::Controller, leaves: &str) -> Duration {
-    let told_within =
+/// Returns how long the removal of `leaves` must wait.
+///
+/// Storage nodes and clients learn a new member's address with their next heartbeat or session
+/// renewal. At least one remaining member must be that old, or they would lose contact with the
+/// cluster.
+fn removal_delay(raft: &RaftHandle, control: &leader::Controller, leaves: &str) -> Duration {
+    let propagation_time =
         (control.settings().renewal.max(control.settings().heartbeat) * 2).min(ANNOUNCE_WAIT_MAX);
     let joined: BTreeMap<String, i64> = raft.read_local(|state| {
-        let added = state.events_after(0).filter_map(|event| match &event.fact {
-            Fact::MemberAdded { name, .. } => Some((name.clone(), event.at_ns)),
+        let added = state.events_after(0).filter_map(|event| match &event.kind {
+            EventKind::MemberAdded { name, .. } => Some((name.clone(), event.at_ns)),
             _ => None,
         });
         added.collect()
@@ -59,20 +61,20 @@ fn until_others_are_known(raft: &RaftHandle, control: &leader::Controller, leave
         .members()
         .into_iter()
         .filter(|status| status.voter && status.member.name != leaves);
-    // Members that joined before the oldest event are known everywhere. If no member stays, the change is refused for
-    // that reason.
+    // A member that joined before the oldest event is known everywhere. If no member remains, Raft
+    // rejects the change anyway.
     let since_ns = stay
         .map(|status| joined.get(&status.member.name).copied().unwrap_or(0))
         .min()
         .unwrap_or(0);
     let known_for =
         Duration::from_nanos(u64::try_from(raft.now_ns().saturating_sub(since_ns)).unwrap_or(0));
-    told_within.saturating_sub(known_for)
+    propagation_time.saturating_sub(known_for)
 }
 
-impl Service {
-    /// Answers with progress messages. If the client leaves, the change ends, unless the new node is about to get its
-    /// vote.
+impl MetaService {
+    /// Streams progress messages. A client disconnect cancels the change, unless the new node is
+    /// already being promoted to voter.
     pub(super) fn handle_add_meta_node(
         &self,
         request: v1::AddMetaNodeRequest,
@@ -86,7 +88,7 @@ impl Service {
             address: request.address,
         };
         let (steps, mut progress) = mpsc::channel::<MembershipProgress>(STEPS_MAX);
-        let (answers, stream) = mpsc::channel(STEPS_MAX);
+        let (responses, stream) = mpsc::channel(STEPS_MAX);
         let raft = self.raft.clone();
         let control = self.control.clone();
         tokio::spawn(async move {
@@ -94,10 +96,10 @@ impl Service {
             let added = new.clone();
             let replaces = Some(request.replaces.as_str()).filter(|name| !name.is_empty());
             let adding = async {
-                // Dropped at the end, which ends `telling`.
+                // Dropping the sender ends the progress forwarding below.
                 let steps = steps;
                 let wait = replaces.map_or(Duration::ZERO, |leaves| {
-                    until_others_are_known(&raft, &control, leaves)
+                    removal_delay(&raft, &control, leaves)
                 });
                 if !wait.is_zero() {
                     let what =
@@ -114,14 +116,14 @@ impl Service {
                     );
                     tokio::select! {
                         () = tokio::time::sleep(wait) => {}
-                        () = steps.closed() => return Err(RpcError::new(ErrorCode::Unavailable, "the client has left")),
+                        () = steps.closed() => return Err(RpcError::new(ErrorCode::Unavailable, "the client disconnected")),
                     }
                 }
                 raft.add_member(new, replaces, &steps).await
             };
-            let told = answers.clone();
-            let telling = async move {
-                let tell = async {
+            let sender = responses.clone();
+            let forwarding = async move {
+                let forward = async {
                     while let Some(MembershipProgress { what, have, want }) = progress.recv().await {
                         let change = v1::MembershipProgress {
                             step: what,
@@ -129,25 +131,25 @@ impl Service {
                             target_index: want,
                             done: false,
                         };
-                        // A client that does not read must not stop the change.
-                        drop(told.try_send(Ok(change)));
+                        // A slow client must not block the change.
+                        drop(sender.try_send(Ok(change)));
                     }
                 };
                 tokio::select! {
-                    () = tell => {}
-                    () = told.closed() => {}
+                    () = forward => {}
+                    () = sender.closed() => {}
                 }
-                // This tells `adding` that the client has left.
+                // Signals the disconnect to `adding`.
                 drop(progress);
             };
-            let (outcome, ()) = tokio::join!(adding, telling);
+            let (outcome, ()) = tokio::join!(adding, forwarding);
             if outcome.is_ok() {
                 let Member {
                     raft_id,
                     name,
                     address,
                 } = added;
-                control.record_event(Fact::MemberAdded {
+                control.record_event(EventKind::MemberAdded {
                     raft_id,
                     name,
                     address,
@@ -155,17 +157,17 @@ impl Service {
                 leaves
                     .into_iter()
                     .for_each(|member| control.record_event(removed(member)));
-                // The next change needs to know when members joined.
+                // Flush now: the next membership change reads the join times from the event log.
                 if let Err(error) = control.enter_events().await {
-                    tracing::info!(%error, "a change of the membership is not in the event log");
+                    tracing::info!(%error, "cannot record the membership change in the event log");
                 }
             }
             let last = outcome.map(|()| v1::MembershipProgress {
                 done: true,
                 ..v1::MembershipProgress::default()
             });
-            // This fails if the client has left.
-            drop(answers.send(last.map_err(tonic::Status::from)).await);
+            // Fails only if the client has disconnected.
+            drop(responses.send(last.map_err(tonic::Status::from)).await);
         });
         Ok(ReceiverStream::new(stream))
     }
@@ -176,13 +178,14 @@ impl Service {
     ) -> Result<v1::RemoveMetaNodeResponse, RpcError> {
         let leaves = find(&self.raft, &request.name);
         let wait = leaves.as_ref().map_or(Duration::ZERO, |_| {
-            until_others_are_known(&self.raft, &self.control, &request.name)
+            removal_delay(&self.raft, &self.control, &request.name)
         });
         if !wait.is_zero() {
             let name = &request.name;
             let seconds = wait.as_secs() + 1;
             let why = format!(
-                "the remaining metadata nodes are new, and some storage nodes and clients do not know them yet: {name} can leave in {seconds} s"
+                "cannot remove {name} yet: the remaining metadata nodes are new, and some \
+                 storage nodes and clients may not know them; retry in {seconds} s"
             );
             return Err(RpcError::new(ErrorCode::Unavailable, why));
         }
@@ -197,8 +200,8 @@ impl Service {
         &self,
         request: v1::TransferLeaderRequest,
     ) -> Result<v1::TransferLeaderResponse, RpcError> {
-        // Runs to its end even if the caller does not wait, because a transfer that stops half way leaves a leader
-        // without a lease.
+        // Spawned so that it survives cancellation: an interrupted transfer leaves a leader without
+        // a lease.
         let raft = self.raft.clone();
         let done = tokio::spawn(async move {
             let to = Some(request.to.as_str()).filter(|name| !name.is_empty());

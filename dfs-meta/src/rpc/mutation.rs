@@ -1,4 +1,4 @@
-//! `Mutate`: converts requests into operations of the state machine, and outcomes into answers.
+//! `Mutate`: converts requests into state machine operations and their results into responses.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -11,13 +11,13 @@ use dfs_proto::{
     v1::{self, mutate_request},
 };
 
-use super::{SHORT_CHUNKS_MAX, Service, invalid};
-use crate::fsm::{Chunk, Command, CommittedChunk, Node, Op, Reply, State};
+use super::{INLINE_CHUNKS_MAX, MetaService, invalid};
+use crate::fsm::{ChunkRecord, Command, CommittedChunk, StorageNode, FsOp, CommandReply, MetaState};
 
-/// Most copies of one chunk that a request may name.
+/// Maximum number of replicas that a request may list for one chunk.
 const REPLICAS_MAX: usize = 16;
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_mutate(
         &self,
         request: v1::MutateRequest,
@@ -27,31 +27,31 @@ impl Service {
         }
         let wire = request
             .op
-            .ok_or_else(|| invalid("a mutation without an operation that this version knows"))?;
+            .ok_or_else(|| invalid("the mutation has no operation, or one that this release does not support"))?;
         let op = op(wire)?;
-        let ends = match &op {
-            Op::AbortFile { file_id }
-            | Op::CommitFile {
+        let released = match &op {
+            FsOp::AbortFile { file_id }
+            | FsOp::CommitFile {
                 file_id,
-                done: true,
+                release_lease: true,
                 ..
             }
-            | Op::CommitChanges {
+            | FsOp::CommitChanges {
                 file_id,
-                done: true,
+                release_lease: true,
                 ..
             } => Some(*file_id),
             _ => None,
         };
-        let left = match &op {
-            Op::LeaveFile { file_id } => self.raft.read_local(|state| state.held_by(*file_id)),
+        let abandoned = match &op {
+            FsOp::AbandonFile { file_id } => self.raft.read_local(|state| state.staged_by(*file_id)),
             _ => Vec::new(),
         };
-        let (published, chunks): (_, Vec<&CommittedChunk>) = match &op {
-            Op::CommitFile {
+        let (committed, chunks): (_, Vec<&CommittedChunk>) = match &op {
+            FsOp::CommitFile {
                 file_id, chunks, ..
             } => (Some(*file_id), chunks.iter().collect()),
-            Op::CommitChanges {
+            FsOp::CommitChanges {
                 file_id, chunks, ..
             } => (
                 Some(*file_id),
@@ -59,16 +59,16 @@ impl Service {
             ),
             _ => (None, Vec::new()),
         };
-        self.check_reach(SessionId(request.session_id), request.seq, &chunks)
+        self.check_replicas_live(SessionId(request.session_id), request.seq, &chunks)
             .await?;
         let parent = match &op {
-            Op::Create { parent, .. } | Op::Unlink { parent, .. } => Some(*parent),
+            FsOp::Create { parent, .. } | FsOp::Unlink { parent, .. } => Some(*parent),
             _ => None,
         };
         let applied = match &op {
-            Op::Create { .. } => Some(Failpoint::CreateApplied),
-            Op::CommitFile { .. } | Op::CommitChanges { .. } => Some(Failpoint::CommitApplied),
-            Op::Restore { .. } => Some(Failpoint::RestoreApplied),
+            FsOp::Create { .. } => Some(Failpoint::CreateApplied),
+            FsOp::CommitFile { .. } | FsOp::CommitChanges { .. } => Some(Failpoint::CommitApplied),
+            FsOp::Restore { .. } => Some(Failpoint::RestoreApplied),
             _ => None,
         };
         let command = Command::Mutate {
@@ -79,30 +79,30 @@ impl Service {
         };
         let reply = self.control.apply(command).await?;
         applied.into_iter().for_each(failpoint::hit);
-        self.control.left_behind(left);
-        if let Some(file) = published {
-            // This may fail, because it only saves work.
+        self.control.left_behind(abandoned);
+        if let Some(file) = committed {
+            // Only an optimization, so errors are ignored.
             let _ = self.control.writer_published(file);
         }
-        if let Some(file) = ends {
-            // Nothing is lost if the leader was replaced in the meantime: the chunks are then deleted after the grace
-            // time.
+        if let Some(file) = released {
+            // If leadership was lost, the staged chunks are collected as orphans after the grace
+            // period.
             let _ = self.control.writer_ended(file);
         }
         let now_ns = self.raft.now_ns();
         Ok(match reply {
-            Reply::Mutated {
+            CommandReply::Mutated {
                 attr,
                 file_id,
                 existed,
             } => {
-                // The change was applied here, so this node's own state contains it.
-                let dir_now = |state: &State| {
+                // A local read suffices, because this node has just applied the mutation.
+                let dir_now = |state: &MetaState| {
                     let dir = parent.or_else(|| state.parent_of(attr.as_ref()?.ino))?;
                     state.getattr(None, dir).ok()
                 };
-                let tells_dir = parent.is_some() || published.is_some();
-                let dir = if tells_dir {
+                let returns_dir = parent.is_some() || committed.is_some();
+                let dir = if returns_dir {
                     self.raft.read_local(dir_now)
                 } else {
                     None
@@ -117,12 +117,12 @@ impl Service {
                     dir: dir.as_ref().map(Into::into),
                 }
             }
-            Reply::Done
-            | Reply::Cluster { .. }
-            | Reply::Session { .. }
-            | Reply::Node { .. }
-            | Reply::Chunks { .. }
-            | Reply::TrashDropped { .. } => v1::MutateResponse {
+            CommandReply::Done
+            | CommandReply::Cluster { .. }
+            | CommandReply::Session { .. }
+            | CommandReply::Node { .. }
+            | CommandReply::Chunks { .. }
+            | CommandReply::TrashDropped { .. } => v1::MutateResponse {
                 now_ns,
                 ..Default::default()
             },
@@ -130,66 +130,66 @@ impl Service {
     }
 }
 
-impl Service {
-    /// Refuses to publish chunks of which every copy is on a dead node or was reported as lost: it may never return, and
-    /// the writer can still be told. The writer tries again until its deadline, in case one does return.
-    pub(super) async fn check_reach(
+impl MetaService {
+    /// Rejects a commit if every replica of a new chunk is lost or on a dead node, while the writer
+    /// can still be notified. The writer retries until its deadline in case a replica returns.
+    pub(super) async fn check_replicas_live(
         &self,
         session: SessionId,
         seq: u64,
         chunks: &[&CommittedChunk],
     ) -> Result<(), RpcError> {
-        for (turn, some) in chunks.chunks(SHORT_CHUNKS_MAX).enumerate() {
+        for (turn, some) in chunks.chunks(INLINE_CHUNKS_MAX).enumerate() {
             if turn > 0 {
                 tokio::task::yield_now().await;
             }
-            self.check_reach_of(session, seq, some).await?;
-            // Without leadership there is nothing to note, and the mutation will be refused.
+            self.check_batch_live(session, seq, some).await?;
+            // Fails only on a follower, which rejects the mutation anyway.
             let _ = self.control.expect_copies(some);
         }
         Ok(())
     }
 
-    async fn check_reach_of(
+    async fn check_batch_live(
         &self,
         session: SessionId,
         seq: u64,
         chunks: &[&CommittedChunk],
     ) -> Result<(), RpcError> {
-        // Only the leader knows this, and any other node will refuse the mutation.
+        // Only the leader tracks lost replicas, and a follower rejects the mutation anyway.
         let mut gone = self
             .control
             .lost_among(chunks.iter().map(|chunk| chunk.chunk))
             .unwrap_or_default();
-        // The state of this node may be outdated. So a suspicion is checked again with a read, which only the leader
-        // answers.
+        // The local state may be outdated, so a hit is confirmed with a linearizable read.
         if self
             .raft
-            .read_local(|state| out_of_reach(state, chunks, &gone).next().is_none())
+            .read_local(|state| without_live_replica(state, chunks, &gone).next().is_none())
         {
             return Ok(());
         }
         let lost: BTreeSet<ChunkId> = self
             .raft
             .read_linearizable(|state| {
-                // If this mutation was already applied and its answer was lost, the client gets that answer again.
+                // A retry of an applied mutation must get the cached result.
                 let is_done = state
                     .session(session)
                     .is_some_and(|session| session.has_outcome(seq));
                 if is_done {
                     BTreeSet::new()
                 } else {
-                    out_of_reach(state, chunks, &gone).collect()
+                    without_live_replica(state, chunks, &gone).collect()
                 }
             })
             .await?;
-        // The others have good copies.
+        // The other chunks have a live replica.
         gone.retain(|chunk, _| lost.contains(chunk));
         for chunk in lost {
             if !self.control.is_sighted(chunk)? {
                 self.control.look_for(&gone)?;
                 let message = format!(
-                    "every copy of chunk {chunk} is lost or on a dead node: the file cannot be published"
+                    "cannot commit the file: every replica of chunk {chunk} is lost or on a \
+                     dead node"
                 );
                 return Err(RpcError::new(ErrorCode::NotEnoughNodes, message));
             }
@@ -198,38 +198,38 @@ impl Service {
     }
 }
 
-/// The new chunks of a publication whose known copies are all on dead nodes or `gone`, which lists the nodes that have
-/// lost a chunk.
-fn out_of_reach(
-    state: &State,
+/// Returns the new chunks of a commit whose known replicas are all on dead nodes or lost. `gone`
+/// maps a chunk to the nodes that have lost it.
+fn without_live_replica(
+    state: &MetaState,
     chunks: &[&CommittedChunk],
     gone: &HashMap<ChunkId, Vec<NodeId>>,
 ) -> impl Iterator<Item = ChunkId> {
-    let is_dead = |node: &Node| matches!(node.state(), NodeState::Dead | NodeState::Decommissioned);
-    let is_out_of_reach = move |chunk: &&&CommittedChunk| {
+    let is_dead = |node: &StorageNode| matches!(node.state(), NodeState::Dead | NodeState::Decommissioned);
+    let has_no_live_replica = move |chunk: &&&CommittedChunk| {
         let known = state.chunk(chunk.chunk);
-        if known.is_some_and(Chunk::is_acknowledged) {
+        if known.is_some_and(ChunkRecord::is_acknowledged) {
             return false;
         }
-        let holders = known
+        let replica_nodes = known
             .into_iter()
             .flat_map(|known| known.replicas.iter())
             .chain(&chunk.replicas);
-        let mut holders = holders.filter_map(|node| state.node(*node)).peekable();
-        let is_gone = |node: &Node| {
+        let mut replica_nodes = replica_nodes.filter_map(|node| state.node(*node)).peekable();
+        let is_gone = |node: &StorageNode| {
             gone.get(&chunk.chunk)
                 .is_some_and(|nodes| nodes.contains(&node.id))
         };
-        holders.peek().is_some() && holders.all(|node| is_dead(node) || is_gone(node))
+        replica_nodes.peek().is_some() && replica_nodes.all(|node| is_dead(node) || is_gone(node))
     };
     chunks
         .iter()
-        .filter(is_out_of_reach)
+        .filter(has_no_live_replica)
         .map(|chunk| chunk.chunk)
 }
 
-/// Converts an operation. Names and paths are checked by the state machine, which has the rules.
-fn op(wire: mutate_request::Op) -> Result<Op, RpcError> {
+/// Converts a wire operation. Names and paths are validated by the state machine.
+fn op(wire: mutate_request::Op) -> Result<FsOp, RpcError> {
     use mutate_request::Op as Wire;
     Ok(match wire {
         Wire::Create(v1::Create {
@@ -240,14 +240,14 @@ fn op(wire: mutate_request::Op) -> Result<Op, RpcError> {
             gid,
             exclusive,
             nonce: draw,
-        }) => Op::Create {
+        }) => FsOp::Create {
             parent: InodeId(parent),
             name: name.into(),
             mode,
             uid,
             gid,
             exclusive,
-            file_id: drawn(&draw)?,
+            file_id: lease_id(&draw)?,
         },
         Wire::Mkdir(v1::Mkdir {
             parent,
@@ -255,7 +255,7 @@ fn op(wire: mutate_request::Op) -> Result<Op, RpcError> {
             mode,
             uid,
             gid,
-        }) => Op::Mkdir {
+        }) => FsOp::Mkdir {
             parent: InodeId(parent),
             name: name.into(),
             mode,
@@ -268,7 +268,7 @@ fn op(wire: mutate_request::Op) -> Result<Op, RpcError> {
             target,
             uid,
             gid,
-        }) => Op::Symlink {
+        }) => FsOp::Symlink {
             parent: InodeId(parent),
             name: name.into(),
             target: target.into(),
@@ -276,16 +276,16 @@ fn op(wire: mutate_request::Op) -> Result<Op, RpcError> {
             gid,
         },
         Wire::Mknod(node) => mknod(node)?,
-        Wire::Link(v1::Link { ino, parent, name }) => Op::Link {
+        Wire::Link(v1::Link { ino, parent, name }) => FsOp::Link {
             ino: InodeId(ino),
             parent: InodeId(parent),
             name: name.into(),
         },
-        Wire::Unlink(v1::Unlink { parent, name }) => Op::Unlink {
+        Wire::Unlink(v1::Unlink { parent, name }) => FsOp::Unlink {
             parent: InodeId(parent),
             name: name.into(),
         },
-        Wire::Rmdir(v1::Rmdir { parent, name }) => Op::Rmdir {
+        Wire::Rmdir(v1::Rmdir { parent, name }) => FsOp::Rmdir {
             parent: InodeId(parent),
             name: name.into(),
         },
@@ -296,7 +296,7 @@ fn op(wire: mutate_request::Op) -> Result<Op, RpcError> {
             new_name,
             no_replace,
             exchange,
-        }) => Op::Rename {
+        }) => FsOp::Rename {
             parent: InodeId(parent),
             name: name.into(),
             new_parent: InodeId(new_parent),
@@ -304,9 +304,9 @@ fn op(wire: mutate_request::Op) -> Result<Op, RpcError> {
             no_replace,
             exchange,
         },
-        Wire::SetAttr(set) => Op::SetAttr {
+        Wire::SetAttr(set) => FsOp::SetAttr {
             ino: InodeId(set.ino),
-            set: convert::set_attr(&set),
+            attrs: convert::set_attr(&set),
         },
         Wire::SetXattr(v1::SetXattr {
             ino,
@@ -314,40 +314,40 @@ fn op(wire: mutate_request::Op) -> Result<Op, RpcError> {
             value,
             create,
             replace,
-        }) => Op::SetXattr {
+        }) => FsOp::SetXattr {
             ino: InodeId(ino),
             name: name.into(),
             value: value.into(),
             create,
             replace,
         },
-        Wire::RemoveXattr(v1::RemoveXattr { ino, name }) => Op::RemoveXattr {
+        Wire::RemoveXattr(v1::RemoveXattr { ino, name }) => FsOp::RemoveXattr {
             ino: InodeId(ino),
             name: name.into(),
         },
-        Wire::OpenWrite(v1::OpenWrite { ino, nonce: draw }) => Op::OpenWrite {
+        Wire::OpenWrite(v1::OpenWrite { ino, nonce: draw }) => FsOp::OpenWrite {
             ino: InodeId(ino),
-            file_id: drawn(&draw)?,
+            file_id: lease_id(&draw)?,
         },
         Wire::CommitFile(commit) => commit_file(commit)?,
         Wire::CommitChanges(commit) => commit_changes(commit)?,
         Wire::AbortFile(v1::AbortFile {
             file_id,
             keep_chunks: true,
-        }) => Op::LeaveFile {
+        }) => FsOp::AbandonFile {
             file_id: convert::file_id(&file_id)?,
         },
         Wire::AbortFile(v1::AbortFile {
             file_id,
             keep_chunks: false,
-        }) => Op::AbortFile {
+        }) => FsOp::AbortFile {
             file_id: convert::file_id(&file_id)?,
         },
         Wire::Restore(v1::Restore {
             file_id,
             parent,
             name,
-        }) => Op::Restore {
+        }) => FsOp::Restore {
             file_id: convert::file_id(&file_id)?,
             parent: InodeId(parent),
             name: name.into(),
@@ -355,20 +355,20 @@ fn op(wire: mutate_request::Op) -> Result<Op, RpcError> {
     })
 }
 
-/// The id of a pending version. Older clients send no random bytes for it.
-fn drawn(draw: &[u8]) -> Result<FileId, RpcError> {
+/// Derives the file id of a write lease from the client's nonce.
+fn lease_id(draw: &[u8]) -> Result<FileId, RpcError> {
     match <[u8; FileId::LEN]>::try_from(draw) {
         Ok(draw) => Ok(FileId::from_nonce(draw)),
         Err(_) if draw.is_empty() => Ok(FileId::random()),
         Err(_) => Err(invalid(format!(
-            "a version is drawn from {} bytes, {} are given",
+            "the nonce must have {} bytes, not {}",
             FileId::LEN,
             draw.len()
         ))),
     }
 }
 
-fn mknod(node: v1::Mknod) -> Result<Op, RpcError> {
+fn mknod(node: v1::Mknod) -> Result<FsOp, RpcError> {
     let v1::Mknod {
         parent,
         name,
@@ -382,7 +382,7 @@ fn mknod(node: v1::Mknod) -> Result<Op, RpcError> {
     let parent = InodeId(parent);
     let name = name.into();
     let file_id = FileId::random();
-    Ok(Op::Mknod {
+    Ok(FsOp::Mknod {
         parent,
         name,
         kind,
@@ -394,7 +394,7 @@ fn mknod(node: v1::Mknod) -> Result<Op, RpcError> {
     })
 }
 
-fn commit_file(commit: v1::CommitFile) -> Result<Op, RpcError> {
+fn commit_file(commit: v1::CommitFile) -> Result<FsOp, RpcError> {
     let v1::CommitFile {
         file_id,
         size,
@@ -408,16 +408,16 @@ fn commit_file(commit: v1::CommitFile) -> Result<Op, RpcError> {
         .map(committed_chunk)
         .collect::<Result<_, _>>()?;
     let set = set.as_ref().map(convert::set_attr).unwrap_or_default();
-    Ok(Op::CommitFile {
+    Ok(FsOp::CommitFile {
         file_id,
         size,
         chunks,
-        set,
-        done,
+        attrs: set,
+        release_lease: done,
     })
 }
 
-fn commit_changes(commit: v1::CommitChanges) -> Result<Op, RpcError> {
+fn commit_changes(commit: v1::CommitChanges) -> Result<FsOp, RpcError> {
     let v1::CommitChanges {
         file_id,
         base,
@@ -430,7 +430,7 @@ fn commit_changes(commit: v1::CommitChanges) -> Result<Op, RpcError> {
     let changed = |v1::ChangedChunk { index, chunk }| {
         Ok((
             index,
-            committed_chunk(chunk.ok_or_else(|| invalid("a change without a chunk"))?)?,
+            committed_chunk(chunk.ok_or_else(|| invalid("a changed slot has no chunk"))?)?,
         ))
     };
     let chunks = chunks
@@ -438,13 +438,13 @@ fn commit_changes(commit: v1::CommitChanges) -> Result<Op, RpcError> {
         .map(changed)
         .collect::<Result<_, RpcError>>()?;
     let set = set.as_ref().map(convert::set_attr).unwrap_or_default();
-    Ok(Op::CommitChanges {
+    Ok(FsOp::CommitChanges {
         file_id,
         base,
         size,
         chunks,
-        set,
-        done,
+        attrs: set,
+        release_lease: done,
     })
 }
 
@@ -460,7 +460,7 @@ fn committed_chunk(wire: v1::CommittedChunk) -> Result<CommittedChunk, RpcError>
     let sha256 = hash(chunk, &sha256)?;
     if replicas.len() > REPLICAS_MAX {
         return Err(invalid(format!(
-            "chunk {chunk} names more than {REPLICAS_MAX} copies"
+            "chunk {chunk} lists more than {REPLICAS_MAX} replicas"
         )));
     }
     Ok(CommittedChunk {
@@ -468,11 +468,11 @@ fn committed_chunk(wire: v1::CommittedChunk) -> Result<CommittedChunk, RpcError>
         length,
         sha256,
         replicas: convert::replicas(&replicas),
-        slots: slots.max(1),
+        hole_run: slots.max(1),
     })
 }
 
-/// The hash of a hole may be omitted.
+/// Parses a chunk's SHA-256, which may be omitted for a hole.
 fn hash(chunk: ChunkId, sha256: &Bytes) -> Result<[u8; 32], RpcError> {
     if chunk.is_zero() && sha256.is_empty() {
         Ok([0; 32])

@@ -1,12 +1,12 @@
-//! Reads of the file tree.
+//! Namespace reads.
 
 use dfs_common::{ErrorCode, InodeId};
 use dfs_proto::{convert, status::RpcError, v1};
 
-use super::{Service, session};
-use crate::fsm::{Node, read::READDIR_MAX, record::Share};
+use super::{MetaService, session};
+use crate::fsm::{StorageNode, read::READDIR_MAX, record::ReplicaClass};
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_lookup(
         &self,
         request: v1::LookupRequest,
@@ -37,7 +37,7 @@ impl Service {
             .raft
             .read_linearizable(|state| state.getattr(session(request.session_id), ino))
             .await?;
-        let attr = found.map_err(|code| of_inode(code, ino))?;
+        let attr = found.map_err(|code| inode_error(code, ino))?;
         Ok(v1::AttrResponse {
             attr: Some((&attr).into()),
         })
@@ -57,7 +57,7 @@ impl Service {
             .raft
             .read_linearizable(|state| state.readdir(own, ino, &request.after, limit))
             .await?;
-        let page = page.map_err(|code| of_inode(code, ino))?;
+        let page = page.map_err(|code| inode_error(code, ino))?;
         let entries = page
             .entries
             .into_iter()
@@ -84,7 +84,7 @@ impl Service {
             .raft
             .read_linearizable(|state| state.readlink(ino))
             .await?
-            .map_err(|code| of_inode(code, ino))?;
+            .map_err(|code| inode_error(code, ino))?;
         Ok(v1::ReadLinkResponse {
             target: target.into(),
         })
@@ -100,7 +100,7 @@ impl Service {
             .read_linearizable(|state| state.getxattr(ino, &request.name))
             .await?;
         Ok(v1::GetXattrResponse {
-            value: value.map_err(|code| of_inode(code, ino))?.into(),
+            value: value.map_err(|code| inode_error(code, ino))?.into(),
         })
     }
 
@@ -113,14 +113,14 @@ impl Service {
             .raft
             .read_linearizable(|state| state.listxattr(ino))
             .await?
-            .map_err(|code| of_inode(code, ino))?;
+            .map_err(|code| inode_error(code, ino))?;
         Ok(v1::ListXattrResponse {
             names: names.into_iter().map(Into::into).collect(),
         })
     }
 
-    /// Space in the cluster: the raw bytes of all nodes that are neither lost nor being emptied. Space that only the
-    /// trash uses counts as available, because trash is removed when the space is needed.
+    /// Reports the raw space of all nodes that are neither dead nor draining. Space used only by
+    /// the trash counts as available, because the trash is evicted on demand.
     pub(super) async fn handle_stat_fs(
         &self,
         _: v1::StatFsRequest,
@@ -128,18 +128,18 @@ impl Service {
         let (nodes, counters, replication) = self
             .raft
             .read_linearizable(|state| {
-                let counted = |node: &&Node| node.share() == Share::Counted;
-                let nodes: Vec<Node> = state.nodes().filter(counted).cloned().collect();
+                let counted = |node: &&StorageNode| node.replica_class() == ReplicaClass::Counted;
+                let nodes: Vec<StorageNode> = state.nodes().filter(counted).cloned().collect();
                 (nodes, state.counters(), state.settings().replication)
             })
             .await?;
-        let figures = self.control.figures(&nodes)?;
+        let stats = self.control.figures(&nodes)?;
         let sum = |of: fn(&crate::leader::NodeStats) -> u64| {
-            figures.iter().map(of).fold(0, u64::saturating_add)
+            stats.iter().map(of).fold(0, u64::saturating_add)
         };
         let capacity = sum(|f| f.capacity_bytes);
         let free = sum(|f| f.capacity_bytes.saturating_sub(f.used_bytes));
-        let available = free.saturating_add(counters.trash_copy_bytes).min(capacity);
+        let available = free.saturating_add(counters.trash_replica_bytes).min(capacity);
         let used = sum(|f| f.used_bytes).saturating_sub(available - free);
         Ok(v1::StatFsResponse {
             capacity_bytes: sum(|f| f.capacity_bytes),
@@ -151,7 +151,7 @@ impl Service {
     }
 }
 
-/// An error about an inode.
-pub(super) fn of_inode(code: ErrorCode, ino: InodeId) -> RpcError {
+/// Creates an error that names an inode.
+pub(super) fn inode_error(code: ErrorCode, ino: InodeId) -> RpcError {
     RpcError::new(code, format!("inode {ino}: {code}"))
 }

@@ -1,11 +1,11 @@
-//! Calls of storage nodes: registration, heartbeats, receipts, repair results.
+//! RPCs from storage nodes: registration, heartbeats, replica acks and repair results.
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, NodeId, Uuid, disk_report::DiskReport, layout::CHUNK_SIZE_MAX};
 use dfs_proto::{WIRE_VERSION, convert::{self, disk::sanitize, id_bytes}, status::RpcError, v1};
 use dfs_rpc::transport::check_address;
 
-use super::{Service, invalid, session::millis};
+use super::{MetaService, invalid, session::millis};
 use crate::{
     leader::{
         disks::QuarantinedReplica,
@@ -14,21 +14,21 @@ use crate::{
         repair::FailureCause,
         reports::RepairResult,
     },
-    fsm::Receipt,
+    fsm::ReplicaAck,
 };
 
-/// Longest name or rack, in bytes.
+/// Maximum length of a name, rack or address in bytes.
 const TEXT_MAX: usize = 255;
-/// Most copies in one receipt.
+/// Maximum number of replicas in one ack.
 const REPLICAS_MAX: usize = 16;
-/// Longest message of a failed repair that is kept, in characters.
+/// The message of a failed repair is truncated to this many characters.
 const MESSAGE_MAX: usize = 512;
-/// Most disks of one node.
+/// Maximum number of volumes per node.
 const DISKS_MAX: usize = 256;
-/// Most outcomes in one report of a source.
+/// Maximum number of repair results per report.
 const OUTCOMES_MAX: usize = 4096;
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_register_node(
         &self,
         request: v1::RegisterNodeRequest,
@@ -39,8 +39,9 @@ impl Service {
             return Err(RpcError::new(
                 ErrorCode::WrongCluster,
                 format!(
-                    "the data directory of {} belongs to another cluster than {cluster_id}: check --meta and --data-dir (with an \
-                     empty directory it joins as a new node)",
+                    "the data directory of {} belongs to another cluster than {cluster_id}; \
+                     check --meta and --data-dir, or start with an empty directory to join as \
+                     a new node",
                     request.name
                 ),
             ));
@@ -49,7 +50,8 @@ impl Service {
             return Err(RpcError::new(
                 ErrorCode::Incompatible,
                 format!(
-                    "wire version {} of the node, {WIRE_VERSION} of metadata",
+                    "the storage node has wire version {}, but the metadata leader has \
+                     {WIRE_VERSION}",
                     request.wire_version
                 ),
             ));
@@ -86,20 +88,20 @@ impl Service {
         &self,
         request: v1::HeartbeatRequest,
     ) -> Result<v1::HeartbeatResponse, RpcError> {
-        let orders = self.control.heartbeat(heartbeat(request)?).await?;
-        Ok(self.orders_to_wire(orders))
+        let commands = self.control.heartbeat(heartbeat(request)?).await?;
+        Ok(self.commands_to_wire(commands))
     }
 
     pub(super) async fn handle_commit_chunk(
         &self,
         request: v1::CommitChunkRequest,
     ) -> Result<v1::CommitChunkResponse, RpcError> {
-        let receipts = request
+        let acks = request
             .acks
             .into_iter()
-            .map(receipt)
+            .map(replica_ack)
             .collect::<Result<_, _>>()?;
-        self.control.commit_chunks(receipts).await?;
+        self.control.commit_chunks(acks).await?;
         Ok(v1::CommitChunkResponse {})
     }
 
@@ -109,7 +111,7 @@ impl Service {
     ) -> Result<v1::ReportRepairResultResponse, RpcError> {
         if request.outcomes.len() > OUTCOMES_MAX {
             return Err(invalid(format!(
-                "{} outcomes in one report, at most {OUTCOMES_MAX}",
+                "the report has {} results, but the limit is {OUTCOMES_MAX}",
                 request.outcomes.len()
             )));
         }
@@ -124,8 +126,8 @@ impl Service {
         Ok(v1::ReportRepairResultResponse {})
     }
 
-    fn orders_to_wire(&self, orders: NodeCommands) -> v1::HeartbeatResponse {
-        let repair = orders
+    fn commands_to_wire(&self, commands: NodeCommands) -> v1::HeartbeatResponse {
+        let repair = commands
             .repair
             .into_iter()
             .map(|(job, target_address)| v1::RepairJob {
@@ -139,15 +141,15 @@ impl Service {
                 urgent: job.urgent,
             });
         v1::HeartbeatResponse {
-            register_again: orders.register_again,
-            acked_seq: orders.acked_seq,
-            delete: orders
+            register_again: commands.register_again,
+            acked_seq: commands.acked_seq,
+            delete: commands
                 .delete
                 .iter()
                 .map(|chunk| id_bytes(chunk.as_bytes()))
                 .collect(),
             repair: repair.collect(),
-            full_report: orders.full_report.map(|page| v1::ChunkReportRequest {
+            full_report: commands.full_report.map(|page| v1::ChunkReportRequest {
                 after: page
                     .after
                     .map(|chunk| id_bytes(chunk.as_bytes()))
@@ -156,16 +158,16 @@ impl Service {
                 report_id: page.id,
                 ids_only: page.ids_only,
             }),
-            more: orders.more,
-            leader_term: orders.term,
-            leader_incarnation: orders.leader_incarnation,
-            verify: orders
+            more: commands.more,
+            leader_term: commands.term,
+            leader_incarnation: commands.leader_incarnation,
+            verify: commands
                 .verify
                 .iter()
                 .map(|chunk| id_bytes(chunk.as_bytes()))
                 .collect(),
-            repair_streams: orders.streams,
-            scrub: orders.scrub.map(Into::into),
+            repair_streams: commands.streams,
+            scrub: commands.scrub.map(Into::into),
             epoch: self.raft.epoch(),
             meta_addresses: self.raft.voter_addresses(),
         }
@@ -174,7 +176,7 @@ impl Service {
 
 fn node_uuid(bytes: &[u8]) -> Result<Uuid, RpcError> {
     let uuid = Uuid::from_slice(bytes).filter(|uuid| !uuid.is_zero());
-    uuid.ok_or_else(|| invalid("a node's uuid has 16 bytes, not all zero"))
+    uuid.ok_or_else(|| invalid("the node uuid must have 16 bytes and be nonzero"))
 }
 
 fn registration(request: v1::RegisterNodeRequest) -> Result<NodeRegistration, RpcError> {
@@ -187,7 +189,8 @@ fn registration(request: v1::RegisterNodeRequest) -> Result<NodeRegistration, Rp
         || !is_text(&request.address)
     {
         return Err(invalid(format!(
-            "a node's name, rack and address are texts of at most {TEXT_MAX} bytes"
+            "the node name, rack and address must be printable text of at most {TEXT_MAX} \
+             bytes"
         )));
     }
     Ok(NodeRegistration {
@@ -208,7 +211,7 @@ fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
         .map(|page| {
             Ok::<_, RpcError>(ReportPage {
                 request_id: page.report_id,
-                chunks: held(page.chunks)?,
+                chunks: chunk_entries(page.chunks)?,
                 last: page.last,
             })
         })
@@ -220,7 +223,7 @@ fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
         used_bytes: request.used_bytes,
         chunk_count: request.chunk_count,
         active_streams: request.active_streams,
-        added: held(request.added)?,
+        added: chunk_entries(request.added)?,
         removed: chunk_ids(&request.removed)?,
         deleted: chunk_ids(&request.deleted)?,
         unreachable: request.unreachable.into_iter().map(NodeId).collect(),
@@ -255,21 +258,21 @@ fn quarantined(wire: v1::QuarantinedReplica) -> Result<QuarantinedReplica, RpcEr
 fn disks(wire: Vec<v1::DiskReport>) -> Result<Vec<DiskReport>, RpcError> {
     if wire.len() > DISKS_MAX {
         return Err(invalid(format!(
-            "a node with {} disks, at most {DISKS_MAX}",
+            "the node reports {} volumes, but the limit is {DISKS_MAX}",
             wire.len()
         )));
     }
     wire.into_iter().map(TryInto::try_into).collect()
 }
 
-fn held(wire: Vec<v1::ChunkEntry>) -> Result<Vec<ReportedReplica>, RpcError> {
+fn chunk_entries(wire: Vec<v1::ChunkEntry>) -> Result<Vec<ReportedReplica>, RpcError> {
     wire.into_iter()
-        .map(|held| {
-            let chunk = convert::chunk_id(&held.chunk_id)?;
+        .map(|entry| {
+            let chunk = convert::chunk_id(&entry.chunk_id)?;
             Ok(ReportedReplica {
                 chunk,
-                file: convert::file_id(&held.file_id)?,
-                length: held.length,
+                file: convert::file_id(&entry.file_id)?,
+                length: entry.length,
             })
         })
         .collect()
@@ -298,12 +301,12 @@ fn chunk_ids(wire: &[Bytes]) -> Result<Vec<ChunkId>, RpcError> {
     wire.iter().map(|bytes| convert::chunk_id(bytes)).collect()
 }
 
-fn receipt(wire: v1::ReplicaAck) -> Result<Receipt, RpcError> {
+fn replica_ack(wire: v1::ReplicaAck) -> Result<ReplicaAck, RpcError> {
     let chunk = convert::chunk_id(&wire.chunk_id)?;
     if wire.length == 0 || wire.length > CHUNK_SIZE_MAX || wire.replicas.len() > REPLICAS_MAX {
-        return Err(invalid(format!("malformed receipt of chunk {chunk}")));
+        return Err(invalid(format!("malformed replica ack for chunk {chunk}")));
     }
-    Ok(Receipt {
+    Ok(ReplicaAck {
         chunk,
         length: wire.length,
         sha256: convert::sha256(&wire.sha256)?,

@@ -1,4 +1,4 @@
-//! Status, queue and limits of repair, for the administrator.
+//! Repair status, queue and limits.
 
 use std::collections::BTreeSet;
 
@@ -9,22 +9,22 @@ use dfs_proto::{
     v1,
 };
 
-use super::{Service, admin::chunks_to_wire, invalid, session::millis};
+use super::{MetaService, admin::chunks_to_wire, invalid, session::millis};
 use crate::{
     leader::{
         patience::{FILE_SCAN_BUDGET, ScanBudget},
         repair::{RepairFailure, PlanOutcome},
         repairs::{RepairStats, LimitChange, NodeRepairLoad, ChunkRepairStatus},
     },
-    fsm::{Node, RepairLimits, State},
+    fsm::{StorageNode, RepairLimits, MetaState},
 };
 
-/// Most failures in one answer.
+/// Maximum number of failures per response.
 const FAILURES_MAX: usize = 1000;
-/// Most chunks in one answer.
+/// Maximum number of chunks per request or response.
 const QUEUE_MAX: usize = 4096;
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_repair_status(
         &self,
         request: v1::RepairStatusRequest,
@@ -35,17 +35,17 @@ impl Service {
                 (
                     state.repair_limits(),
                     state.counters(),
-                    state.nodes().cloned().collect::<Vec<Node>>(),
+                    state.nodes().cloned().collect::<Vec<StorageNode>>(),
                 )
             })
             .await?;
-        let figures = self.control.repair_figures(&counters)?;
+        let stats = self.control.repair_figures(&counters)?;
         let failures = self
             .control
             .repair_failures((request.failures_limit as usize).min(FAILURES_MAX))?;
         Ok(v1::RepairStatusResponse {
             limits: Some(limits_to_wire(limits)),
-            progress: Some(figures_to_wire(figures)),
+            progress: Some(repair_progress_to_wire(stats)),
             chunks: Some(chunks_to_wire(counters)),
             failures: failures.into_iter().map(failure_to_wire).collect(),
             nodes: self
@@ -68,7 +68,7 @@ impl Service {
         let limit = (request.limit as usize).clamp(1, QUEUE_MAX);
         if request.chunk_ids.len() > QUEUE_MAX {
             return Err(invalid(format!(
-                "{} chunks at once, at most {QUEUE_MAX}",
+                "the request lists {} chunks, but the limit is {QUEUE_MAX}",
                 request.chunk_ids.len()
             )));
         }
@@ -82,13 +82,13 @@ impl Service {
             false => (self.control.chunks(&named).await?, true),
         };
         let wanted: BTreeSet<ChunkId> = chunks.iter().map(|queued| queued.chunk).collect();
-        // Visits many versions.
-        let look = move |state: &State| {
-            let mut patience = ScanBudget::new(FILE_SCAN_BUDGET);
-            let paths = state.paths_of_chunks(&wanted, || patience.try_step());
-            (state.under_replicated_count(), paths, patience.is_exhausted())
+        // Finding the paths scans all versions, so it runs on the blocking pool.
+        let find_paths = move |state: &MetaState| {
+            let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
+            let paths = state.paths_of_chunks(&wanted, || budget.try_step());
+            (state.under_replicated_count(), paths, budget.is_exhausted())
         };
-        let (total, paths, more_paths) = self.raft.read_blocking(look).await?;
+        let (total, paths, more_paths) = self.raft.read_blocking(find_paths).await?;
         let to_wire = |queued: ChunkRepairStatus| {
             let path = paths
                 .get(&queued.chunk)
@@ -114,7 +114,7 @@ impl Service {
     ) -> Result<v1::RepairNowResponse, RpcError> {
         if request.chunk_ids.len() > QUEUE_MAX {
             return Err(invalid(format!(
-                "{} chunks at once, at most {QUEUE_MAX}",
+                "the request lists {} chunks, but the limit is {QUEUE_MAX}",
                 request.chunk_ids.len()
             )));
         }
@@ -125,12 +125,12 @@ impl Service {
             .collect::<Result<_, _>>()?;
         let begun = self.control.repair_now(&chunks).await?;
         let counters = self.raft.read_linearizable(|state| state.counters()).await?;
-        let figures = self.control.repair_figures(&counters)?;
+        let stats = self.control.repair_figures(&counters)?;
         Ok(v1::RepairNowResponse {
             backoffs_cleared: begun.backoffs_cleared as u64,
             chunks: begun.chunks.into_iter().map(queued_to_wire).collect(),
-            active_replicas: figures.active,
-            missing_replicas: figures.missing,
+            active_replicas: stats.active,
+            missing_replicas: stats.missing,
         })
     }
 
@@ -168,19 +168,19 @@ fn limits_to_wire(limits: RepairLimits) -> v1::RepairLimits {
     }
 }
 
-pub(super) fn figures_to_wire(figures: RepairStats) -> v1::RepairProgress {
+pub(super) fn repair_progress_to_wire(stats: RepairStats) -> v1::RepairProgress {
     v1::RepairProgress {
-        active_replicas: figures.active,
-        active_urgent: figures.urgent,
-        active_bytes: figures.active_bytes,
-        missing_replicas: figures.missing,
-        missing_bytes: figures.missing_bytes,
-        chunks_per_s: figures.rate.chunks_per_s,
-        bytes_per_s: figures.rate.bytes_per_s,
-        eta_ms: figures.eta.map(millis),
-        over_replicated: figures.over_replicated,
-        trimming: figures.trimming,
-        out_of_space: figures.out_of_space,
+        active_replicas: stats.active,
+        active_urgent: stats.urgent,
+        active_bytes: stats.active_bytes,
+        missing_replicas: stats.missing,
+        missing_bytes: stats.missing_bytes,
+        chunks_per_s: stats.rate.chunks_per_s,
+        bytes_per_s: stats.rate.bytes_per_s,
+        eta_ms: stats.eta.map(millis),
+        over_replicated: stats.over_replicated,
+        trimming: stats.trimming,
+        out_of_space: stats.out_of_space,
     }
 }
 

@@ -1,11 +1,11 @@
-//! Changes of the number of copies and the write quorum.
+//! Changes to the replication factor and the write quorum.
 
 use dfs_proto::{status::RpcError, v1};
 
-use super::Service;
-use crate::{leader::replication::ReplicationPreview, fsm::Settings};
+use super::MetaService;
+use crate::{leader::replication::ReplicationPreview, fsm::ClusterSettings};
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_set_replication(
         &self,
         request: v1::SetReplicationRequest,
@@ -20,7 +20,7 @@ impl Service {
             .control
             .change_replication(replication, write_quorum, dry_run)
             .await?;
-        let Settings {
+        let ClusterSettings {
             replication,
             write_quorum,
             ..

@@ -1,5 +1,7 @@
-//! What the next failure would cost if the nodes that are silent now do not return. Counting this visits every chunk on
-//! these nodes. So it is done in the background, once for all requests, and not repeated right away.
+//! Computes what the next failure would cost, assuming that the unresponsive nodes do not return.
+//!
+//! The computation scans every chunk on those nodes, so it runs on the blocking pool, is shared by
+//! concurrent requests, and its result is cached.
 
 use std::{
     sync::{
@@ -15,68 +17,68 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::fsm::{Risks, State};
+use crate::fsm::{ClusterRisks, MetaState};
 
-/// Figures are reused for this long, or for ten times as long as it took to count them if that is longer.
-const FIGURES_TTL_MIN: Duration = Duration::from_millis(200);
-/// How long a request waits for new figures. After that it gets the previous ones or, if there are none, figures that
-/// include the copies on silent nodes.
-const FIGURES_WAIT_MAX: Duration = Duration::from_secs(2);
+/// A result is cached for this long, or for ten times the scan duration if that is longer.
+const CACHE_TTL_MIN: Duration = Duration::from_millis(200);
+/// How long a request waits for a scan. It then gets the previous result or, if there is none, one
+/// that counts the replicas on unresponsive nodes as live.
+const SCAN_WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
-struct Counted {
+struct CachedRisks {
     until: Instant,
-    /// The nodes that were silent, and since when.
+    /// The nodes that were unresponsive, and since when.
     silent: Vec<(NodeId, i64)>,
-    risks: Risks,
+    risks: ClusterRisks,
 }
 
-/// The latest figures.
+/// Caches the result of the latest scan.
 #[derive(Debug)]
-pub(super) struct Counting {
-    last: watch::Sender<Option<Counted>>,
-    is_under_way: AtomicBool,
+pub(super) struct RiskCache {
+    last: watch::Sender<Option<CachedRisks>>,
+    is_scanning: AtomicBool,
 }
 
-impl Counting {
+impl RiskCache {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             last: watch::Sender::new(None),
-            is_under_way: AtomicBool::new(false),
+            is_scanning: AtomicBool::new(false),
         })
     }
 
-    /// The figures of `state`, or those that were counted last while the same nodes were silent.
-    pub(super) async fn risks(self: &Arc<Self>, state: State) -> Risks {
-        let kept = Risks {
-            by_node: state.kept_risks(),
+    /// Returns the risks of `state`, or a cached result for the same set of unresponsive nodes.
+    pub(super) async fn risks(self: &Arc<Self>, state: MetaState) -> ClusterRisks {
+        let kept = ClusterRisks {
+            by_node: state.node_risks(),
             unreadable: 0,
         };
-        if !state.has_silent_nodes() {
+        if !state.has_unresponsive_nodes() {
             return kept;
         }
-        let silent = silent_nodes(&state);
-        let is_good = |counted: &Option<Counted>| {
+        let silent = unresponsive_nodes(&state);
+        let is_fresh = |counted: &Option<CachedRisks>| {
             counted
                 .as_ref()
                 .is_some_and(|counted| Instant::now() < counted.until)
         };
         let mut last = self.last.subscribe();
-        if !is_good(&last.borrow()) && !self.is_under_way.swap(true, Ordering::AcqRel) {
+        if !is_fresh(&last.borrow()) && !self.is_scanning.swap(true, Ordering::AcqRel) {
             let counting = Arc::clone(self);
             let begun = Instant::now();
             drop(dfs_rpc::sim_hooks::spawn_blocking(move || {
-                let risks = state.risks();
-                let until = Instant::now() + FIGURES_TTL_MIN.max(begun.elapsed() * 10);
-                counting.last.send_replace(Some(Counted {
+                let risks = state.scan_risks();
+                let until = Instant::now() + CACHE_TTL_MIN.max(begun.elapsed() * 10);
+                counting.last.send_replace(Some(CachedRisks {
                     until,
-                    silent: silent_nodes(&state),
+                    silent: unresponsive_nodes(&state),
                     risks,
                 }));
-                counting.is_under_way.store(false, Ordering::Release);
+                counting.is_scanning.store(false, Ordering::Release);
             }));
         }
-        let waited = timeout(FIGURES_WAIT_MAX, last.wait_for(is_good)).await;
+        let waited = timeout(SCAN_WAIT_MAX, last.wait_for(is_fresh)).await;
         if let Ok(Ok(counted)) = waited {
             return counted
                 .as_ref()
@@ -89,7 +91,7 @@ impl Counting {
     }
 }
 
-fn silent_nodes(state: &State) -> Vec<(NodeId, i64)> {
+fn unresponsive_nodes(state: &MetaState) -> Vec<(NodeId, i64)> {
     state
         .nodes()
         .filter(|node| node.health == NodeLiveness::Suspect)

@@ -1,4 +1,4 @@
-//! Status of scrubs and orders for them, for the administrator.
+//! Scrub status and control.
 
 use dfs_common::NodeId;
 use dfs_daemon::clock::unix_now_ns;
@@ -8,15 +8,15 @@ use dfs_proto::{
     v1,
 };
 
-use super::Service;
-use crate::{leader::disks::NodeScrubStatus, fsm::Node};
+use super::MetaService;
+use crate::{leader::disks::NodeScrubStatus, fsm::StorageNode};
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_scrub_status(
         &self,
         _: v1::ScrubStatusRequest,
     ) -> Result<v1::ScrubStatusResponse, RpcError> {
-        let nodes: Vec<Node> = self
+        let nodes: Vec<StorageNode> = self
             .raft
             .read_linearizable(|state| state.nodes().cloned().collect())
             .await?;
@@ -32,21 +32,21 @@ impl Service {
         })
     }
 
-    pub(super) async fn handle_order_scrub(
+    pub(super) async fn handle_control_scrub(
         &self,
         request: v1::ControlScrubRequest,
     ) -> Result<v1::ControlScrubResponse, RpcError> {
-        let verb = scrub_action(request.action)?;
+        let action = scrub_action(request.action)?;
         let nodes: Vec<NodeId> = request.node_ids.into_iter().map(NodeId).collect();
-        let (number, told) = self.control.order_scrub(verb, &nodes).await?;
+        let (number, notified) = self.control.order_scrub(action, &nodes).await?;
         Ok(v1::ControlScrubResponse {
             seq: number,
-            node_ids: told.into_iter().map(|node| node.0).collect(),
+            node_ids: notified.into_iter().map(|node| node.0).collect(),
         })
     }
 }
 
-fn node_to_wire(node: &Node, scrub: &NodeScrubStatus) -> v1::ScrubNode {
+fn node_to_wire(node: &StorageNode, scrub: &NodeScrubStatus) -> v1::ScrubNode {
     v1::ScrubNode {
         node_id: node.id.0,
         name: node.name.clone(),

@@ -1,19 +1,19 @@
-//! The generated traits. Each call is passed on to the module of its group.
+//! Implements the generated gRPC traits by dispatching each RPC to its handler.
 
 use dfs_proto::v1::{
     self, admin_service_server::AdminService, metadata_service_server::MetadataService,
 };
 use tonic::{Request, Response, Status};
 
-use super::Service;
+use super::MetaService;
 
-/// A stream of answers.
-type Answers<T> = std::pin::Pin<Box<dyn tokio_stream::Stream<Item = Result<T, Status>> + Send>>;
-/// The result of a call that is answered with a stream.
+/// A response stream.
+type ResponseStream<T> = std::pin::Pin<Box<dyn tokio_stream::Stream<Item = Result<T, Status>> + Send>>;
+/// The future of a server-streaming RPC.
 type Streaming<'future, T> =
     std::pin::Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'future>>;
 
-/// Methods of a generated trait that pass the message on to the corresponding inherent method.
+/// Generates trait methods that call the corresponding handler.
 macro_rules! hand_on {
     ($($name:ident ( $request:ident ) -> $response:ident => $method:ident;)*) => {
         $(
@@ -38,7 +38,7 @@ macro_rules! hand_on {
     };
 }
 
-impl MetadataService for Service {
+impl MetadataService for MetaService {
     hand_on! {
         open_session(OpenSessionRequest) -> OpenSessionResponse => handle_open_session;
         renew_session(RenewSessionRequest) -> RenewSessionResponse => handle_renew_session;
@@ -67,7 +67,7 @@ impl MetadataService for Service {
     }
 }
 
-impl AdminService for Service {
+impl AdminService for MetaService {
     hand_on! {
         cluster_status(ClusterStatusRequest) -> ClusterStatusResponse => handle_cluster_status;
         meta_status(MetaStatusRequest) -> MetaStatusResponse => handle_meta_status;
@@ -83,7 +83,7 @@ impl AdminService for Service {
         set_repair_limits(SetRepairLimitsRequest) -> SetRepairLimitsResponse => handle_set_repair_limits;
         set_replication(SetReplicationRequest) -> SetReplicationResponse => handle_set_replication;
         scrub_status(ScrubStatusRequest) -> ScrubStatusResponse => handle_scrub_status;
-        order_scrub(ControlScrubRequest) -> ControlScrubResponse => handle_order_scrub;
+        order_scrub(ControlScrubRequest) -> ControlScrubResponse => handle_control_scrub;
         remove_meta_node(RemoveMetaNodeRequest) -> RemoveMetaNodeResponse => handle_remove_meta_node;
         transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse => handle_transfer_leader;
         finish_restore(FinishRestoreRequest) -> FinishRestoreResponse => handle_finish_restore;
@@ -91,8 +91,8 @@ impl AdminService for Service {
         rebalance(RebalanceRequest) -> RebalanceResponse => handle_rebalance;
     }
 
-    type AddMetaNodeStream = Answers<v1::MembershipProgress>;
-    type BackupStream = Answers<v1::BackupPart>;
+    type AddMetaNodeStream = ResponseStream<v1::MembershipProgress>;
+    type BackupStream = ResponseStream<v1::BackupPart>;
 
     fn add_meta_node<'life, 'future>(
         &'life self,

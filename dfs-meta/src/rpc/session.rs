@@ -7,26 +7,26 @@ use dfs_proto::{
     v1,
 };
 
-use super::{Service, invalid};
+use super::{MetaService, invalid};
 use crate::{
     leader::sessions::PinReport,
-    fsm::{Command, Reply, Settings},
+    fsm::{Command, CommandReply, ClusterSettings},
 };
 
-/// Longest description of a client, in bytes.
+/// Maximum length of a client description in bytes.
 const DESCRIPTION_MAX: usize = 1024;
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_open_session(
         &self,
         request: v1::OpenSessionRequest,
     ) -> Result<v1::OpenSessionResponse, RpcError> {
         let client_id = Uuid::from_slice(&request.client_id)
             .filter(|id| !id.is_zero())
-            .ok_or_else(|| invalid("a client id has 16 bytes, not all zero"))?;
+            .ok_or_else(|| invalid("the client id must have 16 bytes and be nonzero"))?;
         if request.description.len() > DESCRIPTION_MAX {
             return Err(invalid(format!(
-                "a client's description has at most {DESCRIPTION_MAX} bytes"
+                "the client description exceeds {DESCRIPTION_MAX} bytes"
             )));
         }
         let pins = file_ids(&request.pins)?;
@@ -39,10 +39,10 @@ impl Service {
                 description: request.description,
             })
             .await?;
-        let Reply::Session { session } = reply else {
+        let CommandReply::Session { session } = reply else {
             return Err(RpcError::new(
                 ErrorCode::Internal,
-                "a session was answered with something else",
+                "unexpected reply to OpenSession",
             ));
         };
         let (opened_ns, settings) = self.raft.read_local(|state| {
@@ -51,7 +51,7 @@ impl Service {
                 state.settings(),
             )
         });
-        // A session that existed before may have versions open that this leader does not know of.
+        // An existing session may have pins that this leader does not know.
         if opened_ns.is_some_and(|opened| opened >= asked_ns) {
             self.control.session_opened(session, pins)?;
         } else {
@@ -98,7 +98,7 @@ impl Service {
         request: v1::CloseSessionRequest,
     ) -> Result<v1::CloseSessionResponse, RpcError> {
         let session = SessionId(request.session_id);
-        let left = self.raft.read_local(|state| state.held_by_session(session));
+        let left = self.raft.read_local(|state| state.staged_by_session(session));
         self.control
             .apply(Command::CloseSession { session })
             .await?;
@@ -107,10 +107,10 @@ impl Service {
         Ok(v1::CloseSessionResponse {})
     }
 
-    /// The cluster's id, once it has one.
+    /// Returns the cluster id, or `Unavailable` while the cluster is bootstrapping.
     pub(super) async fn cluster_id(&self) -> Result<ClusterId, RpcError> {
         let found = self.raft.read_linearizable(|state| state.cluster_id()).await?;
-        found.ok_or_else(|| RpcError::new(ErrorCode::Unavailable, "the cluster is being formed"))
+        found.ok_or_else(|| RpcError::new(ErrorCode::Unavailable, "the cluster is still bootstrapping"))
     }
 
     fn lease_ms(&self) -> u64 {
@@ -118,13 +118,12 @@ impl Service {
     }
 }
 
-/// A duration in milliseconds, as sent over the wire.
+/// Converts a duration to milliseconds, saturating.
 pub(super) fn millis(duration: std::time::Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The cluster's settings that clients and storage nodes need.
-fn settings_to_wire(settings: Settings) -> v1::ClusterSettings {
+fn settings_to_wire(settings: ClusterSettings) -> v1::ClusterSettings {
     v1::ClusterSettings {
         chunk_size: settings.chunk_size,
         replication: settings.replication,

@@ -1,5 +1,4 @@
-//! Tests the services over loopback connections, with a real consensus group of one node and storage nodes simulated by
-//! the test.
+//! Tests the services over loopback, with a real single-node Raft group and fake storage nodes.
 
 mod backups;
 mod cluster;
@@ -7,6 +6,6 @@ mod files;
 mod locks;
 mod members;
 mod nodes;
-mod recounts;
+mod reclassify;
 mod sessions;
 mod trash;

@@ -1,6 +1,6 @@
-//! The trash as the administrator sees it: pages sorted by path. Restoring is a mutation like any other.
+//! Trash administration. Listings are paginated by path; a restore is an ordinary mutation.
 //!
-//! One read of the state is limited by the number of entries looked at, not by the number found.
+//! Each read of the state is bounded by the entries visited, not by the entries found.
 
 use dfs_common::{FileId, InodeId, name::PATH_MAX};
 use dfs_proto::{
@@ -9,24 +9,24 @@ use dfs_proto::{
     v1,
 };
 
-use super::{Service, invalid, session::millis};
-use crate::fsm::{Command, Fact, Reason, Reply, State, Trashed, trash::Cursor};
+use super::{MetaService, invalid, session::millis};
+use crate::fsm::{Command, EventKind, TrashReason, CommandReply, MetaState, TrashEntry, trash::TrashCursor};
 
-/// Most entries in one answer, and in one command that removes entries.
+/// Maximum number of entries per response and per `DropTrash` command.
 const PAGE_MAX: usize = 1024;
-/// Most entries looked at in one read of the state: about a millisecond.
+/// Maximum number of entries visited per read of the state (about 1 ms).
 const ENTRIES_PER_READ: usize = 8192;
-/// Longest time that content may be kept: ten years.
+/// Maximum retention: ten years.
 const RETENTION_MS_MAX: u64 = 10 * 366 * 86_400_000;
-/// Longest path in a cursor. A path in the trash may be longer than programs can use.
+/// Maximum path length in a cursor. Renames can create trash paths longer than `PATH_MAX`.
 const CURSOR_PATH_MAX: usize = 8 * PATH_MAX;
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_list_trash(
         &self,
         request: v1::ListTrashRequest,
     ) -> Result<v1::ListTrashResponse, RpcError> {
-        let filter = Filter::new(request.filter)?;
+        let filter = TrashFilter::new(request.filter)?;
         let after = cursor(request.after)?;
         let limit = match request.limit as usize {
             0 => PAGE_MAX,
@@ -39,7 +39,7 @@ impl Service {
                     let (entry, size) = state.trashed(*id)?;
                     let kept_ns = state
                         .trash_retention_ns()
-                        .saturating_add(state.leapt_ns(entry.at_ns));
+                        .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
                     Some(entry_to_wire(*id, entry, size, kept_ns))
                 });
                 v1::ListTrashResponse {
@@ -54,7 +54,7 @@ impl Service {
         &self,
         request: v1::EmptyTrashRequest,
     ) -> Result<v1::EmptyTrashResponse, RpcError> {
-        let filter = Filter::new(request.filter)?;
+        let filter = TrashFilter::new(request.filter)?;
         let after = cursor(request.after)?;
         let (page, bytes) = self
             .raft
@@ -78,7 +78,7 @@ impl Service {
                 next,
             });
         }
-        // Entries that have left the trash in the meantime are not counted.
+        // The reply omits entries that have left the trash since the read.
         match self
             .control
             .apply(Command::DropTrash {
@@ -86,9 +86,9 @@ impl Service {
             })
             .await?
         {
-            Reply::TrashDropped { versions, bytes } => {
+            CommandReply::TrashDropped { versions, bytes } => {
                 self.control
-                    .record_event(Fact::TrashEmptied { versions, bytes });
+                    .record_event(EventKind::TrashEmptied { versions, bytes });
                 Ok(v1::EmptyTrashResponse {
                     versions,
                     bytes,
@@ -97,7 +97,7 @@ impl Service {
             }
             other => Err(RpcError::new(
                 dfs_common::ErrorCode::Internal,
-                format!("emptying the trash came to {other:?}"),
+                format!("unexpected reply to DropTrash: {other:?}"),
             )),
         }
     }
@@ -108,7 +108,7 @@ impl Service {
     ) -> Result<v1::TrashRetentionResponse, RpcError> {
         if request.set {
             if request.retention_ms > RETENTION_MS_MAX {
-                return Err(invalid("the trash keeps content for ten years at most"));
+                return Err(invalid("the trash retention must not exceed ten years"));
             }
             let retention_ns = i64::try_from(request.retention_ms * 1_000_000).unwrap_or(i64::MAX);
             let old_ms = self.raft.read_linearizable(retention_ms).await?;
@@ -119,7 +119,7 @@ impl Service {
                 .setting_changed("trash-retention-ms", old_ms, request.retention_ms);
             tracing::info!(
                 retention_ms = request.retention_ms,
-                "the retention of the trash was changed"
+                "trash retention changed"
             );
         }
         self.raft
@@ -131,16 +131,16 @@ impl Service {
     }
 }
 
-/// The retention in milliseconds.
-pub(super) fn retention_ms(state: &State) -> u64 {
+/// Returns the trash retention in milliseconds.
+pub(super) fn retention_ms(state: &MetaState) -> u64 {
     millis(std::time::Duration::from_nanos(
         u64::try_from(state.trash_retention_ns()).unwrap_or(0),
     ))
 }
 
-struct Filter {
+struct TrashFilter {
     path: Vec<u8>,
-    whole: bool,
+    subtree: bool,
     since_ns: i64,
     until_ns: i64,
     id: Option<FileId>,
@@ -148,12 +148,12 @@ struct Filter {
 }
 
 #[derive(Debug, Default, PartialEq)]
-struct Page {
+struct TrashPage {
     found: Vec<FileId>,
-    next: Option<Cursor>,
+    next: Option<TrashCursor>,
 }
 
-impl Filter {
+impl TrashFilter {
     fn new(wire: Option<v1::TrashFilter>) -> Result<Self, RpcError> {
         let v1::TrashFilter {
             path,
@@ -176,12 +176,12 @@ impl Filter {
         } else {
             [b"/", &path[..]].concat()
         };
-        // The root and everything below it is the whole trash.
+        // The subtree of the root is the whole trash.
         let whole = whole && path != b"/";
         let until_ns = if until_ns == 0 { i64::MAX } else { until_ns };
         Ok(Self {
             path,
-            whole,
+            subtree: whole,
             since_ns,
             until_ns,
             id,
@@ -189,36 +189,36 @@ impl Filter {
         })
     }
 
-    fn takes(&self, state: &State, at: &Cursor) -> bool {
+    fn matches(&self, state: &MetaState, at: &TrashCursor) -> bool {
         if self.ino.is_some() && self.ino != state.trashed(at.id).map(|(entry, _)| entry.ino) {
             return false;
         }
-        // Leaps of cluster time make nothing older, so what was removed before one counts as removed later.
-        let removed_ns = at.at_ns.saturating_add(state.leapt_ns(at.at_ns));
+        // Clock jumps do not count towards the age of an entry.
+        let removed_ns = at.at_ns.saturating_add(state.clock_jumps_since_ns(at.at_ns));
         let is_time =
             removed_ns < self.until_ns && (self.since_ns == 0 || self.since_ns <= removed_ns);
-        is_time && (!self.whole || matches!(at.path.get(self.path.len()), None | Some(b'/')))
+        is_time && (!self.subtree || matches!(at.path.get(self.path.len()), None | Some(b'/')))
     }
 
-    /// At most `limit` entries after `after`, and where to continue.
-    fn page(&self, state: &State, after: Option<Cursor>, limit: usize) -> Page {
+    /// Returns at most `limit` entries after `after`, and the next cursor.
+    fn page(&self, state: &MetaState, after: Option<TrashCursor>, limit: usize) -> TrashPage {
         if let Some(id) = self.id {
-            return Page {
+            return TrashPage {
                 found: state.trashed(id).map(|_| id).into_iter().collect(),
                 next: None,
             };
         }
-        let mut page = Page::default();
-        let first = Cursor::before(&self.path);
+        let mut page = TrashPage::default();
+        let first = TrashCursor::before(&self.path);
         let start = after.filter(|after| *after > first).unwrap_or(first);
         let entries = state
             .trash_after(start)
             .take_while(|at| at.path.starts_with(&self.path));
-        for (looked, at) in entries.enumerate() {
-            if self.takes(state, at) {
+        for (visited, at) in entries.enumerate() {
+            if self.matches(state, at) {
                 page.found.push(at.id);
             }
-            if page.found.len() == limit || looked + 1 == ENTRIES_PER_READ {
+            if page.found.len() == limit || visited + 1 == ENTRIES_PER_READ {
                 page.next = Some(at.clone());
                 break;
             }
@@ -227,7 +227,7 @@ impl Filter {
     }
 }
 
-fn cursor(wire: Option<v1::TrashCursor>) -> Result<Option<Cursor>, RpcError> {
+fn cursor(wire: Option<v1::TrashCursor>) -> Result<Option<TrashCursor>, RpcError> {
     let Some(v1::TrashCursor {
         path,
         at_ns,
@@ -237,16 +237,16 @@ fn cursor(wire: Option<v1::TrashCursor>) -> Result<Option<Cursor>, RpcError> {
         return Ok(None);
     };
     if path.len() > CURSOR_PATH_MAX {
-        return Err(invalid("the path to go on behind is too long"));
+        return Err(invalid("the cursor path is too long"));
     }
-    Ok(Some(Cursor {
+    Ok(Some(TrashCursor {
         path: path[..].into(),
         at_ns,
         id: convert::file_id(&file_id)?,
     }))
 }
 
-fn cursor_to_wire(cursor: Cursor) -> v1::TrashCursor {
+fn cursor_to_wire(cursor: TrashCursor) -> v1::TrashCursor {
     v1::TrashCursor {
         path: cursor.path.to_vec().into(),
         at_ns: cursor.at_ns,
@@ -254,10 +254,10 @@ fn cursor_to_wire(cursor: Cursor) -> v1::TrashCursor {
     }
 }
 
-fn entry_to_wire(id: FileId, entry: &Trashed, size: u64, kept_ns: i64) -> v1::TrashEntry {
+fn entry_to_wire(id: FileId, entry: &TrashEntry, size: u64, kept_ns: i64) -> v1::TrashEntry {
     let reason = match entry.reason {
-        Reason::Removed => v1::TrashReason::Removed,
-        Reason::Replaced => v1::TrashReason::Replaced,
+        TrashReason::Removed => v1::TrashReason::Removed,
+        TrashReason::Replaced => v1::TrashReason::Replaced,
     };
     v1::TrashEntry {
         file_id: id_bytes(id.as_bytes()),
@@ -280,13 +280,13 @@ mod tests {
     use dfs_common::{ClusterId, FileKind, SessionId, Uuid};
 
     use super::*;
-    use crate::fsm::{Batch, Op, Settings};
+    use crate::fsm::{CommandBatch, FsOp, ClusterSettings};
 
     const FIRST: FileId = FileId([1; 16]);
 
-    /// A state whose trash has one version of each file. The files are `/f`, which is also `/g`, and `/other`.
-    fn state() -> (State, InodeId) {
-        let mut state = State::default();
+    /// Returns a state whose trash has one version each of `/f` (hard-linked as `/g`) and `/other`.
+    fn state() -> (MetaState, InodeId) {
+        let mut state = MetaState::default();
         let session = SessionId(1);
         let mut seq = 0;
         let mut mutate = |op| {
@@ -298,7 +298,7 @@ mod tests {
                 op,
             }
         };
-        let file = |name: &str, file_id| Op::Mknod {
+        let file = |name: &str, file_id| FsOp::Mknod {
             parent: InodeId::ROOT,
             name: name.into(),
             kind: FileKind::File,
@@ -308,7 +308,7 @@ mod tests {
             rdev: 0,
             file_id,
         };
-        let unlink = |name: &str| Op::Unlink {
+        let unlink = |name: &str| FsOp::Unlink {
             parent: InodeId::ROOT,
             name: name.into(),
         };
@@ -316,7 +316,7 @@ mod tests {
         let commands = vec![
             Command::InitCluster {
                 cluster_id: ClusterId([1; 16]),
-                settings: Settings::default(),
+                settings: ClusterSettings::default(),
             },
             Command::SetTrashRetention { retention_ns: 1 },
             Command::OpenSession {
@@ -324,7 +324,7 @@ mod tests {
                 description: String::new(),
             },
             mutate(file("f", FIRST)),
-            mutate(Op::Link {
+            mutate(FsOp::Link {
                 ino,
                 parent: InodeId::ROOT,
                 name: "g".into(),
@@ -334,7 +334,7 @@ mod tests {
             mutate(unlink("g")),
             mutate(unlink("f")),
         ];
-        let outcomes = state.apply(&Batch {
+        let outcomes = state.apply(&CommandBatch {
             now_ns: 1,
             entropy: 0,
             commands,
@@ -347,7 +347,7 @@ mod tests {
     fn versions_are_found_by_their_inode() {
         let (state, ino) = state();
         let found = |ino: u64| {
-            let filter = Filter::new(Some(v1::TrashFilter {
+            let filter = TrashFilter::new(Some(v1::TrashFilter {
                 ino,
                 ..Default::default()
             }))

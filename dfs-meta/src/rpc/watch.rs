@@ -1,4 +1,4 @@
-//! Watching: tells a client which of the things that it caches were changed by others.
+//! `Watch`: long polling for cache invalidations.
 
 use std::time::Duration;
 
@@ -7,32 +7,31 @@ use dfs_common::SessionId;
 use dfs_proto::{status::RpcError, v1};
 use tokio::time::{Instant, sleep_until};
 
-use super::Service;
+use super::MetaService;
 use crate::{
-    fsm::Change,
+    fsm::Invalidation,
     raft::{ChangeBatch, FeedPosition},
 };
 
-/// Most changes in one answer: less than 1 MiB of names.
+/// Maximum number of changes per response, which keeps it below 1 MiB.
 const CHANGES_MAX: usize = 2048;
-/// Longest wait for a change.
+/// Maximum duration of a long poll.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// Shortest wait for further changes after the first one. So a busy cluster sends each client at most fifty answers per
-/// second, not one for every change.
-const GATHER_TIME_MIN: Duration = Duration::from_millis(20);
-/// Longest such wait. Clients ask for answers within 250 ms.
-const GATHER_TIME_MAX: Duration = Duration::from_millis(200);
-/// Most answers per second to all clients together, unless there are so many that [`GATHER_TIME_MAX`] applies. Fifty
-/// clients get fifty each.
-const ANSWERS_PER_S: u32 = 2500;
+/// Minimum batching delay after the first change. Limits a client to 50 responses per second.
+const BATCH_DELAY_MIN: Duration = Duration::from_millis(20);
+/// Maximum batching delay. Clients request a response within 250 ms.
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(200);
+/// Target rate of responses to all clients together. It is exceeded once [`BATCH_DELAY_MAX`]
+/// applies.
+const RESPONSES_PER_S: u32 = 2500;
 
-/// How long to wait for further changes after the first one if this many clients are watching.
-fn gather_time(watchers: usize) -> Duration {
+/// Returns the batching delay for this number of watching clients.
+fn batch_delay(watchers: usize) -> Duration {
     let watchers = u32::try_from(watchers).unwrap_or(u32::MAX);
-    (Duration::from_secs(1) * watchers / ANSWERS_PER_S).clamp(GATHER_TIME_MIN, GATHER_TIME_MAX)
+    (Duration::from_secs(1) * watchers / RESPONSES_PER_S).clamp(BATCH_DELAY_MIN, BATCH_DELAY_MAX)
 }
 
-impl Service {
+impl MetaService {
     pub(super) async fn handle_watch(
         &self,
         request: v1::WatchRequest,
@@ -48,33 +47,33 @@ impl Service {
         loop {
             newest.mark_unchanged();
             let as_of = begun.elapsed();
-            let news = self
+            let batch = self
                 .raft
                 .read_linearizable(|_| self.raft.changes_since(position, session, CHANGES_MAX))
                 .await?;
-            if news.is_reset || !news.changes.is_empty() || Instant::now() >= deadline {
-                return Ok(to_wire(news, as_of));
+            if batch.is_reset || !batch.changes.is_empty() || Instant::now() >= deadline {
+                return Ok(to_wire(batch, as_of));
             }
             tokio::select! {
-                // Not after the deadline: the client would drop what it has cached.
+                // Never past the deadline, or the client's cache lease would expire.
                 _ = newest.changed() => {
-                    sleep_until(deadline.min(Instant::now() + gather_time(self.raft.watchers()))).await;
+                    sleep_until(deadline.min(Instant::now() + batch_delay(self.raft.watchers()))).await;
                 }
-                // Read again, because only a leader may say that nothing has changed.
+                // Read again: only a current leader may assert that nothing has changed.
                 () = sleep_until(deadline) => {}
             }
         }
     }
 }
 
-fn to_wire(news: ChangeBatch, as_of: Duration) -> v1::WatchResponse {
+fn to_wire(batch: ChangeBatch, as_of: Duration) -> v1::WatchResponse {
     let ChangeBatch {
         position,
         is_reset,
         changes,
         is_complete,
-    } = news;
-    let mut answer = v1::WatchResponse {
+    } = batch;
+    let mut response = v1::WatchResponse {
         epoch: position.epoch,
         seq: position.number,
         reset: is_reset,
@@ -84,16 +83,16 @@ fn to_wire(news: ChangeBatch, as_of: Duration) -> v1::WatchResponse {
     };
     for change in changes {
         match change {
-            Change::Inode(ino) => answer.inodes.push(ino.0),
-            Change::Entry { parent, name } => {
-                answer.entries.push(v1::ChangedEntry {
+            Invalidation::Inode(ino) => response.inodes.push(ino.0),
+            Invalidation::Entry { parent, name } => {
+                response.entries.push(v1::ChangedEntry {
                     parent: parent.0,
                     name: Bytes::copy_from_slice(&name),
                 });
             }
         }
     }
-    answer
+    response
 }
 
 #[cfg(test)]
@@ -101,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_watchers_are_answered_less_often() {
+    fn batch_delay_grows_with_watchers() {
         for (watchers, ms) in [
             (0, 20),
             (50, 20),
@@ -111,7 +110,7 @@ mod tests {
             (usize::MAX, 200),
         ] {
             assert_eq!(
-                gather_time(watchers),
+                batch_delay(watchers),
                 Duration::from_millis(ms),
                 "{watchers} watchers"
             );

@@ -6,7 +6,7 @@
 use dfs_common::checksum::crc32c;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::fsm::decode_whole;
+use crate::fsm::decode_exact;
 
 /// The current format.
 const FORMAT: u8 = 2;
@@ -35,7 +35,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    Ok(decode_whole(payload(bytes)?)?)
+    Ok(decode_exact(payload(bytes)?)?)
 }
 
 /// Decodes the first value in a record, after checking the whole record.

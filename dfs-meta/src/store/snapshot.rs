@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::StoreError;
 use crate::{
-    fsm::{SnapshotError, State, decode_whole},
+    fsm::{SnapshotError, MetaState, decode_exact},
     raft::types::{LogId, SnapshotMeta},
 };
 
@@ -56,7 +56,7 @@ pub(crate) struct SnapshotFile {
     /// Whether the file is removed when this is dropped. Not set once the snapshot is installed.
     temporary: bool,
     /// The decoded contents, between [`SnapshotFile::read`] and [`SnapshotFile::take`].
-    contents: Option<Box<(SnapshotHeader, State)>>,
+    contents: Option<Box<(SnapshotHeader, MetaState)>>,
 }
 
 impl SnapshotFile {
@@ -78,7 +78,7 @@ impl SnapshotFile {
             .map_err(|error| io::Error::new(error.kind(), error.to_string()))
     }
 
-    fn load(&self) -> Result<(SnapshotHeader, State), StoreError> {
+    fn load(&self) -> Result<(SnapshotHeader, MetaState), StoreError> {
         load(&self.path, self.file().map_err(StoreError::io(&self.path))?)
     }
 
@@ -109,7 +109,7 @@ impl SnapshotFile {
     }
 
     /// Returns the contents, verifying and decoding the file if necessary.
-    pub(crate) fn take(&mut self) -> Result<(SnapshotHeader, State), StoreError> {
+    pub(crate) fn take(&mut self) -> Result<(SnapshotHeader, MetaState), StoreError> {
         self.contents
             .take()
             .map_or_else(|| self.load(), |contents| Ok(*contents))
@@ -175,7 +175,7 @@ impl SnapshotDir {
 
     /// Loads the newest valid snapshot. Corrupt files are logged and quarantined. Files that fail
     /// with an I/O error are skipped but left in place, because the error may be transient.
-    pub(crate) fn newest(&self) -> Result<Option<(SnapshotHeader, State)>, StoreError> {
+    pub(crate) fn newest(&self) -> Result<Option<(SnapshotHeader, MetaState)>, StoreError> {
         for path in self.list()? {
             let file = SnapshotFile::open(path.clone(), false).map_err(StoreError::io(&path));
             match file.and_then(|mut file| file.take()) {
@@ -245,7 +245,7 @@ impl SnapshotDir {
     pub(crate) fn write(
         &self,
         head: &SnapshotHeader,
-        state: &State,
+        state: &MetaState,
     ) -> Result<Option<SnapshotFile>, StoreError> {
         if !self.reclaim_space()? {
             return Ok(None);
@@ -450,7 +450,7 @@ impl Drop for IncomingSnapshot {
     }
 }
 
-fn write(path: &Path, head: &SnapshotHeader, state: &State) -> io::Result<()> {
+fn write(path: &Path, head: &SnapshotHeader, state: &MetaState) -> io::Result<()> {
     let mut file = ChecksumWriter::new(BufWriter::with_capacity(BUFFER_BYTES, File::create(path)?));
     let head = postcard::to_allocvec(head).map_err(io::Error::other)?;
     let head_bytes = u32::try_from(head.len()).map_err(io::Error::other)?;
@@ -464,10 +464,10 @@ fn write(path: &Path, head: &SnapshotHeader, state: &State) -> io::Result<()> {
         .sync_all()
 }
 
-fn load(path: &Path, file: &File) -> Result<(SnapshotHeader, State), StoreError> {
+fn load(path: &Path, file: &File) -> Result<(SnapshotHeader, MetaState), StoreError> {
     let (head, mut body) = open_checked(path, file)?;
     // The checksum is valid, so a decoding error means another version.
-    let state = State::read_snapshot(&mut body).map_err(|error| match error {
+    let state = MetaState::read_snapshot(&mut body).map_err(|error| match error {
         SnapshotError::Io(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
             StoreError::io(path)(error)
         }
@@ -523,7 +523,7 @@ fn read_header(body: &mut impl Read) -> io::Result<SnapshotHeader> {
     }
     let mut bytes = vec![0; length as usize];
     body.read_exact(&mut bytes)?;
-    decode_whole(&bytes).map_err(io::Error::other)
+    decode_exact(&bytes).map_err(io::Error::other)
 }
 
 /// Verifies the length and checksum. Returns the length without the trailer, or the kind of

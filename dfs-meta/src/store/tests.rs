@@ -15,7 +15,7 @@ use super::{
     journal::{self, Wal},
 };
 use crate::{
-    fsm::{Batch, Command, RULES},
+    fsm::{CommandBatch, Command, FEATURE_VERSION_MAX},
     raft::{
         state_machine::StateMachine,
         types::{Entry, LogId, StorageError, TypeConfig, Vote},
@@ -42,7 +42,7 @@ fn open(dir: &Path) -> (LogStore, StateMachine) {
 
 fn open_state_machine(dir: &Path, purged: Option<u64>) -> Result<StateMachine, StoreError> {
     let path = dir.join("snapshots");
-    StateMachine::open(Arc::new(SnapshotDir::open(&path)?), &path, purged, RULES)
+    StateMachine::open(Arc::new(SnapshotDir::open(&path)?), &path, purged, FEATURE_VERSION_MAX)
 }
 
 fn at(index: u64) -> LogId {
@@ -63,7 +63,7 @@ fn session(index: u64, bytes: usize) -> Entry {
         client_id: dfs_common::Uuid::random(),
         description,
     };
-    let batch = Batch {
+    let batch = CommandBatch {
         now_ns: i64::try_from(index).unwrap(),
         entropy: 0,
         commands: vec![command],

@@ -119,13 +119,13 @@ pub struct UpArgs {
     pub replication: Option<u32>,
     /// Heartbeat interval of the storage nodes
     #[arg(long, value_name = "TIME")]
-    pub heartbeat: Option<HumanDuration>,
+    pub heartbeat_interval: Option<HumanDuration>,
     /// Time without a heartbeat until a storage node is suspect
     #[arg(long, value_name = "TIME")]
-    pub suspect: Option<HumanDuration>,
+    pub suspect_timeout: Option<HumanDuration>,
     /// Time without a heartbeat until a storage node is dead
     #[arg(long, value_name = "TIME")]
-    pub dead: Option<HumanDuration>,
+    pub dead_timeout: Option<HumanDuration>,
     /// Capacity of each storage node
     #[arg(long, value_name = "SIZE")]
     pub capacity: Option<ByteSize>,

@@ -42,7 +42,7 @@ groups:
         annotations:
           summary: "{{ $value }} chunks lack copies, and repair hardly makes progress: see dfsctl repair status"
       - alert: DfsRepairHasNoRoom
-        expr: dfs_repair_no_room == 1
+        expr: dfs_repair_out_of_space == 1
         for: 10m
         labels:
           severity: ticket

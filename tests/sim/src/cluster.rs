@@ -245,11 +245,11 @@ fn meta_args(
         &quorum,
         "--chunk-size",
         "64K",
-        "--heartbeat",
+        "--heartbeat-interval",
         "1s",
-        "--suspect",
+        "--suspect-timeout",
         "3s",
-        "--dead",
+        "--dead-timeout",
         "8s",
         "--session-lease",
         "12s",
@@ -261,7 +261,7 @@ fn meta_args(
         "4s",
         "--snapshot-threshold",
         "150",
-        "--log-keep",
+        "--log-retain-entries",
         "50",
     ]
     .into_iter()
@@ -271,9 +271,9 @@ fn meta_args(
         let elections = [
             "--raft-heartbeat",
             "200ms",
-            "--election-min",
+            "--election-timeout-min",
             "800ms",
-            "--election-max",
+            "--election-timeout-max",
             "1600ms",
         ];
         args.extend(elections.map(OsString::from));
@@ -365,7 +365,7 @@ async fn meta_process(args: Vec<OsString>, defect: Option<Defect>, probe: Arc<Mu
     let mut config = dfs_meta::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
     config.log_file_size = LOG_FILE_SIZE;
     let started =
-        dfs_meta::server::Server::start_with(&config, tunables(config.control(), defect)).await;
+        dfs_meta::server::MetaServer::start_with(&config, tunables(config.control(), defect)).await;
     match started {
         Ok(mut server) => {
             probe.lock().raft = Some(server.raft());

@@ -8,7 +8,7 @@ use std::{
 };
 
 use dfs_common::{ChunkId, node::NodeState};
-use dfs_meta::fsm::{Node, State, check::check};
+use dfs_meta::fsm::{StorageNode, MetaState, check::check};
 use dfs_tests::history::{self, Object, Operation, Verdict};
 use parking_lot::Mutex;
 
@@ -170,7 +170,7 @@ pub fn directory(process: u32) -> PathBuf {
 
 /// All nodes except those whose disk was replaced. A node with a new disk is registered as a new node with the same
 /// name.
-fn current_nodes(state: &State) -> impl Iterator<Item = &Node> {
+fn current_nodes(state: &MetaState) -> impl Iterator<Item = &StorageNode> {
     state.nodes().filter(|node| {
         !state
             .nodes()
@@ -435,7 +435,7 @@ impl Run {
             }
             let doomed = current_nodes(state).find_map(|node| {
                 state
-                    .doomed(node.id)
+                    .pending_deletes(node.id)
                     .next()
                     .map(|(chunk, _)| (node.id, chunk))
             });
@@ -445,7 +445,7 @@ impl Run {
     }
 
     /// Compares the chunks on the disks with those recorded in the metadata.
-    fn disks_differ(&self, state: &State) -> Option<String> {
+    fn disks_differ(&self, state: &MetaState) -> Option<String> {
         let _bypass = Bypass::new();
         for at in self.cluster.with_role(Role::Storage) {
             let name = &self.cluster.processes[at].name;
@@ -474,14 +474,14 @@ impl Run {
     }
 
     fn replicas_differ(&self) -> Option<String> {
-        let mut first: Option<(String, u64, State)> = None;
+        let mut first: Option<(String, u64, MetaState)> = None;
         for at in self.cluster.with_role(Role::Meta) {
             let process = &self.cluster.processes[at];
             let Some(raft) = process.probe().raft.clone() else {
                 return Some(format!("{} is down", process.name));
             };
             let index = raft.status().applied_index;
-            let state = raft.read_local(State::clone);
+            let state = raft.read_local(MetaState::clone);
             match &first {
                 None => first = Some((process.name.clone(), index, state)),
                 Some((name, known, expected)) => {
@@ -510,7 +510,7 @@ impl Run {
             let Some(raft) = self.cluster.processes[at].probe().raft.clone() else {
                 continue;
             };
-            let state = raft.read_local(State::clone);
+            let state = raft.read_local(MetaState::clone);
             if let Err(faults) = check(&state) {
                 self.violations.push(format!(
                     "the state of {name} violates an invariant: {}",
@@ -520,7 +520,7 @@ impl Run {
             let mut snapshot = Vec::new();
             let restored = state
                 .write_snapshot(&mut snapshot)
-                .map(|()| State::read_snapshot(&mut snapshot.as_slice()));
+                .map(|()| MetaState::read_snapshot(&mut snapshot.as_slice()));
             if !matches!(&restored, Ok(Ok(restored)) if *restored == state) {
                 let how = restored.map(|read| read.map(drop));
                 self.violations.push(format!(

@@ -27,10 +27,10 @@ const SIZES: [usize; 2] = [9000, 200_000];
 fn builder() -> Builder {
     [
         ("--session-lease", "5s"),
-        ("--unknown-grace", "10s"),
+        ("--orphan-grace", "10s"),
         ("--gc-grace", "1s"),
         ("--trim-grace", "1s"),
-        ("--inventory-delay", "1s"),
+        ("--chunk-report-delay", "1s"),
         ("--trash-retention", "0s"),
     ]
     .into_iter()

@@ -377,8 +377,8 @@ fn status_shows_leader_and_chunks() -> Result<()> {
 fn in_flight_replica_does_not_degrade_health() -> Result<()> {
     let mut cluster = Cluster::builder()
         .faults()
-        .meta_flag("--suspect", "60s")
-        .meta_flag("--dead", "120s")
+        .meta_flag("--suspect-timeout", "60s")
+        .meta_flag("--dead-timeout", "120s")
         .start()?;
     let mount = cluster.mount()?;
     let mut written = 0;

@@ -180,7 +180,7 @@ fn externally_deleted_chunks_are_detected_and_repaired() -> Result<()> {
     {
         files::sh(removal, &[&cluster.data_dir(NODE)])?;
         wait::until("the loss is noticed", || {
-            events(&cluster, "copies-lost").is_ok_and(|lost| lost.len() > round)
+            events(&cluster, "replicas-lost").is_ok_and(|lost| lost.len() > round)
         })?;
         cluster.wait_healthy()?;
         cluster.dfsctl_ok(&["fsck", "--verify"])?;
@@ -486,8 +486,8 @@ const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
 fn tolerant_cluster() -> Builder {
     let builder = Cluster::builder().faults().expect_log("disk");
     builder
-        .meta_flag("--suspect", "60s")
-        .meta_flag("--dead", "120s")
+        .meta_flag("--suspect-timeout", "60s")
+        .meta_flag("--dead-timeout", "120s")
 }
 
 /// Whether the leader knows that each node has lost a replica, according to its log from byte

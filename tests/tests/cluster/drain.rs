@@ -157,10 +157,10 @@ fn node_drains_under_load_and_cannot_rejoin_after_removal() -> Result<()> {
     let builder = Cluster::builder()
         .storages(5)
         .faults()
-        .expect_log("was removed from the cluster for good");
+        .expect_log("was removed from the cluster and cannot rejoin");
     let builder = builder
-        .meta_flag("--suspect", "5s")
-        .meta_flag("--dead", "8s");
+        .meta_flag("--suspect-timeout", "5s")
+        .meta_flag("--dead-timeout", "8s");
     let mut cluster = builder.meta_flag("--trash-retention", "0s").start()?;
     let mut mount = cluster.mount()?;
     store(&mount, 12)?;
@@ -270,7 +270,7 @@ fn a_removed_file_that_is_open_outlives_its_nodes() -> Result<()> {
     let builder = Cluster::builder()
         .storages(6)
         .faults()
-        .expect_log("was removed from the cluster for good");
+        .expect_log("was removed from the cluster and cannot rejoin");
     let builder = builder
         .meta_flag("--trash-retention", "0s")
         .meta_flag("--gc-grace", "1s");
@@ -319,8 +319,8 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
         .faults()
         .meta_flag("--trim-grace", "1s");
     let mut cluster = builder
-        .meta_flag("--suspect", "5s")
-        .meta_flag("--dead", "8s")
+        .meta_flag("--suspect-timeout", "5s")
+        .meta_flag("--dead-timeout", "8s")
         .start()?;
     let mount = cluster.mount()?;
     store(&mount, 18)?;
@@ -383,10 +383,10 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
 fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
     let builder = Cluster::builder()
         .faults()
-        .expect_log("was removed from the cluster for good");
+        .expect_log("was removed from the cluster and cannot rejoin");
     let mut cluster = builder
-        .meta_flag("--suspect", "5s")
-        .meta_flag("--dead", "8s")
+        .meta_flag("--suspect-timeout", "5s")
+        .meta_flag("--dead-timeout", "8s")
         .start()?;
     let mount = cluster.mount()?;
     store(&mount, 3)?;
@@ -417,7 +417,7 @@ fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
         ensure!(
             rejected(cluster, &["node", "drain", name])?
                 .stderr
-                .contains("is dead: there is nothing to copy")
+                .contains("is dead and cannot be drained")
         );
         Ok(())
     };
@@ -454,12 +454,12 @@ fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
     kill(&mut cluster, "storage-2")?;
     let output = rejected(&cluster, &["node", "remove", "storage-1"])?;
     ensure!(
-        output.stderr.contains("the only other copies of 6 chunks"),
+        output.stderr.contains("the only other replicas of 6 chunks"),
         "{output:?}"
     );
     let words = cluster.dfsctl_ok(&["node", "remove", "storage-1", "--force"])?;
     ensure!(
-        words.contains("removed although it holds the only other copies of 6 chunks"),
+        words.contains("removed although it holds the only other replicas of 6 chunks"),
         "{words}"
     );
     let lost = dry_run(&cluster, "remove", "storage-3")?;
@@ -539,8 +539,8 @@ fn maintenance_defers_repair_until_it_expires() -> Result<()> {
     let builder = Cluster::builder()
         .storages(4)
         .faults()
-        .meta_flag("--suspect", "5s")
-        .meta_flag("--dead", "8s");
+        .meta_flag("--suspect-timeout", "5s")
+        .meta_flag("--dead-timeout", "8s");
     let mut cluster = builder.start()?;
     let mut mount = cluster.mount()?;
     store(&mount, 9)?;
@@ -624,7 +624,7 @@ fn maintenance_defers_repair_until_it_expires() -> Result<()> {
         .filter_map(|event| event["fields"]["reason"].as_str())
         .collect();
     ensure!(
-        reasons == ["an administrator ended it", "its time is over"],
+        reasons == ["an administrator ended it", "the maintenance window expired"],
         "{reasons:?}"
     );
     cluster.start("storage-1")?;
@@ -645,7 +645,7 @@ fn rebalance_fills_new_node() -> Result<()> {
         .storages(4)
         .faults()
         .meta_flag("--trim-grace", "1s");
-    let builder = builder.meta_flag("--inventory-delay", "1s");
+    let builder = builder.meta_flag("--chunk-report-delay", "1s");
     let mut cluster = builder.meta_flag("--trash-retention", "0s").describe()?;
     for name in [
         "meta-1",

@@ -249,8 +249,8 @@ fn without_a_write_quorum_a_write_fails_in_time() -> Result<()> {
 fn close_fails_when_replicas_are_unreachable() -> Result<()> {
     // A node that is suspect when a chunk is placed gets no replica.
     let mut cluster = Cluster::builder()
-        .meta_flag("--suspect", "5s")
-        .meta_flag("--dead", "8s")
+        .meta_flag("--suspect-timeout", "5s")
+        .meta_flag("--dead-timeout", "8s")
         .faults()
         .start()?;
     let mount = cluster.mount_with("timeout=5s")?;

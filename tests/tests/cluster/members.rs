@@ -279,8 +279,8 @@ fn leader_transfer_needs_no_election_timeout() -> Result<()> {
     let mut cluster = Cluster::builder()
         .metas(3)
         .meta_flag("--raft-heartbeat", "1s")
-        .meta_flag("--election-min", "8s")
-        .meta_flag("--election-max", "10s")
+        .meta_flag("--election-timeout-min", "8s")
+        .meta_flag("--election-timeout-max", "10s")
         .start()?;
     let mount = cluster.mount()?;
     files::write(&mount.join("a"), b"a")?;

@@ -20,7 +20,7 @@ use serde_json::Value;
 struct MetricsPage {
     /// Metric names as written in a query; histograms without their suffixes.
     names: BTreeSet<String>,
-    /// Values by name and labels, as in `dfs_chunks{live_copies="3"}`.
+    /// Values by name and labels, as in `dfs_chunks{live_replicas="3"}`.
     values: BTreeMap<String, f64>,
 }
 
@@ -114,14 +114,14 @@ fn agree(page: &MetricsPage, status: &Value) -> Result<()> {
         .zip(status["replicas"].as_array().context("copies")?)
     {
         same(
-            &format!("dfs_chunks{{live_copies=\"{live}\"}}"),
+            &format!("dfs_chunks{{live_replicas=\"{live}\"}}"),
             &class["chunks"],
         )?;
     }
     same("dfs_inodes", &status["inodes"])?;
     same("dfs_sessions", &status["sessions"])?;
     same(
-        "dfs_repair_lacking_copies",
+        "dfs_repair_missing_replicas",
         &status["repair"]["missing_replicas"],
     )?;
     for node in status["nodes"].as_array().context("nodes")? {

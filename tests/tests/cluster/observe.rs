@@ -133,8 +133,8 @@ fn until_held(cluster: &Cluster, what: &str, is_expected: impl Fn(&Value) -> boo
 fn removed_file_shows_as_garbage_then_pending_delete() -> Result<()> {
     let builder = Cluster::builder()
         .faults()
-        .meta_flag("--suspect", "60s")
-        .meta_flag("--dead", "120s");
+        .meta_flag("--suspect-timeout", "60s")
+        .meta_flag("--dead-timeout", "120s");
     // A new leader deletes nothing for a third of the lease.
     let builder = builder
         .meta_flag("--session-lease", "12s")
@@ -182,8 +182,8 @@ fn removed_file_shows_as_garbage_then_pending_delete() -> Result<()> {
 fn orphans_of_killed_writer_show_in_status() -> Result<()> {
     let builder = Cluster::builder()
         .faults()
-        .meta_flag("--suspect", "60s")
-        .meta_flag("--dead", "120s");
+        .meta_flag("--suspect-timeout", "60s")
+        .meta_flag("--dead-timeout", "120s");
     // With a smaller quorum, late replicas are recorded at once.
     let mut cluster = builder.meta_flag("--write-quorum", "3").start()?;
     let mut mount = cluster.mount()?;
@@ -279,7 +279,7 @@ fn fsck_probes_disks_and_triggers_repair() -> Result<()> {
             .is_ok_and(|output| output.code == 0)
     })?;
     let corrupt = wait::until_some("it is in the log", || {
-        events(&cluster, "copy-corrupt").ok()?.pop()
+        events(&cluster, "replica-corrupt").ok()?.pop()
     })?;
     ensure!(
         corrupt["fields"]["node"] == "storage-3" && corrupt["severity"] == "warning",
@@ -400,7 +400,7 @@ fn fsck_finds_nothing_when_a_node_came_back_with_an_empty_disk() -> Result<()> {
 fn fsck_reports_unreachable_nodes_and_never_hangs() -> Result<()> {
     // The replicas of a dead node would be missing.
     let mut cluster = Cluster::builder()
-        .meta_flag("--dead", "60s")
+        .meta_flag("--dead-timeout", "60s")
         .faults()
         .start()?;
     upload(&cluster, "/f", 1, 3 * CHUNK)?;

@@ -124,8 +124,8 @@ fn an_emptied_disk_is_noticed_when_its_node_starts() -> Result<()> {
     // Timeouts so long that this test cannot depend on the failure detector.
     let builder = Cluster::builder().storages(4).faults();
     let mut cluster = builder
-        .meta_flag("--suspect", "60s")
-        .meta_flag("--dead", "120s")
+        .meta_flag("--suspect-timeout", "60s")
+        .meta_flag("--dead-timeout", "120s")
         .start()?;
     let mount = cluster.mount()?;
     let stored = store(&mount, 4, 20)?;

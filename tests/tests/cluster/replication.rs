@@ -18,8 +18,8 @@ fn replication_factor_can_be_raised_and_lowered() -> Result<()> {
         .meta_flag("--replication", "1")
         .meta_flag("--trim-grace", "1s");
     let mut cluster = builder
-        .meta_flag("--suspect", "5s")
-        .meta_flag("--dead", "8s")
+        .meta_flag("--suspect-timeout", "5s")
+        .meta_flag("--dead-timeout", "8s")
         .faults()
         .describe()?;
     cluster.start("meta-1")?;

@@ -14,9 +14,9 @@ const CHUNK: usize = 64 << 10;
 fn builder() -> Builder {
     [
         ("--session-lease", "5s"),
-        ("--unknown-grace", "10s"),
+        ("--orphan-grace", "10s"),
         ("--gc-grace", "1s"),
-        ("--inventory-delay", "1s"),
+        ("--chunk-report-delay", "1s"),
         ("--chunk-size", "64K"),
     ]
     .into_iter()

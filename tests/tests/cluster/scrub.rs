@@ -152,7 +152,7 @@ fn bit_flips_are_found_and_repaired_during_reads() -> Result<()>
     // The events are written once a second.
     wait::until("the events name them all", || {
         let named = |event: &Value| Some(event["fields"]["chunk"].as_str()?.to_owned());
-        let response = events(&cluster, "copy-quarantined").unwrap_or_default();
+        let response = events(&cluster, "replica-quarantined").unwrap_or_default();
         response.iter().filter_map(named).collect::<BTreeSet<_>>() == all
     })?;
     wait::until("the passes are reported", || {

@@ -28,10 +28,10 @@ fn wrong_values_end_with_code_2_and_name_the_option() -> Result<()> {
         "127.0.0.1:4001",
     ];
     for (program, base, flag, value) in [
-        ("dfs-meta", meta, "--heartbeat", "soon"),
+        ("dfs-meta", meta, "--heartbeat-interval", "soon"),
         ("dfs-meta", meta, "--chunk-size", "4Q"),
         ("dfs-meta", meta, "--replication", "many"),
-        ("dfs-meta", meta, "--suspect", "10"),
+        ("dfs-meta", meta, "--suspect-timeout", "10"),
         ("dfs-meta", meta, "--listen", "nonsense"),
         ("dfs-meta", meta, "--no-such-option", "1"),
         ("dfs-storage", storage, "--capacity", "lots"),
@@ -63,7 +63,7 @@ fn contradictory_settings_are_rejected() -> Result<()> {
             &["--replication", "2", "--write-quorum", "3"][..],
             "write-quorum",
         ),
-        (&["--suspect", "30s", "--dead", "10s"][..], "dead"),
+        (&["--suspect-timeout", "30s", "--dead-timeout", "10s"][..], "dead"),
         (&["--name", "meta-7"][..], "peers"),
     ] {
         // For a repeated option, either the last value counts or the error names the option. Both are refusals.

@@ -291,7 +291,7 @@ fn full_cluster_evicts_oldest_trash() -> Result<()> {
     }
     let left = listed(&cluster, &[])?;
     ensure!(!left.is_empty() && left.len() < 6, "{left:?}");
-    ensure!(event(&cluster, "trash-freed-early")?["severity"] == "warning");
+    ensure!(event(&cluster, "trash-evicted")?["severity"] == "warning");
     trash(&cluster, 0, &["restore", "/f"])?;
     ensure!(
         fs::read(mount.join("f"))? == files::noise(5, 6 * CHUNK),

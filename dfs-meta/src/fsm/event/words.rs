@@ -1,8 +1,8 @@
-//! Texts for facts, and how facts are combined.
+//! Severity, text and merging of events.
 
 use dfs_common::{NodeId, node::NodeState, units::format_utc};
 
-use super::{super::state::State, Fact, Severity};
+use super::{super::state::MetaState, EventKind, Severity};
 
 /// Formats a number of bytes.
 fn size(bytes: u64) -> String {
@@ -21,10 +21,9 @@ fn size(bytes: u64) -> String {
 }
 
 fn counted(count: u64, noun: &str) -> String {
-    match (count, noun.strip_suffix("copy")) {
-        (1, _) => format!("1 {noun}"),
-        (n, Some(which)) => format!("{n} {which}copies"),
-        (n, None) => format!("{n} {noun}s"),
+    match count {
+        1 => format!("1 {noun}"),
+        n => format!("{n} {noun}s"),
     }
 }
 
@@ -33,18 +32,18 @@ fn span(from_ns: i64, to_ns: i64) -> String {
     format!("{:.1} s", to_ns.saturating_sub(from_ns).max(0) as f64 / 1e9)
 }
 
-/// How many chunks have one live copy or none; empty if none do.
+/// How many chunks have one live replica or none; empty if none do.
 fn danger(endangered: u64, missing: u64) -> String {
     let figures = [
-        (missing, "without a live copy"),
-        (endangered, "with one live copy left"),
+        (missing, "without a live replica"),
+        (endangered, "with one live replica"),
     ];
     let told = figures.into_iter().filter(|(chunks, _)| *chunks > 0);
     told.map(|(chunks, what)| format!(", {} {what}", counted(chunks, "chunk")))
         .collect()
 }
 
-impl Fact {
+impl EventKind {
     /// Severity of the fact.
     #[must_use]
     pub fn severity(&self) -> Severity {
@@ -57,7 +56,7 @@ impl Fact {
                 | NodeState::Maintenance
                 | NodeState::Decommissioned => Severity::Info,
             },
-            Self::CopiesCounted {
+            Self::ReplicasReclassified {
                 endangered,
                 missing,
             } => match (*endangered, *missing) {
@@ -65,7 +64,7 @@ impl Fact {
                 (_, 0) => Severity::Warning,
                 (_, _) => Severity::Error,
             },
-            Self::CopyCorrupt { last, .. } => {
+            Self::ReplicaCorrupt { last, .. } => {
                 if *last {
                     Severity::Error
                 } else {
@@ -79,7 +78,7 @@ impl Fact {
                     Severity::Info
                 }
             }
-            Self::ScrubPass { bad, .. } => {
+            Self::ScrubPass { corrupt: bad, .. } => {
                 if *bad > 0 {
                     Severity::Warning
                 } else {
@@ -89,17 +88,17 @@ impl Fact {
             Self::DiskFailed { .. } => Severity::Error,
             Self::NodeWiped { .. }
             | Self::NodeFlapping { .. }
-            | Self::CopyQuarantined { .. }
-            | Self::CopiesLost { .. }
+            | Self::ReplicaQuarantined { .. }
+            | Self::ReplicasLost { .. }
             | Self::RepairFailed { .. }
-            | Self::TrashFreedEarly { .. }
+            | Self::TrashEvicted { .. }
             | Self::SpaceLow { .. }
             | Self::EventsDropped { .. } => Severity::Warning,
-            Self::ClusterMade { .. }
+            Self::ClusterCreated { .. }
             | Self::NodeRegistered { .. }
             | Self::DiskReturned { .. }
-            | Self::CopiesEvicted { .. }
-            | Self::CopiesTrimmed { .. }
+            | Self::ReplicasEvicted { .. }
+            | Self::ReplicasTrimmed { .. }
             | Self::RepairProgress { .. }
             | Self::RepairDone { .. }
             | Self::SettingChanged { .. }
@@ -117,7 +116,7 @@ impl Fact {
             | Self::LeaderChanged { .. }
             | Self::MemberAdded { .. }
             | Self::MemberRemoved { .. }
-            | Self::BackupMade { .. }
+            | Self::BackupCreated { .. }
             | Self::BackupRestored { .. }
             | Self::SpaceRecovered { .. } => Severity::Info,
         }
@@ -125,16 +124,16 @@ impl Fact {
 
     /// The fact as text, with the names that nodes have in `state`.
     #[must_use]
-    pub fn text(&self, state: &State) -> String {
+    pub fn text(&self, state: &MetaState) -> String {
         let name = |node: &NodeId| {
             state
                 .node(*node)
                 .map_or_else(|| format!("storage node {node}"), |node| node.name.clone())
         };
-        let copies = |n: &u64| counted(*n, "copy");
+        let copies = |n: &u64| counted(*n, "replica");
         let chunks = |n: &u64| counted(*n, "chunk");
         match self {
-            Self::ClusterMade {
+            Self::ClusterCreated {
                 replication,
                 write_quorum,
                 chunk_size,
@@ -154,30 +153,30 @@ impl Fact {
                 node,
                 from,
                 to,
-                copies: held,
+                replicas: held,
                 endangered,
                 missing,
             } => {
                 let recorded = format!(
-                    "{} is {to} (was {from}); {} recorded on it",
+                    "{} is {to} (was {from}); it has {}",
                     name(node),
                     copies(held)
                 );
                 recorded + &danger(*endangered, *missing)
             }
-            Self::CopiesCounted {
+            Self::ReplicasReclassified {
                 endangered: 0,
                 missing: 0,
-            } => "all copies are counted: no chunk is endangered or missing".to_owned(),
-            Self::CopiesCounted {
+            } => "replicas reclassified: no chunk is endangered or missing".to_owned(),
+            Self::ReplicasReclassified {
                 endangered,
                 missing,
             } => {
-                format!("all copies are counted{}", danger(*endangered, *missing))
+                format!("replicas reclassified{}", danger(*endangered, *missing))
             }
-            Self::NodeWiped { node, copies: lost } => {
+            Self::NodeWiped { node, replicas: lost } => {
                 format!(
-                    "{} came back with an empty data directory; {} lost",
+                    "{} rejoined with an empty data directory; {} lost",
                     name(node),
                     copies(lost)
                 )
@@ -186,70 +185,70 @@ impl Fact {
                 node,
                 disk,
                 reason,
-                copies: lost,
+                replicas: lost,
             } => {
                 format!(
-                    "disk {disk} of {} failed: {reason}; {} recorded on it",
+                    "volume {disk} of {} failed: {reason}; it had {}",
                     name(node),
                     copies(lost)
                 )
             }
             Self::DiskReturned { node, disk } => {
-                format!("disk {disk} of {} is in service", name(node))
+                format!("volume {disk} of {} is in service", name(node))
             }
             Self::NodeFlapping { node, times } => {
-                format!("{} came and went {times} times recently", name(node))
+                format!("{} is flapping: it failed and returned {times} times recently", name(node))
             }
-            Self::CopyCorrupt {
+            Self::ReplicaCorrupt {
                 chunk,
                 node,
                 reason,
                 last,
             } => {
                 let what = if *last {
-                    "kept, as no other live copy is known"
+                    "it is kept because no other live replica is known"
                 } else {
                     "it will be replaced"
                 };
                 let node = name(node);
                 // Nodes start their error messages with their own name.
                 let reason = reason.strip_prefix(&format!("{node}: ")).unwrap_or(reason);
-                format!("bad copy of chunk {chunk} on {node}: {reason}; {what}")
+                format!("corrupt replica of chunk {chunk} on {node}: {reason}; {what}")
             }
-            Self::CopyQuarantined { chunk, node, disk } => {
+            Self::ReplicaQuarantined { chunk, node, disk } => {
                 let place = if disk.is_empty() {
                     name(node)
                 } else {
                     format!("{} ({disk})", name(node))
                 };
-                format!("bad copy of chunk {chunk} moved to quarantine on {place}")
+                format!("corrupt replica of chunk {chunk} quarantined on {place}")
             }
-            Self::CopiesLost {
+            Self::ReplicasLost {
                 node,
-                copies: lost,
+                replicas: lost,
                 reason,
             } => {
                 format!(
-                    "{} no longer has {} recorded on it: {reason}",
+                    "{} lost {}: {reason}",
                     name(node),
                     copies(lost)
                 )
             }
-            Self::CopiesEvicted {
+            Self::ReplicasEvicted {
                 node,
-                copies: gone,
+                replicas: gone,
                 reason,
             } => {
                 format!("deleting {} on {}: {reason}", copies(gone), name(node))
             }
-            Self::CopiesTrimmed {
+            Self::ReplicasTrimmed {
                 node,
-                copies: gone,
+                replicas: gone,
                 bytes,
             } => {
                 format!(
                     "deleting {} ({}) on {}",
-                    counted(*gone, "surplus copy"),
+                    counted(*gone, "excess replica"),
                     size(*bytes),
                     name(node)
                 )
@@ -262,14 +261,14 @@ impl Fact {
                 to_ns,
             } => {
                 let danger = if *live == 1 {
-                    "one live copy".to_owned()
+                    "one live replica".to_owned()
                 } else {
-                    format!("{live} live copies")
+                    format!("{live} live replicas")
                 };
                 let done = chunks(done);
                 let bytes = size(*bytes);
                 let span = span(*from_ns, *to_ns);
-                format!("copied {done} that had {danger} ({bytes} in {span})")
+                format!("repaired {done} that had {danger} ({bytes} in {span})")
             }
             Self::RepairFailed {
                 chunk,
@@ -281,12 +280,12 @@ impl Fact {
                 let more = match failures.saturating_sub(1) {
                     0 => String::new(),
                     more => format!(
-                        "; {} like it, also of other chunks",
-                        counted(more, "more failure")
+                        " (and {})",
+                        counted(more, "similar failure")
                     ),
                 };
                 format!(
-                    "copying chunk {chunk} from {} to {} failed: {reason}{more}",
+                    "cannot replicate chunk {chunk} from {} to {}: {reason}{more}",
                     name(source),
                     name(target)
                 )
@@ -298,7 +297,7 @@ impl Fact {
                 to_ns,
             } => {
                 format!(
-                    "repair finished: {} copied ({}) in {}",
+                    "repair finished: {} repaired ({}) in {}",
                     chunks(done),
                     size(*bytes),
                     span(*from_ns, *to_ns)
@@ -313,7 +312,7 @@ impl Fact {
                 bytes,
             } => {
                 format!(
-                    "{} is being drained: {} ({}) to copy elsewhere",
+                    "{} is draining: {} ({}) to move",
                     name(node),
                     chunks(left),
                     size(*bytes)
@@ -321,7 +320,7 @@ impl Fact {
             }
             Self::DrainCancelled { node, chunks: left } => {
                 format!(
-                    "{} is in service again; {} not yet copied elsewhere",
+                    "{} is back in service; {} not moved",
                     name(node),
                     chunks(left)
                 )
@@ -333,7 +332,7 @@ impl Fact {
             } => {
                 let all = format!("{}, {}", chunks(moved), size(*bytes));
                 format!(
-                    "{} is drained: every chunk on it has enough copies elsewhere ({all})",
+                    "{} is drained: all its chunks are fully replicated elsewhere ({all})",
                     name(node)
                 )
             }
@@ -372,7 +371,7 @@ impl Fact {
                 )
             }
             Self::RebalanceStarted {} => {
-                "rebalance started: filling the nodes evenly and spreading copies".to_owned()
+                "rebalance started".to_owned()
             }
             Self::RebalanceStopped {
                 chunks: moved,
@@ -390,7 +389,7 @@ impl Fact {
                 bytes,
             } => {
                 format!(
-                    "rebalance finished: {} moved ({}), nodes are even, copies spread",
+                    "rebalance finished: {} moved ({})",
                     chunks(moved),
                     size(*bytes)
                 )
@@ -400,7 +399,7 @@ impl Fact {
                 disk,
                 chunks: seen,
                 bytes,
-                bad,
+                corrupt: bad,
                 took_s,
             } => {
                 let place = if disk.is_empty() {
@@ -409,7 +408,7 @@ impl Fact {
                     format!("{} ({disk})", name(node))
                 };
                 format!(
-                    "scrub of {place}: {} ({}) verified in {took_s} s, {bad} bad",
+                    "scrub of {place}: {} ({}) verified in {took_s} s, {bad} corrupt",
                     chunks(seen),
                     size(*bytes)
                 )
@@ -424,14 +423,14 @@ impl Fact {
             Self::TrashRestored { name, bytes } => {
                 format!("{name} was restored from the trash ({})", size(*bytes))
             }
-            Self::TrashFreedEarly {
+            Self::TrashEvicted {
                 versions,
                 bytes,
                 reason,
             } => {
                 let freed = counted(*versions, "version");
                 format!(
-                    "deleted {freed} ({}) from the trash early: {reason}",
+                    "evicted {freed} ({}) from the trash early: {reason}",
                     size(*bytes)
                 )
             }
@@ -454,7 +453,7 @@ impl Fact {
             } => {
                 format!("metadata node {name} ({raft_id}) at {address} was removed")
             }
-            Self::BackupMade { index, bytes } => {
+            Self::BackupCreated { index, bytes } => {
                 format!(
                     "metadata backed up as of log entry {index} ({})",
                     size(*bytes)
@@ -481,7 +480,7 @@ impl Fact {
                 capacity_bytes,
             } => {
                 format!(
-                    "{} has room again: {} of {} used",
+                    "{} is no longer nearly full: {} of {} used",
                     name(node),
                     size(*used_bytes),
                     size(*capacity_bytes)
@@ -489,7 +488,7 @@ impl Fact {
             }
             Self::EventsDropped { events } => {
                 format!(
-                    "{} dropped: the log could not record them fast enough",
+                    "{} dropped because the event rate was too high",
                     counted(*events, "more event")
                 )
             }
@@ -500,7 +499,7 @@ impl Fact {
     ///
     /// # Errors
     /// Returns the later fact if it cannot be merged.
-    pub fn absorb(&mut self, later: Self) -> Result<(), Self> {
+    pub fn merge(&mut self, later: Self) -> Result<(), Self> {
         match (self, later) {
             (
                 Self::RepairProgress {
@@ -557,26 +556,26 @@ impl Fact {
                 Ok(())
             }
             (
-                Self::CopiesLost {
+                Self::ReplicasLost {
                     node,
-                    copies,
+                    replicas: copies,
                     reason,
                 },
-                Self::CopiesLost {
+                Self::ReplicasLost {
                     node: same,
-                    copies: more,
+                    replicas: more,
                     reason: why,
                 },
             )
             | (
-                Self::CopiesEvicted {
+                Self::ReplicasEvicted {
                     node,
-                    copies,
+                    replicas: copies,
                     reason,
                 },
-                Self::CopiesEvicted {
+                Self::ReplicasEvicted {
                     node: same,
-                    copies: more,
+                    replicas: more,
                     reason: why,
                 },
             ) if (*node, &*reason) == (same, &why) => {
@@ -584,14 +583,14 @@ impl Fact {
                 Ok(())
             }
             (
-                Self::CopiesTrimmed {
+                Self::ReplicasTrimmed {
                     node,
-                    copies,
+                    replicas: copies,
                     bytes,
                 },
-                Self::CopiesTrimmed {
+                Self::ReplicasTrimmed {
                     node: same,
-                    copies: more,
+                    replicas: more,
                     bytes: more_bytes,
                 },
             ) if *node == same => {
@@ -611,12 +610,12 @@ impl Fact {
                 Ok(())
             }
             (
-                Self::TrashFreedEarly {
+                Self::TrashEvicted {
                     versions,
                     bytes,
                     reason,
                 },
-                Self::TrashFreedEarly {
+                Self::TrashEvicted {
                     versions: more,
                     bytes: more_bytes,
                     reason: why,
@@ -636,19 +635,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_of_one_danger_adds_up_and_of_two_does_not() {
-        let done = |live, to_ns| Fact::RepairProgress {
+    fn repair_progress_merges_only_for_equal_live_count() {
+        let done = |live, to_ns| EventKind::RepairProgress {
             live,
             chunks: 1,
             bytes: 10,
             from_ns: 5,
             to_ns,
         };
-        let mut fact = done(1, 6);
-        assert_eq!(fact.absorb(done(1, 9)), Ok(()));
+        let mut kind = done(1, 6);
+        assert_eq!(kind.merge(done(1, 9)), Ok(()));
         assert_eq!(
-            fact,
-            Fact::RepairProgress {
+            kind,
+            EventKind::RepairProgress {
                 live: 1,
                 chunks: 2,
                 bytes: 20,
@@ -656,18 +655,18 @@ mod tests {
                 to_ns: 9
             }
         );
-        assert_eq!(fact.absorb(done(2, 10)), Err(done(2, 10)));
+        assert_eq!(kind.merge(done(2, 10)), Err(done(2, 10)));
     }
 
     #[test]
-    fn words_name_nodes_and_count() {
-        let state = State::default();
-        let text = Fact::CopiesTrimmed {
+    fn text_names_node_and_count() {
+        let state = MetaState::default();
+        let text = EventKind::ReplicasTrimmed {
             node: NodeId(3),
-            copies: 1,
+            replicas: 1,
             bytes: 4 << 20,
         }
         .text(&state);
-        assert_eq!(text, "deleting 1 surplus copy (4.0 MiB) on storage node 3");
+        assert_eq!(text, "deleting 1 excess replica (4.0 MiB) on storage node 3");
     }
 }

@@ -1,4 +1,4 @@
-//! Reads a snapshot. Everything in it is checked, because it may come from another machine.
+//! Snapshot loading. The input may come from another machine, so every record is validated.
 
 use std::{io::Read, sync::Arc};
 
@@ -11,31 +11,31 @@ use smallvec::SmallVec;
 
 use super::{
     super::{
-        command::{RULES, decode_whole},
+        command::{FEATURE_VERSION_MAX, decode_exact},
         event::EventLog,
-        name::Name,
+        name::EntryName,
         record::{
-            Body, Chunk, Inode, Node, Pending, Reserved, Session, Shared, Unpublished, Version,
+            InodeKind, ChunkRecord, Inode, StorageNode, WriteLease, ReservedName, SessionRecord, Shared, UncommittedInode, FileVersion,
         },
-        recount::Recount,
-        slots::{Listed, Page, Slots},
-        state::State,
+        recount::Reclassification,
+        slots::{RefCountedBlock, MapBlock, ChunkMap},
+        state::MetaState,
         version::VersionState,
     },
-    FORMAT, RECORD_MAX, Record, SnapshotError,
+    FORMAT, RECORD_MAX, SnapshotRecord, SnapshotError,
 };
 
 /// No state comes to such ids of pages.
-const PAGE_IDS_MAX: u64 = 1 << 63;
+const BLOCK_ID_MAX: u64 = 1 << 63;
 
 /// A version whose slots are still being read.
 struct OpenVersion {
     id: FileId,
     freed_ns: Option<i64>,
-    version: Version,
+    version: FileVersion,
     /// Its slots, if they are listed one by one.
     chunks: SmallVec<[ChunkId; 1]>,
-    pages: Vec<Shared<Page>>,
+    pages: Vec<Shared<MapBlock>>,
 }
 
 /// Records of one kind that are waiting to be inserted into their map.
@@ -79,21 +79,21 @@ impl<T> Default for Run<T> {
 #[derive(Default)]
 struct Runs {
     inodes: Run<(InodeId, Shared<Inode>)>,
-    dentries: Run<(InodeId, Name, InodeId)>,
-    chunks: Run<(ChunkId, Chunk)>,
-    versions: Run<(FileId, Version)>,
+    dentries: Run<(InodeId, EntryName, InodeId)>,
+    chunks: Run<(ChunkId, ChunkRecord)>,
+    versions: Run<(FileId, FileVersion)>,
 }
 
-struct Input {
-    state: State,
+struct SnapshotLoader {
+    state: MetaState,
     runs: Runs,
     /// The version that is being read. Its slots follow directly.
     open: Option<OpenVersion>,
 }
 
 /// Reading.
-impl State {
-    /// Reads what [`State::write_snapshot`] wrote, and nothing after it. Makes many small reads, so `source` should be
+impl MetaState {
+    /// Reads what [`MetaState::write_snapshot`] wrote, and nothing after it. Makes many small reads, so `source` should be
     /// buffered.
     ///
     /// # Errors
@@ -110,7 +110,7 @@ impl State {
         if found != FORMAT {
             return Err(SnapshotError::Format { found });
         }
-        let mut input = Input {
+        let mut input = SnapshotLoader {
             state: self,
             runs: Runs::default(),
             open: None,
@@ -124,63 +124,63 @@ impl State {
             }
             buffer.resize(length, 0);
             source.read_exact(&mut buffer)?;
-            let record = decode_whole(&buffer)
+            let record = decode_exact(&buffer)
                 .map_err(|source| SnapshotError::Malformed { index, source })?;
             let fault = |what| SnapshotError::Inconsistent { index, what };
             match record {
-                Record::Header { .. } if index != 0 => return Err(fault("a second header")),
-                Record::Rules(_) if index != 1 => {
+                SnapshotRecord::Header { .. } if index != 0 => return Err(fault("duplicate header")),
+                SnapshotRecord::FeatureVersion(_) if index != 1 => {
                     return Err(fault("the rules are not behind the header"));
                 }
-                Record::Rules(found) if found > RULES => {
-                    return Err(SnapshotError::Rules { found });
+                SnapshotRecord::FeatureVersion(found) if found > FEATURE_VERSION_MAX => {
+                    return Err(SnapshotError::FeatureVersion { found });
                 }
-                Record::End { records } if records != index => {
+                SnapshotRecord::End { records } if records != index => {
                     return Err(fault("records are missing"));
                 }
-                Record::End { .. } => return input.finish().map_err(fault),
-                record if index == 0 && !matches!(record, Record::Header { .. }) => {
-                    return Err(fault("no header"));
+                SnapshotRecord::End { .. } => return input.finish().map_err(fault),
+                record if index == 0 && !matches!(record, SnapshotRecord::Header { .. }) => {
+                    return Err(fault("missing header"));
                 }
                 record => input.take(record).map_err(fault)?,
             }
         }
         Err(SnapshotError::Inconsistent {
             index: u64::MAX,
-            what: "no end",
+            what: "missing end record",
         })
     }
 }
 
-impl State {
+impl MetaState {
     /// Counts slots whose chunks have been read.
-    fn list_chunks(&mut self, chunks: &[ChunkId], version_state: VersionState) -> Taken {
+    fn list_chunks(&mut self, chunks: &[ChunkId], version_state: VersionState) -> LoadResult {
         for chunk in chunks.iter().filter(|chunk| !chunk.is_zero()) {
             let record = self
                 .chunks
                 .get_mut(chunk)
-                .ok_or("a slot whose chunk is not there")?;
+                .ok_or("a slot references an unknown chunk")?;
             *record.slots_mut(version_state) += 1;
         }
         Ok(())
     }
 }
 
-type Taken = Result<(), &'static str>;
+type LoadResult = Result<(), &'static str>;
 
-fn ensure(holds: bool, what: &'static str) -> Taken {
+fn ensure(holds: bool, what: &'static str) -> LoadResult {
     if holds { Ok(()) } else { Err(what) }
 }
 
-impl Input {
-    fn take(&mut self, record: Record) -> Taken {
-        if !matches!(record, Record::Slots { .. } | Record::Pages { .. }) {
+impl SnapshotLoader {
+    fn take(&mut self, record: SnapshotRecord) -> LoadResult {
+        if !matches!(record, SnapshotRecord::Slots { .. } | SnapshotRecord::Blocks { .. }) {
             self.close_version()?;
         }
-        self.put_in(Some(&record))?;
+        self.flush_runs(Some(&record))?;
         let state = &mut self.state;
         match record {
-            Record::Header {
+            SnapshotRecord::Header {
                 cluster_id,
                 settings,
                 next_ino,
@@ -188,8 +188,8 @@ impl Input {
                 next_node,
                 trash_retention_ns,
             } => {
-                ensure(settings.chunk_size > 0, "chunks of no bytes")?;
-                ensure(trash_retention_ns >= 0, "trash kept for a negative time")?;
+                ensure(settings.chunk_size > 0, "the chunk size is zero")?;
+                ensure(trash_retention_ns >= 0, "the trash retention is negative")?;
                 state.trash_retention_ns = trash_retention_ns;
                 state.cluster_id = cluster_id;
                 state.settings = settings;
@@ -198,8 +198,8 @@ impl Input {
                 state.next_node = next_node;
                 Ok(())
             }
-            Record::Node(node) => self.take_node(Arc::unwrap_or_clone(node)),
-            Record::Session {
+            SnapshotRecord::Node(node) => self.take_node(Arc::unwrap_or_clone(node)),
+            SnapshotRecord::Session {
                 id,
                 client_id,
                 description,
@@ -208,9 +208,9 @@ impl Input {
             } => {
                 ensure(
                     id.0 < state.next_session,
-                    "a session of a number not given yet",
+                    "session id was never assigned",
                 )?;
-                let session = Session {
+                let session = SessionRecord {
                     id,
                     client_id,
                     description,
@@ -221,10 +221,10 @@ impl Input {
                 state.sessions.insert(id, Arc::new(session));
                 ensure(
                     state.sessions_by_client.insert(client_id, id).is_none(),
-                    "two sessions of one client",
+                    "two sessions have the same client id",
                 )
             }
-            Record::Outcome {
+            SnapshotRecord::Outcome {
                 session,
                 seq,
                 outcome,
@@ -232,56 +232,56 @@ impl Input {
                 let session = state
                     .sessions
                     .get_mut(&session)
-                    .ok_or("an outcome without its session")?;
+                    .ok_or("cached result for an unknown session")?;
                 Arc::make_mut(session).outcomes.insert(seq, outcome);
                 Ok(())
             }
-            Record::Inode { ino, inode } => {
-                ensure(ino.0 < state.next_ino, "an inode of a number not given yet")?;
+            SnapshotRecord::Inode { ino, inode } => {
+                ensure(ino.0 < state.next_ino, "inode number was never assigned")?;
                 self.runs.inodes.0.push((ino, inode));
                 Ok(())
             }
-            Record::Dentry { parent, name, ino } => {
+            SnapshotRecord::Dentry { parent, name, ino } => {
                 ensure(
                     state.directory(parent).is_ok(),
-                    "an entry of something that is no directory",
+                    "the parent of a dentry is not a directory",
                 )?;
                 ensure(
                     state.inodes.contains_key(&ino),
-                    "an entry without its inode",
+                    "a dentry references an unknown inode",
                 )?;
                 self.runs.dentries.0.push((parent, name, ino));
                 Ok(())
             }
-            Record::Unpublished { ino, session } => {
+            SnapshotRecord::Uncommitted { ino, session } => {
                 ensure(
                     state.inodes.contains_key(&ino),
-                    "an unpublished inode that is not there",
+                    "unknown uncommitted inode",
                 )?;
                 ensure(
                     state.sessions.contains_key(&session),
-                    "an unpublished inode without its session",
+                    "uncommitted inode of an unknown session",
                 )?;
-                state.unpublished.insert(
+                state.uncommitted.insert(
                     ino,
-                    Unpublished {
+                    UncommittedInode {
                         session,
                         names: Vec::new(),
                     },
                 );
                 Ok(())
             }
-            Record::Reserved {
+            SnapshotRecord::Reserved {
                 ino,
                 parent,
                 name,
                 replaces,
             } => {
                 let unpublished = state
-                    .unpublished
+                    .uncommitted
                     .get_mut(&ino)
-                    .ok_or("a reservation without its inode")?;
-                unpublished.names.push(Reserved {
+                    .ok_or("reservation for an unknown inode")?;
+                unpublished.names.push(ReservedName {
                     parent,
                     name: name.clone(),
                     replaces,
@@ -289,30 +289,30 @@ impl Input {
                 let key = (parent, name, unpublished.session);
                 ensure(
                     state.reservations.insert(key, ino).is_none(),
-                    "a reservation twice",
+                    "duplicate reservation",
                 )
             }
-            Record::Chunk {
+            SnapshotRecord::Chunk {
                 id,
                 length,
                 sha256,
                 replicas,
             } => self.take_chunk(id, length, sha256, replicas),
-            Record::Version {
+            SnapshotRecord::Version {
                 id,
                 ino,
                 size,
                 chunk_size,
-                published_s,
+                committed_s: published_s,
                 freed_ns,
             } => {
-                ensure(chunk_size > 0, "a version of no chunk size")?;
-                let version = Version {
+                ensure(chunk_size > 0, "a version has chunk size zero")?;
+                let version = FileVersion {
                     ino,
                     size,
                     chunk_size,
-                    published_s,
-                    chunks: Slots::few(&[]),
+                    committed_s: published_s,
+                    chunks: ChunkMap::few(&[]),
                 };
                 self.open = Some(OpenVersion {
                     id,
@@ -323,186 +323,186 @@ impl Input {
                 });
                 Ok(())
             }
-            Record::Slots { id, chunks } => {
+            SnapshotRecord::Slots { id, chunks } => {
                 let open = self
                     .open
                     .as_mut()
                     .filter(|open| open.id == id)
-                    .ok_or("slots without their version")?;
+                    .ok_or("slots outside a version")?;
                 open.chunks.extend(chunks);
-                ensure(open.pages.is_empty(), "slots of a version that has pages")
+                ensure(open.pages.is_empty(), "a version has both slots and blocks")
             }
-            Record::Page { id, chunks } => {
+            SnapshotRecord::Block { id, chunks } => {
                 ensure(
-                    (1..=state.page_slots).contains(&chunks.len()),
-                    "a page of an impossible length",
+                    (1..=state.block_slots).contains(&chunks.len()),
+                    "invalid chunk map block length",
                 )?;
-                ensure(id < PAGE_IDS_MAX, "a page of an impossible number")?;
-                let page = Listed::new(Shared::new(Page {
+                ensure(id < BLOCK_ID_MAX, "invalid chunk map block id")?;
+                let page = RefCountedBlock::new(Shared::new(MapBlock {
                     id,
                     chunks: chunks.into(),
                 }));
-                ensure(state.pages.insert(id, page).is_none(), "a page twice")
+                ensure(state.blocks.insert(id, page).is_none(), "duplicate chunk map block")
             }
-            Record::Pages { id, pages } => {
+            SnapshotRecord::Blocks { id, pages } => {
                 let open = self
                     .open
                     .as_mut()
                     .filter(|open| open.id == id)
-                    .ok_or("pages without their version")?;
+                    .ok_or("blocks outside a version")?;
                 for page in pages {
                     open.pages.push(Shared::clone(
                         &state
-                            .pages
+                            .blocks
                             .get(&page)
-                            .ok_or("a page that is not there")?
-                            .page,
+                            .ok_or("unknown chunk map block")?
+                            .block,
                     ));
                 }
-                ensure(open.chunks.is_empty(), "pages of a version that has slots")
+                ensure(open.chunks.is_empty(), "a version has both blocks and slots")
             }
-            Record::Pending {
+            SnapshotRecord::WriteLease {
                 id,
                 session,
                 ino,
                 chunk_size,
-                publications,
+                commits: publications,
                 opened_ns,
             } => {
                 ensure(
                     state.sessions.contains_key(&session),
-                    "a pending version without its session",
+                    "write lease of an unknown session",
                 )?;
                 ensure(
-                    state.current_version(ino).is_some() || state.unpublished.contains_key(&ino),
-                    "written: no file",
+                    state.current_version(ino).is_some() || state.uncommitted.contains_key(&ino),
+                    "write lease on an inode that is not a file",
                 )?;
-                let pending = Pending {
+                let pending = WriteLease {
                     session,
                     ino,
                     chunk_size,
-                    publications,
+                    commits: publications,
                     opened_ns,
-                    held: OrdSet::new(),
+                    staged: OrdSet::new(),
                 };
                 ensure(
-                    chunk_size > 0 && state.pending.insert(id, pending).is_none(),
-                    "a pending version twice",
+                    chunk_size > 0 && state.write_leases.insert(id, pending).is_none(),
+                    "duplicate or invalid write lease",
                 )?;
-                state.pending_by_ino.insert((ino, id));
-                state.pending_by_session.insert((session, id));
+                state.leases_by_ino.insert((ino, id));
+                state.leases_by_session.insert((session, id));
                 Ok(())
             }
-            Record::Held { id, chunks } => self.take_held(id, &chunks),
-            Record::Doomed { node, chunks } => {
+            SnapshotRecord::Staged { id, chunks } => self.take_staged(id, &chunks),
+            SnapshotRecord::PendingDeletes { node, chunks } => {
                 ensure(
                     state.nodes.contains_key(&node),
-                    "doomed copies without their node",
+                    "pending deletes on an unknown node",
                 )?;
                 chunks
                     .into_iter()
-                    .for_each(|(chunk, length)| state.add_doomed(node, chunk, length));
+                    .for_each(|(chunk, length)| state.add_pending_delete(node, chunk, length));
                 Ok(())
             }
-            Record::Admin { node, admin } => {
+            SnapshotRecord::Admin { node, admin } => {
                 let node = state
                     .nodes
                     .get_mut(&node)
-                    .ok_or("an admin state without its node")?;
+                    .ok_or("admin state of an unknown node")?;
                 Arc::make_mut(node).admin = admin;
                 ensure(
                     state.chunks.is_empty() && self.runs.chunks.0.is_empty(),
-                    "an admin state behind the chunks",
+                    "admin state after the chunk records",
                 )
             }
-            Record::Recount { node, ranges } => {
+            SnapshotRecord::Reclassification { node, ranges } => {
                 ensure(
                     state.nodes.contains_key(&node),
-                    "a recount without its node",
+                    "reclassification of an unknown node",
                 )?;
-                state.recounts.insert(
+                state.reclassifications.insert(
                     node,
-                    Recount::new(ranges).ok_or("a recount of malformed ranges")?,
+                    Reclassification::new(ranges).ok_or("invalid reclassification ranges")?,
                 );
                 ensure(
                     state.chunks.is_empty() && self.runs.chunks.0.is_empty(),
-                    "a recount behind the chunks",
+                    "reclassification after the chunk records",
                 )
             }
-            Record::Wanted { ranges } => {
-                state.rewanted = Some(Recount::new(ranges).ok_or("a recount of malformed ranges")?);
+            SnapshotRecord::ReplicationChange { ranges } => {
+                state.replication_change = Some(Reclassification::new(ranges).ok_or("invalid reclassification ranges")?);
                 Ok(())
             }
-            Record::EarlierQuorum(earlier) => {
+            SnapshotRecord::EarlierQuorum(earlier) => {
                 state.earlier_quorum = Some(earlier);
                 Ok(())
             }
-            Record::Rules(rules) => {
-                state.rules = rules;
+            SnapshotRecord::FeatureVersion(rules) => {
+                state.feature_version = rules;
                 ensure(rules > 1, "the first rules, which are not written")
             }
-            Record::Rebalance(rebalance) => {
+            SnapshotRecord::Rebalance(rebalance) => {
                 state.rebalance = rebalance;
                 Ok(())
             }
-            Record::RepairLimits(limits) => {
+            SnapshotRecord::RepairLimits(limits) => {
                 state.repair_limits = limits;
                 Ok(())
             }
-            Record::Events { last } => {
-                state.events = EventLog::behind(last);
+            SnapshotRecord::Events { last } => {
+                state.events = EventLog::starting_after(last);
                 Ok(())
             }
-            Record::Event(event) => state.events.restore(event),
-            Record::Restored(restored) => {
+            SnapshotRecord::Event(event) => state.events.restore(event),
+            SnapshotRecord::Restored(restored) => {
                 state.restored = Some(restored);
                 Ok(())
             }
-            Record::Backup { at_s } => {
+            SnapshotRecord::Backup { at_s } => {
                 state.backup_s = Some(at_s);
                 Ok(())
             }
-            Record::Leap { to_ns, by_ns } => ensure(
-                by_ns > 0 && state.leaps.insert(to_ns, by_ns).is_none(),
-                "an impossible leap of time",
+            SnapshotRecord::ClockJump { to_ns, by_ns } => ensure(
+                by_ns > 0 && state.clock_jumps.insert(to_ns, by_ns).is_none(),
+                "invalid clock jump",
             ),
-            Record::End { .. } => Ok(()),
-            Record::Trashed { id, entry } => {
+            SnapshotRecord::End { .. } => Ok(()),
+            SnapshotRecord::Trashed { id, entry } => {
                 ensure(
                     !state.trash.contains_key(&id),
-                    "an entry of the trash twice",
+                    "duplicate trash entry",
                 )?;
                 state.enter_trash(id, entry);
                 Ok(())
             }
-            Record::Orphan { ino, origin } => {
+            SnapshotRecord::UnlinkedOpen { ino, origin } => {
                 ensure(
                     state.inodes.contains_key(&ino),
-                    "a file without names that is not there",
+                    "unknown unlinked inode",
                 )?;
                 ensure(
-                    state.orphans.insert(ino, origin).is_none(),
-                    "a file without names twice",
+                    state.unlinked_open.insert(ino, origin).is_none(),
+                    "duplicate unlinked inode",
                 )
             }
         }
     }
 
-    fn take_node(&mut self, mut node: Node) -> Taken {
+    fn take_node(&mut self, mut node: StorageNode) -> LoadResult {
         let state = &mut self.state;
         ensure(
             node.id.0 < state.next_node,
-            "a node of a number not given yet",
+            "node id was never assigned",
         )?;
         ensure(
             state.nodes_by_uuid.insert(node.uuid, node.id).is_none(),
-            "two nodes of one uuid",
+            "two nodes have the same uuid",
         )?;
         node.chunk_count = 0;
         node.chunk_bytes = 0;
         ensure(
             state.nodes.insert(node.id, Arc::new(node)).is_none(),
-            "a node twice",
+            "duplicate node",
         )
     }
 
@@ -512,56 +512,56 @@ impl Input {
         length: u32,
         sha256: [u8; 32],
         replicas: Replicas,
-    ) -> Taken {
+    ) -> LoadResult {
         let state = &mut self.state;
-        ensure(replicas.is_sorted_by(|a, b| a < b), "replicas in disorder")?;
+        ensure(replicas.is_sorted_by(|a, b| a < b), "replicas are not sorted")?;
         let shares = replicas
             .iter()
-            .map(|node| state.nodes.get(node).map(|_| state.share_of(*node, id)));
+            .map(|node| state.nodes.get(node).map(|_| state.replica_class_of(*node, id)));
         let shares = shares
             .collect::<Option<Vec<_>>>()
-            .ok_or("a copy without its node")?;
+            .ok_or("replica on an unknown node")?;
         replicas
             .iter()
             .for_each(|node| state.count_on_node(*node, length, true));
         let replicas = replicas.into_vec().into();
-        let mut chunk = Chunk {
+        let mut chunk = ChunkRecord {
             length,
             sha256,
             replicas,
             live: 0,
-            leaving: 0,
-            published: 0,
+            draining: 0,
+            current: 0,
             trashed: 0,
             garbage: 0,
-            held: 0,
+            staged: 0,
         };
         shares
             .into_iter()
-            .for_each(|share| chunk.count_copy(share, true));
+            .for_each(|class| chunk.count_replica(class, true));
         self.runs.chunks.0.push((id, chunk));
         Ok(())
     }
 
-    fn take_held(&mut self, id: FileId, chunks: &[ChunkId]) -> Taken {
+    fn take_staged(&mut self, id: FileId, chunks: &[ChunkId]) -> LoadResult {
         let pending = self
             .state
-            .pending
+            .write_leases
             .get_mut(&id)
-            .ok_or("held chunks without their pending version")?;
+            .ok_or("staged chunks of an unknown write lease")?;
         for chunk in chunks {
             let record = self
                 .state
                 .chunks
                 .get_mut(chunk)
-                .ok_or("a held chunk that is not there")?;
-            ensure(pending.held.insert(*chunk).is_none(), "a held chunk twice")?;
-            record.held += 1;
+                .ok_or("unknown staged chunk")?;
+            ensure(pending.staged.insert(*chunk).is_none(), "duplicate staged chunk")?;
+            record.staged += 1;
         }
         Ok(())
     }
 
-    fn close_version(&mut self) -> Taken {
+    fn close_version(&mut self) -> LoadResult {
         let Some(OpenVersion {
             id,
             freed_ns,
@@ -577,24 +577,24 @@ impl Input {
             (None, false) => VersionState::Current,
             (None, true) => VersionState::Trashed,
             (Some(_), false) => VersionState::Garbage,
-            (Some(_), true) => return Err("a version in the trash that is garbage"),
+            (Some(_), true) => return Err("a version is both trash and garbage"),
         };
         version.chunks = match pages.is_empty() {
             // Before there were pages, large versions were written like small ones.
-            true => state.new_slots(chunks.iter(), None),
+            true => state.new_chunk_map(chunks.iter(), None),
             false => {
-                Slots::paged(pages, state.page_slots).ok_or("pages that do not fit together")?
+                ChunkMap::from_blocks(pages, state.block_slots).ok_or("invalid sequence of chunk map blocks")?
             }
         };
         let count = version.chunks.len() as u64;
         ensure(
             count == chunk_count(version.size, version.chunk_size),
-            "slots do not fit a size",
+            "the slot count does not match the file size",
         )?;
-        match version.chunks.pages() {
+        match version.chunks.blocks() {
             [] => state.list_chunks(&chunks, version_state)?,
             pages => pages.iter().for_each(|page| {
-                state.count_page(page, None, Some(version_state));
+                state.count_block(page, None, Some(version_state));
             }),
         }
         if let Some(freed_ns) = freed_ns {
@@ -606,21 +606,21 @@ impl Input {
     }
 
     /// Inserts those runs into their maps that are long enough, or that `next` does not continue.
-    fn put_in(&mut self, next: Option<&Record>) -> Taken {
+    fn flush_runs(&mut self, next: Option<&SnapshotRecord>) -> LoadResult {
         let state = &mut self.state;
         for (ino, inode) in self
             .runs
             .inodes
-            .take(!matches!(next, Some(Record::Inode { .. })))
+            .take(!matches!(next, Some(SnapshotRecord::Inode { .. })))
         {
-            ensure(state.inodes.insert(ino, inode).is_none(), "an inode twice")?;
+            ensure(state.inodes.insert(ino, inode).is_none(), "duplicate inode")?;
         }
         for (parent, name, ino) in self
             .runs
             .dentries
-            .take(!matches!(next, Some(Record::Dentry { .. })))
+            .take(!matches!(next, Some(SnapshotRecord::Dentry { .. })))
         {
-            ensure(state.published(parent, &name).is_none(), "an entry twice")?;
+            ensure(state.committed(parent, &name).is_none(), "duplicate dentry")?;
             state.insert_dentry(parent, name, ino);
         }
         // Not needed: when a snapshot is installed, clients are told to drop everything they have cached.
@@ -628,67 +628,67 @@ impl Input {
         for (id, chunk) in self
             .runs
             .chunks
-            .take(!matches!(next, Some(Record::Chunk { .. })))
+            .take(!matches!(next, Some(SnapshotRecord::Chunk { .. })))
         {
             chunk
                 .replicas
                 .iter()
-                .for_each(|node| state.index_copy(*node, id));
-            ensure(state.chunks.insert(id, chunk).is_none(), "a chunk twice")?;
+                .for_each(|node| state.index_replica(*node, id));
+            ensure(state.chunks.insert(id, chunk).is_none(), "duplicate chunk")?;
         }
         let is_version = matches!(
             next,
-            Some(Record::Version { .. } | Record::Slots { .. } | Record::Pages { .. })
+            Some(SnapshotRecord::Version { .. } | SnapshotRecord::Slots { .. } | SnapshotRecord::Blocks { .. })
         );
         for (id, version) in self.runs.versions.take(!is_version) {
             ensure(
                 state.versions.insert(id, Shared::new(version)).is_none(),
-                "a version twice",
+                "duplicate version",
             )?;
         }
         Ok(())
     }
 
-    fn finish(mut self) -> Result<State, &'static str> {
+    fn finish(mut self) -> Result<MetaState, &'static str> {
         self.close_version()?;
-        self.put_in(None)?;
+        self.flush_runs(None)?;
         let mut state = self.state;
-        for listed in state.pages.clone().values() {
+        for listed in state.blocks.clone().values() {
             state.list_chunks(
-                &listed.page.chunks,
-                listed.version_state().ok_or("a page without versions")?,
+                &listed.block.chunks,
+                listed.version_state().ok_or("unreferenced chunk map block")?,
             )?;
         }
-        ensure(state.directory(InodeId::ROOT).is_ok(), "no root")?;
+        ensure(state.directory(InodeId::ROOT).is_ok(), "missing root directory")?;
         ensure(
             state.chunks.values().all(|chunk| chunk.refs() > 0),
-            "a chunk without references",
+            "unreferenced chunk",
         )?;
         let mut current = 0;
         for inode in state.inodes.values() {
-            match inode.body {
-                Body::File { version: Some(id) } => {
+            match inode.kind {
+                InodeKind::File { version: Some(id) } => {
                     let is_there = state.versions.contains_key(&id)
                         && !state.garbage.contains_key(&id)
                         && !state.trash.contains_key(&id);
-                    ensure(is_there, "a file without its version")?;
+                    ensure(is_there, "a file references an unknown version")?;
                     current += 1;
                 }
-                Body::Directory { parent, .. } => {
+                InodeKind::Directory { parent, .. } => {
                     ensure(
                         state.directory(parent).is_ok(),
-                        "a directory without its parent",
+                        "a directory has an unknown parent",
                     )?;
                 }
-                Body::File { version: None } | Body::Symlink { .. } | Body::Special { .. } => {}
+                InodeKind::File { version: None } | InodeKind::Symlink { .. } | InodeKind::Special { .. } => {}
             }
         }
         let others = state.garbage.len() + state.trash.len();
         ensure(
             current + others == state.versions.len(),
-            "a version that nothing names",
+            "unreferenced version",
         )?;
-        state.recount_chunks();
+        state.rebuild_chunk_stats();
         Ok(state)
     }
 }

@@ -6,239 +6,239 @@ use dfs_common::{
 };
 
 use super::{
-    super::{Action, Admin, Command, Fact, Figure, Rebalance, RebalanceChange, State},
+    super::{AdminAction, AdminState, Command, EventKind, ChunkTotals, RebalanceState, RebalanceChange, MetaState},
     lab::*,
     nodes::register,
 };
 
 const MINUTE_NS: i64 = 60_000_000_000;
 
-/// The reason given by the refusal.
-fn refused(lab: &mut Lab, node: u32, action: Action) -> String {
-    let refusal = lab.administer(node, action).expect_err("refused");
-    assert_eq!(refusal.code, ErrorCode::NotPermitted);
-    refusal.message
+/// The reason given by the error.
+fn refused(fixture: &mut Fixture, node: u32, action: AdminAction) -> String {
+    let error = fixture.administer(node, action).expect_err("refused");
+    assert_eq!(error.code, ErrorCode::NotPermitted);
+    error.message
 }
 
-fn kinds(lab: &Lab) -> Vec<&'static str> {
-    lab.state
+fn kinds(fixture: &Fixture) -> Vec<&'static str> {
+    fixture.state
         .events_after(0)
-        .map(|event| event.fact.kind())
+        .map(|event| event.kind.name())
         .collect()
 }
 
-/// Adds a copy of chunk `n` on another node.
-fn copy(lab: &mut Lab, n: u8, node: u32) {
-    lab.must(Command::ReplicasAdded {
+/// Adds a replica of chunk `n` on another node.
+fn copy(fixture: &mut Fixture, n: u8, node: u32) {
+    fixture.must(Command::ReplicasAdded {
         replicas: vec![(chunk_id(n), NodeId(node))],
     });
 }
 
 #[test]
-fn copies_on_a_draining_node_keep_chunks_alive_and_are_wanted_elsewhere() {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1, 2]);
-    lab.administer(1, Action::Drain).expect("may be drained");
+fn draining_replicas_are_live_but_need_replacement() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1, 2]);
+    fixture.administer(1, AdminAction::Drain).expect("may be drained");
     assert_eq!(
-        (lab.node(1).state(), lab.node(1).admin),
-        (NodeState::Draining, Admin::Draining)
+        (fixture.node(1).state(), fixture.node(1).admin),
+        (NodeState::Draining, AdminState::Draining)
     );
-    let figures = lab.state.counters();
+    let figures = fixture.state.counters();
     assert_eq!(
         (figures.full, figures.moving, figures.under_replicated),
         (2, 2, 0),
         "nothing is in danger"
     );
     assert_eq!(
-        (figures.lacking_copies, figures.lacking_bytes),
+        (figures.missing_replicas, figures.missing_bytes),
         (2, 200),
         "and two copies are to be made"
     );
     assert_eq!(
-        lab.state.rests(NodeId(1)),
-        Figure {
+        fixture.state.drain_remaining(NodeId(1)),
+        ChunkTotals {
             chunks: 2,
             bytes: 200
         }
     );
     assert_eq!(
-        lab.administer(1, Action::FinishDrain)
+        fixture.administer(1, AdminAction::FinishDrain)
             .expect_err("not yet")
             .code,
         ErrorCode::NodeStateConflict
     );
-    copy(&mut lab, 1, 4);
-    assert_eq!(lab.state.rests(NodeId(1)).chunks, 1);
-    copy(&mut lab, 2, 4);
-    let figures = lab.state.counters();
+    copy(&mut fixture, 1, 4);
+    assert_eq!(fixture.state.drain_remaining(NodeId(1)).chunks, 1);
+    copy(&mut fixture, 2, 4);
+    let figures = fixture.state.counters();
     assert_eq!(
         (
             figures.moving,
-            figures.lacking_copies,
+            figures.missing_replicas,
             figures.over_replicated
         ),
         (0, 0, 0)
     );
-    lab.administer(1, Action::FinishDrain).expect("it is done");
-    assert_eq!(lab.node(1).admin, Admin::Drained);
-    assert!(kinds(&lab).ends_with(&["drain-started", "drain-done"]));
+    fixture.administer(1, AdminAction::FinishDrain).expect("it is done");
+    assert_eq!(fixture.node(1).admin, AdminState::Drained);
+    assert!(kinds(&fixture).ends_with(&["drain-started", "drain-done"]));
 }
 
 #[test]
-fn the_last_copies_on_draining_nodes_are_at_risk_and_not_lost() {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1]);
-    lab.administer(1, Action::Drain).expect("may be drained");
-    lab.set_health(2, NodeLiveness::Dead);
-    lab.set_health(3, NodeLiveness::Dead);
-    let figures = lab.state.counters();
+fn last_replicas_on_draining_nodes_are_at_risk() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1]);
+    fixture.administer(1, AdminAction::Drain).expect("may be drained");
+    fixture.set_health(2, NodeLiveness::Dead);
+    fixture.set_health(3, NodeLiveness::Dead);
+    let figures = fixture.state.counters();
     assert_eq!(
-        (figures.missing, figures.endangered, figures.lacking_copies),
+        (figures.missing, figures.endangered, figures.missing_replicas),
         (0, 1, 3)
     );
-    assert_eq!(lab.state.risks().by_node[&NodeId(1)].lost.chunks, 1);
+    assert_eq!(fixture.state.scan_risks().by_node[&NodeId(1)].lost.chunks, 1);
     assert_eq!(
-        lab.state.under_replicated(None).next(),
+        fixture.state.under_replicated(None).next(),
         Some((1, chunk_id(1))),
         "before all others"
     );
-    lab.set_health(1, NodeLiveness::Dead);
+    fixture.set_health(1, NodeLiveness::Dead);
     assert_eq!(
         (
-            lab.state.counters().missing,
-            lab.state.rests(NodeId(1)).chunks
+            fixture.state.counters().missing,
+            fixture.state.drain_remaining(NodeId(1)).chunks
         ),
         (1, 0)
     );
-    assert_eq!(lab.node(1).state(), NodeState::Dead);
+    assert_eq!(fixture.node(1).state(), NodeState::Dead);
     assert!(
-        lab.administer(1, Action::FinishDrain).is_err(),
+        fixture.administer(1, AdminAction::FinishDrain).is_err(),
         "what it alone has is not elsewhere"
     );
     assert!(
-        refused(&mut lab, 1, Action::Remove { lose: false })
-            .contains("1 chunks of which no other node that answers has a copy")
+        refused(&mut fixture, 1, AdminAction::Remove { force: false })
+            .contains("1 chunks that have no replica on another responsive node")
     );
-    lab.must(lab.register(1));
+    fixture.must(fixture.register(1));
     assert_eq!(
-        (lab.node(1).state(), lab.state.counters().endangered),
+        (fixture.node(1).state(), fixture.state.counters().endangered),
         (NodeState::Draining, 1),
         "still to be emptied"
     );
 }
 
 #[test]
-fn undrained_copies_count_again() {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1, 2]);
-    lab.administer(1, Action::Drain).expect("may be drained");
-    lab.administer(1, Action::Drain)
+fn undrain_restores_replica_counts() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1, 2]);
+    fixture.administer(1, AdminAction::Drain).expect("may be drained");
+    fixture.administer(1, AdminAction::Drain)
         .expect("once more changes nothing");
-    copy(&mut lab, 1, 4);
-    lab.administer(1, Action::Undrain).expect("may come back");
-    let figures = lab.state.counters();
+    copy(&mut fixture, 1, 4);
+    fixture.administer(1, AdminAction::Undrain).expect("may come back");
+    let figures = fixture.state.counters();
     assert_eq!(
         (
             figures.moving,
-            figures.lacking_copies,
+            figures.missing_replicas,
             figures.over_replicated
         ),
         (0, 0, 1)
     );
-    assert_eq!(lab.state.surplus_bytes(9), 100);
-    copy(&mut lab, 2, 4);
+    assert_eq!(fixture.state.excess_bytes(9), 100);
+    copy(&mut fixture, 2, 4);
     assert_eq!(
-        (lab.state.surplus_bytes(9), lab.state.surplus_bytes(1)),
+        (fixture.state.excess_bytes(9), fixture.state.excess_bytes(1)),
         (200, 200),
         "one tells about the other"
     );
-    let undrained = lab
+    let undrained = fixture
         .state
         .events_after(0)
         .last()
-        .map(|event| event.fact.clone());
+        .map(|event| event.kind.clone());
     assert_eq!(
         undrained,
-        Some(Fact::DrainCancelled {
+        Some(EventKind::DrainCancelled {
             node: NodeId(1),
             chunks: 1
         })
     );
-    lab.set_health(2, NodeLiveness::Dead);
+    fixture.set_health(2, NodeLiveness::Dead);
     assert!(
-        refused(&mut lab, 2, Action::Drain).contains("is dead: there is nothing to copy from it")
+        refused(&mut fixture, 2, AdminAction::Drain).contains("is dead and cannot be drained")
     );
 }
 
 #[test]
-fn a_node_goes_when_nothing_rests_on_it_and_never_comes_back() {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1]);
-    lab.publish(s, ROOT, "g", &[2]);
-    lab.ok(s, unlink(ROOT, "g"));
-    lab.release();
-    assert_eq!(lab.doomed(1), [2]);
+fn drained_node_can_be_removed_and_cannot_rejoin() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1]);
+    fixture.publish(s, ROOT, "g", &[2]);
+    fixture.ok(s, unlink(ROOT, "g"));
+    fixture.release();
+    assert_eq!(fixture.doomed(1), [2]);
     assert!(
-        refused(&mut lab, 1, Action::Remove { lose: false })
+        refused(&mut fixture, 1, AdminAction::Remove { force: false })
             .contains("is in service: drain it first")
     );
-    lab.administer(1, Action::Drain).expect("may be drained");
+    fixture.administer(1, AdminAction::Drain).expect("may be drained");
     assert!(
-        refused(&mut lab, 1, Action::Remove { lose: false })
-            .contains("1 chunks have too few copies elsewhere")
+        refused(&mut fixture, 1, AdminAction::Remove { force: false })
+            .contains("1 chunks have too few replicas elsewhere")
     );
-    copy(&mut lab, 1, 4);
-    lab.administer(1, Action::Remove { lose: false })
+    copy(&mut fixture, 1, 4);
+    fixture.administer(1, AdminAction::Remove { force: false })
         .expect("it is empty in effect");
-    assert!(lab.doomed(1).is_empty());
+    assert!(fixture.doomed(1).is_empty());
     assert_eq!(
-        lab.state
+        fixture.state
             .chunk(chunk_id(1))
             .map(|chunk| (chunk.replicas.len(), chunk.live())),
         Some((3, 3))
     );
-    let refusal = lab.apply(lab.register(1)).expect_err("for good");
-    assert_eq!(refusal.code, ErrorCode::NotPermitted);
+    let error = fixture.apply(fixture.register(1)).expect_err("for good");
+    assert_eq!(error.code, ErrorCode::NotPermitted);
     assert!(
-        refusal
+        error
             .message
             .contains("start it with an empty data directory"),
-        "{refusal}"
+        "{error}"
     );
-    assert!(refused(&mut lab, 1, Action::Undrain).contains("was removed from the cluster already"));
+    assert!(refused(&mut fixture, 1, AdminAction::Undrain).contains("was already removed from the cluster"));
     let back = Command::SetNodeHealth {
         node: NodeId(1),
         health: NodeLiveness::Suspect,
         from: NodeLiveness::Alive,
     };
-    assert!(lab.apply(back).is_err());
-    copy(&mut lab, 1, 1);
+    assert!(fixture.apply(back).is_err());
+    copy(&mut fixture, 1, 1);
     assert_eq!(
-        lab.state
+        fixture.state
             .chunk(chunk_id(1))
             .map(|chunk| chunk.replicas.len()),
         Some(3),
         "it holds nothing any more"
     );
-    lab.must(register(9, "storage-1", "host-1:4000"));
-    let removed = lab
+    fixture.must(register(9, "storage-1", "host-1:4000"));
+    let removed = fixture
         .state
         .events_after(0)
-        .filter(|event| event.fact.kind() == "node-removed")
+        .filter(|event| event.kind.name() == "node-removed")
         .count();
     assert_eq!(removed, 1);
 }
 
 #[test]
-fn losses_must_be_accepted_and_are_told() {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    let (_, id) = lab.create(s, ROOT, "f");
-    lab.ok(
+fn lossy_removal_requires_force_and_records_event() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let (_, id) = fixture.create(s, ROOT, "f");
+    fixture.ok(
         s,
         commit(
             id,
@@ -250,47 +250,47 @@ fn losses_must_be_accepted_and_are_told() {
             true,
         ),
     );
-    lab.set_health(2, NodeLiveness::Dead);
-    lab.must(Command::ReplicasLost {
+    fixture.set_health(2, NodeLiveness::Dead);
+    fixture.must(Command::ReplicasLost {
         node: NodeId(2),
         chunks: vec![chunk_id(1)],
     });
     assert!(
-        refused(&mut lab, 1, Action::Remove { lose: false })
-            .contains("2 chunks of which no other node that answers has a copy")
+        refused(&mut fixture, 1, AdminAction::Remove { force: false })
+            .contains("2 chunks that have no replica on another responsive node")
     );
     let mut told = Vec::new();
-    let impact = lab.state.impact(NodeId(1), || true, &mut |chunk, lost| {
+    let impact = fixture.state.impact(NodeId(1), || true, &mut |chunk, lost| {
         told.push((chunk.0[0], lost))
     });
     assert_eq!(
         (
-            impact.holds.chunks,
+            impact.stored.chunks,
             impact.lost.chunks,
             impact.endangered.chunks
         ),
         (3, 2, 1)
     );
     assert_eq!(told, [(1, true), (2, true), (3, false)]);
-    lab.administer(1, Action::Remove { lose: true })
+    fixture.administer(1, AdminAction::Remove { force: true })
         .expect("accepted");
-    let figures = lab.state.counters();
+    let figures = fixture.state.counters();
     assert_eq!((figures.missing, figures.endangered), (2, 1));
-    let removed = lab
+    let removed = fixture
         .state
         .events_after(0)
         .last()
-        .map(|event| event.fact.clone());
+        .map(|event| event.kind.clone());
     assert_eq!(
         removed,
-        Some(Fact::NodeRemoved {
+        Some(EventKind::NodeRemoved {
             node: NodeId(1),
             endangered: 1,
             lost: 2
         })
     );
     assert_eq!(
-        lab.state
+        fixture.state
             .chunk(chunk_id(1))
             .map(|chunk| chunk.replicas.len()),
         Some(0)
@@ -298,211 +298,211 @@ fn losses_must_be_accepted_and_are_told() {
 }
 
 #[test]
-fn copies_on_silent_nodes_are_not_relied_on() {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1]);
-    let lost_and_endangered = |lab: &Lab| {
-        let risks = lab.state.risks().by_node;
+fn impact_ignores_replicas_on_unresponsive_nodes() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1]);
+    let lost_and_endangered = |fixture: &Fixture| {
+        let risks = fixture.state.scan_risks().by_node;
         [1, 2, 3].map(|n| {
             let risk = risks.get(&NodeId(n)).copied().unwrap_or_default();
             (risk.lost.chunks, risk.endangered.chunks)
         })
     };
-    assert_eq!(lost_and_endangered(&lab), [(0, 0), (0, 0), (0, 0)]);
-    lab.set_health(3, NodeLiveness::Suspect);
-    assert_eq!(lost_and_endangered(&lab), [(0, 1), (0, 1), (0, 0)]);
-    lab.set_health(2, NodeLiveness::Suspect);
-    assert_eq!(lost_and_endangered(&lab), [(1, 0), (0, 1), (0, 1)]);
-    // The node is drained, and then all nodes with the same chunks fall silent.
-    lab.administer(1, Action::Drain).expect("may be drained");
-    copy(&mut lab, 1, 4);
-    lab.administer(1, Action::FinishDrain)
+    assert_eq!(lost_and_endangered(&fixture), [(0, 0), (0, 0), (0, 0)]);
+    fixture.set_health(3, NodeLiveness::Suspect);
+    assert_eq!(lost_and_endangered(&fixture), [(0, 1), (0, 1), (0, 0)]);
+    fixture.set_health(2, NodeLiveness::Suspect);
+    assert_eq!(lost_and_endangered(&fixture), [(1, 0), (0, 1), (0, 1)]);
+    // The node is drained, and then all nodes with the same chunks fall unresponsive.
+    fixture.administer(1, AdminAction::Drain).expect("may be drained");
+    copy(&mut fixture, 1, 4);
+    fixture.administer(1, AdminAction::FinishDrain)
         .expect("it is elsewhere");
-    lab.set_health(4, NodeLiveness::Suspect);
-    let obstacle = |lab: &Lab| {
-        let impact = lab.state.impact(NodeId(1), || true, &mut |_, _| {});
-        lab.state
-            .removal_obstacle(lab.node(1), &impact)
+    fixture.set_health(4, NodeLiveness::Suspect);
+    let obstacle = |fixture: &Fixture| {
+        let impact = fixture.state.impact(NodeId(1), || true, &mut |_, _| {});
+        fixture.state
+            .removal_blocker(fixture.node(1), &impact)
             .unwrap_or_default()
     };
-    assert!(obstacle(&lab).contains("no other node that answers has a copy"));
-    lab.must(lab.register(4));
-    assert!(obstacle(&lab).contains("one copy left that answers"));
-    lab.must(lab.register(3));
-    assert_eq!(obstacle(&lab), "");
+    assert!(obstacle(&fixture).contains("no replica on another responsive node"));
+    fixture.must(fixture.register(4));
+    assert!(obstacle(&fixture).contains("only one replica on a responsive node"));
+    fixture.must(fixture.register(3));
+    assert_eq!(obstacle(&fixture), "");
 }
 
 #[test]
-fn a_dead_node_goes_when_nothing_is_lost_with_it() {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1]);
-    lab.set_health(1, NodeLiveness::Dead);
-    assert_eq!(lab.state.counters().under_replicated, 1);
-    let impact = lab.state.impact(NodeId(1), || true, &mut |_, _| {});
+fn dead_node_can_be_removed_after_repair() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1]);
+    fixture.set_health(1, NodeLiveness::Dead);
+    assert_eq!(fixture.state.counters().under_replicated, 1);
+    let impact = fixture.state.impact(NodeId(1), || true, &mut |_, _| {});
     assert_eq!(
         (
             impact.to_copy.chunks,
-            lab.state.removal_impact(lab.node(1)).to_copy.chunks
+            fixture.state.removal_impact(fixture.node(1)).to_copy.chunks
         ),
         (1, 1)
     );
-    let reason = refused(&mut lab, 1, Action::Remove { lose: false });
+    let reason = refused(&mut fixture, 1, AdminAction::Remove { force: false });
     assert!(
-        reason.contains("holds copies that 1 chunks still lack elsewhere"),
+        reason.contains("holds replicas of 1 chunks that are still under-replicated"),
         "{reason}"
     );
-    copy(&mut lab, 1, 4);
-    lab.administer(1, Action::Remove { lose: false })
+    copy(&mut fixture, 1, 4);
+    fixture.administer(1, AdminAction::Remove { force: false })
         .expect("three others live");
-    assert_eq!(lab.state.counters().under_replicated, 0);
+    assert_eq!(fixture.state.counters().under_replicated, 0);
 }
 
 #[test]
-fn what_a_dead_node_takes_with_it_can_be_accepted() {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1]);
-    lab.set_health(1, NodeLiveness::Dead);
-    lab.administer(1, Action::Remove { lose: true })
+fn dead_node_can_be_force_removed() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1]);
+    fixture.set_health(1, NodeLiveness::Dead);
+    fixture.administer(1, AdminAction::Remove { force: true })
         .expect("accepted");
-    assert_eq!(lab.state.counters().under_replicated, 1);
+    assert_eq!(fixture.state.counters().under_replicated, 1);
 }
 
 #[test]
-fn what_is_being_written_keeps_its_node() {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    let (_, id) = lab.create(s, ROOT, "f");
-    lab.must(Command::CommitChunks {
-        receipts: vec![receipt(1, &[1, 2], id)],
+fn staged_chunks_block_node_removal() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let (_, id) = fixture.create(s, ROOT, "f");
+    fixture.must(Command::CommitChunks {
+        acks: vec![ack(1, &[1, 2], id)],
     });
-    lab.administer(1, Action::Drain).expect("may be drained");
+    fixture.administer(1, AdminAction::Drain).expect("may be drained");
     assert_eq!(
-        lab.state.rests(NodeId(1)).chunks,
+        fixture.state.drain_remaining(NodeId(1)).chunks,
         1,
         "it may be published at any moment"
     );
-    assert!(lab.administer(1, Action::FinishDrain).is_err());
+    assert!(fixture.administer(1, AdminAction::FinishDrain).is_err());
     assert_eq!(
-        lab.state.counters().lacking_copies,
+        fixture.state.counters().missing_replicas,
         0,
         "and is not repaired before"
     );
 }
 
 #[test]
-fn a_removed_file_keeps_its_node_until_it_is_released() {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1]);
-    lab.ok(s, unlink(ROOT, "f"));
-    lab.administer(1, Action::Drain).expect("may be drained");
+fn garbage_blocks_node_removal_until_released() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1]);
+    fixture.ok(s, unlink(ROOT, "f"));
+    fixture.administer(1, AdminAction::Drain).expect("may be drained");
     assert_eq!(
-        lab.state.rests(NodeId(1)).chunks,
+        fixture.state.drain_remaining(NodeId(1)).chunks,
         1,
         "a program may have it open"
     );
     assert_eq!(
-        lab.administer(1, Action::FinishDrain)
+        fixture.administer(1, AdminAction::FinishDrain)
             .expect_err("not yet")
             .code,
         ErrorCode::NodeStateConflict
     );
     assert!(
-        refused(&mut lab, 1, Action::Remove { lose: false })
-            .contains("1 chunks have too few copies elsewhere")
+        refused(&mut fixture, 1, AdminAction::Remove { force: false })
+            .contains("1 chunks have too few replicas elsewhere")
     );
-    lab.release();
-    assert_eq!(lab.state.rests(NodeId(1)).chunks, 0);
-    lab.administer(1, Action::FinishDrain)
+    fixture.release();
+    assert_eq!(fixture.state.drain_remaining(NodeId(1)).chunks, 0);
+    fixture.administer(1, AdminAction::FinishDrain)
         .expect("nobody reads it any more");
 }
 
 #[test]
 fn maintenance_is_bounded_and_ends() {
-    let mut lab = Lab::new();
-    let now = lab.now_ns;
+    let mut fixture = Fixture::new();
+    let now = fixture.now_ns;
     for until_ns in [now, now - 1, now + 25 * 60 * MINUTE_NS] {
-        let refusal = lab
-            .administer(1, Action::StartMaintenance { until_ns })
+        let error = fixture
+            .administer(1, AdminAction::StartMaintenance { until_ns })
             .expect_err("no time for it");
-        assert_eq!(refusal.code, ErrorCode::InvalidArgument);
+        assert_eq!(error.code, ErrorCode::InvalidArgument);
     }
     let until_ns = now + 30 * MINUTE_NS;
-    lab.administer(1, Action::StartMaintenance { until_ns })
+    fixture.administer(1, AdminAction::StartMaintenance { until_ns })
         .expect("half an hour");
-    assert_eq!(lab.node(1).state(), NodeState::Maintenance);
-    assert!(lab.node(1).is_excused(until_ns - 1) && !lab.node(1).is_excused(until_ns));
-    let early = lab
-        .administer(1, Action::EndMaintenance { expired: true })
+    assert_eq!(fixture.node(1).state(), NodeState::Maintenance);
+    assert!(fixture.node(1).is_in_maintenance(until_ns - 1) && !fixture.node(1).is_in_maintenance(until_ns));
+    let early = fixture
+        .administer(1, AdminAction::EndMaintenance { expired: true })
         .expect_err("not over");
     assert_eq!(early.code, ErrorCode::NodeStateConflict);
-    let restored = State::read_snapshot(&mut &bytes_of(&lab.state)[..]).expect("just written");
+    let restored = MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]).expect("just written");
     assert_eq!(
         restored.node(NodeId(1)).map(|node| node.admin),
-        Some(Admin::Maintenance { until_ns })
+        Some(AdminState::Maintenance { until_ns })
     );
-    lab.set_health(1, NodeLiveness::Suspect);
-    lab.must(lab.register(1));
+    fixture.set_health(1, NodeLiveness::Suspect);
+    fixture.must(fixture.register(1));
     assert_eq!(
-        lab.node(1).state(),
+        fixture.node(1).state(),
         NodeState::Maintenance,
         "a restart does not end it"
     );
-    lab.administer(1, Action::EndMaintenance { expired: false })
+    fixture.administer(1, AdminAction::EndMaintenance { expired: false })
         .expect("any time");
-    assert_eq!(lab.node(1).state(), NodeState::Alive);
-    lab.administer(1, Action::StartMaintenance { until_ns })
+    assert_eq!(fixture.node(1).state(), NodeState::Alive);
+    fixture.administer(1, AdminAction::StartMaintenance { until_ns })
         .expect("again");
-    lab.administer(1, Action::Drain).expect("instead");
+    fixture.administer(1, AdminAction::Drain).expect("instead");
     assert!(
-        refused(&mut lab, 1, Action::StartMaintenance { until_ns }).contains("is being drained")
+        refused(&mut fixture, 1, AdminAction::StartMaintenance { until_ns }).contains("is draining")
     );
-    let events = kinds(&lab);
+    let events = kinds(&fixture);
     let wanted = ["maintenance-started", "maintenance-ended", "drain-started"];
     assert!(events.ends_with(&wanted), "{events:?}");
 }
 
 #[test]
-fn who_dies_in_maintenance_is_in_service_when_it_returns() {
-    let mut lab = Lab::new();
-    let until_ns = lab.now_ns + MINUTE_NS;
-    lab.administer(1, Action::StartMaintenance { until_ns })
+fn node_death_ends_maintenance() {
+    let mut fixture = Fixture::new();
+    let until_ns = fixture.now_ns + MINUTE_NS;
+    fixture.administer(1, AdminAction::StartMaintenance { until_ns })
         .expect("a minute");
-    lab.set_health(1, NodeLiveness::Dead);
+    fixture.set_health(1, NodeLiveness::Dead);
     assert_eq!(
-        (lab.node(1).state(), lab.node(1).admin),
-        (NodeState::Dead, Admin::InService)
+        (fixture.node(1).state(), fixture.node(1).admin),
+        (NodeState::Dead, AdminState::InService)
     );
-    assert!(refused(&mut lab, 1, Action::StartMaintenance { until_ns }).contains("is dead"));
+    assert!(refused(&mut fixture, 1, AdminAction::StartMaintenance { until_ns }).contains("is dead"));
 }
 
 #[test]
-fn a_rebalance_goes_on_until_it_is_ended_and_counts_what_it_moved() {
-    let mut lab = Lab::new();
+fn rebalance_accumulates_progress_until_ended() {
+    let mut fixture = Fixture::new();
     let change = |change| Command::Rebalance { change };
-    lab.must(change(RebalanceChange::End {
-        why: "nothing runs".into(),
+    fixture.must(change(RebalanceChange::End {
+        reason: "nothing runs".into(),
     }));
-    assert_eq!(lab.state.rebalance(), Rebalance::default());
-    lab.must(change(RebalanceChange::Start));
-    let started_ns = lab.state.rebalance().started_ns;
-    let moved = Fact::RebalanceProgress {
+    assert_eq!(fixture.state.rebalance(), RebalanceState::default());
+    fixture.must(change(RebalanceChange::Start));
+    let started_ns = fixture.state.rebalance().started_ns;
+    let moved = EventKind::RebalanceProgress {
         chunks: 2,
         bytes: 10,
         from_ns: 1,
         to_ns: 2,
     };
-    lab.must(Command::RecordEvents {
-        facts: vec![moved.clone(), moved.clone()],
+    fixture.must(Command::RecordEvents {
+        events: vec![moved.clone(), moved.clone()],
     });
-    lab.must(change(RebalanceChange::Start));
-    let restored = State::read_snapshot(&mut &bytes_of(&lab.state)[..])
+    fixture.must(change(RebalanceChange::Start));
+    let restored = MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..])
         .expect("just written")
         .rebalance();
-    let wanted = Rebalance {
+    let wanted = RebalanceState {
         running: true,
         started_ns,
         ended_ns: 0,
@@ -510,18 +510,18 @@ fn a_rebalance_goes_on_until_it_is_ended_and_counts_what_it_moved() {
         bytes: 20,
     };
     assert_eq!(
-        (lab.state.rebalance(), restored),
+        (fixture.state.rebalance(), restored),
         (wanted, wanted),
         "a second start changes nothing"
     );
-    lab.must(change(RebalanceChange::End { why: String::new() }));
-    lab.must(Command::RecordEvents { facts: vec![moved] });
-    let ended = lab.state.rebalance();
+    fixture.must(change(RebalanceChange::End { reason: String::new() }));
+    fixture.must(Command::RecordEvents { events: vec![moved] });
+    let ended = fixture.state.rebalance();
     assert_eq!(
         (ended.running, ended.chunks, ended.ended_ns > started_ns),
         (false, 4, true)
     );
-    let events = kinds(&lab);
+    let events = kinds(&fixture);
     let wanted = [
         "rebalance-started",
         "rebalance-progress",

@@ -1,9 +1,9 @@
 //! No sequence of crashes deletes a chunk that something references.
 //!
-//! The test simulates storage nodes with disks next to the state. Orders to delete may take any time to arrive and
-//! survive the leader that gave them; confirmations and inventories arrive late, twice, out of order or never; writers
-//! die between any two steps. After every step, each copy that the state counts on for content that must be kept is on
-//! its disk.
+//! The test simulates storage nodes with disks next to the state. Orders to delete may take any
+//! time to arrive and survive the leader that gave them; confirmations and chunk reports arrive
+//! late, twice, out of order or never; writers die between any two steps. After every step, each
+//! replica that the state counts on for content that must be kept is on its disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use dfs_common::{FileId, NodeId, SessionId, node::NodeLiveness};
 use proptest::prelude::*;
 
 use super::{
-    super::{Command, Op},
+    super::{Command, FsOp},
     lab::*,
 };
 
@@ -26,13 +26,13 @@ struct Writer {
 }
 
 struct World {
-    lab: Lab,
+    fixture: Fixture,
     sessions: [SessionId; 2],
     writers: Vec<Writer>,
     disks: BTreeMap<u32, BTreeSet<u8>>,
     /// Which version wrote each chunk: nodes read it from the footer.
     files: BTreeMap<u8, FileId>,
-    /// Copies that nodes were told to delete, but have not deleted yet.
+    /// Replicas that nodes were told to delete, but have not deleted yet.
     orders: Vec<(u32, u8)>,
     /// Messages of nodes that the state has not received yet.
     mail: Vec<Command>,
@@ -41,11 +41,11 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let mut lab = Lab::new();
-        lab.must(Command::SetTrashRetention { retention_ns: 1 });
-        let sessions = [lab.session(1), lab.session(2)];
+        let mut fixture = Fixture::new();
+        fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+        let sessions = [fixture.session(1), fixture.session(2)];
         Self {
-            lab,
+            fixture,
             sessions,
             writers: Vec::new(),
             disks: (1..=4).map(|node| (node, BTreeSet::new())).collect(),
@@ -64,13 +64,13 @@ impl World {
             0..3 => self.open(session, name),
             3..7 => self.write(raw),
             7..10 => self.commit(raw),
-            10 => drop(self.lab.run(session, unlink(ROOT, name))),
-            11 => drop(self.lab.run(
+            10 => drop(self.fixture.run(session, unlink(ROOT, name))),
+            11 => drop(self.fixture.run(
                 session,
                 rename((ROOT, name), (ROOT, NAMES[usize::from(raw[3] % 3)])),
             )),
             12 => self.take_from_trash(raw, session, name),
-            13 => self.lab.release(),
+            13 => self.fixture.release(),
             14 | 15 => self.order(node),
             16..19 => self.delete(raw),
             19 => self.report(node),
@@ -81,15 +81,15 @@ impl World {
     }
 
     fn open(&mut self, session: SessionId, name: &str) {
-        let file_id = self.lab.new_file_id();
-        let op = match self.lab.look(session, ROOT, name) {
-            Ok(attr) => Op::OpenWrite {
+        let file_id = self.fixture.new_file_id();
+        let op = match self.fixture.look(session, ROOT, name) {
+            Ok(attr) => FsOp::OpenWrite {
                 ino: attr.ino,
                 file_id,
             },
             Err(_) => create(ROOT, name, file_id),
         };
-        if self.lab.run(session, op).is_ok() {
+        if self.fixture.run(session, op).is_ok() {
             self.writers.push(Writer {
                 file_id,
                 session,
@@ -115,15 +115,16 @@ impl World {
         self.files.insert(n, file_id);
         if raw[3].is_multiple_of(2) {
             self.mail.push(Command::CommitChunks {
-                receipts: vec![receipt(n, &nodes, file_id)],
+                acks: vec![ack(n, &nodes, file_id)],
             });
         }
         self.writers[at].chunks.push((n, nodes));
     }
 
-    /// The writer publishes everything that it wrote, or only the end, which replaces what it published before. It
-    /// names the nodes of a chunk only until the chunk has been published once. If the chunk is gone since then,
-    /// together with a version that another writer replaced, the next publication is refused.
+    /// The writer commits everything that it wrote, or only the end, which replaces what it
+    /// committed before. It names the nodes of a chunk only until the chunk has been committed
+    /// once. If the chunk is gone since then, together with a version that another writer replaced,
+    /// the next commit is rejected.
     fn commit(&mut self, raw: Raw) {
         if self.writers.is_empty() {
             return;
@@ -140,7 +141,7 @@ impl World {
         let op = commit(writer.file_id, &chunks, raw[3].is_multiple_of(2));
         let session = writer.session;
         let done = raw[3].is_multiple_of(2);
-        let published = self.lab.run(session, op);
+        let published = self.fixture.run(session, op);
         if published.is_err() || done {
             self.writers.remove(at);
         } else {
@@ -152,28 +153,28 @@ impl World {
     }
 
     fn take_from_trash(&mut self, raw: Raw, session: SessionId, name: &str) {
-        let trash: Vec<FileId> = self.lab.state.trash_by_age().map(|(_, id)| id).collect();
+        let trash: Vec<FileId> = self.fixture.state.trash_by_age().map(|(_, id)| id).collect();
         let Some(id) = trash.get(usize::from(raw[3]) % trash.len().max(1)).copied() else {
             return;
         };
         if raw[4].is_multiple_of(3) {
             let name = name.as_bytes().to_vec();
-            drop(self.lab.run(
+            drop(self.fixture.run(
                 session,
-                Op::Restore {
+                FsOp::Restore {
                     file_id: id,
                     parent: ROOT,
                     name,
                 },
             ));
         } else {
-            self.lab.must(Command::DropTrash { file_ids: vec![id] });
+            self.fixture.must(Command::DropTrash { file_ids: vec![id] });
         }
     }
 
     /// The leader tells a node what to delete, possibly not for the first time.
     fn order(&mut self, node: u32) {
-        let doomed = self.lab.doomed(node);
+        let doomed = self.fixture.doomed(node);
         self.orders.extend(doomed.into_iter().map(|n| (node, n)));
     }
 
@@ -183,7 +184,7 @@ impl World {
         }
         let (node, n) = self.orders.remove(usize::from(raw[1]) % self.orders.len());
         let is_counted = self
-            .lab
+            .fixture
             .state
             .chunk(chunk_id(n))
             .is_some_and(|c| c.replicas.contains(&NodeId(node)));
@@ -198,13 +199,14 @@ impl World {
         });
     }
 
-    /// A node reports its inventory. The current leader evaluates it, but its decision arrives later.
+    /// A node reports its chunk report. The current leader evaluates it, but its decision arrives
+    /// later.
     fn report(&mut self, node: u32) {
         let id = NodeId(node);
         let held = self.disks.get(&node).cloned().unwrap_or_default();
         let (known, unknown): (Vec<u8>, Vec<u8>) = held
             .into_iter()
-            .partition(|n| self.lab.state.chunk(chunk_id(*n)).is_some());
+            .partition(|n| self.fixture.state.chunk(chunk_id(*n)).is_some());
         self.mail.push(Command::ReplicasAdded {
             replicas: known.iter().map(|n| (chunk_id(*n), id)).collect(),
         });
@@ -212,7 +214,7 @@ impl World {
             .iter()
             .map(|n| (chunk_id(*n), self.files[n]))
             .collect();
-        self.mail.push(Command::DoomUnknown { node: id, chunks });
+        self.mail.push(Command::DeleteOrphans { node: id, chunks });
     }
 
     /// Delivers a message, sometimes twice.
@@ -226,7 +228,7 @@ impl World {
         } else {
             self.mail.remove(at)
         };
-        self.lab.must(command);
+        self.fixture.must(command);
     }
 
     /// The leader fails. Messages to it are lost, but messages to nodes are not.
@@ -242,19 +244,19 @@ impl World {
         if raw[3].is_multiple_of(3) {
             let number = usize::from(raw[1] % 2);
             let session = self.sessions[number];
-            self.lab.must(Command::CloseSession { session });
+            self.fixture.must(Command::CloseSession { session });
             self.writers.retain(|writer| writer.session != session);
-            self.sessions[number] = self.lab.session(raw[1] % 2 + 1);
+            self.sessions[number] = self.fixture.session(raw[1] % 2 + 1);
         } else {
             let states = [NodeLiveness::Alive, NodeLiveness::Suspect, NodeLiveness::Dead];
-            self.lab.set_health(node, states[usize::from(raw[2] % 3)]);
+            self.fixture.set_health(node, states[usize::from(raw[2] % 3)]);
         }
     }
 
     fn check(&self) -> Result<(), TestCaseError> {
         for n in 1..self.next_chunk {
             let Some(chunk) = self
-                .lab
+                .fixture
                 .state
                 .chunk(chunk_id(n))
                 .filter(|chunk| chunk.is_acknowledged())
@@ -284,7 +286,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 600, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_order_of_crashes_deletes_what_is_referenced(steps in proptest::collection::vec(any::<Raw>(), 1..150)) {
+    fn crashes_never_delete_referenced_chunks(steps in proptest::collection::vec(any::<Raw>(), 1..150)) {
         let mut world = World::new();
         for raw in steps {
             world.step(raw);

@@ -7,32 +7,32 @@ use dfs_common::{
 
 use super::{
     super::{
-        Command, Fact, State,
+        Command, EventKind, MetaState,
         event::{BYTES_MAX, EVENTS_MAX},
     },
     lab::*,
 };
 
-fn facts_after(lab: &Lab, after: u64) -> Vec<Fact> {
-    lab.state
+fn facts_after(fixture: &Fixture, after: u64) -> Vec<EventKind> {
+    fixture.state
         .events_after(after)
-        .map(|event| event.fact.clone())
+        .map(|event| event.kind.clone())
         .collect()
 }
 
 #[test]
-fn the_first_event_is_that_the_cluster_was_made() {
-    let lab = Lab::new();
-    let facts = facts_after(&lab, 0);
+fn first_event_is_cluster_created() {
+    let fixture = Fixture::new();
+    let facts = facts_after(&fixture, 0);
     assert_eq!(
         facts[0],
-        Fact::ClusterMade {
+        EventKind::ClusterCreated {
             replication: 3,
             write_quorum: 2,
             chunk_size: SLOT
         }
     );
-    let joined = |n: u32| Fact::NodeRegistered {
+    let joined = |n: u32| EventKind::NodeRegistered {
         node: NodeId(n),
         address: format!("host-{n}:4000"),
         created: true,
@@ -40,7 +40,7 @@ fn the_first_event_is_that_the_cluster_was_made() {
     assert_eq!(
         facts
             .iter()
-            .filter(|fact| fact.kind() == "node-registered")
+            .filter(|kind| kind.name() == "node-registered")
             .count(),
         4
     );
@@ -48,34 +48,34 @@ fn the_first_event_is_that_the_cluster_was_made() {
 }
 
 #[test]
-fn a_node_that_dies_tells_what_it_costs() {
-    let mut lab = Lab::new();
-    let session = lab.session(1);
-    lab.publish(session, ROOT, "f", &[1, 2]);
-    let before = lab.state.last_event();
-    lab.set_health(1, NodeLiveness::Dead);
-    lab.set_health(2, NodeLiveness::Dead);
-    lab.set_health(3, NodeLiveness::Dead);
-    let died = |n, endangered, missing| Fact::NodeState {
+fn node_death_event_reports_impact() {
+    let mut fixture = Fixture::new();
+    let session = fixture.session(1);
+    fixture.publish(session, ROOT, "f", &[1, 2]);
+    let before = fixture.state.last_event();
+    fixture.set_health(1, NodeLiveness::Dead);
+    fixture.set_health(2, NodeLiveness::Dead);
+    fixture.set_health(3, NodeLiveness::Dead);
+    let died = |n, endangered, missing| EventKind::NodeState {
         node: NodeId(n),
         from: NodeState::Alive,
         to: NodeState::Dead,
-        copies: 2,
+        replicas: 2,
         endangered,
         missing,
     };
     assert_eq!(
-        facts_after(&lab, before),
+        facts_after(&fixture, before),
         [died(1, 0, 0), died(2, 2, 0), died(3, 0, 2)]
     );
 }
 
 #[test]
-fn a_process_is_recorded_once_however_often_it_registers() {
-    let mut lab = Lab::new();
-    let before = lab.state.last_event();
-    lab.must(lab.register(1));
-    assert_eq!(facts_after(&lab, before), []);
+fn registration_event_is_recorded_once_per_incarnation() {
+    let mut fixture = Fixture::new();
+    let before = fixture.state.last_event();
+    fixture.must(fixture.register(1));
+    assert_eq!(facts_after(&fixture, before), []);
     let Command::RegisterNode {
         uuid,
         name,
@@ -83,11 +83,11 @@ fn a_process_is_recorded_once_however_often_it_registers() {
         rack,
         capacity_bytes,
         ..
-    } = lab.register(1)
+    } = fixture.register(1)
     else {
         panic!()
     };
-    lab.must(Command::RegisterNode {
+    fixture.must(Command::RegisterNode {
         uuid,
         name,
         address: address.clone(),
@@ -96,8 +96,8 @@ fn a_process_is_recorded_once_however_often_it_registers() {
         incarnation: 99,
     });
     assert_eq!(
-        facts_after(&lab, before),
-        [Fact::NodeRegistered {
+        facts_after(&fixture, before),
+        [EventKind::NodeRegistered {
             node: NodeId(1),
             address,
             created: false
@@ -106,10 +106,10 @@ fn a_process_is_recorded_once_however_often_it_registers() {
 }
 
 #[test]
-fn a_swapped_disk_is_recorded() {
-    let mut lab = Lab::new();
-    lab.set_health(1, NodeLiveness::Suspect);
-    let before = lab.state.last_event();
+fn wiped_node_is_recorded() {
+    let mut fixture = Fixture::new();
+    fixture.set_health(1, NodeLiveness::Suspect);
+    let before = fixture.state.last_event();
     let Command::RegisterNode {
         name,
         address,
@@ -117,11 +117,11 @@ fn a_swapped_disk_is_recorded() {
         capacity_bytes,
         incarnation,
         ..
-    } = lab.register(1)
+    } = fixture.register(1)
     else {
         panic!()
     };
-    lab.must(Command::RegisterNode {
+    fixture.must(Command::RegisterNode {
         uuid: Uuid([77; 16]),
         name,
         address,
@@ -129,47 +129,47 @@ fn a_swapped_disk_is_recorded() {
         capacity_bytes,
         incarnation,
     });
-    let facts = facts_after(&lab, before);
+    let facts = facts_after(&fixture, before);
     assert!(
-        facts.contains(&Fact::NodeWiped {
+        facts.contains(&EventKind::NodeWiped {
             node: NodeId(1),
-            copies: 0
+            replicas: 0
         }),
         "{facts:?}"
     );
 }
 
 #[test]
-fn numbers_go_on_when_old_events_are_dropped() {
-    let mut lab = Lab::new();
-    let before = lab.state.last_event();
-    let fact = |n: u64| Fact::EventsDropped { events: n };
-    lab.must(Command::RecordEvents {
-        facts: (0..EVENTS_MAX as u64 + 10).map(fact).collect(),
+fn sequence_numbers_continue_after_eviction() {
+    let mut fixture = Fixture::new();
+    let before = fixture.state.last_event();
+    let kind = |n: u64| EventKind::EventsDropped { events: n };
+    fixture.must(Command::RecordEvents {
+        events: (0..EVENTS_MAX as u64 + 10).map(kind).collect(),
     });
-    assert_eq!(lab.state.events_after(0).count(), EVENTS_MAX);
-    assert_eq!(lab.state.last_event(), before + EVENTS_MAX as u64 + 10);
+    assert_eq!(fixture.state.events_after(0).count(), EVENTS_MAX);
+    assert_eq!(fixture.state.last_event(), before + EVENTS_MAX as u64 + 10);
     assert_eq!(
-        lab.state.first_event(),
-        lab.state.last_event() - EVENTS_MAX as u64 + 1
+        fixture.state.first_event(),
+        fixture.state.last_event() - EVENTS_MAX as u64 + 1
     );
-    let restored = State::read_snapshot(&mut &bytes_of(&lab.state)[..]).expect("reads");
-    assert!(restored == lab.state);
+    let restored = MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]).expect("reads");
+    assert!(restored == fixture.state);
 }
 
 #[test]
-fn long_texts_are_cut_and_many_of_them_are_bounded() {
-    let mut lab = Lab::new();
+fn event_text_and_log_size_are_bounded() {
+    let mut fixture = Fixture::new();
     let long = "\u{fc}".repeat(5000);
-    let fact = Fact::CopiesLost {
+    let kind = EventKind::ReplicasLost {
         node: NodeId(1),
-        copies: 1,
+        replicas: 1,
         reason: long,
     };
-    lab.must(Command::RecordEvents {
-        facts: vec![fact; 4000],
+    fixture.must(Command::RecordEvents {
+        events: vec![kind; 4000],
     });
-    let kept = lab.state.events_after(0).count() as u64;
+    let kept = fixture.state.events_after(0).count() as u64;
     assert!(
         (BYTES_MAX / 500..4000).contains(&kept),
         "{kept} events kept"

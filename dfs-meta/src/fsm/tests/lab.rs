@@ -6,8 +6,8 @@ use dfs_common::{
 };
 
 use super::super::{
-    Action, Batch, Command, CommittedChunk, Node, Op, Outcome, Receipt, Reply, Settings,
-    SnapshotError, State, check::check,
+    AdminAction, CommandBatch, Command, CommittedChunk, StorageNode, FsOp, ApplyResult, ReplicaAck, CommandReply, ClusterSettings,
+    SnapshotError, MetaState, check::check,
 };
 
 /// Bytes of a chunk in these tests.
@@ -31,7 +31,7 @@ pub(super) fn stored(n: u8, nodes: &[u32]) -> CommittedChunk {
         length: SLOT,
         sha256: [n; 32],
         replicas: replicas(nodes),
-        slots: 1,
+        hole_run: 1,
     }
 }
 
@@ -39,8 +39,8 @@ pub(super) fn replicas(nodes: &[u32]) -> Replicas {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-pub(super) fn receipt(n: u8, nodes: &[u32], file: FileId) -> Receipt {
-    Receipt {
+pub(super) fn ack(n: u8, nodes: &[u32], file: FileId) -> ReplicaAck {
+    ReplicaAck {
         chunk: chunk_id(n),
         length: SLOT,
         sha256: [n; 32],
@@ -49,7 +49,7 @@ pub(super) fn receipt(n: u8, nodes: &[u32], file: FileId) -> Receipt {
     }
 }
 
-pub(super) fn bytes_of(state: &State) -> Vec<u8> {
+pub(super) fn bytes_of(state: &MetaState) -> Vec<u8> {
     let mut bytes = Vec::new();
     state
         .write_snapshot(&mut bytes)
@@ -58,17 +58,17 @@ pub(super) fn bytes_of(state: &State) -> Vec<u8> {
 }
 
 /// Reads a snapshot of a state with pages of this size.
-pub(super) fn read(bytes: &[u8], page_slots: usize) -> Result<State, SnapshotError> {
-    State {
-        page_slots,
-        ..State::empty()
+pub(super) fn read(bytes: &[u8], page_slots: usize) -> Result<MetaState, SnapshotError> {
+    MetaState {
+        block_slots: page_slots,
+        ..MetaState::empty()
     }
     .read_into(&mut &bytes[..])
 }
 
-pub(super) fn create(parent: InodeId, name: &str, id: FileId) -> Op {
+pub(super) fn create(parent: InodeId, name: &str, id: FileId) -> FsOp {
     let name = name.as_bytes().to_vec();
-    Op::Create {
+    FsOp::Create {
         parent,
         name,
         mode: 0o644,
@@ -79,9 +79,9 @@ pub(super) fn create(parent: InodeId, name: &str, id: FileId) -> Op {
     }
 }
 
-pub(super) fn create_exclusive(parent: InodeId, name: &str, id: FileId) -> Op {
+pub(super) fn create_exclusive(parent: InodeId, name: &str, id: FileId) -> FsOp {
     let name = name.as_bytes().to_vec();
-    Op::Create {
+    FsOp::Create {
         parent,
         name,
         mode: 0o644,
@@ -92,8 +92,8 @@ pub(super) fn create_exclusive(parent: InodeId, name: &str, id: FileId) -> Op {
     }
 }
 
-pub(super) fn mkdir(parent: InodeId, name: &str) -> Op {
-    Op::Mkdir {
+pub(super) fn mkdir(parent: InodeId, name: &str) -> FsOp {
+    FsOp::Mkdir {
         parent,
         name: name.as_bytes().to_vec(),
         mode: 0o755,
@@ -102,29 +102,29 @@ pub(super) fn mkdir(parent: InodeId, name: &str) -> Op {
     }
 }
 
-pub(super) fn unlink(parent: InodeId, name: &str) -> Op {
-    Op::Unlink {
+pub(super) fn unlink(parent: InodeId, name: &str) -> FsOp {
+    FsOp::Unlink {
         parent,
         name: name.as_bytes().to_vec(),
     }
 }
 
-pub(super) fn rmdir(parent: InodeId, name: &str) -> Op {
-    Op::Rmdir {
+pub(super) fn rmdir(parent: InodeId, name: &str) -> FsOp {
+    FsOp::Rmdir {
         parent,
         name: name.as_bytes().to_vec(),
     }
 }
 
-pub(super) fn link(ino: InodeId, parent: InodeId, name: &str) -> Op {
-    Op::Link {
+pub(super) fn link(ino: InodeId, parent: InodeId, name: &str) -> FsOp {
+    FsOp::Link {
         ino,
         parent,
         name: name.as_bytes().to_vec(),
     }
 }
 
-pub(super) fn rename(from: (InodeId, &str), to: (InodeId, &str)) -> Op {
+pub(super) fn rename(from: (InodeId, &str), to: (InodeId, &str)) -> FsOp {
     rename_with(from, to, false, false)
 }
 
@@ -133,8 +133,8 @@ pub(super) fn rename_with(
     to: (InodeId, &str),
     no_replace: bool,
     exchange: bool,
-) -> Op {
-    Op::Rename {
+) -> FsOp {
+    FsOp::Rename {
         parent: from.0,
         name: from.1.as_bytes().to_vec(),
         new_parent: to.0,
@@ -145,14 +145,14 @@ pub(super) fn rename_with(
 }
 
 /// Full slots.
-pub(super) fn commit(id: FileId, chunks: &[CommittedChunk], done: bool) -> Op {
+pub(super) fn commit(id: FileId, chunks: &[CommittedChunk], done: bool) -> FsOp {
     let size = chunks.len() as u64 * u64::from(SLOT);
-    Op::CommitFile {
+    FsOp::CommitFile {
         file_id: id,
         size,
         chunks: chunks.to_vec(),
-        set: SetAttr::default(),
-        done,
+        attrs: SetAttr::default(),
+        release_lease: done,
     }
 }
 
@@ -162,48 +162,48 @@ pub(super) fn commit_changes(
     base: FileId,
     slots: usize,
     changed: &[(u32, CommittedChunk)],
-) -> Op {
+) -> FsOp {
     let size = slots as u64 * u64::from(SLOT);
-    Op::CommitChanges {
+    FsOp::CommitChanges {
         file_id: id,
         base,
         size,
         chunks: changed.to_vec(),
-        set: SetAttr::default(),
-        done: false,
+        attrs: SetAttr::default(),
+        release_lease: false,
     }
 }
 
-pub(super) struct Lab {
-    pub(super) state: State,
+pub(super) struct Fixture {
+    pub(super) state: MetaState,
     pub(super) now_ns: i64,
     /// Everything that was applied, in order.
-    pub(super) batches: Vec<Batch>,
+    pub(super) batches: Vec<CommandBatch>,
     seqs: std::collections::BTreeMap<SessionId, u64>,
     files: u64,
 }
 
-impl Lab {
-    /// Four live nodes, three wanted copies, a write quorum of two, and no session.
+impl Fixture {
+    /// Four live nodes, three wanted replicas, a write quorum of two, and no session.
     pub(super) fn new() -> Self {
-        let mut lab = Self {
-            state: State::default(),
+        let mut fixture = Self {
+            state: MetaState::default(),
             now_ns: 1000,
             batches: Vec::new(),
             seqs: Default::default(),
             files: 0,
         };
-        let settings = Settings {
+        let settings = ClusterSettings {
             chunk_size: SLOT,
             replication: 3,
             write_quorum: 2,
         };
-        lab.must(Command::InitCluster {
+        fixture.must(Command::InitCluster {
             cluster_id: ClusterId([9; 16]),
             settings,
         });
-        (1..=4).for_each(|n| drop(lab.must(lab.register(n))));
-        lab
+        (1..=4).for_each(|n| drop(fixture.must(fixture.register(n))));
+        fixture
     }
 
     pub(super) fn register(&self, n: u8) -> Command {
@@ -217,9 +217,9 @@ impl Lab {
         }
     }
 
-    pub(super) fn apply(&mut self, command: Command) -> Outcome {
+    pub(super) fn apply(&mut self, command: Command) -> ApplyResult {
         self.now_ns += 10;
-        let batch = Batch {
+        let batch = CommandBatch {
             now_ns: self.now_ns,
             entropy: 0,
             commands: vec![command],
@@ -230,10 +230,10 @@ impl Lab {
         outcome
     }
 
-    pub(super) fn must(&mut self, command: Command) -> Reply {
+    pub(super) fn must(&mut self, command: Command) -> CommandReply {
         let text = format!("{command:?}");
         self.apply(command)
-            .unwrap_or_else(|refusal| panic!("{text}: {refusal}"))
+            .unwrap_or_else(|error| panic!("{text}: {error}"))
     }
 
     pub(super) fn session(&mut self, n: u8) -> SessionId {
@@ -241,13 +241,13 @@ impl Lab {
             client_id: Uuid([n; 16]),
             description: "test".into(),
         }) {
-            Reply::Session { session } => session,
+            CommandReply::Session { session } => session,
             other => panic!("{other:?}"),
         }
     }
 
     /// Runs the next operation of a session and acknowledges all previous ones.
-    pub(super) fn run(&mut self, session: SessionId, op: Op) -> Outcome {
+    pub(super) fn run(&mut self, session: SessionId, op: FsOp) -> ApplyResult {
         let seq = self.seqs.entry(session).or_default();
         *seq += 1;
         let seq = *seq;
@@ -259,23 +259,23 @@ impl Lab {
         })
     }
 
-    pub(super) fn code(&mut self, session: SessionId, op: Op) -> ErrorCode {
+    pub(super) fn code(&mut self, session: SessionId, op: FsOp) -> ErrorCode {
         let text = format!("{op:?}");
         match self.run(session, op) {
-            Err(refusal) => refusal.code,
+            Err(error) => error.code,
             Ok(reply) => panic!("{text}: {reply:?}"),
         }
     }
 
-    pub(super) fn ok(&mut self, session: SessionId, op: Op) -> Reply {
+    pub(super) fn ok(&mut self, session: SessionId, op: FsOp) -> CommandReply {
         let text = format!("{op:?}");
         self.run(session, op)
-            .unwrap_or_else(|refusal| panic!("{text}: {refusal}"))
+            .unwrap_or_else(|error| panic!("{text}: {error}"))
     }
 
-    pub(super) fn attr(&mut self, session: SessionId, op: Op) -> Attr {
+    pub(super) fn attr(&mut self, session: SessionId, op: FsOp) -> Attr {
         match self.ok(session, op) {
-            Reply::Mutated {
+            CommandReply::Mutated {
                 attr: Some(attr), ..
             } => attr,
             other => panic!("{other:?}"),
@@ -287,7 +287,7 @@ impl Lab {
         file_id(self.files)
     }
 
-    /// Creates a file and returns its pending version.
+    /// Creates a file and returns its write lease.
     pub(super) fn create(
         &mut self,
         session: SessionId,
@@ -296,7 +296,7 @@ impl Lab {
     ) -> (Attr, FileId) {
         let id = self.new_file_id();
         match self.ok(session, create(parent, name, id)) {
-            Reply::Mutated {
+            CommandReply::Mutated {
                 attr: Some(attr),
                 file_id: Some(file_id),
                 existed: false,
@@ -307,11 +307,11 @@ impl Lab {
 
     pub(super) fn open_write(&mut self, session: SessionId, ino: InodeId) -> FileId {
         let file_id = self.new_file_id();
-        self.ok(session, Op::OpenWrite { ino, file_id });
+        self.ok(session, FsOp::OpenWrite { ino, file_id });
         file_id
     }
 
-    /// Publishes a file with these chunks, each on nodes 1, 2 and 3.
+    /// Commits a file with these chunks, each on nodes 1, 2 and 3.
     pub(super) fn publish(
         &mut self,
         session: SessionId,
@@ -370,14 +370,14 @@ impl Lab {
         });
     }
 
-    pub(super) fn administer(&mut self, node: u32, action: Action) -> Outcome {
+    pub(super) fn administer(&mut self, node: u32, action: AdminAction) -> ApplyResult {
         self.apply(Command::Administer {
             node: NodeId(node),
             action,
         })
     }
 
-    pub(super) fn node(&self, node: u32) -> &Node {
+    pub(super) fn node(&self, node: u32) -> &StorageNode {
         self.state.node(NodeId(node)).expect("registered")
     }
 
@@ -389,7 +389,7 @@ impl Lab {
 
     pub(super) fn doomed(&self, node: u32) -> Vec<u8> {
         self.state
-            .doomed(NodeId(node))
+            .pending_deletes(NodeId(node))
             .map(|(id, _)| id.0[0])
             .collect()
     }

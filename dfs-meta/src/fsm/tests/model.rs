@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_common::{ErrorCode, FileId, node::NodeState};
 
-use super::super::{Admin, Command, CommittedChunk, Op, Reason, RebalanceChange, Receipt};
+use super::super::{AdminState, Command, CommittedChunk, FsOp, TrashReason, RebalanceChange, ReplicaAck};
 
 type Ino = u64;
 type Name = Vec<u8>;
@@ -17,7 +17,7 @@ type Slots = Vec<u8>;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Thing {
     Directory,
-    /// Version, size and slots; `None` before the first publication.
+    /// Version, size and slots; `None` before the first commit.
     File(Option<(FileId, u64, Slots)>),
 }
 
@@ -26,7 +26,7 @@ pub(super) struct Writer {
     pub(super) session: u64,
     pub(super) ino: Ino,
     pub(super) held: BTreeSet<u8>,
-    /// The last version that it published.
+    /// The last version that it committed.
     last: Option<FileId>,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct Writer {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Trashed {
     pub(super) path: Name,
-    pub(super) reason: Reason,
+    pub(super) reason: TrashReason,
     pub(super) slots: Slots,
     size: u64,
 }
@@ -45,9 +45,9 @@ pub(super) struct Model {
     pub(super) things: BTreeMap<Ino, Thing>,
     pub(super) published: BTreeMap<(Ino, Name), Ino>,
     pub(super) reserved: BTreeMap<(Ino, Name, u64), Ino>,
-    /// The published files that were replaced by renames to reserved names.
+    /// The committed files that were replaced by renames to reserved names.
     replaced: BTreeMap<(Ino, Name, u64), Ino>,
-    /// Unpublished inodes with their session.
+    /// Uncommitted inodes with their session.
     pub(super) hidden: BTreeMap<Ino, u64>,
     pub(super) writers: BTreeMap<FileId, Writer>,
     pub(super) garbage: BTreeMap<FileId, Slots>,
@@ -56,7 +56,7 @@ pub(super) struct Model {
     /// When versions became current, seconds.
     born: BTreeMap<FileId, i64>,
     /// Last location of files that lost their last name while they are being written.
-    lost: BTreeMap<Ino, (Name, Reason)>,
+    lost: BTreeMap<Ino, (Name, TrashReason)>,
     now_s: i64,
     /// Slots of a page.
     pub(super) page_slots: usize,
@@ -86,7 +86,7 @@ impl Model {
         }
     }
 
-    /// Applies a command. `id` is the version that the real state machine published, if any.
+    /// Applies a command. `id` is the version that the real state machine committed, if any.
     pub(super) fn apply(&mut self, now_ns: i64, command: &Command, id: Option<FileId>) -> Answer {
         self.now_s = now_ns / 1_000_000_000;
         let before = self.named_files();
@@ -96,7 +96,7 @@ impl Model {
         answer
     }
 
-    /// The published names of each file, in order, with their paths.
+    /// The committed names of each file, in order, with their paths.
     fn named_files(&self) -> BTreeMap<Ino, Vec<Name>> {
         let mut named: BTreeMap<Ino, Vec<Name>> = BTreeMap::new();
         for ((parent, name), ino) in &self.published {
@@ -133,14 +133,14 @@ impl Model {
         let is_unlink = matches!(
             command,
             Command::Mutate {
-                op: Op::Unlink { .. },
+                op: FsOp::Unlink { .. },
                 ..
             }
         );
         let reason = if is_unlink {
-            Reason::Removed
+            TrashReason::Removed
         } else {
-            Reason::Replaced
+            TrashReason::Replaced
         };
         for (ino, paths) in before.iter().filter(|_| self.retention_ns > 0) {
             if !self.published.values().any(|named| named == ino) {
@@ -151,7 +151,7 @@ impl Model {
     }
 
     /// Handles a version that is no longer current.
-    fn retire(&mut self, id: FileId, size: u64, slots: Slots, origin: Option<(Name, Reason)>) {
+    fn retire(&mut self, id: FileId, size: u64, slots: Slots, origin: Option<(Name, TrashReason)>) {
         let lived = self.now_s - self.born.get(&id).copied().unwrap_or(0);
         match origin.filter(|_| self.retention_ns > 0) {
             Some((path, reason))
@@ -197,8 +197,8 @@ impl Model {
             }
             Command::SetNodeHealth { node, health, .. } => self.set_health(node.0, *health),
             Command::Administer { node, action } => self.administer(now_ns, node.0, *action),
-            Command::DoomUnknown { node, .. }
-                if self.nodes[&node.0].admin == Admin::Decommissioned =>
+            Command::DeleteOrphans { node, .. }
+                if self.nodes[&node.0].admin == AdminState::Decommissioned =>
             {
                 Err(ErrorCode::NotFound)
             }
@@ -211,8 +211,8 @@ impl Model {
 
     fn chunk_command(&mut self, command: &Command) {
         match command {
-            Command::CommitChunks { receipts } => {
-                receipts.iter().for_each(|receipt| self.receipt(receipt))
+            Command::CommitChunks { acks } => {
+                acks.iter().for_each(|ack| self.ack(ack))
             }
             Command::ReplicasAdded { replicas } => {
                 for (chunk, node) in replicas
@@ -245,7 +245,7 @@ impl Model {
                     *holder != node.0 || !chunks.contains(&super::lab::chunk_id(*n))
                 });
             }
-            Command::DoomUnknown { node, chunks } => {
+            Command::DeleteOrphans { node, chunks } => {
                 for (chunk, file) in chunks {
                     if !self.chunks.contains_key(&chunk.0[0]) && !self.writers.contains_key(file) {
                         self.doomed.insert((node.0, chunk.0[0]));
@@ -256,24 +256,24 @@ impl Model {
         }
     }
 
-    fn receipt(&mut self, receipt: &Receipt) {
-        let chunk = receipt.chunk.0[0];
+    fn ack(&mut self, ack: &ReplicaAck) {
+        let chunk = ack.chunk.0[0];
         if !self.chunks.contains_key(&chunk) {
-            let usable = receipt
+            let usable = ack
                 .replicas
                 .iter()
                 .any(|node| self.may_hold(chunk, node.0));
-            let Some(writer) = self.writers.get_mut(&receipt.file).filter(|_| usable) else {
+            let Some(writer) = self.writers.get_mut(&ack.file).filter(|_| usable) else {
                 return;
             };
             writer.held.insert(chunk);
             self.chunks.insert(chunk, BTreeSet::new());
         } else if self.versions_with(chunk) == 0
-            && let Some(writer) = self.writers.get_mut(&receipt.file)
+            && let Some(writer) = self.writers.get_mut(&ack.file)
         {
             writer.held.insert(chunk);
         }
-        receipt
+        ack
             .replicas
             .iter()
             .for_each(|node| self.hold(chunk, node.0));
@@ -286,7 +286,7 @@ impl Model {
     }
 
     fn may_hold(&self, chunk: u8, node: u32) -> bool {
-        !self.doomed.contains(&(node, chunk)) && self.nodes[&node].admin != Admin::Decommissioned
+        !self.doomed.contains(&(node, chunk)) && self.nodes[&node].admin != AdminState::Decommissioned
     }
 
     pub(super) fn is_directory(&self, ino: Ino) -> bool {
@@ -301,7 +301,7 @@ impl Model {
         }
     }
 
-    /// What a session finds under a name, and whether it is published.
+    /// What a session finds under a name, and whether it is committed.
     pub(super) fn find(&self, session: u64, parent: Ino, name: &[u8]) -> Option<(Ino, bool)> {
         let reserved = self
             .reserved
@@ -364,9 +364,9 @@ impl Model {
         self.next_ino - 1
     }
 
-    fn op(&mut self, session: u64, op: &Op, id: Option<FileId>) -> Answer {
+    fn op(&mut self, session: u64, op: &FsOp, id: Option<FileId>) -> Answer {
         match op {
-            Op::Create {
+            FsOp::Create {
                 parent,
                 name,
                 exclusive,
@@ -398,7 +398,7 @@ impl Model {
                 );
                 Ok((Some(ino), false))
             }
-            Op::Mkdir { parent, name, .. } => {
+            FsOp::Mkdir { parent, name, .. } => {
                 self.directory(parent.0)?;
                 if self.is_taken(parent.0, name) {
                     return Err(ErrorCode::AlreadyExists);
@@ -407,8 +407,8 @@ impl Model {
                 self.published.insert((parent.0, name.clone()), ino);
                 Ok((Some(ino), false))
             }
-            Op::Link { ino, parent, name } => self.link(session, ino.0, parent.0, name),
-            Op::Unlink { parent, name } => {
+            FsOp::Link { ino, parent, name } => self.link(session, ino.0, parent.0, name),
+            FsOp::Unlink { parent, name } => {
                 self.directory(parent.0)?;
                 let (ino, is_published) = self
                     .find(session, parent.0, name)
@@ -419,7 +419,7 @@ impl Model {
                 self.remove_name(session, parent.0, name, is_published);
                 Ok((None, false))
             }
-            Op::Rmdir { parent, name } => {
+            FsOp::Rmdir { parent, name } => {
                 self.directory(parent.0)?;
                 let (ino, is_published) = self
                     .find(session, parent.0, name)
@@ -431,7 +431,7 @@ impl Model {
                 self.remove_name(session, parent.0, name, is_published);
                 Ok((None, false))
             }
-            Op::Rename {
+            FsOp::Rename {
                 parent,
                 name,
                 new_parent,
@@ -443,7 +443,7 @@ impl Model {
                 let to = (new_parent.0, new_name.clone());
                 self.rename(session, from, to, *no_replace, *exchange)
             }
-            Op::OpenWrite { ino, file_id } => {
+            FsOp::OpenWrite { ino, file_id } => {
                 self.visible(session, ino.0)?;
                 if self.is_directory(ino.0) {
                     return Err(ErrorCode::IsDirectory);
@@ -459,19 +459,19 @@ impl Model {
                 );
                 Ok((Some(ino.0), false))
             }
-            Op::CommitFile {
+            FsOp::CommitFile {
                 file_id,
                 size,
                 chunks,
-                done,
+                release_lease: done,
                 ..
             } => self.commit(session, *file_id, *size, chunks, *done, id),
-            Op::CommitChanges {
+            FsOp::CommitChanges {
                 file_id,
                 base,
                 size,
                 chunks: changed,
-                done,
+                release_lease: done,
                 ..
             } => {
                 let writer = self
@@ -513,7 +513,7 @@ impl Model {
                 }
                 self.commit(session, *file_id, *size, &chunks, *done, id)
             }
-            Op::LeaveFile { file_id } => {
+            FsOp::AbandonFile { file_id } => {
                 if self
                     .writers
                     .get(file_id)
@@ -532,7 +532,7 @@ impl Model {
                     .for_each(|chunk| drop(self.chunks.remove(chunk)));
                 Ok((None, false))
             }
-            Op::AbortFile { file_id } => {
+            FsOp::AbortFile { file_id } => {
                 if self
                     .writers
                     .get(file_id)
@@ -543,7 +543,7 @@ impl Model {
                 self.writers.remove(file_id);
                 Ok((None, false))
             }
-            Op::Restore {
+            FsOp::Restore {
                 file_id,
                 parent,
                 name,
@@ -626,7 +626,7 @@ impl Model {
         for ino in losers {
             if self.retention_ns > 0 && self.nlink(ino) == 0 {
                 self.lost
-                    .insert(ino, (self.path(*parent, name), Reason::Replaced));
+                    .insert(ino, (self.path(*parent, name), TrashReason::Replaced));
             }
         }
     }
@@ -777,7 +777,7 @@ impl Model {
                     .lost
                     .get(&ino)
                     .cloned()
-                    .or_else(|| Some((at?, Reason::Replaced)));
+                    .or_else(|| Some((at?, TrashReason::Replaced)));
                 self.retire(old, size, slots, origin.filter(|_| last != Some(old)));
             }
             self.hidden.remove(&ino);
@@ -795,7 +795,8 @@ impl Model {
         Ok((Some(ino), false))
     }
 
-    /// Whether a reserved name belongs to a published file that its session has not replaced before.
+    /// Whether a reserved name belongs to a committed file that its session has not replaced
+    /// before.
     fn is_beaten(&self, reserved: &(Ino, Name, u64)) -> bool {
         let other = self.published.get(&(reserved.0, reserved.1.clone()));
         other.is_some() && other != self.replaced.get(reserved)
@@ -807,8 +808,8 @@ impl Model {
             .any(|(reserved, named)| *named == ino && self.is_beaten(reserved))
     }
 
-    /// Whether a slot may be published: a hole, a chunk that a version lists, or one with enough copies. A chunk in
-    /// several slots needs to name its copies only in the first one.
+    /// Whether a slot may be committed: a hole, a chunk that a version lists, or one with enough
+    /// replicas. A chunk in several slots needs to name its replicas only in the first one.
     fn is_durable(&self, chunk: &CommittedChunk, all: &[CommittedChunk]) -> bool {
         let number = chunk.chunk.0[0];
         let first = all

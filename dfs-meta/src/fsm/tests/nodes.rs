@@ -3,7 +3,7 @@
 use dfs_common::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
 
 use super::{
-    super::{Action, Command, Reply},
+    super::{AdminAction, Command, CommandReply},
     lab::*,
 };
 
@@ -19,24 +19,24 @@ pub(super) fn register(uuid: u8, name: &str, address: &str) -> Command {
 }
 
 #[test]
-fn a_uuid_keeps_its_number() {
-    let mut lab = Lab::new();
-    let reply = lab.must(register(1, "renamed", "elsewhere:4000"));
+fn node_id_is_stable_for_uuid() {
+    let mut fixture = Fixture::new();
+    let reply = fixture.must(register(1, "renamed", "elsewhere:4000"));
     assert_eq!(
         reply,
-        Reply::Node {
+        CommandReply::Node {
             node: NodeId(1),
             created: false
         }
     );
-    let node = lab.state.node(NodeId(1)).expect("registered");
+    let node = fixture.state.node(NodeId(1)).expect("registered");
     assert_eq!(
         (node.name.as_str(), node.rack.as_str(), node.incarnation),
         ("renamed", "r", 77)
     );
     assert_eq!(
-        lab.must(register(9, "new", "new:4000")),
-        Reply::Node {
+        fixture.must(register(9, "new", "new:4000")),
+        CommandReply::Node {
             node: NodeId(5),
             created: true
         }
@@ -45,57 +45,57 @@ fn a_uuid_keeps_its_number() {
 
 #[test]
 fn a_name_is_taken_over_only_from_a_node_that_is_not_alive() {
-    let mut lab = Lab::new();
-    let refusal = lab
+    let mut fixture = Fixture::new();
+    let error = fixture
         .apply(register(9, "storage-1", "new:4000"))
         .expect_err("taken");
-    assert_eq!(refusal.code, ErrorCode::AlreadyExists);
+    assert_eq!(error.code, ErrorCode::AlreadyExists);
     assert!(
-        refusal
+        error
             .message
             .contains("node 1 (storage-1 at host-1:4000) is alive"),
-        "{refusal}"
+        "{error}"
     );
-    assert!(lab.apply(register(9, "new", "host-1:4000")).is_err());
-    lab.set_health(1, NodeLiveness::Suspect);
-    lab.must(register(9, "storage-1", "host-1:4000"));
-    assert_eq!(lab.node(1).health, NodeLiveness::Dead);
+    assert!(fixture.apply(register(9, "new", "host-1:4000")).is_err());
+    fixture.set_health(1, NodeLiveness::Suspect);
+    fixture.must(register(9, "storage-1", "host-1:4000"));
+    assert_eq!(fixture.node(1).health, NodeLiveness::Dead);
     assert!(
-        lab.apply(lab.register(1)).is_err(),
+        fixture.apply(fixture.register(1)).is_err(),
         "the old one finds its name taken"
     );
 }
 
 #[test]
-fn a_silent_node_keeps_its_name_from_other_machines_until_it_is_dead() {
-    let mut lab = Lab::new();
-    let until_ns = lab.now_ns + 60_000_000_000;
-    lab.administer(1, Action::StartMaintenance { until_ns })
+fn suspect_node_keeps_its_name_until_dead() {
+    let mut fixture = Fixture::new();
+    let until_ns = fixture.now_ns + 60_000_000_000;
+    fixture.administer(1, AdminAction::StartMaintenance { until_ns })
         .expect("a minute");
     for (node, known) in [(1, 1_u8), (2, 2)] {
-        lab.set_health(node, NodeLiveness::Suspect);
-        let refusal = lab
+        fixture.set_health(node, NodeLiveness::Suspect);
+        let error = fixture
             .apply(register(9, &format!("storage-{node}"), "new:4000"))
             .expect_err("it may return");
-        assert_eq!(refusal.code, ErrorCode::AlreadyExists);
+        assert_eq!(error.code, ErrorCode::AlreadyExists);
         assert!(
-            refusal.message.contains("give this one a name of its own"),
-            "{refusal}"
+            error.message.contains("choose another name"),
+            "{error}"
         );
         assert_eq!(
-            lab.node(node).health,
+            fixture.node(node).health,
             NodeLiveness::Suspect,
             "and none of its chunks is copied"
         );
-        lab.must(lab.register(known));
+        fixture.must(fixture.register(known));
     }
-    lab.set_health(2, NodeLiveness::Dead);
-    lab.must(register(9, "storage-2", "new:4000"));
+    fixture.set_health(2, NodeLiveness::Dead);
+    fixture.must(register(9, "storage-2", "new:4000"));
 }
 
 #[test]
 fn a_node_needs_a_uuid_a_name_and_an_address() {
-    let mut lab = Lab::new();
+    let mut fixture = Fixture::new();
     for command in [
         register(0, "a", "a:1"),
         register(9, "", "a:1"),
@@ -103,45 +103,45 @@ fn a_node_needs_a_uuid_a_name_and_an_address() {
         register(9, &"x".repeat(300), "a:1"),
     ] {
         assert_eq!(
-            lab.apply(command).expect_err("refused").code,
+            fixture.apply(command).expect_err("refused").code,
             ErrorCode::InvalidArgument
         );
     }
 }
 
 #[test]
-fn health_changes_only_from_what_it_was_decided_on() {
-    let mut lab = Lab::new();
+fn health_change_is_compare_and_swap() {
+    let mut fixture = Fixture::new();
     let set = |from, health| Command::SetNodeHealth {
         node: NodeId(1),
         health,
         from,
     };
-    let code = lab
+    let code = fixture
         .apply(set(NodeLiveness::Suspect, NodeLiveness::Dead))
         .expect_err("is alive")
         .code;
     assert_eq!(code, ErrorCode::NodeStateConflict);
-    lab.must(set(NodeLiveness::Alive, NodeLiveness::Suspect));
-    lab.must(lab.register(1));
-    assert!(lab.apply(set(NodeLiveness::Suspect, NodeLiveness::Dead)).is_err());
+    fixture.must(set(NodeLiveness::Alive, NodeLiveness::Suspect));
+    fixture.must(fixture.register(1));
+    assert!(fixture.apply(set(NodeLiveness::Suspect, NodeLiveness::Dead)).is_err());
 }
 
 #[test]
-fn a_node_that_stops_is_suspect_at_once() {
-    let mut lab = Lab::new();
+fn deregistered_node_is_suspect_immediately() {
+    let mut fixture = Fixture::new();
     let stop = |incarnation| Command::DeregisterNode {
         node: NodeId(2),
         incarnation,
     };
     assert_eq!(
-        lab.apply(stop(9)).expect_err("another process").code,
+        fixture.apply(stop(9)).expect_err("another process").code,
         ErrorCode::NodeStateConflict
     );
-    lab.must(stop(2));
-    assert_eq!(lab.node(2).health, NodeLiveness::Suspect);
+    fixture.must(stop(2));
+    assert_eq!(fixture.node(2).health, NodeLiveness::Suspect);
     assert!(
-        lab.apply(Command::DeregisterNode {
+        fixture.apply(Command::DeregisterNode {
             node: NodeId(50),
             incarnation: 0
         })
@@ -150,15 +150,15 @@ fn a_node_that_stops_is_suspect_at_once() {
 }
 
 #[test]
-fn nodes_know_how_much_they_hold() {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1, 2]);
-    let holds = |lab: &Lab, n| {
-        lab.state
+fn node_tracks_chunk_count_and_bytes() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1, 2]);
+    let holds = |fixture: &Fixture, n| {
+        fixture.state
             .node(NodeId(n))
             .map(|node| (node.chunk_count, node.chunk_bytes))
     };
-    assert_eq!(holds(&lab, 1), Some((2, 200)));
-    assert_eq!(holds(&lab, 4), Some((0, 0)));
+    assert_eq!(holds(&fixture, 1), Some((2, 200)));
+    assert_eq!(holds(&fixture, 4), Some((0, 0)));
 }

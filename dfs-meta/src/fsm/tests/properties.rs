@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::{
     super::{
-        Action, Batch, Command, CommittedChunk, Fact, Op, Outcome, RebalanceChange, Reply, State,
+        AdminAction, CommandBatch, Command, CommittedChunk, EventKind, FsOp, ApplyResult, RebalanceChange, CommandReply, MetaState,
         check::check,
     },
     lab::*,
@@ -22,12 +22,12 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 const SESSIONS: u8 = 3;
 
 struct Run {
-    lab: Lab,
+    fixture: Fixture,
     model: Model,
     sessions: [SessionId; SESSIONS as usize],
     seqs: BTreeMap<SessionId, u64>,
     files: u64,
-    history: Vec<Batch>,
+    history: Vec<CommandBatch>,
     generations: BTreeMap<InodeId, u64>,
     /// Earlier events do not belong to the history.
     first_event: u64,
@@ -39,18 +39,18 @@ fn pick<T: Copy>(from: &[T], n: u8) -> Option<T> {
 
 impl Run {
     fn new(page_slots: usize) -> Self {
-        let mut lab = Lab::new();
-        lab.state.page_slots = page_slots;
+        let mut fixture = Fixture::new();
+        fixture.state.block_slots = page_slots;
         let mut model = Model::new(page_slots);
-        let sessions = std::array::from_fn(|n| lab.session(u8::try_from(n).expect("few") + 1));
+        let sessions = std::array::from_fn(|n| fixture.session(u8::try_from(n).expect("few") + 1));
         model
             .sessions
             .extend(sessions.iter().map(|session| session.0));
         model.retention_ns = 1;
-        lab.must(Command::SetTrashRetention { retention_ns: 1 });
-        let first_event = lab.state.last_event();
+        fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+        let first_event = fixture.state.last_event();
         Self {
-            lab,
+            fixture,
             model,
             sessions,
             seqs: BTreeMap::new(),
@@ -85,7 +85,7 @@ impl Run {
         }
     }
 
-    /// A pending version, mostly of this session.
+    /// A write lease, mostly of this session.
     fn writer(&self, session: SessionId, n: u8) -> FileId {
         let own = self
             .model
@@ -95,8 +95,8 @@ impl Run {
         pick(&own.map(|(id, _)| *id).collect::<Vec<_>>(), n).unwrap_or(file_id(9999))
     }
 
-    /// Publishes new content, or what the file has already with one slot changed, added or removed.
-    fn publication(&self, raw: &Raw, writer: FileId, done: bool) -> Op {
+    /// Commits new content, or what the file has already with one slot changed, added or removed.
+    fn publication(&self, raw: &Raw, writer: FileId, done: bool) -> FsOp {
         let nodes: Vec<u32> = (1..=4).filter(|node| raw[6] & (1 << node) != 0).collect();
         let chunk = |n: u8, nodes: &[u32]| match n % 7 {
             0 => CommittedChunk {
@@ -162,7 +162,7 @@ impl Run {
                 let nodes: Vec<u32> = (1..=4).filter(|node| raw[6] & (1 << node) != 0).collect();
                 let file = self.writer(session, raw[4]);
                 return Command::CommitChunks {
-                    receipts: vec![receipt(raw[3] % 6 + 1, &nodes, file)],
+                    acks: vec![ack(raw[3] % 6 + 1, &nodes, file)],
                 };
             }
             32 => {
@@ -224,14 +224,14 @@ impl Run {
                 let trash: Vec<FileId> = self.model.trash.keys().copied().collect();
                 let file_id = pick(&trash, raw[4]).unwrap_or(file_id(9999));
                 let name = NAMES[usize::from(raw[3] % 3)].as_bytes().to_vec();
-                Op::Restore {
+                FsOp::Restore {
                     file_id,
                     parent: self.directory(raw[2]),
                     name,
                 }
             }
             37 => {
-                return Command::DoomUnknown {
+                return Command::DeleteOrphans {
                     node,
                     chunks: vec![(chunk, self.writer(session, raw[4]))],
                 };
@@ -248,8 +248,8 @@ impl Run {
             39 if raw[3].is_multiple_of(4) => {
                 let change = match raw[4] % 3 {
                     0 => RebalanceChange::Start,
-                    1 => RebalanceChange::End { why: String::new() },
-                    _ => RebalanceChange::End { why: "test".into() },
+                    1 => RebalanceChange::End { reason: String::new() },
+                    _ => RebalanceChange::End { reason: "test".into() },
                 };
                 return Command::Rebalance { change };
             }
@@ -271,18 +271,18 @@ impl Run {
     }
 
     /// A decision about a node. Irreversible ones are rare.
-    fn action(&self, raw: &Raw) -> Action {
+    fn action(&self, raw: &Raw) -> AdminAction {
         match raw[3] % 16 {
-            0..5 => Action::Drain,
-            5 | 6 => Action::Undrain,
-            7..10 => Action::FinishDrain,
-            10 => Action::StartMaintenance {
+            0..5 => AdminAction::Drain,
+            5 | 6 => AdminAction::Undrain,
+            7..10 => AdminAction::FinishDrain,
+            10 => AdminAction::StartMaintenance {
                 until_ns: self.now_ns() + i64::from(raw[4] % 4) * 3_000_000_000,
             },
-            11 => Action::EndMaintenance { expired: false },
-            12 => Action::EndMaintenance { expired: true },
-            13 | 14 => Action::Remove { lose: false },
-            _ => Action::Remove { lose: raw[4] > 240 },
+            11 => AdminAction::EndMaintenance { expired: false },
+            12 => AdminAction::EndMaintenance { expired: true },
+            13 | 14 => AdminAction::Remove { force: false },
+            _ => AdminAction::Remove { force: raw[4] > 240 },
         }
     }
 
@@ -318,7 +318,7 @@ impl Run {
         }
     }
 
-    fn op(&mut self, raw: &Raw, session: SessionId) -> Op {
+    fn op(&mut self, raw: &Raw, session: SessionId) -> FsOp {
         let (parent, name) = match raw[0] % 24 {
             0..11 => (self.directory(raw[2]), NAMES[usize::from(raw[3] % 3)]),
             _ => self.entry(session, raw[2], raw[3]),
@@ -336,14 +336,14 @@ impl Run {
             15..18 => rename((parent, name), other),
             18 => rename_with((parent, name), other, true, raw[6] > 250),
             19 => rename_with((parent, name), other, false, true),
-            20 | 21 => Op::OpenWrite {
+            20 | 21 => FsOp::OpenWrite {
                 ino: self.inode(raw[6]),
                 file_id,
             },
-            22 if raw[6] & 1 == 0 => Op::AbortFile {
+            22 if raw[6] & 1 == 0 => FsOp::AbortFile {
                 file_id: self.writer(session, raw[2]),
             },
-            22 => Op::LeaveFile {
+            22 => FsOp::AbandonFile {
                 file_id: self.writer(session, raw[2]),
             },
             _ => self.publication(raw, self.writer(session, raw[2]), false),
@@ -352,18 +352,18 @@ impl Run {
 
     fn step(&mut self, raw: &Raw) -> Result<(), TestCaseError> {
         let command = self.command(raw);
-        let batch = Batch {
+        let batch = CommandBatch {
             now_ns: self.now_ns(),
             entropy: 7,
             commands: vec![command.clone()],
         };
-        let before = self.lab.state.clone();
-        let outcome = self.lab.state.apply(&batch).remove(0);
+        let before = self.fixture.state.clone();
+        let outcome = self.fixture.state.apply(&batch).remove(0);
         self.history.push(batch.clone());
-        prop_assert_eq!(check(&self.lab.state), Ok(()));
+        prop_assert_eq!(check(&self.fixture.state), Ok(()));
         self.finish_recounts()?;
         let published = match &outcome {
-            Ok(Reply::Mutated { file_id, .. }) => *file_id,
+            Ok(CommandReply::Mutated { file_id, .. }) => *file_id,
             Ok(_) | Err(_) => None,
         };
         let answer = self.model.apply(batch.now_ns, &command, published);
@@ -381,14 +381,14 @@ impl Run {
 
     /// The model counts anew each time.
     fn finish_recounts(&mut self) -> Result<(), TestCaseError> {
-        while self.lab.state.is_recounting() {
-            let batch = Batch {
+        while self.fixture.state.is_reclassifying() {
+            let batch = CommandBatch {
                 now_ns: self.now_ns(),
                 entropy: 7,
-                commands: vec![Command::Recount],
+                commands: vec![Command::Reclassify],
             };
-            prop_assert_eq!(self.lab.state.apply(&batch), [Ok(Reply::Done)]);
-            prop_assert_eq!(check(&self.lab.state), Ok(()));
+            prop_assert_eq!(self.fixture.state.apply(&batch), [Ok(CommandReply::Done)]);
+            prop_assert_eq!(check(&self.fixture.state), Ok(()));
             self.history.push(batch);
         }
         Ok(())
@@ -400,14 +400,14 @@ impl Run {
             .iter()
             .position(|session| *session == ended)
             .expect("one of ours");
-        self.sessions[n] = self.lab.session(u8::try_from(n).expect("few") + 1);
+        self.sessions[n] = self.fixture.session(u8::try_from(n).expect("few") + 1);
         self.model.sessions.insert(self.sessions[n].0);
         let command = Command::OpenSession {
             client_id: dfs_common::Uuid([u8::try_from(n).expect("few") + 1; 16]),
             description: "test".into(),
         };
-        self.history.push(Batch {
-            now_ns: self.lab.now_ns,
+        self.history.push(CommandBatch {
+            now_ns: self.fixture.now_ns,
             entropy: 0,
             commands: vec![command],
         });
@@ -415,13 +415,13 @@ impl Run {
 
     fn compare_outcome(
         &self,
-        outcome: &Outcome,
+        outcome: &ApplyResult,
         answer: &super::model::Answer,
     ) -> Result<(), TestCaseError> {
         match (outcome, answer) {
-            (Err(refusal), Err(code)) => prop_assert_eq!(refusal.code, *code, "{}", refusal),
+            (Err(error), Err(code)) => prop_assert_eq!(error.code, *code, "{}", error),
             (
-                Ok(Reply::Mutated {
+                Ok(CommandReply::Mutated {
                     attr: Some(attr),
                     existed,
                     ..
@@ -438,7 +438,7 @@ impl Run {
 
     /// Compares what each session sees below the root, and also what a client without a valid session sees.
     fn compare_trees(&self) -> Result<(), TestCaseError> {
-        let state = &self.lab.state;
+        let state = &self.fixture.state;
         for session in self.sessions.iter().copied().chain([SessionId(u64::MAX)]) {
             for ino in self
                 .model
@@ -488,7 +488,7 @@ impl Run {
             );
             prop_assert_eq!(attr.nlink, self.model.nlink(*ino), "links of inode {}", ino);
             if let Thing::File(Some((_, _, slots))) = thing {
-                prop_assert_eq!(&self.lab.content(InodeId(*ino)), slots);
+                prop_assert_eq!(&self.fixture.content(InodeId(*ino)), slots);
             }
         }
         prop_assert_eq!(state.counters().inodes, self.model.things.len() as u64);
@@ -496,7 +496,7 @@ impl Run {
     }
 
     fn compare_chunks(&self) -> Result<(), TestCaseError> {
-        let state = &self.lab.state;
+        let state = &self.fixture.state;
         for n in 1..=6 {
             let real = state.chunk(chunk_id(n));
             let holders = real.map(|chunk| chunk.replicas.iter().map(|node| node.0).collect());
@@ -513,7 +513,7 @@ impl Run {
                 n
             );
             let standing =
-                real.map(|chunk| (chunk.is_published(), chunk.is_trash(), chunk.is_garbage()));
+                real.map(|chunk| (chunk.is_current(), chunk.is_trash(), chunk.is_garbage()));
             prop_assert_eq!(
                 standing.unwrap_or_default(),
                 self.model.standing(n),
@@ -543,7 +543,7 @@ impl Run {
             );
         }
         for (id, node) in &self.model.nodes {
-            let real = self.lab.node(*id);
+            let real = self.fixture.node(*id);
             prop_assert_eq!(
                 (real.health, real.admin),
                 (node.health, node.admin),
@@ -551,7 +551,7 @@ impl Run {
                 id
             );
             prop_assert_eq!(
-                state.rests(NodeId(*id)).chunks,
+                state.drain_remaining(NodeId(*id)).chunks,
                 self.model.rests(*id),
                 "chunks that rest on node {}",
                 id
@@ -559,7 +559,7 @@ impl Run {
         }
         prop_assert_eq!(state.rebalance().running, self.model.rebalances);
         let doomed: Vec<_> = (1..=4)
-            .flat_map(|node| self.lab.doomed(node).into_iter().map(move |n| (node, n)))
+            .flat_map(|node| self.fixture.doomed(node).into_iter().map(move |n| (node, n)))
             .collect();
         prop_assert_eq!(
             doomed,
@@ -591,41 +591,41 @@ impl Run {
             );
         }
         for (id, slots) in self.model.versions() {
-            prop_assert_eq!(&self.lab.content_of(*id), slots, "version {}", id);
+            prop_assert_eq!(&self.fixture.content_of(*id), slots, "version {}", id);
         }
-        prop_assert_eq!(state.counters().pending, self.model.writers.len() as u64);
+        prop_assert_eq!(state.counters().write_leases, self.model.writers.len() as u64);
         Ok(())
     }
 
     /// Every change of a node's state is in the event log exactly once and in order.
     fn compare_events(&self) -> Result<(), TestCaseError> {
         let changes = self
-            .lab
+            .fixture
             .state
             .events_after(self.first_event)
-            .filter_map(|event| match event.fact {
-                Fact::NodeState { node, from, to, .. } => Some((node.0, from, to)),
+            .filter_map(|event| match event.kind {
+                EventKind::NodeState { node, from, to, .. } => Some((node.0, from, to)),
                 _ => None,
             });
         prop_assert_eq!(&changes.collect::<Vec<_>>(), &self.model.transitions);
         Ok(())
     }
 
-    /// Repeating the command has the same outcome and no effect. If it was refused, it had no effect the first time
-    /// either.
+    /// Repeating the command has the same outcome and no effect. If it was rejected, it had no
+    /// effect the first time either.
     fn check_repetition(
         &mut self,
-        before: &State,
-        batch: &Batch,
-        outcome: &Outcome,
+        before: &MetaState,
+        batch: &CommandBatch,
+        outcome: &ApplyResult,
     ) -> Result<(), TestCaseError> {
         let Command::Mutate { session, op, .. } = &batch.commands[0] else {
             return Ok(());
         };
-        let bytes = bytes_of(&self.lab.state);
-        prop_assert_eq!(&self.lab.state.apply(batch)[0], outcome);
+        let bytes = bytes_of(&self.fixture.state);
+        prop_assert_eq!(&self.fixture.state.apply(batch)[0], outcome);
         prop_assert_eq!(
-            bytes_of(&self.lab.state),
+            bytes_of(&self.fixture.state),
             bytes,
             "a repetition changed something"
         );
@@ -642,7 +642,7 @@ impl Run {
     }
 
     fn check_generations(&mut self) -> Result<(), TestCaseError> {
-        for (ino, inode) in &self.lab.state.inodes {
+        for (ino, inode) in &self.fixture.state.inodes {
             let last = self.generations.insert(*ino, inode.generation).unwrap_or(0);
             prop_assert!(
                 inode.generation >= last,
@@ -657,11 +657,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1500, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_history_goes_as_the_model_says(
+    fn random_histories_match_model(
         steps in proptest::collection::vec(any::<Raw>(), 1..120), page_slots in 1..4_usize,
     ) {
         let mut run = Run::new(page_slots);
-        let start = run.lab.state.clone();
+        let start = run.fixture.state.clone();
         for raw in &steps {
             run.step(raw)?;
         }
@@ -678,8 +678,8 @@ proptest! {
             prop_assert_eq!(restored.apply(batch), replayed.apply(batch));
         }
         prop_assert_eq!(check(&restored), Ok(()));
-        prop_assert!(replayed == run.lab.state && restored == run.lab.state);
-        prop_assert_eq!(bytes_of(&replayed), bytes_of(&run.lab.state));
-        prop_assert_eq!(bytes_of(&restored), bytes_of(&run.lab.state));
+        prop_assert!(replayed == run.fixture.state && restored == run.fixture.state);
+        prop_assert_eq!(bytes_of(&replayed), bytes_of(&run.fixture.state));
+        prop_assert_eq!(bytes_of(&restored), bytes_of(&run.fixture.state));
     }
 }

@@ -24,8 +24,8 @@ use serde::{
 
 use super::{
     super::{
-        Action, Batch, Command, CommittedChunk, Fact, LEAP_MIN_NS, Op, RULES, RebalanceChange,
-        RepairLimits, Restored, State, decode_whole, event::EVENTS_MAX, snapshot::Record,
+        AdminAction, CommandBatch, Command, CommittedChunk, EventKind, CLOCK_JUMP_MIN_NS, FsOp, FEATURE_VERSION_MAX, RebalanceChange,
+        RepairLimits, RestoreInfo, MetaState, decode_exact, event::EVENTS_MAX, snapshot::SnapshotRecord,
     },
     lab::*,
     nodes::register,
@@ -40,13 +40,13 @@ fn path() -> PathBuf {
 }
 
 /// Applies a batch. One without commands stands for a restore from a backup. `last_ns` is the time of the batch before.
-fn result(state: &mut State, last_ns: &mut i64, batch: &Batch) -> String {
-    state.pass_time(*last_ns, batch.now_ns);
+fn result(state: &mut MetaState, last_ns: &mut i64, batch: &CommandBatch) -> String {
+    state.advance_clock(*last_ns, batch.now_ns);
     *last_ns = batch.now_ns;
     if batch.commands.is_empty() {
-        state.go_on_from(
+        state.resume_from(
             7,
-            Restored {
+            RestoreInfo {
                 as_of_ns: 5,
                 done_ns: batch.now_ns,
                 rescued: false,
@@ -57,19 +57,19 @@ fn result(state: &mut State, last_ns: &mut i64, batch: &Batch) -> String {
     let outcomes = state.apply(batch);
     match outcomes.iter().find_map(|outcome| outcome.as_ref().err()) {
         // Only the code: the text may change, although sessions store it until it is acknowledged.
-        Some(refusal) => format!("refused-{}", refusal.code as u32),
+        Some(error) => format!("refused-{}", error.code as u32),
         None => format!("{:08x}", crc32c(&bytes_of(state))),
     }
 }
 
-fn batches(text: &str) -> impl Iterator<Item = (&str, Batch)> {
+fn batches(text: &str) -> impl Iterator<Item = (&str, CommandBatch)> {
     text.lines().map(|line| {
         let (expected, rest) = line.split_once(' ').expect("a result and more");
         let digits = rest.rsplit(' ').next().unwrap_or_default();
         let byte = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal");
         let bytes: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
-        let batch: Batch =
-            decode_whole(&bytes).unwrap_or_else(|error| panic!("{error}: {rest}\n{HELP}"));
+        let batch: CommandBatch =
+            decode_exact(&bytes).unwrap_or_else(|error| panic!("{error}: {rest}\n{HELP}"));
         assert_eq!(
             postcard::to_allocvec(&batch),
             Ok(bytes),
@@ -80,12 +80,12 @@ fn batches(text: &str) -> impl Iterator<Item = (&str, Batch)> {
 }
 
 #[test]
-fn a_recorded_log_with_every_command_comes_to_the_same_states() {
+fn recorded_log_replays_to_same_states() {
     if std::env::var_os("DFS_UPDATE_LOG").is_some() {
         fs::write(path(), record(&script())).expect("the source can be written");
     }
     let text = fs::read_to_string(path()).expect("it is there");
-    let mut state = State::default();
+    let mut state = MetaState::default();
     let mut last_ns = 0;
     let mut commands = Vec::new();
     let mut records = BTreeSet::new();
@@ -99,14 +99,14 @@ fn a_recorded_log_with_every_command_comes_to_the_same_states() {
         records.extend(kinds(&bytes_of(&state)));
         commands.extend(batch.commands);
     }
-    assert_eq!(state.rules(), RULES);
+    assert_eq!(state.feature_version(), FEATURE_VERSION_MAX);
     check_complete(&commands, &records);
 }
 
-fn record(script: &[Batch]) -> String {
-    let mut state = State::default();
+fn record(script: &[CommandBatch]) -> String {
+    let mut state = MetaState::default();
     let mut last_ns = 0;
-    let mut line = |batch: &Batch| {
+    let mut line = |batch: &CommandBatch| {
         let bytes = postcard::to_allocvec(batch).expect("it can be encoded");
         let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let what = batch
@@ -136,17 +136,17 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
         _ => None,
     });
     let facts = commands.iter().filter_map(|command| match command {
-        Command::RecordEvents { facts } => Some(facts),
+        Command::RecordEvents { events: facts } => Some(facts),
         _ => None,
     });
     let lacking = [
         lacking::<Command>(commands.iter()),
-        lacking::<Op>(ops),
-        lacking::<Action>(actions),
+        lacking::<FsOp>(ops),
+        lacking::<AdminAction>(actions),
         lacking::<RebalanceChange>(rebalances),
-        lacking::<Fact>(facts.flatten()),
+        lacking::<EventKind>(facts.flatten()),
         (0..)
-            .zip(variants::<Record>())
+            .zip(variants::<SnapshotRecord>())
             .filter(|(number, _)| !records.contains(number))
             .map(|(_, name)| *name)
             .collect(),
@@ -177,7 +177,7 @@ fn name(value: &impl Debug) -> String {
         .collect()
 }
 
-/// The kinds of the records in a snapshot, by their position in [`Record`].
+/// The kinds of the records in a snapshot, by their position in [`SnapshotRecord`].
 fn kinds(snapshot: &[u8]) -> BTreeSet<u8> {
     let mut kinds = BTreeSet::new();
     let mut rest = &snapshot[4..];
@@ -222,7 +222,7 @@ impl<'de> Deserializer<'de> for &mut Names {
 }
 
 /// One fact of each kind, decoded from the number of its kind and bytes of 1.
-fn facts() -> Vec<Fact> {
+fn facts() -> Vec<EventKind> {
     let fact = |kind: usize| {
         let mut bytes = [1; 256];
         bytes[0] = u8::try_from(kind).expect("few kinds");
@@ -230,14 +230,14 @@ fn facts() -> Vec<Fact> {
             .expect("1 is valid everywhere")
             .0
     };
-    (0..variants::<Fact>().len()).map(fact).collect()
+    (0..variants::<EventKind>().len()).map(fact).collect()
 }
 
 /// What is recorded: each command, such that the snapshots have each record at some time.
-fn script() -> Vec<Batch> {
-    let mut lab = Lab::new();
+fn script() -> Vec<CommandBatch> {
+    let mut fixture = Fixture::new();
     let text = |text: &str| text.as_bytes().to_vec();
-    lab.must(Command::SetTrashRetention {
+    fixture.must(Command::SetTrashRetention {
         retention_ns: 1 << 40,
     });
     let limits = RepairLimits {
@@ -245,14 +245,14 @@ fn script() -> Vec<Batch> {
         streams_total: 6,
         bytes_per_s: 7,
     };
-    lab.must(Command::SetRepairLimits { limits });
-    let a = lab.session(1);
-    let b = lab.session(2);
+    fixture.must(Command::SetRepairLimits { limits });
+    let a = fixture.session(1);
+    let b = fixture.session(2);
 
-    let dir = lab.mkdir(a, ROOT, "dir");
-    lab.ok(
+    let dir = fixture.mkdir(a, ROOT, "dir");
+    fixture.ok(
         a,
-        Op::Symlink {
+        FsOp::Symlink {
             parent: dir,
             name: text("symlink"),
             target: text("target"),
@@ -262,9 +262,9 @@ fn script() -> Vec<Batch> {
     );
     let kind = FileKind::CharDevice;
     let file_id = file_id(1 << 32);
-    lab.ok(
+    fixture.ok(
         a,
-        Op::Mknod {
+        FsOp::Mknod {
             parent: dir,
             name: text("device"),
             kind,
@@ -275,16 +275,16 @@ fn script() -> Vec<Batch> {
             file_id,
         },
     );
-    let ino = lab.publish(a, dir, "file", &[1, 2, 1]).ino;
-    lab.ok(a, link(ino, ROOT, "link"));
-    lab.ok(a, rename((ROOT, "link"), (dir, "renamed")));
-    lab.ok(
+    let ino = fixture.publish(a, dir, "file", &[1, 2, 1]).ino;
+    fixture.ok(a, link(ino, ROOT, "link"));
+    fixture.ok(a, rename((ROOT, "link"), (dir, "renamed")));
+    fixture.ok(
         a,
         rename_with((dir, "renamed"), (dir, "symlink"), false, true),
     );
-    lab.ok(a, mkdir(ROOT, "empty"));
-    lab.code(a, mkdir(ROOT, "empty"));
-    lab.ok(a, rmdir(ROOT, "empty"));
+    fixture.ok(a, mkdir(ROOT, "empty"));
+    fixture.code(a, mkdir(ROOT, "empty"));
+    fixture.ok(a, rmdir(ROOT, "empty"));
     let set = SetAttr {
         mode: Some(0o640),
         uid: Some(8),
@@ -292,11 +292,11 @@ fn script() -> Vec<Batch> {
         atime: Some(SetTime::Now),
         mtime: Some(SetTime::At(10)),
     };
-    lab.ok(a, Op::SetAttr { ino, set });
+    fixture.ok(a, FsOp::SetAttr { ino, attrs: set });
     for (name, value) in [("user.kept", "value"), ("user.removed", "")] {
-        lab.ok(
+        fixture.ok(
             a,
-            Op::SetXattr {
+            FsOp::SetXattr {
                 ino,
                 name: text(name),
                 value: text(value),
@@ -305,183 +305,183 @@ fn script() -> Vec<Batch> {
             },
         );
     }
-    lab.ok(
+    fixture.ok(
         a,
-        Op::RemoveXattr {
+        FsOp::RemoveXattr {
             ino,
             name: text("user.removed"),
         },
     );
 
-    let written = lab.open_write(b, ino);
-    lab.ok(
+    let written = fixture.open_write(b, ino);
+    fixture.ok(
         b,
         commit(written, &[stored(3, &[1, 2, 3]), stored(1, &[])], false),
     );
-    let (_, pending) = lab.create(b, dir, "reserved");
-    lab.must(Command::CommitChunks {
-        receipts: vec![receipt(4, &[1, 4], pending)],
+    let (_, pending) = fixture.create(b, dir, "reserved");
+    fixture.must(Command::CommitChunks {
+        acks: vec![ack(4, &[1, 4], pending)],
     });
-    lab.ok(b, rename((dir, "reserved"), (ROOT, "reserved")));
-    let (_, aborted) = lab.create(a, ROOT, "aborted");
-    lab.ok(a, Op::AbortFile { file_id: aborted });
-    let (_, left) = lab.create(a, ROOT, "left");
-    lab.ok(a, Op::LeaveFile { file_id: left });
-    let orphan = lab.publish(a, ROOT, "orphan", &[5]);
-    lab.open_write(b, orphan.ino);
-    lab.ok(a, unlink(ROOT, "orphan"));
+    fixture.ok(b, rename((dir, "reserved"), (ROOT, "reserved")));
+    let (_, aborted) = fixture.create(a, ROOT, "aborted");
+    fixture.ok(a, FsOp::AbortFile { file_id: aborted });
+    let (_, left) = fixture.create(a, ROOT, "left");
+    fixture.ok(a, FsOp::AbandonFile { file_id: left });
+    let orphan = fixture.publish(a, ROOT, "orphan", &[5]);
+    fixture.open_write(b, orphan.ino);
+    fixture.ok(a, unlink(ROOT, "orphan"));
 
     let removed = ["restored", "dropped"].map(|name| {
-        let file = lab
+        let file = fixture
             .publish(a, ROOT, name, &[6, 7])
             .file_id
             .expect("published");
-        lab.ok(a, unlink(ROOT, name));
+        fixture.ok(a, unlink(ROOT, name));
         file
     });
-    lab.ok(
+    fixture.ok(
         a,
-        Op::Restore {
+        FsOp::Restore {
             file_id: removed[0],
             parent: dir,
             name: text("restored"),
         },
     );
-    lab.publish(a, ROOT, "last", &[8]);
-    lab.must(Command::DropTrash {
+    fixture.publish(a, ROOT, "last", &[8]);
+    fixture.must(Command::DropTrash {
         file_ids: removed.to_vec(),
     });
-    lab.release();
+    fixture.release();
 
     let many: Vec<u8> = (20..30).collect();
-    lab.publish(a, ROOT, "many", &many);
-    lab.must(Command::ReplicasAdded {
+    fixture.publish(a, ROOT, "many", &many);
+    fixture.must(Command::ReplicasAdded {
         replicas: many.iter().map(|n| (chunk_id(*n), NodeId(4))).collect(),
     });
-    lab.must(Command::ReplicasLost {
+    fixture.must(Command::ReplicasLost {
         node: NodeId(1),
         chunks: vec![chunk_id(20), chunk_id(21)],
     });
-    lab.must(Command::DoomUnknown {
+    fixture.must(Command::DeleteOrphans {
         node: NodeId(2),
         chunks: vec![(chunk_id(99), left), (chunk_id(98), left)],
     });
-    lab.must(Command::ConfirmDeleted {
+    fixture.must(Command::ConfirmDeleted {
         node: NodeId(2),
         chunks: vec![chunk_id(99)],
     });
-    lab.must(Command::DeregisterNode {
+    fixture.must(Command::DeregisterNode {
         node: NodeId(4),
         incarnation: 4,
     });
-    lab.set_health(4, NodeLiveness::Dead);
-    lab.must(Command::Recount);
-    lab.must(lab.register(4));
-    while lab.state.is_recounting() {
-        lab.must(Command::Recount);
+    fixture.set_health(4, NodeLiveness::Dead);
+    fixture.must(Command::Reclassify);
+    fixture.must(fixture.register(4));
+    while fixture.state.is_reclassifying() {
+        fixture.must(Command::Reclassify);
     }
-    lab.administer(3, Action::Drain).expect("may be drained");
-    lab.administer(3, Action::Undrain).expect("is drained");
-    let until_ns = lab.now_ns + 1_000_000;
-    lab.administer(3, Action::StartMaintenance { until_ns })
+    fixture.administer(3, AdminAction::Drain).expect("may be drained");
+    fixture.administer(3, AdminAction::Undrain).expect("is drained");
+    let until_ns = fixture.now_ns + 1_000_000;
+    fixture.administer(3, AdminAction::StartMaintenance { until_ns })
         .expect("may be maintained");
-    lab.administer(3, Action::EndMaintenance { expired: false })
+    fixture.administer(3, AdminAction::EndMaintenance { expired: false })
         .expect("is maintained");
-    lab.must(lab.register(5));
-    lab.administer(5, Action::Drain).expect("may be drained");
-    lab.administer(5, Action::FinishDrain).expect("is empty");
-    lab.administer(5, Action::Remove { lose: false })
+    fixture.must(fixture.register(5));
+    fixture.administer(5, AdminAction::Drain).expect("may be drained");
+    fixture.administer(5, AdminAction::FinishDrain).expect("is empty");
+    fixture.administer(5, AdminAction::Remove { force: false })
         .expect("is empty");
-    lab.must(Command::Rebalance {
+    fixture.must(Command::Rebalance {
         change: RebalanceChange::Start,
     });
-    lab.must(Command::RecordEvents { facts: facts() });
-    lab.must(Command::Rebalance {
+    fixture.must(Command::RecordEvents { events: facts() });
+    fixture.must(Command::Rebalance {
         change: RebalanceChange::End {
-            why: "enough".into(),
+            reason: "enough".into(),
         },
     });
 
-    let c = lab.session(3);
-    lab.create(c, ROOT, "unfinished");
-    lab.must(Command::CloseSession { session: b });
-    lab.must(Command::ExpireSessions { sessions: vec![c] });
-    lab.batches.push(Batch {
-        now_ns: lab.now_ns,
+    let c = fixture.session(3);
+    fixture.create(c, ROOT, "unfinished");
+    fixture.must(Command::CloseSession { session: b });
+    fixture.must(Command::ExpireSessions { sessions: vec![c] });
+    fixture.batches.push(CommandBatch {
+        now_ns: fixture.now_ns,
         entropy: 0,
         commands: Vec::new(),
     });
     result(
-        &mut lab.state,
-        &mut lab.now_ns,
-        &lab.batches[lab.batches.len() - 1],
+        &mut fixture.state,
+        &mut fixture.now_ns,
+        &fixture.batches[fixture.batches.len() - 1],
     );
-    lab.must(Command::FinishRestore);
-    lab.must(Command::RecordEvents {
-        facts: vec![Fact::RebalanceStarted {}; EVENTS_MAX],
+    fixture.must(Command::FinishRestore);
+    fixture.must(Command::RecordEvents {
+        events: vec![EventKind::RebalanceStarted {}; EVENTS_MAX],
     });
-    lab.must(Command::NoteBackup);
-    lab.must(Command::SetRules { rules: 2 });
+    fixture.must(Command::NoteBackup);
+    fixture.must(Command::SetFeatureVersion { version: 2 });
 
-    let d = lab.session(4);
-    let (_, large) = lab.create(d, ROOT, "large");
+    let d = fixture.session(4);
+    let (_, large) = fixture.create(d, ROOT, "large");
     for last in [30, 31] {
         let hole = CommittedChunk {
             length: 0,
-            slots: 300,
+            hole_run: 300,
             ..stored(0, &[])
         };
         let size = 301 * u64::from(SLOT);
         let chunks = vec![hole, stored(last, &[1, 2])];
-        lab.ok(
+        fixture.ok(
             d,
-            Op::CommitFile {
+            FsOp::CommitFile {
                 file_id: large,
                 size,
                 chunks,
-                set: SetAttr::default(),
-                done: false,
+                attrs: SetAttr::default(),
+                release_lease: false,
             },
         );
     }
-    let base = lab
+    let base = fixture
         .look(d, ROOT, "large")
         .ok()
         .and_then(|attr| attr.file_id)
         .expect("published");
-    lab.ok(
+    fixture.ok(
         d,
         commit_changes(large, base, 302, &[(0, stored(32, &[1, 2]))]),
     );
 
-    lab.apply(register(9, "storage-3", "new:4000"))
+    fixture.apply(register(9, "storage-3", "new:4000"))
         .expect_err("the name is taken");
-    lab.set_health(3, NodeLiveness::Suspect);
-    lab.apply(register(9, "storage-3", "new:4000"))
+    fixture.set_health(3, NodeLiveness::Suspect);
+    fixture.apply(register(9, "storage-3", "new:4000"))
         .expect_err("its owner may return");
-    lab.must(register(9, "storage-3", "host-3:4000"));
-    while lab.state.is_recounting() {
-        lab.must(Command::Recount);
+    fixture.must(register(9, "storage-3", "host-3:4000"));
+    while fixture.state.is_reclassifying() {
+        fixture.must(Command::Reclassify);
     }
-    let refusal = lab
-        .administer(3, Action::Remove { lose: false })
+    let error = fixture
+        .administer(3, AdminAction::Remove { force: false })
         .expect_err("its chunks are not copied yet");
     assert!(
-        refusal.message.contains("still lack elsewhere"),
-        "{refusal}"
+        error.message.contains("still under-replicated"),
+        "{error}"
     );
 
-    lab.ok(d, unlink(ROOT, "large"));
-    lab.now_ns += 2 * LEAP_MIN_NS;
-    lab.must(Command::Recount);
+    fixture.ok(d, unlink(ROOT, "large"));
+    fixture.now_ns += 2 * CLOCK_JUMP_MIN_NS;
+    fixture.must(Command::Reclassify);
     for (replication, write_quorum) in [(2, 1), (3, 2)] {
-        lab.must(Command::SetReplication {
+        fixture.must(Command::SetReplication {
             replication,
             write_quorum,
         });
-        while lab.state.is_recounting() {
-            lab.must(Command::Recount);
+        while fixture.state.is_reclassifying() {
+            fixture.must(Command::Reclassify);
         }
     }
-    lab.batches
+    fixture.batches
 }

@@ -1,92 +1,92 @@
-//! Storage nodes with more copies than one command recounts, which is four in tests.
+//! Storage nodes with more replicas than one command recounts, which is four in tests.
 
 use dfs_common::{ErrorCode, NodeId, node::NodeLiveness};
 use proptest::prelude::*;
 
 use super::{
-    super::{Action, Command, Fact, State},
+    super::{AdminAction, Command, EventKind, MetaState},
     lab::*,
 };
 
 const CHUNKS: [u8; 10] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10];
 
 /// Ten chunks on the nodes 1, 2 and 3.
-pub(super) fn filled() -> Lab {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &CHUNKS);
-    lab
+pub(super) fn filled() -> Fixture {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &CHUNKS);
+    fixture
 }
 
 /// Number of commands until everything is recounted.
-pub(super) fn finish(lab: &mut Lab) -> usize {
+pub(super) fn finish(fixture: &mut Fixture) -> usize {
     (0..)
-        .find(|_| !lab.state.is_recounting() || lab.apply(Command::Recount).is_err())
+        .find(|_| !fixture.state.is_reclassifying() || fixture.apply(Command::Reclassify).is_err())
         .expect("it ends")
 }
 
 #[test]
-fn one_command_recounts_only_some_copies() {
-    let mut lab = filled();
-    lab.set_health(2, NodeLiveness::Dead);
-    let mut seen = vec![lab.state.counters().under_replicated];
-    while lab.state.is_recounting() {
-        lab.must(Command::Recount);
-        seen.push(lab.state.counters().under_replicated);
+fn reclassification_step_is_bounded() {
+    let mut fixture = filled();
+    fixture.set_health(2, NodeLiveness::Dead);
+    let mut seen = vec![fixture.state.counters().under_replicated];
+    while fixture.state.is_reclassifying() {
+        fixture.must(Command::Reclassify);
+        seen.push(fixture.state.counters().under_replicated);
     }
     assert_eq!(seen, [4, 8, 10]);
-    lab.must(Command::Recount);
+    fixture.must(Command::Reclassify);
     assert_eq!(
-        lab.state.counters().under_replicated,
+        fixture.state.counters().under_replicated,
         10,
         "nothing is left to recount"
     );
 }
 
 #[test]
-fn a_node_that_returns_early_is_recounted_only_where_it_was_lost() {
-    let mut lab = filled();
-    lab.set_health(2, NodeLiveness::Dead);
-    lab.set_health(2, NodeLiveness::Alive);
+fn early_return_reclassifies_only_processed_range() {
+    let mut fixture = filled();
+    fixture.set_health(2, NodeLiveness::Dead);
+    fixture.set_health(2, NodeLiveness::Alive);
     assert_eq!(
-        (lab.state.counters().full, lab.state.is_recounting()),
+        (fixture.state.counters().full, fixture.state.is_reclassifying()),
         (10, false)
     );
-    lab.set_health(2, NodeLiveness::Dead);
-    lab.must(Command::Recount);
-    lab.must(lab.register(2));
-    lab.administer(2, Action::Drain).expect("may be drained");
-    assert!(lab.state.is_recounting());
+    fixture.set_health(2, NodeLiveness::Dead);
+    fixture.must(Command::Reclassify);
+    fixture.must(fixture.register(2));
+    fixture.administer(2, AdminAction::Drain).expect("may be drained");
+    assert!(fixture.state.is_reclassifying());
     assert_eq!(
-        lab.administer(2, Action::FinishDrain)
+        fixture.administer(2, AdminAction::FinishDrain)
             .expect_err("not counted")
             .code,
         ErrorCode::NodeStateConflict
     );
-    finish(&mut lab);
+    finish(&mut fixture);
     assert_eq!(
         (
-            lab.state.counters().moving,
-            lab.state.rests(NodeId(2)).chunks
+            fixture.state.counters().moving,
+            fixture.state.drain_remaining(NodeId(2)).chunks
         ),
         (10, 10)
     );
 }
 
 #[test]
-fn the_event_of_a_death_tells_all_losses_at_once() {
-    let mut lab = filled();
-    lab.set_health(1, NodeLiveness::Dead);
-    finish(&mut lab);
+fn death_event_includes_unprocessed_replicas() {
+    let mut fixture = filled();
+    fixture.set_health(1, NodeLiveness::Dead);
+    finish(&mut fixture);
     for (node, wanted) in [(2, (10, 0)), (3, (0, 10))] {
-        lab.set_health(node, NodeLiveness::Dead);
-        assert!(lab.state.is_recounting());
-        let told = lab
+        fixture.set_health(node, NodeLiveness::Dead);
+        assert!(fixture.state.is_reclassifying());
+        let told = fixture
             .state
             .events_after(0)
             .last()
-            .map(|event| event.fact.clone());
-        let Some(Fact::NodeState {
+            .map(|event| event.kind.clone());
+        let Some(EventKind::NodeState {
             endangered,
             missing,
             ..
@@ -95,37 +95,37 @@ fn the_event_of_a_death_tells_all_losses_at_once() {
             panic!("{told:?}")
         };
         assert_eq!((endangered, missing), wanted);
-        finish(&mut lab);
-        let figures = lab.state.counters();
+        finish(&mut fixture);
+        let figures = fixture.state.counters();
         assert_eq!((figures.endangered, figures.missing), wanted);
     }
 }
 
 #[test]
-fn what_several_changes_at_once_mean_is_told_when_everything_is_counted() {
-    let mut lab = filled();
-    let last = |lab: &Lab| {
-        lab.state
+fn final_event_reports_combined_impact() {
+    let mut fixture = filled();
+    let last = |fixture: &Fixture| {
+        fixture.state
             .events_after(0)
             .last()
-            .map(|event| event.fact.clone())
+            .map(|event| event.kind.clone())
             .expect("told")
     };
-    (1..=3).for_each(|node| lab.set_health(node, NodeLiveness::Dead));
-    finish(&mut lab);
+    (1..=3).for_each(|node| fixture.set_health(node, NodeLiveness::Dead));
+    finish(&mut fixture);
     assert_eq!(
-        last(&lab),
-        Fact::CopiesCounted {
+        last(&fixture),
+        EventKind::ReplicasReclassified {
             endangered: 0,
             missing: 10
         }
     );
-    lab.set_health(1, NodeLiveness::Alive);
-    let told = last(&lab);
+    fixture.set_health(1, NodeLiveness::Alive);
+    let told = last(&fixture);
     assert!(
         matches!(
             told,
-            Fact::NodeState {
+            EventKind::NodeState {
                 endangered: 0,
                 missing: 0,
                 ..
@@ -133,10 +133,10 @@ fn what_several_changes_at_once_mean_is_told_when_everything_is_counted() {
         ),
         "not known yet: {told:?}"
     );
-    finish(&mut lab);
+    finish(&mut fixture);
     assert_eq!(
-        last(&lab),
-        Fact::CopiesCounted {
+        last(&fixture),
+        EventKind::ReplicasReclassified {
             endangered: 10,
             missing: 0
         }
@@ -144,62 +144,62 @@ fn what_several_changes_at_once_mean_is_told_when_everything_is_counted() {
 }
 
 #[test]
-fn a_removed_node_is_forgotten_little_by_little() {
-    let mut lab = filled();
-    let s = lab.session(2);
-    lab.publish(s, ROOT, "g", &[21, 22, 23]);
-    lab.ok(s, unlink(ROOT, "g"));
-    lab.release();
-    lab.set_health(1, NodeLiveness::Dead);
-    let remove = Action::Remove { lose: true };
+fn replicas_of_removed_node_are_dropped_incrementally() {
+    let mut fixture = filled();
+    let s = fixture.session(2);
+    fixture.publish(s, ROOT, "g", &[21, 22, 23]);
+    fixture.ok(s, unlink(ROOT, "g"));
+    fixture.release();
+    fixture.set_health(1, NodeLiveness::Dead);
+    let remove = AdminAction::Remove { force: true };
     assert_eq!(
-        lab.administer(1, remove).expect_err("not counted yet").code,
+        fixture.administer(1, remove).expect_err("not counted yet").code,
         ErrorCode::Overloaded
     );
-    finish(&mut lab);
-    lab.administer(1, remove).expect("two others live");
-    assert_eq!(lab.node(1).chunk_count, 6);
-    assert_eq!(finish(&mut lab), 3, "ten copies, and three to be deleted");
-    assert_eq!((lab.node(1).chunk_count, lab.doomed(1)), (0, vec![]));
+    finish(&mut fixture);
+    fixture.administer(1, remove).expect("two others live");
+    assert_eq!(fixture.node(1).chunk_count, 6);
+    assert_eq!(finish(&mut fixture), 3, "ten copies, and three to be deleted");
+    assert_eq!((fixture.node(1).chunk_count, fixture.doomed(1)), (0, vec![]));
     assert!(CHUNKS.iter().all(|n| {
-        lab.state
+        fixture.state
             .chunk(chunk_id(*n))
             .is_some_and(|chunk| chunk.replicas.len() == 2)
     }));
 }
 
 proptest! {
-    /// After each command, the lab checks that all figures agree with how each copy counts.
+    /// After each command, the lab checks that all stats agree with how each replica counts.
     #[test]
     fn changes_may_interrupt_each_other(steps in proptest::collection::vec((0..13u8, 1..4u32, 0..10usize), 1..60)) {
-        let mut lab = filled();
+        let mut fixture = filled();
         for (what, node, chunk) in steps {
             let id = NodeId(node);
 let chunk = chunk_id(CHUNKS[chunk]);
-            let health = lab.node(node).health;
+            let health = fixture.node(node).health;
             let set = |health, from| Command::SetNodeHealth { node: id, health, from };
-            // Some of these are refused.
-            let _ = lab.apply(match what {
+            // Some of these are rejected.
+            let _ = fixture.apply(match what {
                 0 | 1 => set(NodeLiveness::Dead, health),
                 2 | 3 => set(NodeLiveness::Alive, health),
-                4 => Command::Administer { node: id, action: Action::Drain },
-                5 => Command::Administer { node: id, action: Action::Undrain },
-                6 => Command::Administer { node: id, action: Action::Remove { lose: node == 3 } },
+                4 => Command::Administer { node: id, action: AdminAction::Drain },
+                5 => Command::Administer { node: id, action: AdminAction::Undrain },
+                6 => Command::Administer { node: id, action: AdminAction::Remove { force: node == 3 } },
                 7 => Command::ReplicasLost { node: id, chunks: vec![chunk] },
                 8 => Command::ReplicasAdded { replicas: vec![(chunk, id)] },
                 9 => Command::SetReplication { replication: node, write_quorum: 1 },
-                _ => Command::Recount,
+                _ => Command::Reclassify,
             });
-            let restored = State::read_snapshot(&mut &bytes_of(&lab.state)[..]);
-            prop_assert!(restored.is_ok_and(|restored| restored == lab.state));
+            let restored = MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]);
+            prop_assert!(restored.is_ok_and(|restored| restored == fixture.state));
         }
-        finish(&mut lab);
-        for chunk in CHUNKS.iter().filter_map(|n| lab.state.chunk(chunk_id(*n))) {
-            let holders = || chunk.replicas.iter().map(|node| lab.node(node.0));
+        finish(&mut fixture);
+        for chunk in CHUNKS.iter().filter_map(|n| fixture.state.chunk(chunk_id(*n))) {
+            let holders = || chunk.replicas.iter().map(|node| fixture.node(node.0));
             prop_assert!(holders().all(|node| node.is_member()));
             let live = holders().filter(|node| node.health != NodeLiveness::Dead);
             prop_assert_eq!(chunk.live() as usize, live.clone().count());
-            prop_assert_eq!(chunk.counted() as usize, live.filter(|node| !node.is_leaving()).count());
+            prop_assert_eq!(chunk.counted() as usize, live.filter(|node| !node.is_draining()).count());
         }
     }
 }

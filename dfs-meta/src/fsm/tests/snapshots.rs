@@ -1,9 +1,9 @@
-//! A snapshot restores what was written; damaged ones are refused.
+//! A snapshot restores what was written; damaged ones are rejected.
 
 use proptest::prelude::*;
 
 use super::{
-    super::{Command, RULES, SnapshotError, State, check::check},
+    super::{Command, FEATURE_VERSION_MAX, SnapshotError, MetaState, check::check},
     lab::*,
 };
 
@@ -11,29 +11,29 @@ use super::{
 const PAGE: usize = 2;
 
 /// A state that contains records of every kind.
-fn rich() -> Lab {
-    let mut lab = Lab::new();
-    lab.state.page_slots = PAGE;
-    let a = lab.session(1);
-    let b = lab.session(2);
-    let d = lab.mkdir(a, ROOT, "d");
-    let file = lab.publish(a, d, "f", &[1, 2, 1]).ino;
-    lab.publish(a, ROOT, "gone", &[3]);
-    lab.ok(a, unlink(ROOT, "gone"));
-    lab.release();
-    let id = lab.open_write(b, file);
-    lab.ok(b, commit(id, &[stored(1, &[])], false));
-    let (made, pending) = lab.create(b, d, "reserved");
-    lab.ok(b, link(made.ino, ROOT, "reserved too"));
-    lab.publish(b, ROOT, "replaced", &[]);
-    lab.create(b, ROOT, "new");
-    lab.ok(b, rename((ROOT, "new"), (ROOT, "replaced")));
-    lab.must(Command::CommitChunks {
-        receipts: vec![receipt(6, &[1, 4], pending)],
+fn rich() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.state.block_slots = PAGE;
+    let a = fixture.session(1);
+    let b = fixture.session(2);
+    let d = fixture.mkdir(a, ROOT, "d");
+    let file = fixture.publish(a, d, "f", &[1, 2, 1]).ino;
+    fixture.publish(a, ROOT, "gone", &[3]);
+    fixture.ok(a, unlink(ROOT, "gone"));
+    fixture.release();
+    let id = fixture.open_write(b, file);
+    fixture.ok(b, commit(id, &[stored(1, &[])], false));
+    let (made, pending) = fixture.create(b, d, "reserved");
+    fixture.ok(b, link(made.ino, ROOT, "reserved too"));
+    fixture.publish(b, ROOT, "replaced", &[]);
+    fixture.create(b, ROOT, "new");
+    fixture.ok(b, rename((ROOT, "new"), (ROOT, "replaced")));
+    fixture.must(Command::CommitChunks {
+        acks: vec![ack(6, &[1, 4], pending)],
     });
-    lab.ok(
+    fixture.ok(
         a,
-        super::super::Op::SetXattr {
+        super::super::FsOp::SetXattr {
             ino: file,
             name: b"user.a".to_vec(),
             value: vec![1],
@@ -41,11 +41,11 @@ fn rich() -> Lab {
             replace: false,
         },
     );
-    lab.code(a, mkdir(ROOT, "d"));
-    let paged = lab.publish(a, ROOT, "paged", &[11, 12, 13, 14, 15]).ino;
-    let id = lab.open_write(a, paged);
+    fixture.code(a, mkdir(ROOT, "d"));
+    let paged = fixture.publish(a, ROOT, "paged", &[11, 12, 13, 14, 15]).ino;
+    let id = fixture.open_write(a, paged);
     for changed in [16, 17] {
-        lab.ok(
+        fixture.ok(
             a,
             commit(
                 id,
@@ -54,46 +54,46 @@ fn rich() -> Lab {
             ),
         );
     }
-    lab
+    fixture
 }
 
 #[test]
-fn a_restored_state_is_the_same_and_goes_on_the_same() {
-    let mut lab = rich();
-    let bytes = bytes_of(&lab.state);
+fn snapshot_round_trip_preserves_behavior() {
+    let mut fixture = rich();
+    let bytes = bytes_of(&fixture.state);
     let mut restored = read(&bytes, PAGE).expect("just written");
-    assert!(restored == lab.state);
+    assert!(restored == fixture.state);
     assert_eq!(check(&restored), Ok(()));
     assert_eq!(bytes_of(&restored), bytes);
-    assert_eq!(restored.counters(), lab.state.counters());
-    let batch = super::super::Batch {
+    assert_eq!(restored.counters(), fixture.state.counters());
+    let batch = super::super::CommandBatch {
         now_ns: 1 << 40,
         entropy: 0,
         commands: vec![
             Command::ExpireSessions {
-                sessions: lab.state.sessions().map(|session| session.id).collect(),
+                sessions: fixture.state.sessions().map(|session| session.id).collect(),
             },
             Command::ReleaseVersions {
-                file_ids: lab.state.garbage().map(|(_, id)| id).collect(),
+                file_ids: fixture.state.garbage().map(|(_, id)| id).collect(),
             },
         ],
     };
-    assert_eq!(restored.apply(&batch), lab.state.apply(&batch));
-    assert_eq!(bytes_of(&restored), bytes_of(&lab.state));
+    assert_eq!(restored.apply(&batch), fixture.state.apply(&batch));
+    assert_eq!(bytes_of(&restored), bytes_of(&fixture.state));
     assert_eq!(check(&restored), Ok(()));
 }
 
 #[test]
-fn bytes_behind_a_snapshot_are_left_alone() {
-    let mut bytes = bytes_of(&State::default());
+fn trailing_bytes_are_not_consumed() {
+    let mut bytes = bytes_of(&MetaState::default());
     bytes.extend(b"tail");
     let mut source = &bytes[..];
-    State::read_snapshot(&mut source).expect("just written");
+    MetaState::read_snapshot(&mut source).expect("just written");
     assert_eq!(source, b"tail");
 }
 
 #[test]
-fn a_torn_snapshot_is_refused() {
+fn truncated_snapshot_is_rejected() {
     let bytes = bytes_of(&rich().state);
     for end in 0..bytes.len() {
         assert!(
@@ -103,79 +103,79 @@ fn a_torn_snapshot_is_refused() {
         );
     }
     assert!(matches!(
-        State::read_snapshot(&mut &[9, 0, 0, 0][..]),
+        MetaState::read_snapshot(&mut &[9, 0, 0, 0][..]),
         Err(SnapshotError::Format { found: 9 })
     ));
 }
 
 #[test]
-fn a_record_with_more_than_is_known_is_refused() {
-    let mut bytes = bytes_of(&State::default());
+fn record_with_trailing_bytes_is_rejected() {
+    let mut bytes = bytes_of(&MetaState::default());
     let header = u32::from_le_bytes(bytes[4..8].try_into().expect("four"));
     bytes[4..8].copy_from_slice(&(header + 1).to_le_bytes());
     bytes.insert(8 + header as usize, 0);
     assert!(matches!(
-        State::read_snapshot(&mut &bytes[..]),
+        MetaState::read_snapshot(&mut &bytes[..]),
         Err(SnapshotError::Malformed { index: 0, .. })
     ));
 }
 
 #[test]
-fn the_rules_only_rise_and_are_in_snapshots_unless_they_are_the_first() {
-    let mut lab = rich();
-    let first = bytes_of(&lab.state);
-    lab.must(Command::SetRules { rules: 1 });
+fn feature_version_is_monotonic_and_persisted() {
+    let mut fixture = rich();
+    let first = bytes_of(&fixture.state);
+    fixture.must(Command::SetFeatureVersion { version: 1 });
     assert!(
-        bytes_of(&lab.state) == first,
+        bytes_of(&fixture.state) == first,
         "nothing is written that an older program does not know"
     );
-    for rules in [RULES, 1, RULES] {
-        lab.must(Command::SetRules { rules });
-        assert_eq!(lab.state.rules(), RULES);
+    for rules in [FEATURE_VERSION_MAX, 1, FEATURE_VERSION_MAX] {
+        fixture.must(Command::SetFeatureVersion { version: rules });
+        assert_eq!(fixture.state.feature_version(), FEATURE_VERSION_MAX);
     }
-    let restored = read(&bytes_of(&lab.state), PAGE).expect("just written");
-    assert!(restored == lab.state);
-    assert_eq!(read(&first, PAGE).expect("of rules 1").rules(), 1);
-    lab.must(Command::SetRules { rules: RULES + 1 });
-    let unknown = read(&bytes_of(&lab.state), PAGE).expect_err("another program wrote it");
+    let restored = read(&bytes_of(&fixture.state), PAGE).expect("just written");
+    assert!(restored == fixture.state);
+    assert_eq!(read(&first, PAGE).expect("of rules 1").feature_version(), 1);
+    fixture.must(Command::SetFeatureVersion { version: FEATURE_VERSION_MAX + 1 });
+    let unknown = read(&bytes_of(&fixture.state), PAGE).expect_err("another program wrote it");
     assert!(
-        matches!(unknown, SnapshotError::Rules { found } if found == RULES + 1),
+        matches!(unknown, SnapshotError::FeatureVersion { found } if found == FEATURE_VERSION_MAX + 1),
         "{unknown}"
     );
 }
 
 #[test]
 fn a_snapshot_of_a_clone_is_not_changed_by_later_commands() {
-    let mut lab = rich();
-    let frozen = lab.state.clone();
+    let mut fixture = rich();
+    let frozen = fixture.state.clone();
     let bytes = bytes_of(&frozen);
-    let s = lab.session(1);
-    lab.mkdir(s, ROOT, "later");
+    let s = fixture.session(1);
+    fixture.mkdir(s, ROOT, "later");
     assert_eq!(bytes_of(&frozen), bytes);
-    assert_ne!(bytes_of(&lab.state), bytes);
+    assert_ne!(bytes_of(&fixture.state), bytes);
 }
 
 #[test]
-fn lists_longer_than_a_record_are_cut_and_joined() {
-    let mut lab = Lab::new();
-    let s = lab.session(1);
-    let (attr, id) = lab.create(s, ROOT, "large");
+fn long_lists_span_several_records() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let (attr, id) = fixture.create(s, ROOT, "large");
     let chunks = vec![stored(1, &[1, 2]); 10_000];
-    lab.ok(s, commit(id, &chunks, true));
-    let restored = State::read_snapshot(&mut &bytes_of(&lab.state)[..]).expect("just written");
-    assert_eq!(restored.layout(attr.ino), lab.state.layout(attr.ino));
+    fixture.ok(s, commit(id, &chunks, true));
+    let restored = MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]).expect("just written");
+    assert_eq!(restored.layout(attr.ino), fixture.state.layout(attr.ino));
 }
 
 proptest! {
     #[test]
-    fn garbage_is_refused_without_a_panic(noise in proptest::collection::vec(any::<u8>(), 0..400)) {
-        let _ = State::read_snapshot(&mut &noise[..]);
+    fn random_bytes_are_rejected_without_panic(noise in proptest::collection::vec(any::<u8>(), 0..400)) {
+        let _ = MetaState::read_snapshot(&mut &noise[..]);
         let framed = [&1_u32.to_le_bytes()[..], &noise].concat();
-        prop_assert!(State::read_snapshot(&mut &framed[..]).is_err());
+        prop_assert!(MetaState::read_snapshot(&mut &framed[..]).is_err());
     }
 
     #[test]
-    fn a_damaged_snapshot_gives_an_error_or_a_state_that_does_not_panic(
+    fn corrupt_snapshot_never_panics(
         at in any::<prop::sample::Index>(), value in any::<u8>(),
     ) {
         let mut bytes = bytes_of(&rich().state);
@@ -185,7 +185,7 @@ proptest! {
             let sessions = state.sessions().map(|session| session.id).collect();
             let file_ids = state.garbage().map(|(_, id)| id).collect();
             let commands = vec![Command::ExpireSessions { sessions }, Command::ReleaseVersions { file_ids }];
-            state.apply(&super::super::Batch { now_ns: 0, entropy: 0, commands });
+            state.apply(&super::super::CommandBatch { now_ns: 0, entropy: 0, commands });
         }
     }
 }

@@ -3,27 +3,27 @@
 use dfs_common::{ErrorCode, FileId, InodeId, SetAttr, node::NodeLiveness};
 
 use super::{
-    super::{Command, Op, Reason, Reply, State, trash::Cursor},
+    super::{Command, FsOp, TrashReason, CommandReply, MetaState, trash::TrashCursor},
     lab::*,
 };
 
 const SECOND_NS: i64 = 1_000_000_000;
 
-fn lab() -> Lab {
-    let mut lab = Lab::new();
-    lab.must(Command::SetTrashRetention {
+fn fixture() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.must(Command::SetTrashRetention {
         retention_ns: 60 * SECOND_NS,
     });
-    lab
+    fixture
 }
 
-fn wait(lab: &mut Lab, seconds: i64) {
-    lab.now_ns += seconds * SECOND_NS;
+fn wait(fixture: &mut Fixture, seconds: i64) {
+    fixture.now_ns += seconds * SECOND_NS;
 }
 
 /// Paths and reasons, sorted by path.
-fn listed(state: &State) -> Vec<(String, Reason)> {
-    let entries = state.trash_after(Cursor::before(b""));
+fn listed(state: &MetaState) -> Vec<(String, TrashReason)> {
+    let entries = state.trash_after(TrashCursor::before(b""));
     let shown = entries.map(|at| {
         let (entry, _) = state.trashed(at.id).expect("indexed");
         (
@@ -34,8 +34,8 @@ fn listed(state: &State) -> Vec<(String, Reason)> {
     shown.collect()
 }
 
-fn restore(file_id: FileId, parent: InodeId, name: &str) -> Op {
-    Op::Restore {
+fn restore(file_id: FileId, parent: InodeId, name: &str) -> FsOp {
+    FsOp::Restore {
         file_id,
         parent,
         name: name.as_bytes().to_vec(),
@@ -43,15 +43,15 @@ fn restore(file_id: FileId, parent: InodeId, name: &str) -> Op {
 }
 
 #[test]
-fn a_removed_file_is_restored_with_everything_it_had() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    let dir = lab.mkdir(s, ROOT, "d");
-    let below = lab.mkdir(s, dir, "e");
-    let file = lab.publish(s, below, "f", &[1, 2]);
-    lab.ok(
+fn restore_preserves_content_and_attributes() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    let dir = fixture.mkdir(s, ROOT, "d");
+    let below = fixture.mkdir(s, dir, "e");
+    let file = fixture.publish(s, below, "f", &[1, 2]);
+    fixture.ok(
         s,
-        Op::SetXattr {
+        FsOp::SetXattr {
             ino: file.ino,
             name: b"user.a".to_vec(),
             value: b"v".to_vec(),
@@ -65,14 +65,14 @@ fn a_removed_file_is_restored_with_everything_it_had() {
         gid: Some(8),
         ..SetAttr::default()
     };
-    let before = lab.attr(s, Op::SetAttr { ino: file.ino, set });
-    lab.ok(s, rename((ROOT, "d"), (ROOT, "moved")));
-    lab.ok(s, unlink(below, "f"));
-    assert_eq!(listed(&lab.state), [("/moved/e/f".into(), Reason::Removed)]);
+    let before = fixture.attr(s, FsOp::SetAttr { ino: file.ino, attrs: set });
+    fixture.ok(s, rename((ROOT, "d"), (ROOT, "moved")));
+    fixture.ok(s, unlink(below, "f"));
+    assert_eq!(listed(&fixture.state), [("/moved/e/f".into(), TrashReason::Removed)]);
     let id = file.file_id.expect("published");
-    assert_eq!(lab.state.trashed(id).map(|(_, size)| size), Some(200));
-    assert_eq!(lab.state.garbage().count(), 0);
-    let after = lab.attr(s, restore(id, ROOT, "back"));
+    assert_eq!(fixture.state.trashed(id).map(|(_, size)| size), Some(200));
+    assert_eq!(fixture.state.garbage().count(), 0);
+    let after = fixture.attr(s, restore(id, ROOT, "back"));
     assert_ne!(after.ino, before.ino, "inode numbers are never used again");
     let facts = |a: &dfs_common::Attr| {
         (
@@ -80,190 +80,190 @@ fn a_removed_file_is_restored_with_everything_it_had() {
         )
     };
     assert_eq!(facts(&after), facts(&before));
-    assert_eq!(lab.state.getxattr(after.ino, b"user.a"), Ok(b"v".to_vec()));
-    assert_eq!(lab.content(after.ino), [1, 2]);
-    assert_eq!(lab.code(s, restore(id, ROOT, "again")), ErrorCode::NotFound);
+    assert_eq!(fixture.state.getxattr(after.ino, b"user.a"), Ok(b"v".to_vec()));
+    assert_eq!(fixture.content(after.ino), [1, 2]);
+    assert_eq!(fixture.code(s, restore(id, ROOT, "again")), ErrorCode::NotFound);
 }
 
 #[test]
 fn restoring_never_overwrites() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    let id = lab.publish(s, ROOT, "f", &[1]).file_id.expect("published");
-    lab.ok(s, unlink(ROOT, "f"));
-    lab.publish(s, ROOT, "f", &[2]);
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    let id = fixture.publish(s, ROOT, "f", &[1]).file_id.expect("published");
+    fixture.ok(s, unlink(ROOT, "f"));
+    fixture.publish(s, ROOT, "f", &[2]);
     assert_eq!(
-        lab.code(s, restore(id, ROOT, "f")),
+        fixture.code(s, restore(id, ROOT, "f")),
         ErrorCode::AlreadyExists
     );
     assert_eq!(
-        lab.code(s, restore(id, InodeId(99), "f")),
+        fixture.code(s, restore(id, InodeId(99), "f")),
         ErrorCode::NotFound
     );
-    lab.ok(s, restore(id, ROOT, "g"));
+    fixture.ok(s, restore(id, ROOT, "g"));
 }
 
 #[test]
 fn replaced_content_is_kept_whichever_way_it_was_replaced() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    let old = lab.publish(s, ROOT, "over", &[1]);
-    lab.publish(s, ROOT, "new", &[2]);
-    wait(&mut lab, 20);
-    lab.ok(s, rename((ROOT, "new"), (ROOT, "over")));
-    assert_eq!(listed(&lab.state), [("/over".into(), Reason::Replaced)]);
-    let file = lab.publish(s, ROOT, "written", &[3]);
-    wait(&mut lab, 20);
-    let writer = lab.open_write(s, file.ino);
-    lab.ok(s, commit(writer, &[stored(4, &[1, 2])], true));
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    let old = fixture.publish(s, ROOT, "over", &[1]);
+    fixture.publish(s, ROOT, "new", &[2]);
+    wait(&mut fixture, 20);
+    fixture.ok(s, rename((ROOT, "new"), (ROOT, "over")));
+    assert_eq!(listed(&fixture.state), [("/over".into(), TrashReason::Replaced)]);
+    let file = fixture.publish(s, ROOT, "written", &[3]);
+    wait(&mut fixture, 20);
+    let writer = fixture.open_write(s, file.ino);
+    fixture.ok(s, commit(writer, &[stored(4, &[1, 2])], true));
     assert_eq!(
-        listed(&lab.state),
+        listed(&fixture.state),
         [
-            ("/over".into(), Reason::Replaced),
-            ("/written".into(), Reason::Replaced)
+            ("/over".into(), TrashReason::Replaced),
+            ("/written".into(), TrashReason::Replaced)
         ]
     );
     assert_eq!(
-        lab.attr(s, restore(old.file_id.expect("published"), ROOT, "o"))
+        fixture.attr(s, restore(old.file_id.expect("published"), ROOT, "o"))
             .size,
         100
     );
 }
 
 #[test]
-fn a_name_of_several_is_no_loss() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    let file = lab.publish(s, ROOT, "f", &[1]);
-    lab.ok(s, link(file.ino, ROOT, "g"));
-    lab.ok(s, unlink(ROOT, "f"));
-    assert_eq!(listed(&lab.state), []);
-    lab.ok(s, unlink(ROOT, "g"));
-    assert_eq!(listed(&lab.state), [("/g".into(), Reason::Removed)]);
+fn unlinking_one_hard_link_trashes_nothing() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    let file = fixture.publish(s, ROOT, "f", &[1]);
+    fixture.ok(s, link(file.ino, ROOT, "g"));
+    fixture.ok(s, unlink(ROOT, "f"));
+    assert_eq!(listed(&fixture.state), []);
+    fixture.ok(s, unlink(ROOT, "g"));
+    assert_eq!(listed(&fixture.state), [("/g".into(), TrashReason::Removed)]);
 }
 
 #[test]
-fn of_what_one_open_file_publishes_the_state_before_is_kept() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    let file = lab.publish(s, ROOT, "log", &[1]);
-    let writer = lab.open_write(s, file.ino);
+fn intermediate_commits_are_not_trashed() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    let file = fixture.publish(s, ROOT, "log", &[1]);
+    let writer = fixture.open_write(s, file.ino);
     for n in 2..20 {
-        wait(&mut lab, 60);
-        lab.ok(s, commit(writer, &[stored(n, &[1, 2])], false));
+        wait(&mut fixture, 60);
+        fixture.ok(s, commit(writer, &[stored(n, &[1, 2])], false));
     }
-    assert_eq!(listed(&lab.state), [("/log".into(), Reason::Replaced)]);
+    assert_eq!(listed(&fixture.state), [("/log".into(), TrashReason::Replaced)]);
     assert!(
-        lab.state
+        fixture.state
             .trashed(file.file_id.expect("published"))
             .is_some()
     );
 }
 
 #[test]
-fn a_program_that_rewrites_a_file_all_the_time_does_not_fill_the_trash() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    let file = lab.publish(s, ROOT, "f", &[1]);
+fn frequent_rewrites_do_not_fill_trash() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    let file = fixture.publish(s, ROOT, "f", &[1]);
     for n in 0..30 {
-        let writer = lab.open_write(s, file.ino);
-        lab.ok(s, commit(writer, &[stored(2 + n % 2, &[1, 2])], true));
+        let writer = fixture.open_write(s, file.ino);
+        fixture.ok(s, commit(writer, &[stored(2 + n % 2, &[1, 2])], true));
     }
-    assert_eq!(listed(&lab.state).len(), 8);
+    assert_eq!(listed(&fixture.state).len(), 8);
     assert!(
-        lab.state
+        fixture.state
             .trashed(file.file_id.expect("published"))
             .is_some(),
         "the first state is among them"
     );
     // Content that was current for a while is always kept.
-    wait(&mut lab, 60);
-    let writer = lab.open_write(s, file.ino);
-    lab.ok(s, commit(writer, &[stored(9, &[1, 2])], true));
-    assert_eq!(listed(&lab.state).len(), 9);
+    wait(&mut fixture, 60);
+    let writer = fixture.open_write(s, file.ino);
+    fixture.ok(s, commit(writer, &[stored(9, &[1, 2])], true));
+    assert_eq!(listed(&fixture.state).len(), 9);
 }
 
 #[test]
-fn what_the_last_backup_refers_to_is_kept_however_it_is_replaced() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    let [log, busy] = ["log", "busy"].map(|name| lab.publish(s, ROOT, name, &[1]).ino);
-    let logger = lab.open_write(s, log);
-    let write_both = |lab: &mut Lab, n: u8| {
-        lab.ok(s, commit(logger, &[stored(n, &[1, 2])], false));
-        let writer = lab.open_write(s, busy);
-        lab.ok(s, commit(writer, &[stored(n, &[1, 2])], true));
+fn backed_up_versions_are_always_trashed() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    let [log, busy] = ["log", "busy"].map(|name| fixture.publish(s, ROOT, name, &[1]).ino);
+    let logger = fixture.open_write(s, log);
+    let write_both = |fixture: &mut Fixture, n: u8| {
+        fixture.ok(s, commit(logger, &[stored(n, &[1, 2])], false));
+        let writer = fixture.open_write(s, busy);
+        fixture.ok(s, commit(writer, &[stored(n, &[1, 2])], true));
     };
-    (2..12).for_each(|n| write_both(&mut lab, n));
-    let paths = |lab: &Lab, path: &str| {
-        listed(&lab.state)
+    (2..12).for_each(|n| write_both(&mut fixture, n));
+    let paths = |fixture: &Fixture, path: &str| {
+        listed(&fixture.state)
             .iter()
             .filter(|(listed, _)| listed == path)
             .count()
     };
     assert_eq!(
-        (paths(&lab, "/log"), paths(&lab, "/busy")),
+        (paths(&fixture, "/log"), paths(&fixture, "/busy")),
         (1, 8),
         "no more is worth keeping"
     );
-    lab.must(Command::NoteBackup);
-    let backup = State::read_snapshot(&mut &bytes_of(&lab.state)[..]).expect("reads");
-    assert!(backup == lab.state);
-    wait(&mut lab, 1);
-    (12..15).for_each(|n| write_both(&mut lab, n));
+    fixture.must(Command::NoteBackup);
+    let backup = MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]).expect("reads");
+    assert!(backup == fixture.state);
+    wait(&mut fixture, 1);
+    (12..15).for_each(|n| write_both(&mut fixture, n));
     for ino in [log, busy] {
         let id = backup
             .attr(ino)
             .and_then(|attr| attr.file_id)
             .expect("published");
         assert!(
-            lab.state.trashed(id).is_some(),
+            fixture.state.trashed(id).is_some(),
             "a restored tree would miss its chunks"
         );
     }
     assert_eq!(
-        (paths(&lab, "/log"), paths(&lab, "/busy")),
+        (paths(&fixture, "/log"), paths(&fixture, "/busy")),
         (2, 9),
         "only what the backup refers to is added"
     );
 }
 
 #[test]
-fn a_file_that_is_written_when_it_is_removed_comes_in_when_its_writer_ends() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    let file = lab.publish(s, ROOT, "f", &[1]);
-    let writer = lab.open_write(s, file.ino);
-    lab.ok(s, unlink(ROOT, "f"));
-    assert_eq!(listed(&lab.state), []);
-    let bytes = bytes_of(&lab.state);
-    assert!(State::read_snapshot(&mut &bytes[..]).expect("reads") == lab.state);
-    lab.ok(s, Op::AbortFile { file_id: writer });
-    assert_eq!(listed(&lab.state), [("/f".into(), Reason::Removed)]);
+fn unlinked_open_file_is_trashed_when_lease_ends() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    let file = fixture.publish(s, ROOT, "f", &[1]);
+    let writer = fixture.open_write(s, file.ino);
+    fixture.ok(s, unlink(ROOT, "f"));
+    assert_eq!(listed(&fixture.state), []);
+    let bytes = bytes_of(&fixture.state);
+    assert!(MetaState::read_snapshot(&mut &bytes[..]).expect("reads") == fixture.state);
+    fixture.ok(s, FsOp::AbortFile { file_id: writer });
+    assert_eq!(listed(&fixture.state), [("/f".into(), TrashReason::Removed)]);
 }
 
 #[test]
-fn a_new_file_whose_name_was_taken_by_a_rename_comes_in_when_its_writer_ends() {
-    let mut lab = lab();
-    let a = lab.session(1);
-    let b = lab.session(2);
-    lab.publish(b, ROOT, "y", &[1]);
-    let (_, copy) = lab.create(a, ROOT, "x");
-    let (_, silent) = lab.create(a, ROOT, "z");
-    lab.ok(b, rename((ROOT, "y"), (ROOT, "x")));
-    lab.ok(b, rename((ROOT, "x"), (ROOT, "z")));
-    let published = lab.attr(a, commit(copy, &[stored(2, &[1, 2])], true));
+fn file_with_revoked_name_is_trashed_when_lease_ends() {
+    let mut fixture = fixture();
+    let a = fixture.session(1);
+    let b = fixture.session(2);
+    fixture.publish(b, ROOT, "y", &[1]);
+    let (_, copy) = fixture.create(a, ROOT, "x");
+    let (_, silent) = fixture.create(a, ROOT, "z");
+    fixture.ok(b, rename((ROOT, "y"), (ROOT, "x")));
+    fixture.ok(b, rename((ROOT, "x"), (ROOT, "z")));
+    let published = fixture.attr(a, commit(copy, &[stored(2, &[1, 2])], true));
     assert_eq!(
-        lab.code(a, commit(silent, &[], true)),
+        fixture.code(a, commit(silent, &[], true)),
         ErrorCode::AlreadyExists,
         "there is nothing to keep"
     );
     [copy, silent]
         .into_iter()
-        .for_each(|file_id| drop(lab.ok(a, Op::AbortFile { file_id })));
-    assert_eq!(listed(&lab.state), [("/x".into(), Reason::Replaced)]);
+        .for_each(|file_id| drop(fixture.ok(a, FsOp::AbortFile { file_id })));
+    assert_eq!(listed(&fixture.state), [("/x".into(), TrashReason::Replaced)]);
     assert_eq!(
-        lab.attr(
+        fixture.attr(
             a,
             restore(published.file_id.expect("published"), ROOT, "copy")
         )
@@ -273,80 +273,80 @@ fn a_new_file_whose_name_was_taken_by_a_rename_comes_in_when_its_writer_ends() {
 }
 
 #[test]
-fn a_replaced_file_comes_in_when_the_new_one_is_removed_or_moved_away() {
-    let mut lab = lab();
-    let s = lab.session(1);
+fn replaced_file_is_trashed_when_replacement_leaves() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
     for name in ["f", "g"] {
-        lab.publish(s, ROOT, name, &[1]);
-        lab.create(s, ROOT, "tmp");
-        lab.ok(s, rename((ROOT, "tmp"), (ROOT, name)));
+        fixture.publish(s, ROOT, name, &[1]);
+        fixture.create(s, ROOT, "tmp");
+        fixture.ok(s, rename((ROOT, "tmp"), (ROOT, name)));
     }
-    assert_eq!(listed(&lab.state), []);
-    lab.ok(s, unlink(ROOT, "f"));
-    lab.ok(s, rename((ROOT, "g"), (ROOT, "h")));
+    assert_eq!(listed(&fixture.state), []);
+    fixture.ok(s, unlink(ROOT, "f"));
+    fixture.ok(s, rename((ROOT, "g"), (ROOT, "h")));
     assert_eq!(
-        listed(&lab.state),
+        listed(&fixture.state),
         [
-            ("/f".into(), Reason::Removed),
-            ("/g".into(), Reason::Replaced)
+            ("/f".into(), TrashReason::Removed),
+            ("/g".into(), TrashReason::Replaced)
         ]
     );
 }
 
 #[test]
-fn with_no_retention_nothing_is_kept() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1]);
-    lab.must(Command::SetTrashRetention { retention_ns: 0 });
-    lab.ok(s, unlink(ROOT, "f"));
+fn zero_retention_disables_trash() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1]);
+    fixture.must(Command::SetTrashRetention { retention_ns: 0 });
+    fixture.ok(s, unlink(ROOT, "f"));
     assert_eq!(
-        (listed(&lab.state).len(), lab.state.garbage().count()),
+        (listed(&fixture.state).len(), fixture.state.garbage().count()),
         (0, 1)
     );
     assert!(
-        lab.apply(Command::SetTrashRetention { retention_ns: -1 })
+        fixture.apply(Command::SetTrashRetention { retention_ns: -1 })
             .is_err()
     );
 }
 
 #[test]
-fn what_leaves_the_trash_is_garbage_since_it_came_in() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    let file = lab.publish(s, ROOT, "f", &[1, 2]);
-    lab.ok(s, unlink(ROOT, "f"));
+fn garbage_age_includes_time_in_trash() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    let file = fixture.publish(s, ROOT, "f", &[1, 2]);
+    fixture.ok(s, unlink(ROOT, "f"));
     let id = file.file_id.expect("published");
-    let at_ns = lab.now_ns;
-    wait(&mut lab, 100);
+    let at_ns = fixture.now_ns;
+    wait(&mut fixture, 100);
     let file_ids = vec![id, file_id(4711)];
     assert_eq!(
-        lab.must(Command::DropTrash { file_ids }),
-        Reply::TrashDropped {
+        fixture.must(Command::DropTrash { file_ids }),
+        CommandReply::TrashDropped {
             versions: 1,
             bytes: 200
         }
     );
-    assert_eq!(lab.state.garbage().collect::<Vec<_>>(), [(at_ns, id)]);
-    lab.release();
-    assert_eq!(lab.doomed(1), [1, 2]);
+    assert_eq!(fixture.state.garbage().collect::<Vec<_>>(), [(at_ns, id)]);
+    fixture.release();
+    assert_eq!(fixture.doomed(1), [1, 2]);
     assert_eq!(
-        lab.state
-            .doomed_on()
-            .map(|(node, on)| (node.0, on.copies, on.bytes))
+        fixture.state
+            .pending_delete_stats()
+            .map(|(node, on)| (node.0, on.replicas, on.bytes))
             .collect::<Vec<_>>(),
         [(1, 2, 200), (2, 2, 200), (3, 2, 200)]
     );
 }
 
 #[test]
-fn chunks_in_the_trash_are_repaired_and_counted_apart() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1]);
-    lab.publish(s, ROOT, "kept", &[2]);
-    lab.ok(s, unlink(ROOT, "f"));
-    let figures = lab.state.counters();
+fn trash_chunks_are_repaired_and_counted_separately() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1]);
+    fixture.publish(s, ROOT, "kept", &[2]);
+    fixture.ok(s, unlink(ROOT, "f"));
+    let figures = fixture.state.counters();
     assert_eq!(
         (
             figures.trash_versions,
@@ -357,16 +357,16 @@ fn chunks_in_the_trash_are_repaired_and_counted_apart() {
     );
     assert_eq!(
         (
-            figures.trash_copies,
-            figures.trash_copy_bytes,
+            figures.trash_replicas,
+            figures.trash_replica_bytes,
             figures.chunks,
             figures.garbage_bytes
         ),
         (3, 300, 1, 0)
     );
-    lab.set_health(1, NodeLiveness::Dead);
-    lab.set_health(2, NodeLiveness::Dead);
-    let figures = lab.state.counters();
+    fixture.set_health(1, NodeLiveness::Dead);
+    fixture.set_health(2, NodeLiveness::Dead);
+    let figures = fixture.state.counters();
     assert_eq!(
         (
             figures.trash_under_replicated,
@@ -376,50 +376,50 @@ fn chunks_in_the_trash_are_repaired_and_counted_apart() {
         (1, 1, 0)
     );
     assert_eq!((figures.under_replicated, figures.endangered), (1, 1));
-    let danger: Vec<u8> = lab
+    let danger: Vec<u8> = fixture
         .state
         .under_replicated(None)
         .map(|(_, id)| id.0[0])
         .collect();
     assert_eq!(danger, [1, 2]);
-    lab.set_health(3, NodeLiveness::Dead);
-    assert_eq!(lab.state.counters().trash_missing, 1);
+    fixture.set_health(3, NodeLiveness::Dead);
+    assert_eq!(fixture.state.counters().trash_missing, 1);
 }
 
 #[test]
-fn content_that_another_file_shares_is_not_the_trash_s_alone() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1]);
-    lab.publish(s, ROOT, "copy", &[1]);
-    lab.ok(s, unlink(ROOT, "f"));
+fn shared_chunks_do_not_count_as_trash() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1]);
+    fixture.publish(s, ROOT, "copy", &[1]);
+    fixture.ok(s, unlink(ROOT, "f"));
     assert_eq!(
         (
-            lab.state.counters().trash_versions,
-            lab.state.counters().trash_chunks
+            fixture.state.counters().trash_versions,
+            fixture.state.counters().trash_chunks
         ),
         (1, 0)
     );
-    lab.ok(s, unlink(ROOT, "copy"));
+    fixture.ok(s, unlink(ROOT, "copy"));
     assert_eq!(
         (
-            lab.state.counters().trash_versions,
-            lab.state.counters().trash_chunks
+            fixture.state.counters().trash_versions,
+            fixture.state.counters().trash_chunks
         ),
         (2, 1)
     );
 }
 
 #[test]
-fn the_trash_is_in_a_snapshot() {
-    let mut lab = lab();
-    let s = lab.session(1);
-    lab.publish(s, ROOT, "f", &[1, 2]);
-    lab.publish(s, ROOT, "g", &[2]);
-    lab.ok(s, unlink(ROOT, "f"));
-    let bytes = bytes_of(&lab.state);
-    let restored = State::read_snapshot(&mut &bytes[..]).expect("reads");
-    assert!(restored == lab.state);
-    assert_eq!(listed(&restored), [("/f".into(), Reason::Removed)]);
+fn trash_survives_snapshot() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1, 2]);
+    fixture.publish(s, ROOT, "g", &[2]);
+    fixture.ok(s, unlink(ROOT, "f"));
+    let bytes = bytes_of(&fixture.state);
+    let restored = MetaState::read_snapshot(&mut &bytes[..]).expect("reads");
+    assert!(restored == fixture.state);
+    assert_eq!(listed(&restored), [("/f".into(), TrashReason::Removed)]);
     assert_eq!(restored.trash_retention_ns(), 60 * SECOND_NS);
 }

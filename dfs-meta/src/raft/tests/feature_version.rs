@@ -8,7 +8,7 @@ use tokio::{net::TcpListener, time::timeout};
 
 use super::group::{Group, TIMEOUT, run, start};
 use crate::{
-    fsm::{RULES, State},
+    fsm::{FEATURE_VERSION_MAX, MetaState},
     raft::{Member, RaftSettings, leader_transfer, members, feature_version::raise},
 };
 
@@ -59,7 +59,7 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
     let mut group = Group::start(3).await;
     let session = group.open_session().await;
     for at in [0, 1] {
-        install(&mut group, at, RULES).await;
+        install(&mut group, at, FEATURE_VERSION_MAX).await;
     }
     lead(&group, 0).await;
     let core = group.handle(0).core.clone();
@@ -71,11 +71,11 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
         "it may come back with any release"
     );
     drop(core);
-    group.feature_versions[2] = RULES;
+    group.feature_versions[2] = FEATURE_VERSION_MAX;
     group.restart(2).await;
     timeout(TIMEOUT, async {
         // The leader may be replaced in between, and then the next one does it.
-        while raise(&group.handle(group.leader().await).core).await != Ok(RULES) {
+        while raise(&group.handle(group.leader().await).core).await != Ok(FEATURE_VERSION_MAX) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     })
@@ -100,7 +100,7 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
     assert!(
         group
             .handle(1)
-            .read_local(|state| state.rules() == RULES && state.session(session).is_some())
+            .read_local(|state| state.feature_version() == FEATURE_VERSION_MAX && state.session(session).is_some())
     );
     group.stop(1).await;
     fs::remove_dir_all(group.path(1)).expect("it was there");
@@ -148,7 +148,7 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
             && error.message.contains("meta-9 supports only up to 1"),
         "{error}"
     );
-    assert_eq!(group.handle(leader).read_local(State::rules), RULES);
+    assert_eq!(group.handle(leader).read_local(MetaState::feature_version), FEATURE_VERSION_MAX);
     new.stop().await;
     group.end().await;
 }

@@ -9,7 +9,7 @@ use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    fsm::{self, Command, Reply},
+    fsm::{self, Command, CommandReply},
     raft::{
         DataDirError, RaftHandle, LOG_BYTES_MAX, Member, RaftNode, RaftSettings, StartError, StoreError,
         core::Phase,
@@ -108,7 +108,7 @@ impl Group {
             log_bytes_max: self.log_bytes_max,
             feature_version_max: self.feature_versions[at],
             trash_retention: std::time::Duration::ZERO,
-            cluster: fsm::Settings::default(),
+            cluster: fsm::ClusterSettings::default(),
         }
     }
 
@@ -321,7 +321,7 @@ pub(super) async fn open_session(
         })
         .await?;
     match outcome {
-        Ok(Reply::Session { session, .. }) => Ok(session),
+        Ok(CommandReply::Session { session, .. }) => Ok(session),
         other => Err(RpcError::new(ErrorCode::Internal, format!("{other:?}"))),
     }
 }

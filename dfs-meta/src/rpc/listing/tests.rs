@@ -6,29 +6,29 @@ use dfs_common::{FileId, SessionId, Uuid};
 use proptest::prelude::*;
 
 use super::*;
-use crate::fsm::{Batch, Command, Op, Reply};
+use crate::fsm::{CommandBatch, Command, FsOp, CommandReply};
 
 struct Tree {
-    state: State,
+    state: MetaState,
     session: SessionId,
     seq: u64,
 }
 
 impl Tree {
     fn new() -> Self {
-        let mut state = State::default();
+        let mut state = MetaState::default();
         let open = Command::OpenSession {
             client_id: Uuid([1; 16]),
             description: String::new(),
         };
         let outcome = state
-            .apply(&Batch {
+            .apply(&CommandBatch {
                 now_ns: 1,
                 entropy: 0,
                 commands: vec![open],
             })
             .remove(0);
-        let Ok(Reply::Session { session }) = outcome else {
+        let Ok(CommandReply::Session { session }) = outcome else {
             panic!("{outcome:?}")
         };
         Self {
@@ -38,7 +38,7 @@ impl Tree {
         }
     }
 
-    fn run(&mut self, op: Op) -> Option<InodeId> {
+    fn run(&mut self, op: FsOp) -> Option<InodeId> {
         self.seq += 1;
         let command = Command::Mutate {
             session: self.session,
@@ -48,19 +48,19 @@ impl Tree {
         };
         let outcome = self
             .state
-            .apply(&Batch {
+            .apply(&CommandBatch {
                 now_ns: 1,
                 entropy: 0,
                 commands: vec![command],
             })
             .remove(0);
         match outcome {
-            Ok(Reply::Mutated { attr, .. }) => attr.map(|attr| attr.ino),
+            Ok(CommandReply::Mutated { attr, .. }) => attr.map(|attr| attr.ino),
             _ => None,
         }
     }
 
-    /// Makes a file and the directories above it. Returns `false` if a name on the way is taken by something else.
+    /// Creates a file and its ancestors. Returns `false` if a component is taken by something else.
     fn file(&mut self, path: &[u8]) -> bool {
         let parts: Vec<&[u8]> = path[1..].split(|b| *b == b'/').collect();
         let (name, above) = parts.split_last().expect("a path has a name");
@@ -70,7 +70,7 @@ impl Tree {
                 Ok(attr) if attr.kind == FileKind::Directory => attr.ino,
                 Ok(_) => return false,
                 Err(_) => {
-                    let op = Op::Mkdir {
+                    let op = FsOp::Mkdir {
                         parent,
                         name: part.to_vec(),
                         mode: 0o755,
@@ -84,7 +84,7 @@ impl Tree {
         let file_id = FileId([1; 16]);
         let kind = FileKind::Fifo;
         let name = name.to_vec();
-        self.run(Op::Mknod {
+        self.run(FsOp::Mknod {
             parent,
             name,
             kind,
@@ -98,8 +98,8 @@ impl Tree {
     }
 }
 
-/// All pages joined together.
-fn all(state: &State, prefix: &[u8], limit: usize, budget: usize) -> Vec<Vec<u8>> {
+/// Returns the concatenation of all pages.
+fn all(state: &MetaState, prefix: &[u8], limit: usize, budget: usize) -> Vec<Vec<u8>> {
     let mut after = Vec::new();
     let mut found: Vec<Vec<u8>> = Vec::new();
     for _ in 0..10_000 {
@@ -128,7 +128,7 @@ fn path() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn pages_give_the_paths_with_the_prefix_in_byte_order(
+    fn pages_list_matching_paths_in_byte_order(
         paths in proptest::collection::vec(path(), 0..40),
         prefix in prop_oneof![Just(b"/".to_vec()), path()],
         limit in 1..8usize,
@@ -156,7 +156,7 @@ fn a_directory_of_many_names_takes_several_pages() {
 fn empty_directories_are_walked_within_the_budget() {
     let mut tree = Tree::new();
     for n in 0..500 {
-        let op = Op::Mkdir {
+        let op = FsOp::Mkdir {
             parent: InodeId::ROOT,
             name: format!("{n:03}").into_bytes(),
             mode: 0,

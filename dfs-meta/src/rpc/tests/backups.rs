@@ -1,17 +1,17 @@
-//! A backup, and what happens to the content that it refers to.
+//! Retention of the versions that a backup references.
 
 use dfs_common::{ChunkId, InodeId};
 use dfs_daemon::backup;
 
-use super::cluster::{Client, Cluster};
+use super::cluster::{TestClient, TestCluster};
 use crate::{
     leader::LeaderSettings,
-    fsm::{Command, State},
+    fsm::{Command, MetaState},
 };
 
 #[tokio::test]
-async fn what_an_open_file_contains_in_a_backup_is_kept_in_the_trash() {
-    let cluster = Cluster::start(LeaderSettings::default()).await;
+async fn backed_up_version_of_open_file_goes_to_trash() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
     let raft = cluster.raft();
     cluster.add_storage(3).await;
     let keep = Command::SetTrashRetention {
@@ -21,25 +21,25 @@ async fn what_an_open_file_contains_in_a_backup_is_kept_in_the_trash() {
         .await
         .expect("is applied")
         .expect("is set");
-    let mut client = Client::open(&cluster, 1).await;
+    let mut client = TestClient::open(&cluster, 1).await;
     let file = client.create("log").await;
     for n in 1..=2 {
         client
-            .publish(file, &[ChunkId([n; 32])], &[1, 2], false)
+            .commit_chunks(file, &[ChunkId([n; 32])], &[1, 2], false)
             .await
-            .expect("publishes");
+            .expect("commits");
     }
 
     let bytes = cluster.backup().await;
-    backup::verify(&bytes[..]).expect("is whole");
+    backup::verify(&bytes[..]).expect("is intact");
     let mut source = &bytes[..];
     backup::skip_header(&mut source).expect("has a head");
-    let saved = State::read_snapshot(&mut source).expect("has a state");
+    let saved = MetaState::read_snapshot(&mut source).expect("has a state");
 
     client
-        .publish(file, &[ChunkId([3; 32])], &[1, 2], false)
+        .commit_chunks(file, &[ChunkId([3; 32])], &[1, 2], false)
         .await
-        .expect("publishes");
+        .expect("commits");
     let version = saved
         .lookup(None, InodeId::ROOT, b"log")
         .expect("is in the backup")

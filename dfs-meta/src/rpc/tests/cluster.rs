@@ -1,4 +1,4 @@
-//! A metadata node in this process, and its clients.
+//! Test fixtures: an in-process metadata node and a raw gRPC client.
 
 use std::{
     net::SocketAddr,
@@ -25,8 +25,8 @@ use crate::{
 
 pub(super) const CHUNK_SIZE: u32 = 64 << 10;
 
-/// Short timings, so that tests can see what takes minutes in practice. Only silence may be long, because storage
-/// nodes send heartbeats only when a test says so.
+/// Settings with short intervals. The failure detector's timeouts stay long, because fake storage
+/// nodes only send heartbeats on demand.
 pub(super) fn quick() -> LeaderSettings {
     LeaderSettings {
         tick: Duration::from_millis(20),
@@ -48,8 +48,8 @@ pub(super) fn quick() -> LeaderSettings {
     }
 }
 
-/// For tests that wait until silent nodes are dead.
-pub(super) fn impatient() -> LeaderSettings {
+/// Settings for tests that wait for unresponsive nodes to be declared dead.
+pub(super) fn fast_failure_detection() -> LeaderSettings {
     LeaderSettings {
         suspect: Duration::from_millis(700),
         dead: Duration::from_millis(1500),
@@ -58,7 +58,7 @@ pub(super) fn impatient() -> LeaderSettings {
 }
 
 /// A running metadata node.
-pub(super) struct Cluster {
+pub(super) struct TestCluster {
     node: RaftNode,
     address: SocketAddr,
     cancel: CancellationToken,
@@ -67,7 +67,7 @@ pub(super) struct Cluster {
     _temp: tempfile::TempDir,
 }
 
-impl Cluster {
+impl TestCluster {
     pub(super) async fn start(settings: LeaderSettings) -> Self {
         Self::start_from(None, settings).await
     }
@@ -102,7 +102,7 @@ impl Cluster {
             log_bytes_max: raft::LOG_BYTES_MAX,
             feature_version_max: 1,
             trash_retention: std::time::Duration::ZERO,
-            cluster: fsm::Settings {
+            cluster: fsm::ClusterSettings {
                 chunk_size: CHUNK_SIZE,
                 replication: 3,
                 write_quorum: 2,
@@ -112,7 +112,7 @@ impl Cluster {
         .expect("starts");
         let cancel = CancellationToken::new();
         let control = leader::Controller::new(node.handle(), settings);
-        let router = super::super::add(&mut transport::server(), node.handle(), control.clone());
+        let router = super::super::add_services(&mut transport::server(), node.handle(), control.clone());
         let stop = cancel.clone();
         let serve = tokio::spawn(async move {
             let incoming = transport::incoming(listener);
@@ -144,7 +144,7 @@ impl Cluster {
         self.node.handle()
     }
 
-    /// Registers `count` storage nodes, with numbers from 1. They send no heartbeats.
+    /// Registers `count` storage nodes with ids from 1. They send no heartbeats.
     pub(super) async fn add_storage(&self, count: u8) {
         for n in 1..=count {
             let register = Command::RegisterNode {
@@ -195,7 +195,7 @@ impl Cluster {
         admin
             .cluster_status(v1::ClusterStatusRequest {})
             .await
-            .expect("answers")
+            .expect("responds")
             .into_inner()
     }
 
@@ -219,7 +219,7 @@ impl Cluster {
         admin
             .meta_status(v1::MetaStatusRequest {})
             .await
-            .expect("answers")
+            .expect("responds")
             .into_inner()
     }
 
@@ -236,25 +236,25 @@ impl Cluster {
     }
 }
 
-/// The error code of a call that must fail.
+/// Returns the error code of a request that must fail.
 pub(super) fn code<T: std::fmt::Debug>(result: Result<Response<T>, Status>) -> ErrorCode {
-    RpcError::from(result.expect_err("is refused")).code
+    RpcError::from(result.expect_err("is rejected")).code
 }
 
 /// A client of the cluster.
-pub(super) struct Client {
+pub(super) struct TestClient {
     pub(super) meta: MetadataServiceClient<Channel>,
     pub(super) session: u64,
     seq: u64,
 }
 
-impl Client {
-    pub(super) async fn open(cluster: &Cluster, id: u8) -> Self {
+impl TestClient {
+    pub(super) async fn open(cluster: &TestCluster, id: u8) -> Self {
         Self::open_with(cluster, id, &[]).await
     }
 
-    /// Opens a session of a client that has `pins` open from another one.
-    pub(super) async fn open_with(cluster: &Cluster, id: u8, pins: &[FileId]) -> Self {
+    /// Opens a session with `pins` carried over from an earlier session.
+    pub(super) async fn open_with(cluster: &TestCluster, id: u8, pins: &[FileId]) -> Self {
         let mut meta = cluster.meta();
         let request = v1::OpenSessionRequest {
             client_id: vec![id; 16].into(),
@@ -305,11 +305,11 @@ impl Client {
         FileId::from_slice(&response.file_id).expect("16 bytes")
     }
 
-    /// Publishes a file with one chunk that `replicas` hold.
+    /// Commits a single-chunk file with the given replicas.
     pub(super) async fn commit(&mut self, file: FileId, chunk: ChunkId, replicas: &[u32]) {
         self.try_commit(file, chunk, replicas)
             .await
-            .expect("publishes");
+            .expect("commits");
     }
 
     pub(super) async fn try_commit(
@@ -318,11 +318,12 @@ impl Client {
         chunk: ChunkId,
         replicas: &[u32],
     ) -> Result<(), RpcError> {
-        self.publish(file, &[chunk], replicas, true).await
+        self.commit_chunks(file, &[chunk], replicas, true).await
     }
 
-    /// Publishes a file with some chunks that `replicas` hold. Unless `done`, the file stays open.
-    pub(super) async fn publish(
+    /// Commits a file with the given chunks and replicas. The write lease is kept unless `done` is
+    /// set.
+    pub(super) async fn commit_chunks(
         &mut self,
         file: FileId,
         chunks: &[ChunkId],

@@ -10,8 +10,8 @@ use dfs_proto::{
 use futures::poll;
 
 use super::{
-    super::{LONG_LAYOUTS_MAX, Service},
-    cluster::{Client, Cluster},
+    super::{LARGE_LAYOUTS_MAX, MetaService},
+    cluster::{TestClient, TestCluster},
 };
 use crate::{
     leader::{self, LeaderSettings},
@@ -19,10 +19,10 @@ use crate::{
 };
 
 #[tokio::test]
-async fn a_long_file_does_not_hold_up_the_runtime() {
-    let cluster = Cluster::start(LeaderSettings::default()).await;
+async fn large_file_does_not_block_runtime() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
     cluster.add_storage(3).await;
-    let mut client = Client::open(&cluster, 1).await;
+    let mut client = TestClient::open(&cluster, 1).await;
     let short = client.create("short").await;
     let long = client.create("long").await;
     client.commit(short, ChunkId([1; 32]), &[1, 2]).await;
@@ -30,25 +30,25 @@ async fn a_long_file_does_not_hold_up_the_runtime() {
         .map(|index| ChunkId::derive(long, index, 0))
         .collect();
     client
-        .publish(long, &ids, &[2, 3], true)
+        .commit_chunks(long, &ids, &[2, 3], true)
         .await
-        .expect("publishes");
-    let service = Service::new(
+        .expect("commits");
+    let service = MetaService::new(
         cluster.raft(),
         leader::Controller::new(cluster.raft(), LeaderSettings::default()),
     );
 
-    // While all others have the turns, its layout is not put together.
+    // A large layout waits while all permits are taken.
     let turns = service
-        .long_layouts
+        .large_layouts
         .clone()
-        .acquire_many_owned(LONG_LAYOUTS_MAX as u32)
+        .acquire_many_owned(LARGE_LAYOUTS_MAX as u32)
         .await;
     let by_id = |file: FileId| v1::GetFileRequest {
         by: Some(By::FileId(id_bytes(file.as_bytes()))),
     };
     let by_ino = v1::GetFileRequest {
-        by: Some(By::Ino(client.lookup("long").await.expect("published").ino)),
+        by: Some(By::Ino(client.lookup("long").await.expect("committed").ino)),
     };
     let mut first = pin!(service.handle_get_file(by_id(long)));
     let mut second = pin!(service.handle_get_file(by_ino));
@@ -56,11 +56,11 @@ async fn a_long_file_does_not_hold_up_the_runtime() {
     service
         .handle_get_file(by_id(short))
         .await
-        .expect("a short file needs no turn");
+        .expect("a small file needs no permit");
     assert!(poll!(first.as_mut()).is_pending() && poll!(second.as_mut()).is_pending());
     drop(turns);
-    for answer in [first.await, second.await] {
-        let layout = answer
+    for response in [first.await, second.await] {
+        let layout = response
             .expect("is there")
             .layout
             .expect("a file has a layout");
@@ -72,36 +72,36 @@ async fn a_long_file_does_not_hold_up_the_runtime() {
         );
     }
 
-    // Others may run in the middle of the check before a publication.
+    // The replica check of a large commit yields to other tasks.
     let committed = |id: &ChunkId| CommittedChunk {
         chunk: *id,
         length: 100,
         sha256: [1; 32],
         replicas: Default::default(),
-        slots: 1,
+        hole_run: 1,
     };
     let chunks: Vec<CommittedChunk> = ids.iter().map(committed).collect();
     let chunks: Vec<&CommittedChunk> = chunks.iter().collect();
     let session = SessionId(client.session);
-    assert!(poll!(pin!(service.check_reach(session, 9, &chunks))).is_pending());
-    assert!(poll!(pin!(service.check_reach(session, 9, &chunks[..1000]))).is_ready());
+    assert!(poll!(pin!(service.check_replicas_live(session, 9, &chunks))).is_pending());
+    assert!(poll!(pin!(service.check_replicas_live(session, 9, &chunks[..1000]))).is_ready());
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_change_of_a_long_file_is_published_without_the_rest() {
-    let cluster = Cluster::start(LeaderSettings::default()).await;
+async fn incremental_commit_sends_only_changed_chunks() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
     cluster.add_storage(3).await;
-    let mut client = Client::open(&cluster, 1).await;
+    let mut client = TestClient::open(&cluster, 1).await;
     let file = client.create("f").await;
     let mut ids: Vec<ChunkId> = (0..1000)
         .map(|index| ChunkId::derive(file, index, 0))
         .collect();
     client
-        .publish(file, &ids, &[2, 3], false)
+        .commit_chunks(file, &ids, &[2, 3], false)
         .await
-        .expect("publishes");
-    let before = client.lookup("f").await.expect("published");
+        .expect("commits");
+    let before = client.lookup("f").await.expect("committed");
     ids[500] = ChunkId([7; 32]);
     let chunk = v1::CommittedChunk {
         chunk_id: id_bytes(ids[500].as_bytes()),
@@ -124,31 +124,31 @@ async fn a_change_of_a_long_file_is_published_without_the_rest() {
     client
         .mutate(Op::CommitChanges(changes.clone()))
         .await
-        .expect("publishes");
+        .expect("commits");
     let request = v1::GetFileRequest {
         by: Some(By::Ino(before.ino)),
     };
-    let answer = client
+    let response = client
         .meta
         .get_file(request)
         .await
-        .expect("answers")
+        .expect("responds")
         .into_inner();
     let (Layout::Replicated { chunks, .. }, _) =
-        convert::layout(answer.layout.expect("published")).expect("is valid");
+        convert::layout(response.layout.expect("committed")).expect("is valid");
     assert!(chunks.iter().map(|chunk| chunk.id).eq(ids));
     client
         .mutate(Op::CommitChanges(changes.clone()))
         .await
-        .expect("the answer may have been lost");
+        .expect("a retry is idempotent");
     let others = v1::CommitChanges {
         chunks: vec![],
         ..changes
     };
-    let refusal = client
+    let error = client
         .mutate(Op::CommitChanges(others))
         .await
         .expect_err("another version is current");
-    assert_eq!(refusal.code, ErrorCode::VersionConflict);
+    assert_eq!(error.code, ErrorCode::VersionConflict);
     cluster.stop().await;
 }

@@ -3,10 +3,10 @@
 use dfs_common::ErrorCode;
 use dfs_proto::{status::RpcError, v1};
 
-use super::cluster::{Client, Cluster};
+use super::cluster::{TestClient, TestCluster};
 use crate::leader::LeaderSettings;
 
-fn lock(client: &Client, action: v1::LockAction, exclusive: bool) -> v1::LockRequest {
+fn lock(client: &TestClient, action: v1::LockAction, exclusive: bool) -> v1::LockRequest {
     let lock = v1::FileLock {
         ino: 7,
         record: false,
@@ -23,7 +23,7 @@ fn lock(client: &Client, action: v1::LockAction, exclusive: bool) -> v1::LockReq
     }
 }
 
-async fn ask(client: &mut Client, action: v1::LockAction, exclusive: bool) -> Option<v1::FileLock> {
+async fn ask(client: &mut TestClient, action: v1::LockAction, exclusive: bool) -> Option<v1::FileLock> {
     let request = lock(client, action, exclusive);
     client
         .meta
@@ -35,15 +35,15 @@ async fn ask(client: &mut Client, action: v1::LockAction, exclusive: bool) -> Op
 }
 
 #[tokio::test]
-async fn a_lock_is_granted_once_and_waited_for() {
-    let cluster = Cluster::start(LeaderSettings::default()).await;
-    let mut a = Client::open(&cluster, 1).await;
-    let mut b = Client::open(&cluster, 2).await;
+async fn exclusive_lock_blocks_until_released() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let mut a = TestClient::open(&cluster, 1).await;
+    let mut b = TestClient::open(&cluster, 2).await;
     assert_eq!(ask(&mut a, v1::LockAction::TryLock, true).await, None);
     assert_eq!(
         ask(&mut a, v1::LockAction::TryLock, true).await,
         None,
-        "again is the same"
+        "locking is idempotent"
     );
     assert!(
         ask(&mut b, v1::LockAction::Test, false)
@@ -52,7 +52,7 @@ async fn a_lock_is_granted_once_and_waited_for() {
     );
     assert!(
         ask(&mut b, v1::LockAction::Wait, false).await.is_some(),
-        "waits a moment and tells"
+        "the wait times out with the conflict"
     );
     let request = lock(&b, v1::LockAction::Wait, true);
     let mut meta = b.meta.clone();
@@ -77,9 +77,9 @@ async fn a_lock_is_granted_once_and_waited_for() {
 }
 
 #[tokio::test]
-async fn bad_requests_are_refused() {
-    let cluster = Cluster::start(LeaderSettings::default()).await;
-    let mut client = Client::open(&cluster, 1).await;
+async fn invalid_lock_requests_are_rejected() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
     let good = lock(&client, v1::LockAction::TryLock, true);
     let mut backwards = good;
     backwards.lock.as_mut().expect("is there").start = 100;
@@ -101,7 +101,7 @@ async fn bad_requests_are_refused() {
             ErrorCode::SessionExpired,
         ),
     ] {
-        let refused = client.meta.lock(request).await.expect_err("refused");
+        let refused = client.meta.lock(request).await.expect_err("rejected");
         assert_eq!(RpcError::from(refused).code, code, "{request:?}");
     }
     cluster.stop().await;

@@ -1,4 +1,4 @@
-//! Changes of the membership that their client interrupts.
+//! Membership changes that the client cancels.
 
 use std::time::Duration;
 
@@ -11,33 +11,33 @@ use dfs_rpc::transport;
 use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::cluster::{Cluster, code};
+use super::cluster::{TestCluster, code};
 use crate::leader::LeaderSettings;
 
-/// A metadata node that waits to be added, but takes no entries.
-struct Stuck;
+/// A metadata node that waits to be added but rejects all log entries.
+struct StuckPeer;
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
-fn refuse<T>() -> Answer<T> {
+fn reject<T>() -> RpcResult<T> {
     Err(Status::unavailable("stuck"))
 }
 
 #[tonic::async_trait]
-impl RaftService for Stuck {
-    async fn append_entries(&self, _: Request<RaftRequest>) -> Answer<RaftReply> {
-        refuse()
+impl RaftService for StuckPeer {
+    async fn append_entries(&self, _: Request<RaftRequest>) -> RpcResult<RaftReply> {
+        reject()
     }
 
-    async fn vote(&self, _: Request<RaftRequest>) -> Answer<RaftReply> {
-        refuse()
+    async fn vote(&self, _: Request<RaftRequest>) -> RpcResult<RaftReply> {
+        reject()
     }
 
-    async fn install_snapshot(&self, _: Request<Streaming<SnapshotPart>>) -> Answer<RaftReply> {
-        refuse()
+    async fn install_snapshot(&self, _: Request<Streaming<SnapshotPart>>) -> RpcResult<RaftReply> {
+        reject()
     }
 
-    async fn hello(&self, _: Request<HelloRequest>) -> Answer<HelloResponse> {
+    async fn hello(&self, _: Request<HelloRequest>) -> RpcResult<HelloResponse> {
         Ok(Response::new(HelloResponse {
             raft_id: 4,
             name: "meta-4".into(),
@@ -45,21 +45,21 @@ impl RaftService for Stuck {
         }))
     }
 
-    async fn take_over(&self, _: Request<RaftRequest>) -> Answer<RaftReply> {
-        refuse()
+    async fn take_over(&self, _: Request<RaftRequest>) -> RpcResult<RaftReply> {
+        reject()
     }
 
-    async fn pre_vote(&self, _: Request<RaftRequest>) -> Answer<PreVoteReply> {
-        refuse()
+    async fn pre_vote(&self, _: Request<RaftRequest>) -> RpcResult<PreVoteReply> {
+        reject()
     }
 }
 
 #[tokio::test]
-async fn a_node_whose_addition_was_interrupted_can_be_removed() {
-    let cluster = Cluster::start(LeaderSettings::default()).await;
+async fn learner_can_be_removed_after_cancelled_add() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
-    let router = transport::server().add_service(RaftServiceServer::new(Stuck));
+    let router = transport::server().add_service(RaftServiceServer::new(StuckPeer));
     let stuck = tokio::spawn(router.serve_with_incoming(transport::incoming(listener)));
 
     let add = v1::AddMetaNodeRequest {
@@ -94,7 +94,7 @@ async fn a_node_whose_addition_was_interrupted_can_be_removed() {
                 .await
             {
                 Ok(removed) => break removed.into_inner(),
-                // The leader has not noticed yet that the client has left.
+                // The leader has not noticed the disconnect yet.
                 busy => assert_eq!(code(busy), ErrorCode::Unavailable),
             }
         }

@@ -11,75 +11,76 @@ use dfs_proto::{
 };
 use dfs_rpc::transport::Channel;
 
-use super::cluster::{Client, Cluster, code, impatient, quick, unlink};
+use super::cluster::{TestClient, TestCluster, code, fast_failure_detection, quick, unlink};
 use crate::leader::{RepairSettings, LeaderSettings};
 
-mod arriving;
-mod leaving;
+mod replicating;
+mod removal;
 mod losses;
 mod replication;
 
 const CAPACITY: u64 = 1 << 30;
 
-/// A storage node without a disk.
-struct Storage {
+/// A fake storage node.
+struct FakeStorageNode {
     meta: MetadataServiceClient<Channel>,
     number: u8,
     id: u32,
     incarnation: u64,
     used_bytes: u64,
-    held: BTreeSet<ChunkId>,
+    stored: BTreeSet<ChunkId>,
     deleted: Vec<Bytes>,
     page: Option<v1::ChunkReportPage>,
-    /// Copies that it has read for the leader and found intact.
-    confirmed: Vec<Bytes>,
-    /// How many copies the leader has asked it to read.
-    asked: usize,
-    /// Copies that turn out to be bad when it reads them.
-    bad: BTreeSet<ChunkId>,
-    /// Bad copies that it has quarantined.
+    /// Replicas verified as intact, to report in the next heartbeat.
+    verified: Vec<Bytes>,
+    /// Number of verify commands received.
+    verify_commands: usize,
+    /// Replicas that fail verification.
+    corrupt: BTreeSet<ChunkId>,
+    /// Quarantined replicas, to report in the next heartbeat.
     quarantined: Vec<v1::QuarantinedReplica>,
-    /// Copies that it was asked to read but does not have, if `tells_missing` is set.
+    /// Missing replicas, to report in the next heartbeat. Verification adds to them if
+    /// `reports_missing` is set.
     removed: Vec<Bytes>,
-    tells_missing: bool,
-    notices: Vec<v1::DiskEvent>,
+    reports_missing: bool,
+    disk_events: Vec<v1::DiskEvent>,
     /// Whether its disk is reported as failed.
     has_failed: bool,
-    scrub_order: u64,
-    /// Whether it takes its time to delete copies.
-    keeps_copies: bool,
+    scrub_seq: u64,
+    /// Whether it ignores delete commands.
+    ignores_deletes: bool,
     /// Whether it accepts repair jobs but never reports a result.
     loses_jobs: bool,
     jobs: Vec<v1::RepairJob>,
 }
 
-impl Storage {
-    fn new(cluster: &Cluster, number: u8) -> Self {
+impl FakeStorageNode {
+    fn new(cluster: &TestCluster, number: u8) -> Self {
         Self {
             meta: cluster.meta(),
             number,
             id: 0,
             incarnation: 1,
             used_bytes: 0,
-            held: BTreeSet::new(),
+            stored: BTreeSet::new(),
             deleted: vec![],
             page: None,
-            confirmed: vec![],
-            asked: 0,
-            bad: BTreeSet::new(),
+            verified: vec![],
+            verify_commands: 0,
+            corrupt: BTreeSet::new(),
             quarantined: vec![],
             removed: vec![],
-            tells_missing: false,
-            notices: vec![],
+            reports_missing: false,
+            disk_events: vec![],
             has_failed: false,
-            scrub_order: 0,
-            keeps_copies: false,
+            scrub_seq: 0,
+            ignores_deletes: false,
             loses_jobs: false,
             jobs: vec![],
         }
     }
 
-    async fn start(cluster: &Cluster, number: u8) -> Self {
+    async fn start(cluster: &TestCluster, number: u8) -> Self {
         let mut node = Self::new(cluster, number);
         node.register().await;
         node
@@ -105,7 +106,7 @@ impl Storage {
             .node_id;
     }
 
-    fn held_chunk(chunk: &ChunkId) -> v1::ChunkEntry {
+    fn chunk_entry(chunk: &ChunkId) -> v1::ChunkEntry {
         v1::ChunkEntry {
             chunk_id: id_bytes(chunk.as_bytes()),
             file_id: vec![7; 16].into(),
@@ -130,13 +131,13 @@ impl Storage {
         }
     }
 
-    /// Reads a copy in full for the leader.
-    fn read(&mut self, id: &Bytes) {
+    /// Executes a verify command.
+    fn verify(&mut self, id: &Bytes) {
         let chunk = chunk_id(id).expect("a chunk id");
-        if !self.held.contains(&chunk) {
-            self.removed.extend(self.tells_missing.then(|| id.clone()));
-        } else if self.bad.remove(&chunk) {
-            self.held.remove(&chunk);
+        if !self.stored.contains(&chunk) {
+            self.removed.extend(self.reports_missing.then(|| id.clone()));
+        } else if self.corrupt.remove(&chunk) {
+            self.stored.remove(&chunk);
             let reason = "block 3 does not match".into();
             let disk = format!("/disk-{}", self.number);
             self.quarantined.push(v1::QuarantinedReplica {
@@ -146,21 +147,21 @@ impl Storage {
                 ..Default::default()
             });
         } else {
-            self.confirmed.push(id.clone());
+            self.verified.push(id.clone());
         }
     }
 
-    /// Announces that it stops.
-    async fn leave(&mut self) {
+    /// Deregisters, as in a graceful shutdown.
+    async fn deregister(&mut self) {
         let left = v1::DeregisterNodeRequest {
             node_id: self.id,
             incarnation: self.incarnation,
         };
-        self.meta.deregister_node(left).await.expect("is taken");
+        self.meta.deregister_node(left).await.expect("accepted");
     }
 
-    /// Sends a heartbeat and carries out the orders.
-    async fn beat(&mut self) -> v1::HeartbeatResponse {
+    /// Sends a heartbeat and executes the commands in the response.
+    async fn heartbeat(&mut self) -> v1::HeartbeatResponse {
         let request = v1::HeartbeatRequest {
             node_id: self.id,
             incarnation: self.incarnation,
@@ -169,39 +170,39 @@ impl Storage {
             deleted: std::mem::take(&mut self.deleted),
             full_report: self.page.take(),
             report_seq: 9,
-            verified: std::mem::take(&mut self.confirmed),
+            verified: std::mem::take(&mut self.verified),
             quarantined: std::mem::take(&mut self.quarantined),
             removed: std::mem::take(&mut self.removed),
-            disk_events: std::mem::take(&mut self.notices),
-            applied_scrub_command: self.scrub_order,
+            disk_events: std::mem::take(&mut self.disk_events),
+            applied_scrub_command: self.scrub_seq,
             disks: vec![self.disk()],
             ..Default::default()
         };
-        let answer = self
+        let response = self
             .meta
             .heartbeat(request)
             .await
-            .expect("answers")
+            .expect("responds")
             .into_inner();
-        for id in answer.delete.iter().filter(|_| !self.keeps_copies) {
-            self.held.remove(&chunk_id(id).expect("a chunk id"));
+        for id in response.delete.iter().filter(|_| !self.ignores_deletes) {
+            self.stored.remove(&chunk_id(id).expect("a chunk id"));
             self.deleted.push(id.clone());
         }
-        self.jobs.extend(answer.repair.clone());
-        self.asked += answer.verify.len();
-        self.scrub_order = answer.scrub.map_or(self.scrub_order, |order| order.seq);
-        answer.verify.iter().for_each(|id| self.read(id));
-        if let Some(asked) = &answer.full_report {
+        self.jobs.extend(response.repair.clone());
+        self.verify_commands += response.verify.len();
+        self.scrub_seq = response.scrub.map_or(self.scrub_seq, |order| order.seq);
+        response.verify.iter().for_each(|id| self.verify(id));
+        if let Some(asked) = &response.full_report {
             let after = chunk_id(&asked.after).ok();
             let rest: Vec<_> = self
-                .held
+                .stored
                 .iter()
                 .filter(|c| after.is_none_or(|a| **c > a))
                 .collect();
             let chunks = rest
                 .iter()
                 .take(asked.limit as usize)
-                .map(|c| Self::held_chunk(c))
+                .map(|c| Self::chunk_entry(c))
                 .collect();
             let last = rest.len() <= asked.limit as usize;
             self.page = Some(v1::ChunkReportPage {
@@ -211,21 +212,21 @@ impl Storage {
                 report_id: asked.report_id,
             });
         }
-        answer
+        response
     }
 }
 
-/// Up to four nodes, all of which have reported.
-struct Nodes(Vec<Storage>);
+/// A set of registered fake storage nodes.
+struct FakeStorageNodes(Vec<FakeStorageNode>);
 
-impl Nodes {
-    async fn start(cluster: &Cluster, count: u8) -> Self {
+impl FakeStorageNodes {
+    async fn start(cluster: &TestCluster, count: u8) -> Self {
         let mut nodes = vec![];
         for number in 1..=count {
-            nodes.push(Storage::start(cluster, number).await);
+            nodes.push(FakeStorageNode::start(cluster, number).await);
         }
         let mut nodes = Self(nodes);
-        // After registration, the leader asks for names and then for inventories; all disks are empty.
+        // After registration, the leader requests an ids-only chunk report and then a full one.
         for _ in 0..3 {
             nodes.round(&[]).await;
         }
@@ -238,20 +239,20 @@ impl Nodes {
             if silent.contains(&self.0[i].id) {
                 continue;
             }
-            let answer = self.0[i].beat().await;
-            assert!(!answer.register_again);
-            assert_eq!(answer.acked_seq, 9);
+            let response = self.0[i].heartbeat().await;
+            assert!(!response.register_again);
+            assert_eq!(response.acked_seq, 9);
             if self.0[i].loses_jobs {
                 continue;
             }
-            for job in answer.repair {
+            for job in response.repair {
                 let chunk = chunk_id(&job.chunk_id).expect("a chunk id");
                 assert!(
-                    self.0[i].held.contains(&chunk),
-                    "only a holder is told to send"
+                    self.0[i].stored.contains(&chunk),
+                    "the repair source has a replica"
                 );
                 let source = self.0[i].id;
-                self.node(job.target).held.insert(chunk);
+                self.node(job.target).stored.insert(chunk);
                 let result = v1::ReportRepairResultRequest {
                     node_id: source,
                     outcomes: vec![v1::RepairOutcome {
@@ -266,12 +267,12 @@ impl Nodes {
                     .meta
                     .report_repair_result(result)
                     .await
-                    .expect("is taken");
+                    .expect("accepted");
             }
         }
     }
 
-    fn node(&mut self, id: u32) -> &mut Storage {
+    fn node(&mut self, id: u32) -> &mut FakeStorageNode {
         self.0
             .iter_mut()
             .find(|node| node.id == id)
@@ -281,16 +282,16 @@ impl Nodes {
     /// Runs rounds until `done` returns true.
     async fn until(
         &mut self,
-        cluster: &Cluster,
+        cluster: &TestCluster,
         silent: &[u32],
         done: impl Fn(&v1::ClusterStatusResponse) -> bool,
     ) {
         self.until_with(cluster, None, silent, done).await;
     }
 
-    /// Runs rounds until only `chunks` are garbage. The client renews in the meantime, because until then it may have
-    /// removed files open.
-    async fn until_released(&mut self, cluster: &Cluster, client: &mut Client, chunks: u64) {
+    /// Runs rounds until only `chunks` chunks are garbage. The client keeps renewing, because
+    /// garbage collection waits for its pins.
+    async fn until_released(&mut self, cluster: &TestCluster, client: &mut TestClient, chunks: u64) {
         self.until_with(cluster, Some(client), &[], |status| {
             status.garbage_chunks == chunks
         })
@@ -299,8 +300,8 @@ impl Nodes {
 
     async fn until_with(
         &mut self,
-        cluster: &Cluster,
-        mut client: Option<&mut Client>,
+        cluster: &TestCluster,
+        mut client: Option<&mut TestClient>,
         silent: &[u32],
         done: impl Fn(&v1::ClusterStatusResponse) -> bool,
     ) {
@@ -317,28 +318,28 @@ impl Nodes {
         panic!("never: {:?}", cluster.status().await);
     }
 
-    /// Publishes a file of one chunk on the first `copies` nodes.
-    async fn store(&mut self, client: &mut Client, name: &str, copies: usize) -> (FileId, ChunkId) {
+    /// Commits a single-chunk file with replicas on the first `copies` nodes.
+    async fn store(&mut self, client: &mut TestClient, name: &str, copies: usize) -> (FileId, ChunkId) {
         let file = client.create(name).await;
         let chunk = ChunkId::derive(file, 0, 0);
-        let holders: Vec<u32> = self.0.iter_mut().take(copies).map(|node| node.id).collect();
-        for id in &holders {
-            self.node(*id).held.insert(chunk);
+        let replica_nodes: Vec<u32> = self.0.iter_mut().take(copies).map(|node| node.id).collect();
+        for id in &replica_nodes {
+            self.node(*id).stored.insert(chunk);
         }
-        self.commit(client, (file, chunk), &holders, &[]).await;
+        self.commit(client, (file, chunk), &replica_nodes, &[]).await;
         (file, chunk)
     }
 
-    /// Publishes a file of one chunk. If its holders have been silent for too long, all but the `silent` nodes report
-    /// first.
+    /// Commits a single-chunk file. If its nodes are considered dead, all but the `silent` nodes
+    /// send heartbeats first.
     async fn commit(
         &mut self,
-        client: &mut Client,
+        client: &mut TestClient,
         (file, chunk): (FileId, ChunkId),
-        holders: &[u32],
+        replica_nodes: &[u32],
         silent: &[u32],
     ) {
-        while let Err(error) = client.try_commit(file, chunk, holders).await {
+        while let Err(error) = client.try_commit(file, chunk, replica_nodes).await {
             assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
             self.round(silent).await;
         }
@@ -354,31 +355,31 @@ fn full(count: u64) -> impl Fn(&v1::ClusterStatusResponse) -> bool {
 }
 
 /// Waits for an event of this kind, and returns the texts of all such events.
-async fn events(cluster: &Cluster, kind: &str) -> Vec<String> {
+async fn events(cluster: &TestCluster, kind: &str) -> Vec<String> {
     let mut ask = v1::ListEventsRequest {
         wait_ms: 1000,
         kinds: vec![kind.to_owned()],
         ..Default::default()
     };
     for _ in 0..20 {
-        let answer = cluster
+        let response = cluster
             .admin()
             .list_events(ask.clone())
             .await
-            .expect("answers")
+            .expect("responds")
             .into_inner();
-        if !answer.events.is_empty() {
-            return answer.events.into_iter().map(|event| event.text).collect();
+        if !response.events.is_empty() {
+            return response.events.into_iter().map(|event| event.text).collect();
         }
-        ask.after = answer.next;
+        ask.after = response.next;
     }
-    panic!("never an event of the kind {kind}");
+    panic!("timed out waiting for a {kind} event");
 }
 
 #[tokio::test]
-async fn a_node_that_is_nearly_full_is_in_the_event_log_once() {
-    let cluster = Cluster::start(quick()).await;
-    let mut node = Storage::start(&cluster, 1).await;
+async fn space_low_event_is_recorded_once() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut node = FakeStorageNode::start(&cluster, 1).await;
     for used_bytes in [
         CAPACITY / 2,
         CAPACITY / 100 * 95,
@@ -386,7 +387,7 @@ async fn a_node_that_is_nearly_full_is_in_the_event_log_once() {
         CAPACITY,
     ] {
         node.used_bytes = used_bytes;
-        node.beat().await;
+        node.heartbeat().await;
     }
     let texts = events(&cluster, "space-low").await;
     assert!(
@@ -394,32 +395,32 @@ async fn a_node_that_is_nearly_full_is_in_the_event_log_once() {
         "{texts:?}"
     );
     node.used_bytes = 0;
-    node.beat().await;
-    node.beat().await;
+    node.heartbeat().await;
+    node.heartbeat().await;
     assert_eq!(events(&cluster, "space-recovered").await.len(), 1);
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_node_that_comes_and_goes_is_in_the_event_log() {
-    let cluster = Cluster::start(quick()).await;
-    let mut node = Storage::start(&cluster, 1).await;
+async fn flapping_node_is_recorded() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut node = FakeStorageNode::start(&cluster, 1).await;
     for _ in 0..8 {
-        node.beat().await;
-        node.leave().await;
+        node.heartbeat().await;
+        node.deregister().await;
         cluster.until_node(node.id, v1::NodeState::Suspect).await;
         node.incarnation += 1;
         node.register().await;
     }
     let texts = events(&cluster, "node-flapping").await;
-    assert!(texts[0].starts_with("storage-1 came and went"), "{texts:?}");
+    assert!(texts[0].starts_with("storage-1 is flapping"), "{texts:?}");
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn placements_name_live_nodes() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
+async fn placements_use_only_live_nodes() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
     let ask = v1::AllocateChunksRequest {
         session_id: client.session,
         count: 8,
@@ -429,35 +430,35 @@ async fn placements_name_live_nodes() {
         code(client.meta.allocate_chunks(ask.clone()).await),
         ErrorCode::NotEnoughNodes
     );
-    let mut nodes = Nodes::start(&cluster, 4).await;
-    let answer = client
+    let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
+    let response = client
         .meta
         .allocate_chunks(ask.clone())
         .await
         .expect("four nodes")
         .into_inner();
-    assert_eq!((answer.placements.len(), answer.nodes.len()), (8, 4));
+    assert_eq!((response.placements.len(), response.nodes.len()), (8, 4));
     assert!(
-        answer
+        response
             .placements
             .iter()
             .all(|p| p.nodes.iter().collect::<BTreeSet<_>>().len() == 3)
     );
     let first = nodes.0[0].id;
-    nodes.0[0].leave().await;
+    nodes.0[0].deregister().await;
     cluster.until_node(first, v1::NodeState::Suspect).await;
-    let answer = client
+    let response = client
         .meta
         .allocate_chunks(ask.clone())
         .await
         .expect("three nodes")
         .into_inner();
-    assert!(answer.placements.iter().all(|p| !p.nodes.contains(&first)));
+    assert!(response.placements.iter().all(|p| !p.nodes.contains(&first)));
     let room = client
         .meta
         .stat_fs(v1::StatFsRequest {})
         .await
-        .expect("answers")
+        .expect("responds")
         .into_inner();
     assert_eq!((room.capacity_bytes, room.replication), (4 * CAPACITY, 3));
     let nobody = v1::AllocateChunksRequest {
@@ -472,14 +473,14 @@ async fn placements_name_live_nodes() {
 }
 
 #[tokio::test]
-async fn an_unknown_run_of_a_node_registers_again_and_another_cluster_is_refused() {
-    let cluster = Cluster::start(quick()).await;
-    let mut nodes = Nodes::start(&cluster, 1).await;
+async fn unknown_incarnation_reregisters_and_foreign_node_is_rejected() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 1).await;
     let node = &mut nodes.0[0];
     node.incarnation = 2;
-    assert!(node.beat().await.register_again);
+    assert!(node.heartbeat().await.register_again);
     node.register().await;
-    assert!(!node.beat().await.register_again);
+    assert!(!node.heartbeat().await.register_again);
     let mut request = v1::RegisterNodeRequest {
         node_uuid: vec![9; 16].into(),
         cluster_id: vec![1; 16].into(),
@@ -502,32 +503,32 @@ async fn an_unknown_run_of_a_node_registers_again_and_another_cluster_is_refused
 }
 
 #[tokio::test]
-async fn a_copy_that_is_lost_before_it_is_looked_up_again_is_not_recorded_then() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
+async fn replica_lost_before_recheck_is_not_recorded() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let file = client.create("f").await;
     let chunk = ChunkId::derive(file, 0, 0);
-    // Reported before a file lists it, so it is looked up again a second later.
+    // The replica is reported before the commit, so the leader rechecks it a second later.
     let first = &mut nodes.0[0];
     let report = v1::HeartbeatRequest {
         node_id: first.id,
         incarnation: first.incarnation,
         capacity_bytes: CAPACITY,
-        added: vec![Storage::held_chunk(&chunk)],
+        added: vec![FakeStorageNode::chunk_entry(&chunk)],
         report_seq: 8,
         ..Default::default()
     };
-    first.meta.heartbeat(report).await.expect("is taken");
-    let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
-    client.commit(file, chunk, &holders).await;
+    first.meta.heartbeat(report).await.expect("accepted");
+    let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
+    client.commit(file, chunk, &replica_nodes).await;
     assert!(full(1)(&cluster.status().await));
-    // Its node restarts without the copy, and no other node makes a new one.
+    // Its node restarts without the replica, and repair is blocked.
     for node in &mut nodes.0 {
         node.loses_jobs = true;
     }
-    nodes.0[1].held.insert(chunk);
-    nodes.0[2].held.insert(chunk);
+    nodes.0[1].stored.insert(chunk);
+    nodes.0[2].stored.insert(chunk);
     nodes.0[0].incarnation = 2;
     nodes.0[0].register().await;
     let lacks_one = |status: &v1::ClusterStatusResponse| {
@@ -538,7 +539,7 @@ async fn a_copy_that_is_lost_before_it_is_looked_up_again_is_not_recorded_then()
         nodes.round(&[]).await;
         assert!(
             lacks_one(&cluster.status().await),
-            "a copy is recorded that is not there"
+            "a missing replica was recorded"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -546,16 +547,16 @@ async fn a_copy_that_is_lost_before_it_is_looked_up_again_is_not_recorded_then()
 }
 
 #[tokio::test]
-async fn a_missing_copy_and_the_copies_of_a_dead_node_are_replaced() {
-    let cluster = Cluster::start(impatient()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 4).await;
+async fn missing_and_dead_replicas_are_repaired() {
+    let cluster = TestCluster::start(fast_failure_detection()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
     for n in 0..10 {
         nodes.store(&mut client, &format!("f{n}"), 2).await;
     }
     nodes.until(&cluster, &[], full(10)).await;
     let first = nodes.0[0].id;
-    // Its copies may be replaced in the same round in which it is declared dead.
+    // Its replicas may be replaced in the same round in which it is declared dead.
     nodes
         .until(&cluster, &[first], |status| {
             status.nodes[0].state == v1::NodeState::Dead as i32
@@ -567,31 +568,31 @@ async fn a_missing_copy_and_the_copies_of_a_dead_node_are_replaced() {
             status.nodes[0].state == v1::NodeState::Alive as i32
         })
         .await;
-    // Now there are too many copies, and surplus ones are deleted.
+    // The chunks are now over-replicated, and the excess replicas are deleted.
     for _ in 0..300 {
         nodes.round(&[]).await;
-        if nodes.0.iter().map(|node| node.held.len()).sum::<usize>() == 30 {
+        if nodes.0.iter().map(|node| node.stored.len()).sum::<usize>() == 30 {
             break;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(
-        nodes.0.iter().map(|node| node.held.len()).sum::<usize>(),
+        nodes.0.iter().map(|node| node.stored.len()).sum::<usize>(),
         30
     );
     assert!(full(10)(&cluster.status().await));
     assert!(
-        nodes.0.iter().map(|node| node.asked).sum::<usize>() >= 30,
-        "three others of each were read before"
+        nodes.0.iter().map(|node| node.verify_commands).sum::<usize>() >= 30,
+        "three other replicas are verified before each deletion"
     );
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_lost_job_is_given_out_again() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
+async fn expired_repair_job_is_reassigned() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     nodes.0.iter_mut().for_each(|node| node.loses_jobs = true);
     nodes.store(&mut client, "f", 2).await;
     for _ in 0..300 {
@@ -617,11 +618,11 @@ async fn a_lost_job_is_given_out_again() {
 }
 
 #[tokio::test]
-async fn removed_files_are_deleted_unless_somebody_reads_them() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
-    // Its third copy is made although it is removed.
+async fn unlinked_files_are_collected_unless_pinned() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    // The third replica is repaired although the file is unlinked.
     let (kept, kept_chunk) = nodes.store(&mut client, "kept", 2).await;
     nodes.store(&mut client, "gone", 3).await;
     // The client has it open, loses its session, and opens a new one.
@@ -633,7 +634,7 @@ async fn removed_files_are_deleted_unless_somebody_reads_them() {
         })
         .await
         .expect("closes");
-    let mut client = Client::open_with(&cluster, 1, &[kept]).await;
+    let mut client = TestClient::open_with(&cluster, 1, &[kept]).await;
     client.mutate(unlink("kept")).await.expect("is there");
     client.mutate(unlink("gone")).await.expect("is there");
     nodes.until_released(&cluster, &mut client, 1).await;
@@ -644,17 +645,17 @@ async fn removed_files_are_deleted_unless_somebody_reads_them() {
         nodes
             .0
             .iter()
-            .all(|node| node.held == BTreeSet::from([kept_chunk]))
+            .all(|node| node.stored == BTreeSet::from([kept_chunk]))
     );
     client.renew(false, &[], &[kept]).await;
     nodes.until_released(&cluster, &mut client, 0).await;
     for _ in 0..3 {
         nodes.round(&[]).await;
     }
-    assert!(nodes.0.iter().all(|node| node.held.is_empty()));
+    assert!(nodes.0.iter().all(|node| node.stored.is_empty()));
     assert!(
-        nodes.0[0].beat().await.delete.is_empty(),
-        "what is confirmed is not asked for again"
+        nodes.0[0].heartbeat().await.delete.is_empty(),
+        "an acknowledged deletion is not repeated"
     );
     cluster.stop().await;
 }
@@ -669,27 +670,27 @@ fn corruption(chunk: ChunkId, node_id: u32, missing: bool) -> v1::ReportCorrupti
 }
 
 #[tokio::test]
-async fn a_report_of_a_bad_copy_is_believed_only_when_its_node_confirms_it() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
+async fn corruption_report_needs_verification_by_node() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 3).await;
     let ids: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     let locate = v1::GetChunkLocationsRequest {
         chunk_ids: vec![id_bytes(chunk.as_bytes())],
     };
-    // Reports of intact copies, from a liar or over a bad cable, have no effect.
+    // False reports (a hostile client, a bad cable) have no effect.
     for id in &ids {
         client
             .meta
             .report_corruption(corruption(chunk, *id, false))
             .await
-            .expect("is taken");
+            .expect("accepted");
         client
             .meta
             .report_corruption(corruption(chunk, *id, true))
             .await
-            .expect("is taken");
+            .expect("accepted");
     }
     for _ in 0..3 {
         nodes.round(&[]).await;
@@ -697,40 +698,40 @@ async fn a_report_of_a_bad_copy_is_believed_only_when_its_node_confirms_it() {
             .meta
             .get_chunk_locations(locate.clone())
             .await
-            .expect("answers")
+            .expect("responds")
             .into_inner();
         assert_eq!(found.chunks[0].replicas, ids);
     }
     assert_eq!(
-        nodes.0.iter().map(|node| node.asked).sum::<usize>(),
+        nodes.0.iter().map(|node| node.verify_commands).sum::<usize>(),
         3,
-        "asked until they answered, once each"
+        "each replica is verified once"
     );
-    // The copy is really bad: it is removed from the record and replaced, and there are events.
-    nodes.0[0].bad.insert(chunk);
+    // A replica that is really corrupt is dropped and repaired, and events are recorded.
+    nodes.0[0].corrupt.insert(chunk);
     client
         .meta
         .report_corruption(corruption(chunk, ids[0], false))
         .await
-        .expect("is taken");
-    nodes.0[0].beat().await;
-    nodes.0[0].beat().await;
+        .expect("accepted");
+    nodes.0[0].heartbeat().await;
+    nodes.0[0].heartbeat().await;
     let found = client
         .meta
         .get_chunk_locations(locate.clone())
         .await
-        .expect("answers")
+        .expect("responds")
         .into_inner();
     assert_eq!(found.chunks[0].replicas, ids[1..]);
     nodes.until(&cluster, &[], full(1)).await;
     for _ in 0..100 {
-        if !events(&cluster, "copy-quarantined").await.is_empty() {
+        if !events(&cluster, "replica-quarantined").await.is_empty() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let corrupt = events(&cluster, "copy-corrupt").await;
-    let aside = events(&cluster, "copy-quarantined").await;
+    let corrupt = events(&cluster, "replica-corrupt").await;
+    let aside = events(&cluster, "replica-quarantined").await;
     assert!(
         corrupt.len() == 1 && corrupt[0].contains("block 3"),
         "{corrupt:?}"
@@ -739,21 +740,21 @@ async fn a_report_of_a_bad_copy_is_believed_only_when_its_node_confirms_it() {
         aside.len() == 1 && aside[0].contains("/disk-1"),
         "{aside:?}"
     );
-    // Another copy is missing altogether.
-    nodes.0[1].held.clear();
-    nodes.0[1].tells_missing = true;
+    // Another replica is missing altogether.
+    nodes.0[1].stored.clear();
+    nodes.0[1].reports_missing = true;
     client
         .meta
         .report_corruption(corruption(chunk, ids[1], true))
         .await
-        .expect("is taken");
-    nodes.0[1].beat().await;
-    nodes.0[1].beat().await;
+        .expect("accepted");
+    nodes.0[1].heartbeat().await;
+    nodes.0[1].heartbeat().await;
     let found = client
         .meta
         .get_chunk_locations(locate)
         .await
-        .expect("answers")
+        .expect("responds")
         .into_inner();
     assert!(!found.chunks[0].replicas.contains(&ids[1]));
     nodes.until(&cluster, &[], full(1)).await;
@@ -761,20 +762,20 @@ async fn a_report_of_a_bad_copy_is_believed_only_when_its_node_confirms_it() {
 }
 
 #[tokio::test]
-async fn a_chunk_whose_copies_are_all_bad_is_missing_and_stays_on_record() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
+async fn fully_corrupt_chunk_is_missing_but_keeps_its_record() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 3).await;
     for at in 0..3 {
-        nodes.0[at].bad.insert(chunk);
+        nodes.0[at].corrupt.insert(chunk);
         let report = corruption(chunk, nodes.0[at].id, false);
         client
             .meta
             .report_corruption(report)
             .await
-            .expect("is taken");
-        // A real node would refuse to copy a bad one.
+            .expect("accepted");
+        // A real node would not send a corrupt replica.
         nodes.0[at].loses_jobs = true;
     }
     nodes
@@ -789,7 +790,7 @@ async fn a_chunk_whose_copies_are_all_bad_is_missing_and_stays_on_record() {
         .meta
         .get_chunk_locations(locate)
         .await
-        .expect("answers")
+        .expect("responds")
         .into_inner();
     assert_eq!((found.chunks.len(), found.chunks[0].replicas.len()), (1, 0));
     assert!(
@@ -800,10 +801,10 @@ async fn a_chunk_whose_copies_are_all_bad_is_missing_and_stays_on_record() {
 }
 
 #[tokio::test]
-async fn orders_about_scrubs_ride_on_heartbeats_and_passes_are_told() {
-    let cluster = Cluster::start(quick()).await;
+async fn scrub_commands_and_results_use_heartbeats() {
+    let cluster = TestCluster::start(quick()).await;
     let mut admin = cluster.admin();
-    let mut nodes = Nodes::start(&cluster, 2).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 2).await;
     let verb = v1::ScrubAction::Start.into();
     let unknown = v1::ControlScrubRequest {
         action: verb,
@@ -819,12 +820,12 @@ async fn orders_about_scrubs_ride_on_heartbeats_and_passes_are_told() {
         action: verb,
         node_ids: vec![second],
     };
-    let given = admin.control_scrub(one).await.expect("is taken").into_inner();
+    let given = admin.control_scrub(one).await.expect("accepted").into_inner();
     assert_eq!(given.node_ids, [second]);
-    assert!(nodes.0[0].beat().await.scrub.is_none());
-    let order = nodes.0[1].beat().await.scrub.expect("told");
+    assert!(nodes.0[0].heartbeat().await.scrub.is_none());
+    let order = nodes.0[1].heartbeat().await.scrub.expect("present");
     assert_eq!((order.seq, order.action), (given.seq, verb));
-    assert!(nodes.0[1].beat().await.scrub.is_none(), "it has taken it");
+    assert!(nodes.0[1].heartbeat().await.scrub.is_none(), "the command was acknowledged");
     let pass = v1::ScrubPass {
         started_ns: 1,
         ended_ns: 7_000_000_001,
@@ -832,20 +833,20 @@ async fn orders_about_scrubs_ride_on_heartbeats_and_passes_are_told() {
         bytes: 6,
         corrupt: 1,
     };
-    let what = Some(v1::disk_notice::Kind::ScrubPass(pass));
+    let what = Some(v1::disk_event::Kind::ScrubPass(pass));
     let notice = v1::DiskEvent {
         disk_id: vec![2; 16].into(),
         disk: "/disk-2".into(),
         kind: what,
     };
     for _ in 0..2 {
-        nodes.0[1].notices.push(notice.clone());
-        nodes.0[1].beat().await;
+        nodes.0[1].disk_events.push(notice.clone());
+        nodes.0[1].heartbeat().await;
     }
     let status = admin
         .scrub_status(v1::ScrubStatusRequest {})
         .await
-        .expect("answers")
+        .expect("responds")
         .into_inner();
     let node = status
         .nodes
@@ -860,25 +861,25 @@ async fn orders_about_scrubs_ride_on_heartbeats_and_passes_are_told() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let passes = events(&cluster, "scrub-pass").await;
-    assert_eq!(passes.len(), 1, "the notice came twice: {passes:?}");
-    assert!(passes[0].contains("in 7 s, 1 bad"), "{passes:?}");
+    assert_eq!(passes.len(), 1, "the duplicate event is ignored: {passes:?}");
+    assert!(passes[0].contains("in 7 s, 1 corrupt"), "{passes:?}");
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn the_inventory_corrects_the_record_and_unknown_chunks_are_deleted() {
-    let cluster = Cluster::start(LeaderSettings {
+async fn full_report_reconciles_replicas_and_deletes_orphans() {
+    let cluster = TestCluster::start(LeaderSettings {
         orphans_max: 10,
         ..quick()
     })
     .await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 3).await;
-    // More than the leader remembers at once.
+    // More orphans than the leader tracks at once.
     let strays: BTreeSet<ChunkId> = (1..=18).map(|n| ChunkId([n; 32])).collect();
     let node = &mut nodes.0[2];
-    node.held = strays.clone();
+    node.stored = strays.clone();
     node.incarnation = 5;
     node.register().await;
     nodes
@@ -891,27 +892,27 @@ async fn the_inventory_corrects_the_record_and_unknown_chunks_are_deleted() {
     nodes.until(&cluster, &[], full(1)).await;
     for _ in 0..300 {
         nodes.round(&[]).await;
-        if nodes.0[2].held.is_disjoint(&strays) {
+        if nodes.0[2].stored.is_disjoint(&strays) {
             break;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(nodes.0[2].held, BTreeSet::from([chunk]));
+    assert_eq!(nodes.0[2].stored, BTreeSet::from([chunk]));
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn what_only_dead_nodes_have_is_not_published() {
-    let cluster = Cluster::start(impatient()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 4).await;
+async fn commit_fails_when_all_replicas_on_dead_nodes() {
+    let cluster = TestCluster::start(fast_failure_detection()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
     let file = client.create("f").await;
     let published = client.create("published").await;
     let [first, second, third] = [0, 1, 2].map(|n| nodes.0[n].id);
     let chunk = ChunkId::derive(file, 0, 0);
     let old = ChunkId::derive(published, 0, 0);
     for node in [first, second] {
-        nodes.node(node).held.extend([chunk, old]);
+        nodes.node(node).stored.extend([chunk, old]);
     }
     nodes
         .commit(&mut client, (published, old), &[first, second], &[])
@@ -932,16 +933,17 @@ async fn what_only_dead_nodes_have_is_not_published() {
         .expect_err("it may be lost");
     assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
     assert!(error.message.contains(&chunk.to_string()), "{error}");
-    let mut other = Client::open(&cluster, 2).await;
+    let mut other = TestClient::open(&cluster, 2).await;
     assert_eq!(other.lookup("f").await, Err(ErrorCode::NotFound));
-    // A chunk that was already published may be listed again.
+    // A chunk that is already committed can be referenced again.
     let again = client.create("again").await;
     client.commit(again, old, &[]).await;
 
-    // A chunk with one copy on a live node can be published, and so can the first one when its nodes are back.
+    // One replica on a live node suffices, and the first file can be committed once its nodes
+    // return.
     let third_has_it = client.create("g").await;
     let there = ChunkId::derive(third_has_it, 0, 0);
-    nodes.node(third).held.insert(there);
+    nodes.node(third).stored.insert(there);
     nodes
         .commit(
             &mut client,
@@ -960,46 +962,46 @@ async fn what_only_dead_nodes_have_is_not_published() {
     nodes
         .commit(&mut client, (file, chunk), &[first, second], &[])
         .await;
-    other.lookup("f").await.expect("published");
+    other.lookup("f").await.expect("committed");
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_copy_too_many_stays_while_the_others_are_not_confirmed() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 4).await;
+async fn excess_replica_is_kept_until_others_are_verified() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
     let (_, chunk) = nodes.store(&mut client, "f", 4).await;
-    // The copy is lost, but the record still has it.
+    // The replica is lost, but still recorded.
     let second = nodes.0[1].id;
-    nodes.node(second).held.clear();
+    nodes.node(second).stored.clear();
     for _ in 0..30 {
         nodes.round(&[]).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(
-        nodes.0.iter().map(|node| node.asked).sum::<usize>() > 3,
-        "asked again and again"
+        nodes.0.iter().map(|node| node.verify_commands).sum::<usize>() > 3,
+        "verification is retried"
     );
     assert_eq!(
         nodes
             .0
             .iter()
-            .filter(|node| node.held.contains(&chunk))
+            .filter(|node| node.stored.contains(&chunk))
             .count(),
         3,
         "none was deleted"
     );
-    let status = cluster.status().await.repair.expect("told");
+    let status = cluster.status().await.repair.expect("present");
     assert_eq!((status.over_replicated, status.trimming), (1, 1));
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_wiped_disk_under_the_same_name_is_noticed_at_once() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 4).await;
+async fn wiped_node_replaces_its_predecessor_immediately() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
     nodes.store(&mut client, "f", 3).await;
     let first = nodes.0[0].id;
     let address = format!("127.0.0.1:{}", 5000 + u16::from(nodes.0[0].number));
@@ -1021,7 +1023,7 @@ async fn a_wiped_disk_under_the_same_name_is_noticed_at_once() {
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert!(
             client.meta.register_node(request.clone()).await.is_err(),
-            "the first one reports: it is no successor"
+            "a live node cannot be replaced"
         );
     }
     nodes
@@ -1036,14 +1038,14 @@ async fn a_wiped_disk_under_the_same_name_is_noticed_at_once() {
         .meta
         .register_node(request)
         .await
-        .expect("the first one is silent")
+        .expect("the first node is unresponsive")
         .into_inner()
         .node_id;
     assert_ne!(id, first);
-    nodes.0.push(Storage {
+    nodes.0.push(FakeStorageNode {
         id,
         incarnation: 8,
-        ..Storage::new(&cluster, 77)
+        ..FakeStorageNode::new(&cluster, 77)
     });
     let status = cluster.status().await;
     assert!(
@@ -1057,14 +1059,14 @@ async fn a_wiped_disk_under_the_same_name_is_noticed_at_once() {
 }
 
 #[tokio::test]
-async fn a_repair_that_finds_no_room_says_so() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 2).await;
+async fn repair_reports_out_of_space() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 2).await;
     nodes.store(&mut client, "f", 2).await;
-    let mut full = Storage {
+    let mut full = FakeStorageNode {
         used_bytes: CAPACITY,
-        ..Storage::new(&cluster, 3)
+        ..FakeStorageNode::new(&cluster, 3)
     };
     full.register().await;
     nodes.0.push(full);
@@ -1083,40 +1085,40 @@ async fn a_repair_that_finds_no_room_says_so() {
 }
 
 #[tokio::test]
-async fn the_administrator_sees_and_steers_repair() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
+async fn repair_admin_rpcs_report_and_control_repair() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
     let mut admin = cluster.admin();
-    let mut nodes = Nodes::start(&cluster, 2).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 2).await;
     let (_, chunk) = nodes.store(&mut client, "f", 2).await;
     let page = v1::RepairQueueRequest {
         limit: 10,
         ..Default::default()
     };
-    let answer = admin
+    let response = admin
         .repair_queue(page.clone())
         .await
-        .expect("answers")
+        .expect("responds")
         .into_inner();
     assert_eq!(
-        (answer.chunks.len(), answer.total, answer.end),
+        (response.chunks.len(), response.total, response.end),
         (1, 1, true)
     );
-    let waits = |answer: &v1::RepairQueueResponse| answer.chunks[0].wait();
+    let waits = |response: &v1::RepairQueueResponse| response.chunks[0].wait();
     assert!(matches!(
-        waits(&answer),
+        waits(&response),
         v1::RepairWait::Grace | v1::RepairWait::NoTarget
     ));
     let now = v1::RepairNowRequest {
         chunk_ids: vec![id_bytes(chunk.as_bytes())],
     };
-    let answer = admin
+    let response = admin
         .repair_now(now.clone())
         .await
-        .expect("answers")
+        .expect("responds")
         .into_inner();
     assert_eq!(
-        answer.chunks[0].wait(),
+        response.chunks[0].wait(),
         v1::RepairWait::NoTarget,
         "there is no third node"
     );
@@ -1131,7 +1133,7 @@ async fn the_administrator_sees_and_steers_repair() {
         .expect("sane")
         .into_inner()
         .limits
-        .expect("told");
+        .expect("present");
     assert_eq!((set.streams_per_node, set.bytes_per_s), (4, 1));
     let nonsense = v1::SetRepairLimitsRequest {
         streams_per_node: Some(0),
@@ -1141,23 +1143,23 @@ async fn the_administrator_sees_and_steers_repair() {
         code(admin.set_repair_limits(nonsense).await),
         ErrorCode::InvalidArgument
     );
-    nodes.0.push(Storage::start(&cluster, 3).await);
+    nodes.0.push(FakeStorageNode::start(&cluster, 3).await);
     nodes.0.iter_mut().for_each(|node| node.loses_jobs = true);
     let status = admin
         .repair_status(v1::RepairStatusRequest { failures_limit: 9 })
         .await
-        .expect("answers")
+        .expect("responds")
         .into_inner();
-    let progress = status.progress.expect("told");
+    let progress = status.progress.expect("present");
     assert_eq!((progress.missing_replicas, progress.missing_bytes), (1, 100));
     let free = v1::SetRepairLimitsRequest {
         bytes_per_s: Some(0),
         ..Default::default()
     };
     admin.set_repair_limits(free).await.expect("sane");
-    let answer = admin.repair_now(now).await.expect("answers").into_inner();
+    let response = admin.repair_now(now).await.expect("responds").into_inner();
     assert_eq!(
-        (answer.chunks[0].wait(), answer.chunks[0].target),
+        (response.chunks[0].wait(), response.chunks[0].target),
         (v1::RepairWait::Running, nodes.0[2].id)
     );
     // The job fails, and the cause is remembered.
@@ -1186,11 +1188,11 @@ async fn the_administrator_sees_and_steers_repair() {
         .meta
         .report_repair_result(report)
         .await
-        .expect("is taken");
+        .expect("accepted");
     let status = admin
         .repair_status(v1::RepairStatusRequest { failures_limit: 9 })
         .await
-        .expect("answers")
+        .expect("responds")
         .into_inner();
     assert!(
         status
@@ -1200,17 +1202,17 @@ async fn the_administrator_sees_and_steers_repair() {
         "{:?}",
         status.failures
     );
-    let answer = admin
+    let response = admin
         .repair_queue(page)
         .await
-        .expect("answers")
+        .expect("responds")
         .into_inner();
-    assert!(answer.chunks[0].failure.is_some(), "{answer:?}");
+    assert!(response.chunks[0].failure.is_some(), "{response:?}");
     nodes.0.iter_mut().for_each(|node| node.loses_jobs = false);
     admin
         .repair_now(v1::RepairNowRequest::default())
         .await
-        .expect("answers");
+        .expect("responds");
     nodes.until(&cluster, &[], full(1)).await;
     cluster.stop().await;
 }

@@ -6,13 +6,13 @@ use dfs_proto::{
     v1::{self, get_file_request::By, mutate_request::Op},
 };
 
-use super::cluster::{CHUNK_SIZE, Client, Cluster, code, create, quick, unlink};
+use super::cluster::{CHUNK_SIZE, TestClient, TestCluster, code, create, quick, unlink};
 use crate::leader::LeaderSettings;
 
 #[tokio::test]
-async fn a_repeated_sequence_number_has_its_effect_once() {
-    let cluster = Cluster::start(LeaderSettings::default()).await;
-    let mut client = Client::open(&cluster, 1).await;
+async fn retried_mutation_is_applied_once() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
     let first = client.send(1, create("f")).await.expect("creates");
     let again = client.send(1, create("f")).await.expect("is remembered");
     assert_eq!(
@@ -59,10 +59,10 @@ async fn a_repeated_sequence_number_has_its_effect_once() {
 }
 
 #[tokio::test]
-async fn others_see_a_file_when_it_is_published() {
-    let cluster = Cluster::start(LeaderSettings::default()).await;
-    let mut a = Client::open(&cluster, 1).await;
-    let mut b = Client::open(&cluster, 2).await;
+async fn file_becomes_visible_at_commit() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let mut a = TestClient::open(&cluster, 1).await;
+    let mut b = TestClient::open(&cluster, 2).await;
     let file = a.create("f").await;
     assert!(a.lookup("f").await.is_ok());
     assert_eq!(b.lookup("f").await, Err(ErrorCode::NotFound));
@@ -94,7 +94,7 @@ async fn others_see_a_file_when_it_is_published() {
     a.mutate(Op::CommitFile(commit))
         .await
         .expect("an empty file has no chunks");
-    let attr = b.lookup("f").await.expect("published");
+    let attr = b.lookup("f").await.expect("committed");
     assert_eq!((attr.size, &attr.file_id[..]), (0, file.as_bytes()));
     let found = b
         .meta
@@ -132,9 +132,9 @@ async fn others_see_a_file_when_it_is_published() {
 }
 
 #[tokio::test]
-async fn answers_tell_the_attributes_of_the_directory_that_was_changed() {
-    let cluster = Cluster::start(LeaderSettings::default()).await;
-    let mut a = Client::open(&cluster, 1).await;
+async fn responses_include_parent_attributes() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let mut a = TestClient::open(&cluster, 1).await;
     let dir = v1::Mkdir {
         parent: InodeId::ROOT.0,
         name: "d".into(),
@@ -161,9 +161,9 @@ async fn answers_tell_the_attributes_of_the_directory_that_was_changed() {
         release_lease: true,
         ..Default::default()
     };
-    let first = generation_told(&mut a, created).await;
-    let published = a.mutate(Op::CommitFile(commit)).await.expect("publishes");
-    let second = generation_told(&mut a, published).await;
+    let first = dir_generation(&mut a, created).await;
+    let published = a.mutate(Op::CommitFile(commit)).await.expect("commits");
+    let second = dir_generation(&mut a, published).await;
     let removed = a
         .mutate(Op::Unlink(v1::Unlink {
             parent,
@@ -171,7 +171,7 @@ async fn answers_tell_the_attributes_of_the_directory_that_was_changed() {
         }))
         .await
         .expect("removes");
-    let third = generation_told(&mut a, removed).await;
+    let third = dir_generation(&mut a, removed).await;
     assert!(
         first < second && second < third,
         "each of them changes the directory"
@@ -179,9 +179,9 @@ async fn answers_tell_the_attributes_of_the_directory_that_was_changed() {
     cluster.stop().await;
 }
 
-/// Checks that an answer tells the current attributes of a directory, and returns their generation.
-async fn generation_told(client: &mut Client, answer: v1::MutateResponse) -> u64 {
-    let told = answer.dir.expect("of the directory");
+/// Checks that a response has the current attributes of a directory, and returns their generation.
+async fn dir_generation(client: &mut TestClient, response: v1::MutateResponse) -> u64 {
+    let told = response.dir.expect("of the directory");
     let request = v1::GetAttrRequest {
         ino: told.ino,
         session_id: client.session,
@@ -198,13 +198,13 @@ async fn generation_told(client: &mut Client, answer: v1::MutateResponse) -> u64
 }
 
 #[tokio::test]
-async fn a_session_that_is_not_renewed_ends_with_its_reservations() {
+async fn expired_session_loses_its_reservations() {
     let settings = LeaderSettings {
         session_lease: std::time::Duration::from_millis(300),
         ..quick()
     };
-    let cluster = Cluster::start(settings).await;
-    let mut a = Client::open(&cluster, 1).await;
+    let cluster = TestCluster::start(settings).await;
+    let mut a = TestClient::open(&cluster, 1).await;
     a.create("f").await;
     let mut last = a.lookup("f").await;
     for _ in 0..200 {
@@ -227,22 +227,22 @@ async fn a_session_that_is_not_renewed_ends_with_its_reservations() {
 }
 
 #[tokio::test]
-async fn renewals_tell_whether_the_leader_knows_all_pins() {
-    let cluster = Cluster::start(quick()).await;
-    let mut a = Client::open(&cluster, 1).await;
-    let answer = a.renew(false, &[FileId([1; 16])], &[]).await;
+async fn new_session_needs_no_full_renewal() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut a = TestClient::open(&cluster, 1).await;
+    let response = a.renew(false, &[FileId([1; 16])], &[]).await;
     assert!(
-        !answer.need_full,
+        !response.need_full,
         "a session that was opened here has no other pins"
     );
-    assert_eq!(answer.leader_term, cluster.meta_status().await.term);
+    assert_eq!(response.leader_term, cluster.meta_status().await.term);
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn malformed_requests_are_refused() {
-    let cluster = Cluster::start(LeaderSettings::default()).await;
-    let mut a = Client::open(&cluster, 1).await;
+async fn malformed_requests_are_rejected() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let mut a = TestClient::open(&cluster, 1).await;
     let mut meta = cluster.meta();
     assert_eq!(
         code(meta.open_session(v1::OpenSessionRequest::default()).await),
@@ -266,7 +266,7 @@ async fn malformed_requests_are_refused() {
     assert!(
         meta.get_chunk_locations(unknown)
             .await
-            .expect("answers")
+            .expect("responds")
             .into_inner()
             .chunks
             .is_empty()

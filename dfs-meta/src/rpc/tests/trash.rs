@@ -1,18 +1,18 @@
-//! How long removed content is kept, whatever the clocks say.
+//! Trash retention across clock jumps.
 
 use std::time::Duration;
 
 use dfs_common::{FileId, FileKind, InodeId, SessionId};
 use dfs_proto::v1;
 
-use super::cluster::{Client, Cluster, quick};
-use crate::fsm::{Command, Op, State};
+use super::cluster::{TestClient, TestCluster, quick};
+use crate::fsm::{Command, FsOp, MetaState};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn content_in_the_trash_does_not_age_when_a_clock_is_corrected() {
-    let cluster = Cluster::start(quick()).await;
+async fn clock_jump_does_not_expire_trash() {
+    let cluster = TestCluster::start(quick()).await;
     let raft = cluster.raft();
     let must = async |command| {
         drop(
@@ -26,12 +26,12 @@ async fn content_in_the_trash_does_not_age_when_a_clock_is_corrected() {
         retention_ns: 600_000_000_000,
     })
     .await;
-    let session = SessionId(Client::open(&cluster, 1).await.session);
+    let session = SessionId(TestClient::open(&cluster, 1).await.session);
     let parent = InodeId::ROOT;
     let name = b"f".to_vec();
     let kind = FileKind::File;
     let file_id = FileId([1; 16]);
-    let make = Op::Mknod {
+    let make = FsOp::Mknod {
         parent,
         name: name.clone(),
         kind,
@@ -41,7 +41,7 @@ async fn content_in_the_trash_does_not_age_when_a_clock_is_corrected() {
         rdev: 0,
         file_id,
     };
-    for (seq, op) in (1..).zip([make, Op::Unlink { parent, name }]) {
+    for (seq, op) in (1..).zip([make, FsOp::Unlink { parent, name }]) {
         must(Command::Mutate {
             session,
             seq,
@@ -60,7 +60,7 @@ async fn content_in_the_trash_does_not_age_when_a_clock_is_corrected() {
         }
         panic!("{what}: never");
     };
-    // When the leader has noticed, it has also ended the round in which it noticed the time before.
+    // Once the leader has seen the new time, the round that saw the previous time has finished.
     let pass = async |time: Duration| {
         raft.set_clock_ahead(time);
         let now_ns = raft.now_ns();
@@ -69,7 +69,7 @@ async fn content_in_the_trash_does_not_age_when_a_clock_is_corrected() {
         })
         .await;
     };
-    let kept = || raft.read_local(|state: &State| state.trash_by_age().count());
+    let kept = || raft.read_local(|state: &MetaState| state.trash_by_age().count());
     // The clock was two days behind.
     pass(MINUTE * 60 * 48).await;
     let until_ns = raft.now_ns() - 12 * 3_600_000_000_000;
@@ -87,7 +87,7 @@ async fn content_in_the_trash_does_not_age_when_a_clock_is_corrected() {
         .admin()
         .empty_trash(request)
         .await
-        .expect("an answer")
+        .expect("a response")
         .into_inner();
     assert_eq!(older.versions, 0, "it was not removed twelve hours ago");
     for _ in 0..2 {

@@ -123,10 +123,10 @@ impl ProcessOptions {
         };
         set(
             &mut self.heartbeat,
-            args.heartbeat.map(|time| time.to_string()),
+            args.heartbeat_interval.map(|time| time.to_string()),
         );
-        set(&mut self.suspect, args.suspect.map(|time| time.to_string()));
-        set(&mut self.dead, args.dead.map(|time| time.to_string()));
+        set(&mut self.suspect, args.suspect_timeout.map(|time| time.to_string()));
+        set(&mut self.dead, args.dead_timeout.map(|time| time.to_string()));
         set(
             &mut self.capacity,
             args.capacity.map(|size| size.to_string()),
@@ -150,11 +150,11 @@ impl ProcessOptions {
         let dead = time(&self.dead, HumanDuration(Duration::from_secs(30))).map_err(bad)?;
         if heartbeat.0.is_zero() || suspect.0 < heartbeat.0 * 2 {
             let message =
-                format!("--suspect {suspect} must be at least twice --heartbeat {heartbeat}");
+                format!("--suspect-timeout {suspect} must be at least twice --heartbeat-interval {heartbeat}");
             return Err(CliError::usage(message).hint("specify both options"));
         }
         if dead.0 <= suspect.0 {
-            let message = format!("--dead {dead} must be longer than --suspect {suspect}");
+            let message = format!("--dead-timeout {dead} must be longer than --suspect-timeout {suspect}");
             return Err(CliError::usage(message).hint("specify both options"));
         }
         Ok(())
@@ -372,9 +372,9 @@ impl ClusterSpec {
                     (self.replication / 2 + 1).to_string().into(),
                 );
                 let times = [
-                    ("--heartbeat", &options.heartbeat),
-                    ("--suspect", &options.suspect),
-                    ("--dead", &options.dead),
+                    ("--heartbeat-interval", &options.heartbeat),
+                    ("--suspect-timeout", &options.suspect),
+                    ("--dead-timeout", &options.dead),
                 ];
                 for (key, time) in times {
                     if let Some(time) = time {

@@ -34,7 +34,7 @@ fn lengthen_log(mount: &Mount, done: &AtomicBool) -> Result<()> {
 fn acknowledged_entries_survive_each_wal_crash_point() -> Result<()> {
     let flags = [
         ("--snapshot-threshold", "100"),
-        ("--log-keep", "10"),
+        ("--log-retain-entries", "10"),
         ("--log-file-size", "64K"),
     ];
     let builder = flags.into_iter().fold(builder(), |builder, (flag, value)| {
@@ -72,7 +72,7 @@ fn purge_and_snapshot_install_survive_each_crash_point() -> Result<()> {
     let builder = builder()
         .metas(3)
         .meta_flag("--snapshot-threshold", "100")
-        .meta_flag("--log-keep", "50");
+        .meta_flag("--log-retain-entries", "50");
     let mut case = Case::start(builder)?;
     case.write_many(4)?;
     let purging = follower(&case.cluster)?;
@@ -194,8 +194,8 @@ fn membership_change_completes_or_rolls_back() -> Result<()> {
     // No other node may be elected between the leader transfer and the membership change.
     let builder = builder()
         .metas(3)
-        .meta_flag("--election-min", "4s")
-        .meta_flag("--election-max", "8s");
+        .meta_flag("--election-timeout-min", "4s")
+        .meta_flag("--election-timeout-max", "8s");
     let mut case = Case::start(builder)?;
     case.write_many(2)?;
     let address = case.cluster.join_meta(4)?;

@@ -47,13 +47,13 @@ fn interrupted_chunk_report_is_repeated() -> Result<()> {
         // this leader.
         case.cluster
             .node("meta-1")
-            .set_flag("--inventory-delay", "60s");
+            .set_flag("--chunk-report-delay", "60s");
         case.cluster.arm("meta-1", point)?;
         case.cluster.wait_alive(2)?;
         case.cluster.start("storage-1")?;
         let meta = case.cluster.node("meta-1");
         meta.await_crash(point)?;
-        meta.set_flag("--inventory-delay", "1s");
+        meta.set_flag("--chunk-report-delay", "1s");
         meta.start()?;
         case.check()?;
     }
@@ -64,8 +64,8 @@ fn interrupted_chunk_report_is_repeated() -> Result<()> {
 fn repair_and_trim_survive_each_crash_point() -> Result<()> {
     let builder = builder()
         .storages(4)
-        .meta_flag("--suspect", "700ms")
-        .meta_flag("--dead", "1500ms");
+        .meta_flag("--suspect-timeout", "700ms")
+        .meta_flag("--dead-timeout", "1500ms");
     let mut case = Case::start(builder)?;
     case.write_many(40)?;
     case.cluster.wait_healthy()?;

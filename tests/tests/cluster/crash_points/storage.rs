@@ -49,8 +49,8 @@ fn replica_crash_before_ack_is_harmless() -> Result<()> {
 fn late_replica_is_recorded_after_primary_crash() -> Result<()> {
     // The third node must count as slow, not as dead.
     let builder = builder()
-        .meta_flag("--suspect", "60s")
-        .meta_flag("--dead", "120s");
+        .meta_flag("--suspect-timeout", "60s")
+        .meta_flag("--dead-timeout", "120s");
     let mut case = Case::start(builder)?;
     let armed = ["storage-1", "storage-2"];
     for node in armed {

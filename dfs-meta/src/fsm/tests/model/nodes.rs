@@ -6,27 +6,27 @@ use dfs_common::{
 };
 
 use super::{
-    super::super::{Action, Admin},
+    super::super::{AdminAction, AdminState},
     Answer, Model,
 };
 
-/// Wanted number of copies in these tests.
+/// Wanted number of replicas in these tests.
 const WANTED: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in super::super) struct Node {
     pub(in super::super) health: NodeLiveness,
-    pub(in super::super) admin: Admin,
+    pub(in super::super) admin: AdminState,
 }
 
 impl Node {
     pub(super) const NEW: Self = Self {
         health: NodeLiveness::Alive,
-        admin: Admin::InService,
+        admin: AdminState::InService,
     };
 
     fn is_gone(self) -> bool {
-        self.admin == Admin::Decommissioned
+        self.admin == AdminState::Decommissioned
     }
 
     pub(in super::super) fn is_live(self) -> bool {
@@ -34,14 +34,14 @@ impl Node {
     }
 
     pub(in super::super) fn is_leaving(self) -> bool {
-        matches!(self.admin, Admin::Draining | Admin::Drained)
+        matches!(self.admin, AdminState::Draining | AdminState::Drained)
     }
 
     fn shown(self) -> NodeState {
         match self.health {
             _ if self.is_gone() => NodeState::Decommissioned,
             NodeLiveness::Alive if self.is_leaving() => NodeState::Draining,
-            NodeLiveness::Alive if self.admin != Admin::InService => NodeState::Maintenance,
+            NodeLiveness::Alive if self.admin != AdminState::InService => NodeState::Maintenance,
             health => health.into(),
         }
     }
@@ -59,49 +59,49 @@ impl Model {
         if from != to {
             self.transitions.push((id, from, to));
         }
-        if health == NodeLiveness::Dead && matches!(node.admin, Admin::Maintenance { .. }) {
-            node.admin = Admin::InService;
+        if health == NodeLiveness::Dead && matches!(node.admin, AdminState::Maintenance { .. }) {
+            node.admin = AdminState::InService;
         }
         Ok((None, false))
     }
 
-    pub(super) fn administer(&mut self, now_ns: i64, id: u32, action: Action) -> Answer {
+    pub(super) fn administer(&mut self, now_ns: i64, id: u32, action: AdminAction) -> Answer {
         let node = self.nodes[&id];
         let rests = self.rests(id);
         let may_go = self.may_go(id);
         let next = match (action, node.admin) {
-            (_, Admin::Decommissioned) => return Err(ErrorCode::NotPermitted),
-            (Action::Drain, Admin::Draining | Admin::Drained) => node.admin,
-            (Action::Drain, _) if node.health == NodeLiveness::Dead => {
+            (_, AdminState::Decommissioned) => return Err(ErrorCode::NotPermitted),
+            (AdminAction::Drain, AdminState::Draining | AdminState::Drained) => node.admin,
+            (AdminAction::Drain, _) if node.health == NodeLiveness::Dead => {
                 return Err(ErrorCode::NotPermitted);
             }
-            (Action::Drain, _) => Admin::Draining,
-            (Action::Undrain, Admin::Draining | Admin::Drained) => Admin::InService,
-            (Action::Undrain, admin) => admin,
-            (Action::FinishDrain, Admin::Drained) => Admin::Drained,
-            (Action::FinishDrain, Admin::Draining) if node.is_live() && rests == 0 => {
-                Admin::Drained
+            (AdminAction::Drain, _) => AdminState::Draining,
+            (AdminAction::Undrain, AdminState::Draining | AdminState::Drained) => AdminState::InService,
+            (AdminAction::Undrain, admin) => admin,
+            (AdminAction::FinishDrain, AdminState::Drained) => AdminState::Drained,
+            (AdminAction::FinishDrain, AdminState::Draining) if node.is_live() && rests == 0 => {
+                AdminState::Drained
             }
-            (Action::FinishDrain, _) => return Err(ErrorCode::NodeStateConflict),
-            (Action::StartMaintenance { .. }, _) if node.is_leaving() || !node.is_live() => {
+            (AdminAction::FinishDrain, _) => return Err(ErrorCode::NodeStateConflict),
+            (AdminAction::StartMaintenance { .. }, _) if node.is_leaving() || !node.is_live() => {
                 return Err(ErrorCode::NotPermitted);
             }
-            (Action::StartMaintenance { until_ns }, _) if until_ns <= now_ns => {
+            (AdminAction::StartMaintenance { until_ns }, _) if until_ns <= now_ns => {
                 return Err(ErrorCode::InvalidArgument);
             }
-            (Action::StartMaintenance { until_ns }, _) => Admin::Maintenance { until_ns },
-            (Action::EndMaintenance { expired: true }, Admin::Maintenance { until_ns })
+            (AdminAction::StartMaintenance { until_ns }, _) => AdminState::Maintenance { until_ns },
+            (AdminAction::EndMaintenance { expired: true }, AdminState::Maintenance { until_ns })
                 if now_ns < until_ns =>
             {
                 return Err(ErrorCode::NodeStateConflict);
             }
-            (Action::EndMaintenance { .. }, Admin::Maintenance { .. }) => Admin::InService,
-            (Action::EndMaintenance { .. }, admin) => admin,
-            (Action::Remove { lose }, _) if lose || may_go => Admin::Decommissioned,
-            (Action::Remove { .. }, _) => return Err(ErrorCode::NotPermitted),
+            (AdminAction::EndMaintenance { .. }, AdminState::Maintenance { .. }) => AdminState::InService,
+            (AdminAction::EndMaintenance { .. }, admin) => admin,
+            (AdminAction::Remove { force: lose }, _) if lose || may_go => AdminState::Decommissioned,
+            (AdminAction::Remove { .. }, _) => return Err(ErrorCode::NotPermitted),
         };
         self.nodes.get_mut(&id).expect("one of ours").admin = next;
-        if next == Admin::Decommissioned {
+        if next == AdminState::Decommissioned {
             self.chunks
                 .values_mut()
                 .for_each(|holders| holders.retain(|node| *node != id));
@@ -110,7 +110,7 @@ impl Model {
         Ok((None, false))
     }
 
-    /// Number of copies of a chunk on nodes for which `of` is true, leaving out one node.
+    /// Number of replicas of a chunk on nodes for which `of` is true, leaving out one node.
     fn copies(&self, chunk: u8, without: Option<u32>, of: impl Fn(Node) -> bool) -> usize {
         self.chunks[&chunk]
             .iter()
@@ -118,7 +118,7 @@ impl Model {
             .count()
     }
 
-    /// Number of chunks on a draining node that have too few copies elsewhere.
+    /// Number of chunks on a draining node that have too few replicas elsewhere.
     pub(in super::super) fn rests(&self, id: u32) -> u64 {
         let node = self.nodes[&id];
         if !node.is_live() || !node.is_leaving() {
@@ -140,9 +140,9 @@ impl Model {
             .iter()
             .filter(|(_, holders)| holders.contains(&id));
         let is_safe = |chunk: u8| {
-            // If a chunk has only one live copy, a dead node's copy may be the last one soon.
+            // If a chunk has only one live replica, a dead node's replica may be the last one soon.
             let live = self.copies(chunk, Some(id), Node::is_live);
-            // Repair copies only what a version lists.
+            // Repair replicas only what a version lists.
             let is_repaired = node.is_live() || live >= WANTED || self.versions_with(chunk) == 0;
             is_repaired
                 && (live > 1 || (live == 1 && self.copies(chunk, Some(id), counts) >= WANTED))

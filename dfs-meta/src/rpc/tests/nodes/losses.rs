@@ -1,14 +1,14 @@
-//! Copies that are lost with a disk, or before their file is published.
+//! Replicas that are lost with a volume or before their file is committed.
 
 use super::*;
-use crate::{leader, rpc::Service};
+use crate::{leader, rpc::MetaService};
 
 fn failure() -> v1::DiskEvent {
     let failure = v1::DiskFailure {
         reason: "it is gone".into(),
         replicas: 1,
     };
-    let what = Some(v1::disk_notice::Kind::Failed(failure));
+    let what = Some(v1::disk_event::Kind::Failed(failure));
     v1::DiskEvent {
         disk_id: vec![3; 16].into(),
         disk: "/disk-3".into(),
@@ -17,10 +17,10 @@ fn failure() -> v1::DiskEvent {
 }
 
 #[tokio::test]
-async fn copies_that_were_lost_with_a_disk_are_found_by_name_and_count_as_a_problem_until_then() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
+async fn volume_failure_triggers_ids_only_rescan() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     nodes.store(&mut client, "f", 3).await;
     let counts = |status: v1::ClusterStatusResponse| {
         status
@@ -31,23 +31,23 @@ async fn copies_that_were_lost_with_a_disk_are_found_by_name_and_count_as_a_prob
     };
     assert_eq!(counts(cluster.status().await), [false; 3]);
     let node = &mut nodes.0[2];
-    node.held.clear();
-    node.notices.push(failure());
-    let asked = node.beat().await.full_report.expect("at once");
+    node.stored.clear();
+    node.disk_events.push(failure());
+    let asked = node.heartbeat().await.full_report.expect("at once");
     assert!(asked.ids_only && asked.after.is_empty());
     assert_eq!(counts(cluster.status().await), [false, false, true]);
-    node.beat().await;
+    node.heartbeat().await;
     let status = cluster.status().await;
-    assert_eq!(status.chunks.expect("told").under_replicated, 1);
+    assert_eq!(status.chunks.expect("present").under_replicated, 1);
     assert_eq!(counts(status), [false; 3]);
     cluster.stop().await;
 }
 
-impl Nodes {
-    /// Runs rounds until the node at `index` has got a copy of `chunk`.
+impl FakeStorageNodes {
+    /// Runs rounds until the node at `index` has got a replica of `chunk`.
     async fn until_copied(&mut self, index: usize, chunk: ChunkId) {
         for _ in 0..300 {
-            if self.0[index].held.contains(&chunk) {
+            if self.0[index].stored.contains(&chunk) {
                 return;
             }
             self.round(&[]).await;
@@ -57,47 +57,47 @@ impl Nodes {
     }
 }
 
-/// A file is published with copies on all nodes, although the third one has lost its copy before, as `lose` says.
-async fn lost_before_publication(lose: impl FnOnce(&mut Storage, ChunkId)) {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
+/// Commits a file with replicas on all nodes after `lose` has made the third node lose its replica.
+async fn lost_before_commit(lose: impl FnOnce(&mut FakeStorageNode, ChunkId)) {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let file = client.create("f").await;
     let chunk = ChunkId::derive(file, 0, 0);
     for node in nodes.0.iter_mut().take(2) {
-        node.held.insert(chunk);
+        node.stored.insert(chunk);
     }
     lose(&mut nodes.0[2], chunk);
-    // Its inventory lacks nothing that is recorded.
+    // The full chunk report shows no discrepancy, because the replica is not recorded yet.
     for _ in 0..10 {
         nodes.round(&[]).await;
     }
-    let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
-    client.commit(file, chunk, &holders).await;
+    let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
+    client.commit(file, chunk, &replica_nodes).await;
     nodes.until_copied(2, chunk).await;
     nodes.until(&cluster, &[], full(1)).await;
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_copy_that_went_with_its_disk_before_its_file_was_published_is_replaced() {
-    lost_before_publication(|node, _| node.notices.push(failure())).await;
+async fn replica_on_volume_failed_before_commit_is_repaired() {
+    lost_before_commit(|node, _| node.disk_events.push(failure())).await;
 }
 
 #[tokio::test]
-async fn so_is_one_whose_disk_failed_under_an_earlier_leader() {
-    // That one has received the notice, and it is not repeated.
-    lost_before_publication(|node, _| node.has_failed = true).await;
+async fn replica_on_volume_failed_under_previous_leader_is_repaired() {
+    // The previous leader received the disk event, which is not repeated.
+    lost_before_commit(|node, _| node.has_failed = true).await;
 }
 
 #[tokio::test]
-async fn so_is_one_that_its_node_has_missed_before_its_file_was_published() {
-    lost_before_publication(|node, chunk| node.removed.push(id_bytes(chunk.as_bytes()))).await;
+async fn replica_missing_before_commit_is_repaired() {
+    lost_before_commit(|node, chunk| node.removed.push(id_bytes(chunk.as_bytes()))).await;
 }
 
 #[tokio::test]
-async fn so_is_one_that_was_bad_before_its_file_was_published() {
-    lost_before_publication(|node, chunk| {
+async fn replica_quarantined_before_commit_is_repaired() {
+    lost_before_commit(|node, chunk| {
         let chunk_id = id_bytes(chunk.as_bytes());
         let disk = "/disk-3".into();
         node.quarantined.push(v1::QuarantinedReplica {
@@ -110,56 +110,56 @@ async fn so_is_one_that_was_bad_before_its_file_was_published() {
 }
 
 #[tokio::test]
-async fn a_file_is_not_published_while_every_copy_of_a_chunk_is_lost() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
-    let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
+async fn commit_fails_while_all_replicas_lost() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     let file = client.create("f").await;
     let other = client.create("g").await;
     let chunk = ChunkId::derive(file, 0, 0);
     let other_chunk = ChunkId::derive(other, 0, 0);
     for node in &mut nodes.0 {
         node.removed.push(id_bytes(chunk.as_bytes()));
-        node.held.insert(other_chunk);
+        node.stored.insert(other_chunk);
     }
-    nodes.0[0].held.clear();
+    nodes.0[0].stored.clear();
     nodes.0[0].removed.push(id_bytes(other_chunk.as_bytes()));
     nodes.round(&[]).await;
-    client.commit(other, other_chunk, &holders).await;
+    client.commit(other, other_chunk, &replica_nodes).await;
     let error = client
-        .try_commit(file, chunk, &holders)
+        .try_commit(file, chunk, &replica_nodes)
         .await
         .expect_err("nothing is left of it");
     assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
     assert!(error.message.contains(&chunk.to_string()), "{error}");
-    let mut reader = Client::open(&cluster, 2).await;
+    let mut reader = TestClient::open(&cluster, 2).await;
     assert_eq!(reader.lookup("f").await, Err(ErrorCode::NotFound));
 
-    // One of the copies can be read again, which the leader learns when it asks.
+    // One replica is readable again, which the leader learns by verifying it.
     let third = client.create("h").await;
     let third_chunk = ChunkId::derive(third, 0, 0);
     for node in &mut nodes.0 {
         node.removed.push(id_bytes(third_chunk.as_bytes()));
     }
     nodes.round(&[]).await;
-    nodes.0[2].held.insert(third_chunk);
+    nodes.0[2].stored.insert(third_chunk);
     client
-        .try_commit(third, third_chunk, &holders)
+        .try_commit(third, third_chunk, &replica_nodes)
         .await
         .expect_err("the leader does not know it yet");
     nodes.round(&[]).await;
     nodes.round(&[]).await;
-    client.commit(third, third_chunk, &holders).await;
+    client.commit(third, third_chunk, &replica_nodes).await;
     nodes.until_copied(1, third_chunk).await;
 
-    // One of the disks is back, and its copy with it.
+    // One volume recovers, along with its replica.
     let node = &mut nodes.0[1];
-    let what = Some(v1::disk_notice::Kind::Recovered(v1::DiskRecovery {}));
-    node.notices.push(v1::DiskEvent { kind: what, ..failure() });
-    node.held.insert(chunk);
-    node.beat().await;
-    client.commit(file, chunk, &holders).await;
+    let what = Some(v1::disk_event::Kind::Recovered(v1::DiskRecovery {}));
+    node.disk_events.push(v1::DiskEvent { kind: what, ..failure() });
+    node.stored.insert(chunk);
+    node.heartbeat().await;
+    client.commit(file, chunk, &replica_nodes).await;
     nodes.until_copied(0, chunk).await;
     nodes.until_copied(2, chunk).await;
     nodes.until_copied(0, other_chunk).await;
@@ -168,11 +168,11 @@ async fn a_file_is_not_published_while_every_copy_of_a_chunk_is_lost() {
 }
 
 #[tokio::test]
-async fn a_disk_that_is_back_does_not_bring_back_what_is_reported_as_lost_with_its_return() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
-    let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
+async fn volume_recovery_keeps_losses_reported_with_it() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     for (name, is_bad) in [("missing", false), ("bad", true)] {
         let file = client.create(name).await;
         let chunk = ChunkId::derive(file, 0, 0);
@@ -183,9 +183,9 @@ async fn a_disk_that_is_back_does_not_bring_back_what_is_reported_as_lost_with_i
             .for_each(|node| node.removed.push(id.clone()));
         nodes.round(&[]).await;
         let node = &mut nodes.0[1];
-        let what = Some(v1::disk_notice::Kind::Recovered(v1::DiskRecovery {}));
-        // Each return is news.
-        node.notices.push(v1::DiskEvent {
+        let what = Some(v1::disk_event::Kind::Recovered(v1::DiskRecovery {}));
+        // Distinct names prevent deduplication of the events.
+        node.disk_events.push(v1::DiskEvent {
             kind: what,
             disk: name.into(),
             ..failure()
@@ -199,9 +199,9 @@ async fn a_disk_that_is_back_does_not_bring_back_what_is_reported_as_lost_with_i
         } else {
             node.removed.push(id);
         }
-        node.beat().await;
+        node.heartbeat().await;
         let error = client
-            .try_commit(file, chunk, &holders)
+            .try_commit(file, chunk, &replica_nodes)
             .await
             .expect_err("nothing is left of it");
         assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
@@ -210,22 +210,22 @@ async fn a_disk_that_is_back_does_not_bring_back_what_is_reported_as_lost_with_i
 }
 
 #[tokio::test]
-async fn a_node_that_restarts_has_lost_what_it_had_lost_before() {
-    // The copy on the repaired disk belongs to no file until the commit.
+async fn lost_replicas_are_remembered_across_node_restart() {
+    // The replica on the repaired disk belongs to no file until the commit.
     let settings = LeaderSettings {
         orphan_grace: Duration::from_secs(60),
         ..quick()
     };
-    let cluster = Cluster::start(settings).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
-    let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
+    let cluster = TestCluster::start(settings).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     let file = client.create("f").await;
     let other = client.create("g").await;
     let chunk = ChunkId::derive(file, 0, 0);
     let other_chunk = ChunkId::derive(other, 0, 0);
-    nodes.0[0].held.insert(chunk);
-    nodes.0[1].held.insert(chunk);
+    nodes.0[0].stored.insert(chunk);
+    nodes.0[1].stored.insert(chunk);
     let bad = v1::QuarantinedReplica {
         chunk_id: id_bytes(chunk.as_bytes()),
         disk: "/d".into(),
@@ -241,12 +241,12 @@ async fn a_node_that_restarts_has_lost_what_it_had_lost_before() {
     node.incarnation += 1;
     node.register().await;
     // Its disk was repaired meanwhile.
-    node.held.insert(other_chunk);
+    node.stored.insert(other_chunk);
     for _ in 0..10 {
         nodes.round(&[]).await;
     }
-    client.commit(file, chunk, &holders).await;
-    client.commit(other, other_chunk, &holders).await;
+    client.commit(file, chunk, &replica_nodes).await;
+    client.commit(other, other_chunk, &replica_nodes).await;
     nodes.until_copied(2, chunk).await;
     nodes.until_copied(0, other_chunk).await;
     nodes.until_copied(1, other_chunk).await;
@@ -255,11 +255,11 @@ async fn a_node_that_restarts_has_lost_what_it_had_lost_before() {
 }
 
 #[tokio::test]
-async fn nodes_are_asked_again_only_for_chunks_of_which_every_copy_is_lost() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
-    let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
+async fn only_fully_lost_chunks_are_reverified() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     let file = client.create("f").await;
     let [gone, left] = [0, 1].map(|n| ChunkId::derive(file, n, 0));
     nodes
@@ -269,22 +269,22 @@ async fn nodes_are_asked_again_only_for_chunks_of_which_every_copy_is_lost() {
     nodes.0[0].removed.push(id_bytes(left.as_bytes()));
     nodes.round(&[]).await;
     client
-        .publish(file, &[gone, left], &holders, true)
+        .commit_chunks(file, &[gone, left], &replica_nodes, true)
         .await
         .expect_err("nothing is left of the first one");
-    assert_eq!(nodes.0[0].beat().await.verify, [id_bytes(gone.as_bytes())]);
+    assert_eq!(nodes.0[0].heartbeat().await.verify, [id_bytes(gone.as_bytes())]);
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_leader_that_was_restarted_in_its_term_has_another_number() {
-    let cluster = Cluster::start(quick()).await;
-    let mut node = Storage::start(&cluster, 1).await;
-    let before = node.beat().await;
-    let again = node.beat().await;
+async fn leader_incarnation_changes_on_restart_within_term() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut node = FakeStorageNode::start(&cluster, 1).await;
+    let before = node.heartbeat().await;
+    let again = node.heartbeat().await;
     assert_eq!(before.leader_incarnation, again.leader_incarnation);
-    // This one leads in the same term, and knows as little as after a restart.
-    let restarted = Service::new(
+    // A new controller in the same term has no soft state, as after a restart.
+    let restarted = MetaService::new(
         cluster.raft(),
         leader::Controller::new(cluster.raft(), quick()),
     );
@@ -293,22 +293,22 @@ async fn a_leader_that_was_restarted_in_its_term_has_another_number() {
         incarnation: node.incarnation,
         ..Default::default()
     };
-    let after = restarted.handle_heartbeat(beat).await.expect("answers");
+    let after = restarted.handle_heartbeat(beat).await.expect("responds");
     assert_eq!(after.leader_term, before.leader_term);
     assert_ne!(after.leader_incarnation, before.leader_incarnation);
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_copy_that_cannot_be_read_does_not_count_because_its_name_is_there() {
+async fn ids_only_report_does_not_revive_lost_replica() {
     let settings = LeaderSettings {
         orphan_grace: Duration::from_secs(60),
         ..quick()
     };
-    let cluster = Cluster::start(settings).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
-    let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
+    let cluster = TestCluster::start(settings).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     let file = client.create("f").await;
     let chunk = ChunkId::derive(file, 0, 0);
     nodes
@@ -319,19 +319,19 @@ async fn a_copy_that_cannot_be_read_does_not_count_because_its_name_is_there() {
     let node = &mut nodes.0[2];
     node.incarnation += 1;
     node.register().await;
-    node.held.insert(chunk);
-    assert!(node.beat().await.full_report.expect("at once").ids_only);
+    node.stored.insert(chunk);
+    assert!(node.heartbeat().await.full_report.expect("at once").ids_only);
     let next = node
-        .beat()
+        .heartbeat()
         .await
         .full_report
-        .expect("the names are followed by the footers");
+        .expect("a full report follows the ids-only report");
     assert!(!next.ids_only);
     client
-        .try_commit(file, chunk, &holders)
+        .try_commit(file, chunk, &replica_nodes)
         .await
-        .expect_err("nobody has read the copy");
-    node.beat().await;
-    client.commit(file, chunk, &holders).await;
+        .expect_err("nobody has read the replica");
+    node.heartbeat().await;
+    client.commit(file, chunk, &replica_nodes).await;
     cluster.stop().await;
 }

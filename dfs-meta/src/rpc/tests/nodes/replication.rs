@@ -1,8 +1,8 @@
-//! Changes of the number of copies.
+//! Changes to the replication factor.
 
 use super::*;
 
-async fn set(cluster: &Cluster, replication: u32) -> v1::SetReplicationResponse {
+async fn set(cluster: &TestCluster, replication: u32) -> v1::SetReplicationResponse {
     let request = v1::SetReplicationRequest {
         replication,
         ..Default::default()
@@ -16,13 +16,13 @@ async fn set(cluster: &Cluster, replication: u32) -> v1::SetReplicationResponse 
 }
 
 #[tokio::test]
-async fn a_surplus_copy_that_is_wanted_again_is_not_deleted() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
+async fn raising_replication_cancels_pending_trim() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 3).await;
     set(&cluster, 2).await;
-    // The newest node loses its copy, but is not told yet.
+    // The newest node's replica is scheduled for deletion, but the command is not delivered yet.
     let third = nodes.0[2].id;
     nodes
         .until(&cluster, &[third], |status| {
@@ -38,21 +38,21 @@ async fn a_surplus_copy_that_is_wanted_again_is_not_deleted() {
     set(&cluster, 3).await;
     nodes.round(&[]).await;
     assert!(
-        nodes.0[2].held.contains(&chunk),
-        "it is the third copy again"
+        nodes.0[2].stored.contains(&chunk),
+        "it is the third replica again"
     );
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn placements_come_with_the_write_quorum_that_they_were_made_for() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let _nodes = Nodes::start(&cluster, 3).await;
+async fn placements_carry_their_write_quorum() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let _nodes = FakeStorageNodes::start(&cluster, 3).await;
     for (replication, write_quorum) in [(1, 1), (3, 2)] {
-        let answer = set(&cluster, replication).await;
+        let response = set(&cluster, replication).await;
         assert_eq!(
-            (answer.replication, answer.write_quorum),
+            (response.replication, response.write_quorum),
             (replication, write_quorum)
         );
         let ask = v1::AllocateChunksRequest {
@@ -60,14 +60,14 @@ async fn placements_come_with_the_write_quorum_that_they_were_made_for() {
             count: 1,
             ..Default::default()
         };
-        let answer = client
+        let response = client
             .meta
             .allocate_chunks(ask)
             .await
             .expect("there is room")
             .into_inner();
         assert_eq!(
-            (answer.placements[0].nodes.len(), answer.write_quorum),
+            (response.placements[0].nodes.len(), response.write_quorum),
             (replication as usize, write_quorum)
         );
     }
@@ -75,10 +75,10 @@ async fn placements_come_with_the_write_quorum_that_they_were_made_for() {
 }
 
 #[tokio::test]
-async fn surplus_copies_are_kept_until_a_restore_is_finished() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
+async fn excess_replicas_are_kept_until_restore_finishes() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     set(&cluster, 2).await;
     let (_, chunk) = nodes.store(&mut client, "f", 2).await;
     let temp = tempfile::tempdir().expect("a temporary directory");
@@ -86,10 +86,10 @@ async fn surplus_copies_are_kept_until_a_restore_is_finished() {
     std::fs::write(&backup, cluster.backup().await).expect("can be written");
     cluster.stop().await;
 
-    // The number of copies was raised after the backup, and the third copy was made.
-    let cluster = Cluster::start_from(Some(&backup), quick()).await;
+    // The replication factor was raised after the backup, and the third replica was created.
+    let cluster = TestCluster::start_from(Some(&backup), quick()).await;
     for node in &mut nodes.0 {
-        node.held.insert(chunk);
+        node.stored.insert(chunk);
         node.meta = cluster.meta();
         node.register().await;
     }
@@ -106,9 +106,9 @@ async fn surplus_copies_are_kept_until_a_restore_is_finished() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(
-        nodes.0.iter().map(|node| node.asked).sum::<usize>(),
+        nodes.0.iter().map(|node| node.verify_commands).sum::<usize>(),
         0,
-        "nobody has looked at the restored tree yet"
+        "the restore is not finished yet"
     );
     cluster
         .admin()

@@ -107,8 +107,8 @@ fn later_options_must_match_the_cluster() {
         );
     }
     let mut changed = plan();
-    assert_eq!(changed.merge_args(&up("--dead 50s"), dir), Ok(true));
-    assert_eq!(changed.merge_args(&up("--dead 50s"), dir), Ok(false));
+    assert_eq!(changed.merge_args(&up("--dead-timeout 50s"), dir), Ok(true));
+    assert_eq!(changed.merge_args(&up("--dead-timeout 50s"), dir), Ok(false));
     assert_eq!(changed.merge_args(&up(""), dir), Ok(false));
     assert_eq!(
         changed.options.dead.as_deref(),
@@ -120,10 +120,10 @@ fn later_options_must_match_the_cluster() {
 #[test]
 fn invalid_timeouts_are_rejected() {
     for (words, named) in [
-        ("--suspect 20s --dead 10s", "--dead"),
-        ("--dead 10s", "--dead"),
-        ("--heartbeat 6s", "--suspect"),
-        ("--heartbeat 0s", "--heartbeat"),
+        ("--suspect-timeout 20s --dead-timeout 10s", "--dead-timeout"),
+        ("--dead-timeout 10s", "--dead-timeout"),
+        ("--heartbeat-interval 6s", "--suspect-timeout"),
+        ("--heartbeat-interval 0s", "--heartbeat-interval"),
     ] {
         for failure in [
             ClusterSpec::create(&up(words), QUIET).expect_err(words),
@@ -165,7 +165,7 @@ fn command_lines() {
     let mut plan = plan();
     plan.mount = Some("/mnt/x".into());
     plan.merge_args(
-        &up("--heartbeat 1s --capacity 1G --meta-arg --raft-heartbeat=50ms --mount-opt ro --mount-opt attr_timeout=1"),
+        &up("--heartbeat-interval 1s --capacity 1G --meta-arg --raft-heartbeat=50ms --mount-opt ro --mount-opt attr_timeout=1"),
         home.dir(),
     )
     .expect("agrees");
@@ -182,7 +182,7 @@ fn command_lines() {
         "{meta}"
     );
     assert!(
-        meta.ends_with("--replication 3 --write-quorum 2 --heartbeat 1s --raft-heartbeat=50ms"),
+        meta.ends_with("--replication 3 --write-quorum 2 --heartbeat-interval 1s --raft-heartbeat=50ms"),
         "{meta}"
     );
     let storage = line(ProcessName::Storage(3));

@@ -1,4 +1,4 @@
-//! Copies and nodes that are about to go.
+//! Pending deletes, drains and node removal.
 
 use dfs_common::NodeId;
 
@@ -6,19 +6,20 @@ use super::*;
 use crate::fsm::Command;
 
 #[tokio::test]
-async fn a_node_that_must_delete_an_earlier_copy_gets_a_new_one_only_after_that() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
+async fn repair_waits_for_pending_delete_on_target() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let file = client.create("f").await;
     let third = nodes.0[2].id;
     let chunk = ChunkId::derive(file, 0, 0);
     for node in &mut nodes.0 {
-        node.held.insert(chunk);
+        node.stored.insert(chunk);
     }
-    nodes.node(third).keeps_copies = true;
-    // An interrupted upload has stored the chunk. Its copies are doomed node by node, and this one is the first.
-    let doom = Command::DoomUnknown {
+    nodes.node(third).ignores_deletes = true;
+    // An interrupted upload left the chunk behind. Orphans are deleted node by node, starting with
+    // this one.
+    let doom = Command::DeleteOrphans {
         node: NodeId(third),
         chunks: vec![(chunk, FileId([7; 16]))],
     };
@@ -27,9 +28,9 @@ async fn a_node_that_must_delete_an_earlier_copy_gets_a_new_one_only_after_that(
         .propose(doom)
         .await
         .expect("is applied")
-        .expect("is doomed");
-    let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
-    client.commit(file, chunk, &holders).await;
+        .expect("is pending deletion");
+    let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
+    client.commit(file, chunk, &replica_nodes).await;
 
     let page = v1::RepairQueueRequest {
         limit: 1,
@@ -40,27 +41,27 @@ async fn a_node_that_must_delete_an_earlier_copy_gets_a_new_one_only_after_that(
         nodes.round(&[]).await;
         assert!(
             nodes.0.iter().all(|node| node.jobs.is_empty()),
-            "it would delete the new copy, too"
+            "the pending delete would remove the new replica"
         );
         let queue = cluster
             .admin()
             .repair_queue(page.clone())
             .await
-            .expect("answers")
+            .expect("responds")
             .into_inner();
         waits = queue.chunks.first().map(v1::QueuedChunk::wait);
     }
-    nodes.node(third).keeps_copies = false;
+    nodes.node(third).ignores_deletes = false;
     nodes.until(&cluster, &[], full(1)).await;
-    assert!(nodes.0[2].held.contains(&chunk) && nodes.0[2].deleted.is_empty());
+    assert!(nodes.0[2].stored.contains(&chunk) && nodes.0[2].deleted.is_empty());
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_draining_node_stays_until_its_chunks_of_open_files_are_known() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 4).await;
+async fn staged_chunks_block_removal_of_draining_node() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
     let file = client.create("f").await;
     let chunk = ChunkId::derive(file, 0, 0);
     let change = async |verb: v1::NodeAction| {
@@ -73,13 +74,13 @@ async fn a_draining_node_stays_until_its_chunks_of_open_files_are_known() {
             .admin()
             .change_node(request)
             .await
-            .expect("answers")
+            .expect("responds")
             .into_inner()
     };
     let first = &mut nodes.0[0];
     let held = v1::ChunkEntry {
         file_id: id_bytes(file.as_bytes()),
-        ..Storage::held_chunk(&chunk)
+        ..FakeStorageNode::chunk_entry(&chunk)
     };
     let report = v1::HeartbeatRequest {
         node_id: first.id,
@@ -89,7 +90,7 @@ async fn a_draining_node_stays_until_its_chunks_of_open_files_are_known() {
         report_seq: 8,
         ..Default::default()
     };
-    first.meta.heartbeat(report).await.expect("is taken");
+    first.meta.heartbeat(report).await.expect("accepted");
     assert!(change(v1::NodeAction::Drain).await.applied);
     let refused = change(v1::NodeAction::Remove).await;
     assert!(
@@ -105,16 +106,16 @@ async fn a_draining_node_stays_until_its_chunks_of_open_files_are_known() {
     );
     // It turns out that the chunk is gone.
     while !change(v1::NodeAction::Remove).await.applied {
-        nodes.0[0].beat().await;
+        nodes.0[0].heartbeat().await;
     }
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_chunk_is_unreadable_while_all_its_holders_are_off_for_maintenance() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
+async fn chunk_is_unreadable_while_all_replicas_in_maintenance() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     nodes.store(&mut client, "f", 3).await;
     for node in &mut nodes.0 {
         let name = format!("storage-{}", node.number);
@@ -129,8 +130,8 @@ async fn a_chunk_is_unreadable_while_all_its_holders_are_off_for_maintenance() {
             .admin()
             .change_node(request)
             .await
-            .expect("is taken");
-        node.leave().await;
+            .expect("accepted");
+        node.deregister().await;
     }
     nodes
         .until(&cluster, &[1, 2, 3], |status| status.unreadable == 1)
@@ -144,10 +145,10 @@ async fn a_chunk_is_unreadable_while_all_its_holders_are_off_for_maintenance() {
 }
 
 #[tokio::test]
-async fn a_node_that_has_returned_with_the_last_copies_is_not_given_up() {
-    let cluster = Cluster::start(quick()).await;
-    let mut client = Client::open(&cluster, 1).await;
-    let mut nodes = Nodes::start(&cluster, 3).await;
+async fn live_node_with_last_replicas_cannot_be_force_removed() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     nodes.store(&mut client, "f", 3).await;
     let remove = async |lose: bool| {
         let verb = v1::NodeAction::Remove.into();
@@ -160,9 +161,9 @@ async fn a_node_that_has_returned_with_the_last_copies_is_not_given_up() {
         cluster.admin().change_node(request).await
     };
     for node in &mut nodes.0 {
-        node.leave().await;
+        node.deregister().await;
     }
-    let shown = remove(false).await.expect("answers").into_inner();
+    let shown = remove(false).await.expect("responds").into_inner();
     assert_eq!(
         (shown.applied, shown.impact.map(|impact| impact.lost_files)),
         (false, Some(1))
@@ -170,11 +171,11 @@ async fn a_node_that_has_returned_with_the_last_copies_is_not_given_up() {
     nodes.0[0].incarnation += 1;
     nodes.0[0].register().await;
     assert_eq!(code(remove(true).await), ErrorCode::NotPermitted);
-    nodes.0[0].leave().await;
+    nodes.0[0].deregister().await;
     assert!(
         remove(true)
             .await
-            .expect("it is silent again")
+            .expect("it is unresponsive again")
             .into_inner()
             .applied
     );

@@ -1,21 +1,21 @@
-//! More copies than one command recounts.
+//! Reclassification that takes several commands.
 
 use std::time::Duration;
 
 use dfs_common::{ChunkId, NodeId, node::NodeLiveness};
 
-use super::cluster::{Client, Cluster};
+use super::cluster::{TestClient, TestCluster};
 use crate::{
     leader::LeaderSettings,
-    fsm::{Command, State, check::check},
+    fsm::{Command, MetaState, check::check},
 };
 
 #[tokio::test]
-async fn the_leader_goes_on_until_all_copies_are_recounted() {
-    let cluster = Cluster::start(LeaderSettings::default()).await;
+async fn leader_drives_reclassification_to_completion() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
     let raft = cluster.raft();
     cluster.add_storage(3).await;
-    let mut client = Client::open(&cluster, 1).await;
+    let mut client = TestClient::open(&cluster, 1).await;
     for n in 0..10 {
         let file = client.create(&format!("f{n}")).await;
         client.commit(file, ChunkId([n + 1; 32]), &[1, 2, 3]).await;
@@ -37,7 +37,7 @@ async fn the_leader_goes_on_until_all_copies_are_recounted() {
             .expect("is possible");
         let recounted = async {
             // The end of a recount is an event.
-            while raft.read_local(State::is_recounting) {
+            while raft.read_local(MetaState::is_reclassifying) {
                 newest_event.changed().await.expect("the node runs");
             }
         };

@@ -9,6 +9,8 @@
 //! - `metrics` reports figures to Prometheus.
 //! - [`server`] assembles the process; [`config`] holds its settings.
 
+mod change_feed;
+mod clock;
 pub mod config;
 pub mod leader;
 pub mod fsm;
@@ -18,3 +20,4 @@ pub mod raft;
 pub mod rpc;
 pub mod server;
 mod store;
+mod wal;

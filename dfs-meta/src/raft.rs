@@ -11,15 +11,15 @@
 //! Only this module and `store` use openraft. No code in this module interprets commands, except for those that give a
 //! cluster its id and its rules.
 
-mod recovery;
 mod bootstrap;
-mod change_feed;
-mod clock;
+mod recovery;
+
 mod core;
 mod data_dir;
+mod feature_version;
 mod handle;
-mod leader_transfer;
 mod identity;
+mod leader_transfer;
 mod lease;
 mod members;
 mod network;
@@ -27,23 +27,22 @@ mod node;
 mod peers;
 mod prevote;
 mod proposer;
-mod feature_version;
 mod service;
 mod settings;
-pub(crate) mod state_machine;
+
+mod leadership;
 mod snapshot_transfer;
 pub(crate) mod types;
-mod leadership;
 
 #[cfg(test)]
 mod tests;
 
-pub use recovery::{RecoveryError, RescueReport, inspect, rescue, restore};
-pub use change_feed::{ChangeBatch, FeedPosition};
+pub use crate::change_feed::{ChangeBatch, FeedPosition};
 pub use data_dir::DataDirError;
-pub use handle::{RaftHandle, Leadership, Member, MemberStatus, RaftStatus};
+pub use handle::{Leadership, Member, MemberStatus, RaftHandle, RaftStatus};
 pub use members::MembershipProgress;
 pub use node::{RaftNode, StartError};
+pub use recovery::{RecoveryError, RescueReport, inspect, rescue, restore};
 pub use service::RaftRpcService;
 pub use settings::{LOG_BYTES_MAX, RaftSettings};
 

@@ -1,25 +1,21 @@
-//! What a metadata node keeps on disk: the log with the vote, and snapshots.
+//! The applied state of a metadata node: the Raft state machine and its snapshots.
 //!
 //! ```text
-//! DATA/raft/journal-0000000001    log, vote, committed and purged position; the last file is appended to
-//! DATA/raft/MARK                  how far the log must reach
-//! DATA/snapshots/snapshot-I-T     newest two, by index and term
-//! DATA/snapshots/*.tmp            being written or received; removed at start
+//! DATA/raft/journal-0000000001    log and hard state; see the module wal
+//! DATA/raft/MARK                  durable watermark of the log
+//! DATA/snapshots/snapshot-I-T     the newest two snapshots, by index and term
+//! DATA/snapshots/*.tmp            being written or received; deleted at startup
 //! ```
 
-pub(crate) mod codec;
-pub(crate) mod journal;
-pub(crate) mod log;
-mod watermark;
-pub(crate) mod snapshot;
-mod writer;
+mod snapshot;
+mod state_machine;
 
 #[cfg(test)]
 mod tests;
 
-pub(crate) use log::LogStore;
+pub(crate) use state_machine::StateMachine;
 
-pub(crate) use snapshot::{SnapshotHeader, SnapshotDir, SnapshotFile};
+pub(crate) use snapshot::{SnapshotDir, SnapshotFile, SnapshotHeader};
 
 use std::{io, path::PathBuf};
 

@@ -20,16 +20,14 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     Leadership,
-    clock::ClusterClock,
     data_dir::DataDir,
     lease::ReadLease,
-    peers::{SharedClusterIdentity, Peers},
+    peers::{Peers, SharedClusterIdentity},
     proposer::Proposal,
     settings::RaftSettings,
-    state_machine::StateMachine,
     types::{MetaNode, Raft, RaftId},
 };
-use crate::store::LogStore;
+use crate::{clock::ClusterClock, store::StateMachine, wal::LogStore};
 
 /// Longest time for which a call waits for a handover of the leadership. Handovers normally end much sooner.
 const TRANSFER_WAIT: Duration = Duration::from_secs(2);

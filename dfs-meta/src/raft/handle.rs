@@ -8,14 +8,8 @@ use dfs_proto::status::RpcError;
 use openraft::ServerState;
 use tokio::sync::{mpsc, watch};
 
-use super::{
-    MembershipProgress,
-    change_feed::{ChangeBatch, FeedPosition},
-    core::{RaftNodeState, Phase},
-    leader_transfer, members, proposer,
-    types::{LogId, MetaNode, RaftId},
-};
-use crate::fsm::{Command, ApplyResult, MetaState};
+use crate::{change_feed::{ChangeBatch, FeedPosition}, fsm::{ApplyResult, Command, MetaState}};
+use super::{MembershipProgress, core::{Phase, RaftNodeState}, leader_transfer, members, proposer, types::{LogId, MetaNode, RaftId}};
 
 /// A metadata node in the membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -143,7 +137,12 @@ impl RaftHandle {
     ) -> Result<R, RpcError> {
         let state = self.read_linearizable(MetaState::clone).await?;
         let done = dfs_rpc::sim_hooks::spawn_blocking(move || f(&state)).await;
-        done.map_err(|error| RpcError::new(ErrorCode::Internal, format!("cannot read the state: {error}")))
+        done.map_err(|error| {
+            RpcError::new(
+                ErrorCode::Internal,
+                format!("cannot read the state: {error}"),
+            )
+        })
     }
 
     /// Reads this node's local state, which may be stale. For control loops whose proposals are
@@ -190,8 +189,16 @@ impl RaftHandle {
     /// Returns up to `limit` changes after `position` that were not made by `session`. Within
     /// [`RaftHandle::read_linearizable`], the feed includes every change acknowledged before the read.
     #[must_use]
-    pub fn changes_since(&self, position: FeedPosition, session: SessionId, limit: usize) -> ChangeBatch {
-        self.core.state_machine.changes.since(position, session, limit)
+    pub fn changes_since(
+        &self,
+        position: FeedPosition,
+        session: SessionId,
+        limit: usize,
+    ) -> ChangeBatch {
+        self.core
+            .state_machine
+            .changes
+            .since(position, session, limit)
     }
 
     /// Subscribes to new entries in the change feed.
@@ -253,7 +260,10 @@ impl RaftHandle {
     /// `statvfs` failed.
     pub fn disk_space(&self) -> std::io::Result<(u64, u64)> {
         let dir = &self.core.settings.data_dir;
-        Ok((atomic_file::free_bytes(dir)?, atomic_file::total_bytes(dir)?))
+        Ok((
+            atomic_file::free_bytes(dir)?,
+            atomic_file::total_bytes(dir)?,
+        ))
     }
 
     /// Size of the newest snapshot in bytes; 0 if there is none.
@@ -295,7 +305,8 @@ impl RaftHandle {
                     0
                 },
                 reachable: *id == me
-                    || last_seen.is_some_and(|last_seen| last_seen < core.settings.election_timeout_max),
+                    || last_seen
+                        .is_some_and(|last_seen| last_seen < core.settings.election_timeout_max),
             }
         };
         membership.nodes().map(describe).collect()
@@ -376,7 +387,10 @@ impl RaftHandle {
     ///
     /// # Errors
     /// This node is not the leader, or the target cannot take over.
-    pub async fn transfer_leadership(&self, to: Option<&str>) -> Result<(String, Duration), RpcError> {
+    pub async fn transfer_leadership(
+        &self,
+        to: Option<&str>,
+    ) -> Result<(String, Duration), RpcError> {
         self.core.serving()?;
         let members = self.members();
         let find = |name: &str| {

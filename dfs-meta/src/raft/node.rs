@@ -13,10 +13,9 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    RaftHandle, Leadership,
+    Leadership, RaftHandle,
     bootstrap::{self, StartupState},
-    clock::ClusterClock,
-    core::{RaftNodeState, Phase},
+    core::{Phase, RaftNodeState},
     data_dir::{DataDir, DataDirError},
     lease::{self, ReadLease},
     members,
@@ -24,9 +23,12 @@ use super::{
     proposer,
     service::RaftRpcService,
     settings::RaftSettings,
-    state_machine::StateMachine,
 };
-use crate::store::{LogStore, SnapshotDir, StoreError};
+use crate::{
+    clock::ClusterClock,
+    store::{SnapshotDir, StateMachine, StoreError},
+    wal::LogStore,
+};
 
 /// Shutdown timeout, out of the process's total of five seconds. The last write to a slow disk may
 /// use most of it.
@@ -210,7 +212,12 @@ fn open(settings: &RaftSettings) -> Result<OpenedStorage, StartError> {
         dir.set_leader_lease(settings.leader_lease())?;
     }
     let blank = log.is_blank() && !has_snapshots;
-    let state_machine = StateMachine::open(snapshots.clone(), &path, log.purged_index(), settings.feature_version_max)?;
+    let state_machine = StateMachine::open(
+        snapshots.clone(),
+        &path,
+        log.purged_index(),
+        settings.feature_version_max,
+    )?;
     let origin = StartupState::of(&dir, blank);
     tracing::debug!(?origin, last = log.last_index(), applied = ?state_machine.applied(), "opened the data directory");
     Ok(OpenedStorage {

@@ -14,33 +14,14 @@
 //!
 //! The new epoch fences the nodes of the old cluster: messages from another epoch are rejected.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::{BTreeMap, BTreeSet}, fs, path::{Path, PathBuf}, sync::Arc};
 
 use dfs_common::{ClusterId, units::format_utc};
-use dfs_daemon::{backup::{self, BackupError}, clock::unix_now_ns, failpoint::{self, Failpoint}};
-use openraft::{
-    CommittedLeaderId, Membership,
-    storage::{RaftLogStorage as _, RaftStateMachine as _},
-};
+use dfs_daemon::{backup::{BackupError, self}, clock::unix_now_ns, failpoint::{Failpoint, self}};
+use openraft::{CommittedLeaderId, Membership, storage::{RaftLogStorage as _, RaftStateMachine as _}};
 
-use super::{
-    DataDirError, Member, StartError,
-    data_dir::DataDir,
-    state_machine::StateMachine,
-    types::{LogId, MetaNode, SnapshotMeta, StoredMembership, Vote},
-};
-use crate::{
-    fsm::{FEATURE_VERSION_MAX, RestoreInfo, SnapshotError, MetaState},
-    store::{
-        SnapshotHeader, LogStore, SnapshotDir, StoreError,
-        journal::{self, SalvagedLog},
-    },
-};
+use crate::{fsm::{FEATURE_VERSION_MAX, MetaState, RestoreInfo, SnapshotError}, store::{SnapshotDir, SnapshotHeader, StateMachine, StoreError}, wal::{LogStore, SalvagedLog, self}};
+use super::{DataDirError, Member, StartError, data_dir::DataDir, types::{LogId, MetaNode, SnapshotMeta, StoredMembership, Vote}};
 
 /// An error from a restore or rescue.
 #[derive(Debug, thiserror::Error)]
@@ -91,8 +72,10 @@ pub enum RecoveryError {
         path: PathBuf,
     },
     /// The directory has no data that could be rescued.
-    #[error("cannot rescue {path}: the directory holds no cluster metadata, so there is nothing to \
-     rescue")]
+    #[error(
+        "cannot rescue {path}: the directory holds no cluster metadata, so there is nothing to \
+     rescue"
+    )]
     NothingToRescue {
         /// The data directory.
         path: PathBuf,
@@ -334,7 +317,8 @@ async fn replay(dir: &DataDir) -> Result<(RescueReport, RecoveredState), Recover
             None => nothing_to_rescue(dir.path()),
         });
     };
-    let (name, raft_id) = DataDir::owner(dir.path())?.ok_or_else(|| nothing_to_rescue(dir.path()))?;
+    let (name, raft_id) =
+        DataDir::owner(dir.path())?.ok_or_else(|| nothing_to_rescue(dir.path()))?;
     let members = membership.membership();
     let address = members
         .get_node(&raft_id)
@@ -448,9 +432,9 @@ async fn bootstrap_single_node(
     failpoint::hit(Failpoint::RecoverySnapshotWritten);
     let path = dir.path().join("raft");
     if has_lost {
-        journal::quarantine(&path)?;
+        wal::quarantine(&path)?;
     }
-    journal::remove(&path)?;
+    wal::remove(&path)?;
     let mut log = LogStore::open(&path)?;
     log.save_vote(&Vote::new(next_term, me.raft_id))
         .await

@@ -3,24 +3,10 @@
 use std::{error::Error, fs, os::unix::fs::symlink, path::Path, sync::Arc};
 
 use dfs_common::checksum::crc32c;
-use openraft::{
-    EntryPayload, LogState, RaftLogReader, RaftSnapshotBuilder,
-    entry::RaftEntry as _,
-    storage::{RaftLogStorage, RaftLogStorageExt as _, RaftStateMachine},
-    testing::{StoreBuilder, Suite},
-};
+use openraft::{EntryPayload, LogState, RaftLogReader, RaftSnapshotBuilder, entry::RaftEntry as _, storage::{RaftLogStorage, RaftLogStorageExt as _, RaftStateMachine}, testing::{StoreBuilder, Suite}};
 
-use super::{
-    LogStore, SnapshotDir, StoreError, codec,
-    journal::{self, Wal},
-};
-use crate::{
-    fsm::{CommandBatch, Command, FEATURE_VERSION_MAX},
-    raft::{
-        state_machine::StateMachine,
-        types::{Entry, LogId, StorageError, TypeConfig, Vote},
-    },
-};
+use crate::{fsm::{Command, CommandBatch, FEATURE_VERSION_MAX}, raft::types::{Entry, LogId, StorageError, TypeConfig, Vote}, wal::{LogStore, Wal, codec, self}};
+use super::{SnapshotDir, StateMachine, StoreError};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
@@ -113,7 +99,10 @@ async fn acknowledged_state_survives_restart() {
             .collect::<Vec<_>>(),
         (10..96).collect::<Vec<_>>()
     );
-    assert_eq!(after, before, "entries read from disk match the cached ones");
+    assert_eq!(
+        after, before,
+        "entries read from disk match the cached ones"
+    );
 }
 
 #[tokio::test]
@@ -230,10 +219,10 @@ fn a_log_of_an_earlier_version_is_refused_and_kept() -> Outcome {
 #[test]
 fn bad_value_checksum_is_reported() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let (journal, _) = Wal::open(dir.path(), journal::SEGMENT_BYTES)?;
-    journal.put_entries(&[(0, encoded(&blank(0))), (1, b"\x02 no such thing".to_vec())])?;
-    journal.flush()?;
-    drop(journal);
+    let (wal, _) = Wal::open(dir.path(), wal::SEGMENT_BYTES)?;
+    wal.put_entries(&[(0, encoded(&blank(0))), (1, b"\x02 no such thing".to_vec())])?;
+    wal.flush()?;
+    drop(wal);
     let error = LogStore::open(dir.path())
         .err()
         .expect("refused")
@@ -251,10 +240,10 @@ fn bad_value_checksum_is_reported() -> Outcome {
 fn log_of_other_version_is_not_reported_as_corrupt() -> Outcome {
     let put = |record: Vec<u8>| -> Outcome<_> {
         let dir = tempfile::tempdir()?;
-        let (journal, _) = Wal::open(dir.path(), journal::SEGMENT_BYTES)?;
-        journal.put_entries(&[(0, encoded(&blank(0))), (1, record)])?;
-        journal.flush()?;
-        Ok((dir, journal))
+        let (wal, _) = Wal::open(dir.path(), wal::SEGMENT_BYTES)?;
+        wal.put_entries(&[(0, encoded(&blank(0))), (1, record)])?;
+        wal.flush()?;
+        Ok((dir, wal))
     };
     let check = |error: StoreError| {
         let text = error.to_string();
@@ -265,16 +254,16 @@ fn log_of_other_version_is_not_reported_as_corrupt() -> Outcome {
         );
     };
     for record in [b"\x63 another format".to_vec(), encoded(&())] {
-        let (dir, journal) = put(record)?;
-        drop(journal);
+        let (dir, wal) = put(record)?;
+        drop(wal);
         let path = dir.path().join("journal-0000000001");
         let before = fs::read(&path)?;
         check(LogStore::open(dir.path()).err().expect("refused"));
         assert!(fs::read(&path)? == before, "the file must not be modified");
     }
     // Payloads are decoded lazily.
-    let (_dir, journal) = put(encoded(&(at(1), 99_u32)))?;
-    check(journal.read(0, 2).expect_err("no such payload is known"));
+    let (_dir, wal) = put(encoded(&(at(1), 99_u32)))?;
+    check(wal.read(0, 2).expect_err("no such payload is known"));
     Ok(())
 }
 
@@ -302,11 +291,11 @@ async fn missing_first_segment_is_reported() -> Outcome {
 #[test]
 fn missing_entry_is_reported() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let (journal, _) = Wal::open(dir.path(), journal::SEGMENT_BYTES)?;
+    let (wal, _) = Wal::open(dir.path(), wal::SEGMENT_BYTES)?;
     let record = |index| (index, encoded(&blank(index)));
-    journal.put_entries(&[record(0), record(2)])?;
-    journal.flush()?;
-    drop(journal);
+    wal.put_entries(&[record(0), record(2)])?;
+    wal.flush()?;
+    drop(wal);
     let error = LogStore::open(dir.path())
         .err()
         .expect("refused")
@@ -336,9 +325,9 @@ async fn log_behind_watermark_is_rejected() -> Outcome {
     drop(log);
 
     let change = |change: &dyn Fn(&Wal) -> std::io::Result<()>| -> Outcome {
-        let (journal, _) = Wal::open(dir.path(), journal::SEGMENT_BYTES)?;
-        change(&journal)?;
-        Ok(journal.flush()?)
+        let (wal, _) = Wal::open(dir.path(), wal::SEGMENT_BYTES)?;
+        change(&wal)?;
+        Ok(wal.flush()?)
     };
     let refused = || {
         LogStore::open(dir.path())
@@ -346,8 +335,8 @@ async fn log_behind_watermark_is_rejected() -> Outcome {
             .expect("refused")
             .to_string()
     };
-    change(&|journal| {
-        journal.truncate(19);
+    change(&|wal| {
+        wal.truncate(19);
         Ok(())
     })?;
     let error = refused();
@@ -355,10 +344,10 @@ async fn log_behind_watermark_is_rejected() -> Outcome {
         error.contains("up to 19, and it ends at 18") && error.contains("start this node again"),
         "{error}"
     );
-    change(&|journal| journal.put_entries(&[(19, encoded(&blank(19)))]))?;
+    change(&|wal| wal.put_entries(&[(19, encoded(&blank(19)))]))?;
     drop(LogStore::open(dir.path())?);
-    change(&|journal| {
-        journal.put_vote(encoded(&Vote::new(1, 1)));
+    change(&|wal| {
+        wal.put_vote(encoded(&Vote::new(1, 1)));
         Ok(())
     })?;
     let error = refused();
@@ -469,7 +458,11 @@ async fn corrupt_snapshot_is_skipped_if_log_reaches_back() {
         bad[at] ^= 0x10;
         fs::write(&newest, &bad).unwrap();
         let state_machine = open_state_machine(dir.path(), Some(10)).unwrap();
-        assert_eq!(state_machine.applied().map(|id| id.index), Some(10), "byte {at}");
+        assert_eq!(
+            state_machine.applied().map(|id| id.index),
+            Some(10),
+            "byte {at}"
+        );
         assert!(!newest.exists(), "the corrupt snapshot is quarantined");
     }
     fs::write(&newest, &good[..good.len() - 3]).unwrap();
@@ -578,7 +571,9 @@ async fn an_older_snapshot_is_not_installed() {
         .unwrap();
     assert_eq!(behind.applied(), Some(at(20)));
     assert_eq!(
-        open_state_machine(dirs[1].path(), Some(20)).unwrap().applied(),
+        open_state_machine(dirs[1].path(), Some(20))
+            .unwrap()
+            .applied(),
         Some(at(20)),
         "it is on disk too"
     );

@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     fsm::{self, Command, CommandReply},
     raft::{
-        DataDirError, RaftHandle, LOG_BYTES_MAX, Member, RaftNode, RaftSettings, StartError, StoreError,
-        core::Phase,
+        DataDirError, LOG_BYTES_MAX, Member, RaftHandle, RaftNode, RaftSettings, StartError,
+        StoreError, core::Phase,
     },
 };
 
@@ -104,7 +104,7 @@ impl Group {
             election_timeout_max: self.election_max[at],
             snapshot_threshold: self.snapshot_threshold,
             log_retain_entries: 1000,
-            log_segment_bytes: crate::store::journal::SEGMENT_BYTES,
+            log_segment_bytes: crate::wal::SEGMENT_BYTES,
             log_bytes_max: self.log_bytes_max,
             feature_version_max: self.feature_versions[at],
             trash_retention: std::time::Duration::ZERO,

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
 use crate::{
-    leader::{self, RepairSettings, LeaderSettings},
+    leader::{self, LeaderSettings, RepairSettings},
     fsm::{self, Command},
     raft::{self, Member, RaftNode},
 };
@@ -98,7 +98,7 @@ impl TestCluster {
             election_timeout_max: Duration::from_millis(800),
             snapshot_threshold: 8192,
             log_retain_entries: 1000,
-            log_segment_bytes: crate::store::journal::SEGMENT_BYTES,
+            log_segment_bytes: crate::wal::SEGMENT_BYTES,
             log_bytes_max: raft::LOG_BYTES_MAX,
             feature_version_max: 1,
             trash_retention: std::time::Duration::ZERO,
@@ -132,7 +132,11 @@ impl TestCluster {
         };
         let handle = cluster.node.handle();
         for _ in 0..12_000 {
-            if handle.read_linearizable(|state| state.cluster_id().is_some()).await == Ok(true) {
+            if handle
+                .read_linearizable(|state| state.cluster_id().is_some())
+                .await
+                == Ok(true)
+            {
                 return cluster;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;

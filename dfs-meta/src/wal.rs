@@ -20,28 +20,21 @@
 //!
 //! Only the writer thread modifies the log. Any thread may read.
 
+pub(crate) mod codec;
+mod log_store;
 mod record;
 mod salvage;
+mod watermark;
+mod writer;
 
-use std::{
-    collections::BTreeMap,
-    fs::{self, File, OpenOptions},
-    io::{self, Read as _},
-    os::unix::fs::FileExt as _,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, fs::{File, OpenOptions, self}, io::{Read as _, self}, os::unix::fs::FileExt as _, path::{Path, PathBuf}, sync::Arc};
 
-use dfs_daemon::{failpoint::{self, Failpoint}, atomic_file};
+use codec::CodecError;
+use dfs_daemon::{atomic_file, failpoint::{Failpoint, self}};
 use parking_lot::{Mutex, MutexGuard};
-use record::{RECORD_HEADER_BYTES, RecordKind, Records, segment_header, head, other_version, push};
+use record::{RECORD_HEADER_BYTES, RecordKind, Records, head, other_version, push, segment_header};
 
-use super::{
-    StoreError,
-    codec::{self, CodecError},
-    watermark,
-};
-use crate::raft::types::{Entry, LogId, Vote};
+use crate::{raft::types::{Entry, LogId, Vote}, store::StoreError};
 
 /// Segment size in bytes. Bounds the space held by purged entries and the size of one read at
 /// startup.
@@ -51,6 +44,7 @@ const FILL_BYTES: usize = 512 << 10;
 
 const PREFIX: &str = "journal-";
 
+pub(crate) use log_store::LogStore;
 pub(crate) use salvage::SalvagedLog;
 
 pub(crate) struct Wal {
@@ -134,7 +128,10 @@ impl Wal {
         }
         // A killed process may have renamed or removed a file without syncing the directory.
         atomic_file::sync_dir(root).map_err(failed)?;
-        if let Some(gap) = segment_numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
+        if let Some(gap) = segment_numbers
+            .windows(2)
+            .find(|pair| pair[0] + 1 != pair[1])
+        {
             let path = path_of(root, gap[0] + 1);
             let reason = "the file is missing".to_owned();
             return Err(StoreError::Open { path, reason });
@@ -196,7 +193,13 @@ impl Wal {
         for (entry, value) in records {
             let length = u32::try_from(value.len()).map_err(io::Error::other)?;
             let at = tail.end + (tail.unwritten.len() + RECORD_HEADER_BYTES) as u64;
-            push(&mut tail.unwritten, tail.number, RecordKind::Entry, *entry, value);
+            push(
+                &mut tail.unwritten,
+                tail.number,
+                RecordKind::Entry,
+                *entry,
+                value,
+            );
             index.entries.insert(
                 *entry,
                 RecordLocation {
@@ -242,7 +245,13 @@ impl Wal {
     /// Sets the vote.
     pub(crate) fn put_vote(&self, record: Vec<u8>) {
         let tail = &mut *self.tail();
-        push(&mut tail.unwritten, tail.number, RecordKind::Vote, 0, &record);
+        push(
+            &mut tail.unwritten,
+            tail.number,
+            RecordKind::Vote,
+            0,
+            &record,
+        );
         tail.hard_state.vote = Some(record);
     }
 
@@ -377,7 +386,8 @@ impl ActiveSegment {
         self.unwritten.shrink_to(FILL_BYTES);
         if self.end > self.filled {
             self.filled = self.end;
-            let room = usize::try_from(segment_bytes.saturating_sub(self.end)).unwrap_or(FILL_BYTES);
+            let room =
+                usize::try_from(segment_bytes.saturating_sub(self.end)).unwrap_or(FILL_BYTES);
             let zeros = vec![0; FILL_BYTES.min(room)];
             match self.file.write_all_at(&zeros, self.end) {
                 Ok(()) => self.filled += zeros.len() as u64,
@@ -410,13 +420,25 @@ impl HardState {
     }
 }
 
-fn read_entry(root: &Path, index: u64, location: RecordLocation, file: &File) -> Result<Entry, StoreError> {
+fn read_entry(
+    root: &Path,
+    index: u64,
+    location: RecordLocation,
+    file: &File,
+) -> Result<Entry, StoreError> {
     let path = path_of(root, location.file);
     let mut bytes = vec![0; RECORD_HEADER_BYTES + location.length as usize];
     file.read_exact_at(&mut bytes, location.at - RECORD_HEADER_BYTES as u64)
         .map_err(StoreError::io(&path))?;
     let (found, value) = bytes.split_at(RECORD_HEADER_BYTES);
-    if head(location.file, RecordKind::Entry, index, location.length, value) != found {
+    if head(
+        location.file,
+        RecordKind::Entry,
+        index,
+        location.length,
+        value,
+    ) != found
+    {
         return Err(corrupt(
             &path,
             &format!("entry {index}"),
@@ -605,7 +627,8 @@ fn path_of(root: &Path, number: u64) -> PathBuf {
 pub(crate) fn quarantine(root: &Path) -> Result<(), StoreError> {
     for number in segment_numbers(root)? {
         let path = path_of(root, number);
-        atomic_file::rename(&path, &path.with_extension("damaged")).map_err(StoreError::io(&path))?;
+        atomic_file::rename(&path, &path.with_extension("damaged"))
+            .map_err(StoreError::io(&path))?;
     }
     Ok(())
 }

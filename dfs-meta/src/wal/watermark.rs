@@ -65,7 +65,11 @@ impl WatermarkFile {
             reason: error.to_string(),
         };
         let current = codec::decode(record).map_err(damaged)?;
-        Ok(Self { path, file, current })
+        Ok(Self {
+            path,
+            file,
+            current,
+        })
     }
 
     /// Checks that a log that reaches `found` is not behind the watermark.
@@ -114,7 +118,10 @@ impl WatermarkFile {
     /// Durably lowers the watermark before the log is truncated at `next`.
     pub(super) fn lower(&mut self, next: u64) -> io::Result<()> {
         if next < self.current.next {
-            self.set(DurableWatermark { next, ..self.current })?;
+            self.set(DurableWatermark {
+                next,
+                ..self.current
+            })?;
             self.file.sync_data()?;
         }
         Ok(())
@@ -172,7 +179,11 @@ mod tests {
         mark.lower(5).unwrap();
         mark.check(watermark(5, 3), tmp.path()).unwrap();
         mark.lower(8).unwrap();
-        assert_eq!(mark.current(), watermark(5, 3), "lower() never raises the watermark");
+        assert_eq!(
+            mark.current(),
+            watermark(5, 3),
+            "lower() never raises the watermark"
+        );
 
         let path = tmp.path().join(NAME);
         let good = std::fs::read(&path).unwrap();
@@ -182,7 +193,10 @@ mod tests {
             std::fs::write(&path, &bad).unwrap();
             // Bytes after the record do not matter.
             if at <= usize::from(good[0]) {
-                let error = WatermarkFile::open(tmp.path()).err().expect("refused").to_string();
+                let error = WatermarkFile::open(tmp.path())
+                    .err()
+                    .expect("refused")
+                    .to_string();
                 assert!(
                     error.contains("MARK") && error.contains("remove"),
                     "byte {at}: {error}"

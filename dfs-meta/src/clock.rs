@@ -16,7 +16,7 @@ pub(crate) struct ClusterClock {
     behind: Mutex<Option<(Instant, i64)>>,
     /// Offset that a test has added to the wall clock.
     #[cfg(test)]
-    pub(super) ahead_ns: std::sync::atomic::AtomicI64,
+    pub(crate) ahead_ns: std::sync::atomic::AtomicI64,
 }
 
 impl ClusterClock {

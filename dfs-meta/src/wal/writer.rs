@@ -24,9 +24,8 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{
-    StoreError,
-    journal::Wal,
-    watermark::{WatermarkFile, DurableWatermark},
+    StoreError, Wal,
+    watermark::{DurableWatermark, WatermarkFile},
 };
 use crate::raft::types::{TypeConfig, Vote};
 

@@ -160,7 +160,10 @@ mod tests {
         }
         let count = |bytes: &[u8]| Records::of(bytes, 7).map(Iterator::count);
         assert_eq!(count(&bytes), Some(4));
-        assert!(Records::of(&bytes, 8).is_none(), "header of another segment");
+        assert!(
+            Records::of(&bytes, 8).is_none(),
+            "header of another segment"
+        );
         for at in 0..bytes.len() {
             let whole = ends.iter().filter(|end| **end <= at).count().checked_sub(1);
             for bit in 0..8 {

@@ -100,7 +100,12 @@ impl ChangeFeed {
     }
 
     /// Returns up to `limit` changes after `position` that were not made by `session`.
-    pub(crate) fn since(&self, position: FeedPosition, session: SessionId, limit: usize) -> ChangeBatch {
+    pub(crate) fn since(
+        &self,
+        position: FeedPosition,
+        session: SessionId,
+        limit: usize,
+    ) -> ChangeBatch {
         let ring = self.ring();
         let end = FeedPosition {
             epoch: ring.epoch,
@@ -114,7 +119,8 @@ impl ChangeFeed {
                 is_complete: true,
             };
         }
-        let skip = usize::try_from(position.number - ring.first).expect("offset is within the ring");
+        let skip =
+            usize::try_from(position.number - ring.first).expect("offset is within the ring");
         let mut batch = ChangeBatch {
             position: end,
             is_complete: true,

@@ -24,10 +24,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::{
-    StoreError, codec,
-    journal::{self, Wal},
-    watermark::{WatermarkFile, DurableWatermark},
-    writer::{Done, WriterProgress, WriteRequest, WalWriter},
+    SEGMENT_BYTES, StoreError, Wal, codec,
+    watermark::{DurableWatermark, WatermarkFile},
+    writer::{Done, WalWriter, WriteRequest, WriterProgress},
 };
 use crate::raft::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 
@@ -80,7 +79,7 @@ struct EntrySpan {
 impl LogStore {
     /// Opens the log in `root`. Blocks on the disk.
     pub(crate) fn open(root: &Path) -> Result<Self, StoreError> {
-        Self::open_with(root, journal::SEGMENT_BYTES)
+        Self::open_with(root, SEGMENT_BYTES)
     }
 
     /// Like [`LogStore::open`], but with the given segment size.

@@ -13,10 +13,11 @@ use std::{
     sync::Arc,
 };
 
-use super::{WalContents, RecordLocation, Replay, segment_numbers, read_entry};
+use super::{RecordLocation, Replay, WalContents, read_entry, segment_numbers};
 use crate::{
     raft::types::{Entry, LogId, Vote},
-    store::{StoreError, watermark::WatermarkFile},
+    store::StoreError,
+    wal::watermark::WatermarkFile,
 };
 
 /// Maximum encoded size of the entries read at once, unless a single entry is larger.
@@ -43,7 +44,11 @@ impl SalvagedLog {
     /// The log is intact but was written by another version.
     pub(crate) fn open(root: &Path, next: u64) -> Result<Self, StoreError> {
         let is_there = root.try_exists().map_err(StoreError::io(root))?;
-        let files = if is_there { segment_numbers(root)? } else { Vec::new() };
+        let files = if is_there {
+            segment_numbers(root)?
+        } else {
+            Vec::new()
+        };
         let mut replay = Replay::of(root);
         let mut parts = Vec::new();
         let mut damage = Vec::new();

@@ -6,33 +6,16 @@
 //! node would be unresponsive for seconds, and the others would elect a new leader that has to
 //! apply the same entries.
 
-use std::{
-    cell::Cell,
-    ops::Deref,
-    sync::{
-        Arc,
-        atomic::{AtomicI64, Ordering},
-    },
-    time::Duration,
-};
+use std::{cell::Cell, ops::Deref, sync::{Arc, atomic::{AtomicI64, Ordering}}, time::Duration};
 
 use dfs_common::{ClusterId, SessionId};
-use dfs_daemon::failpoint::{self, Failpoint};
-use openraft::{
-    EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError,
-    storage::RaftStateMachine,
-};
+use dfs_daemon::failpoint::{Failpoint, self};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError, storage::RaftStateMachine};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
-use super::{
-    change_feed::ChangeFeed,
-    types::{BatchOutcomes, Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
-};
-use crate::{
-    fsm::{Invalidation, MetaState},
-    store::{SnapshotHeader, SnapshotDir, SnapshotFile, StoreError},
-};
+use crate::{change_feed::ChangeFeed, fsm::{Invalidation, MetaState}, raft::types::{BatchOutcomes, Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig}};
+use super::{SnapshotDir, SnapshotFile, SnapshotHeader, StoreError};
 
 /// The state with its position in the log.
 #[derive(Default)]
@@ -173,10 +156,7 @@ impl StateMachine {
     }
 
     fn read(&self) -> ReadGuard<'_> {
-        assert!(
-            !READING.replace(true),
-            "the state lock is not reentrant"
-        );
+        assert!(!READING.replace(true), "the state lock is not reentrant");
         ReadGuard(self.applied_state.read())
     }
 
@@ -309,7 +289,11 @@ impl AppliedState {
         ApplyOutput { applied, changed }
     }
 
-    fn apply(&mut self, entry: Entry, changed: &mut Vec<(Option<SessionId>, Invalidation)>) -> BatchOutcomes {
+    fn apply(
+        &mut self,
+        entry: Entry,
+        changed: &mut Vec<(Option<SessionId>, Invalidation)>,
+    ) -> BatchOutcomes {
         self.applied = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => BatchOutcomes::default(),
@@ -562,7 +546,8 @@ mod tests {
     async fn unsupported_feature_version_stops_apply() {
         let tmp = tempfile::tempdir().expect("tmp");
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
-        let mut state_machine = StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
+        let mut state_machine =
+            StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
         let entry = |index, commands| {
             let payload = EntryPayload::Normal(Arc::new(CommandBatch {
                 now_ns: 1,
@@ -590,7 +575,9 @@ mod tests {
             .expect_err("unknown")
             .to_string();
         assert!(
-            error.contains("feature version 3, but this dfs-meta supports only up to 2. Nothing was changed"),
+            error.contains(
+                "feature version 3, but this dfs-meta supports only up to 2. Nothing was changed"
+            ),
             "{error}"
         );
         assert!(state_machine.clone_state() == before);
@@ -599,7 +586,10 @@ mod tests {
             .apply([entry(2, vec![session()])])
             .await
             .expect("known");
-        assert_eq!(state_machine.read_local(|state| state.sessions().count()), 1);
+        assert_eq!(
+            state_machine.read_local(|state| state.sessions().count()),
+            1
+        );
     }
 
     #[tokio::test]
@@ -607,7 +597,8 @@ mod tests {
         const HOUR_NS: i64 = 3600 * 1_000_000_000;
         let tmp = tempfile::tempdir().expect("tmp");
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
-        let mut state_machine = StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
+        let mut state_machine =
+            StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
         let mut apply = async |index, now_ns, commands| {
             let payload = EntryPayload::Normal(Arc::new(CommandBatch {
                 now_ns,
@@ -643,7 +634,8 @@ mod tests {
     async fn apply_on_clone_matches_inline_apply() {
         let tmp = tempfile::tempdir().expect("tmp");
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
-        let mut state_machine = StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
+        let mut state_machine =
+            StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
         let mut alone = MetaState::default();
         for (index, command) in (1..).zip(commands()) {
             let batch = Arc::new(CommandBatch {
@@ -656,8 +648,13 @@ mod tests {
                 log_id,
                 payload: EntryPayload::Normal(batch.clone()),
             };
-            let is_long = state_machine.read_local(|state| state.apply_cost(&batch)) > BLOCKING_CHUNKS_MAX;
-            assert_eq!(is_long, index >= 7, "only the commit and the unlink of the large file are expensive");
+            let is_long =
+                state_machine.read_local(|state| state.apply_cost(&batch)) > BLOCKING_CHUNKS_MAX;
+            assert_eq!(
+                is_long,
+                index >= 7,
+                "only the commit and the unlink of the large file are expensive"
+            );
             let applied = state_machine.apply([entry]).await.expect("applied");
             assert_eq!(applied[0].0, alone.apply(&batch));
             assert!(applied[0].0.iter().all(Result::is_ok), "{applied:?}");

@@ -5,14 +5,13 @@
 //! the request thread and moves to the runtime only if it is pending. Every request has a deadline
 //! and is cancelled when the calling process is killed (see `inflight`).
 
-mod dispatch;
 mod convert;
+mod dispatch;
 mod inflight;
-mod quiesce;
-mod notify;
-mod lease_renewal;
 mod locks;
+mod notify;
 mod operation;
+mod quiesce;
 
 use std::{
     ffi::OsStr,
@@ -25,6 +24,10 @@ use std::{
 
 use dfs_client::{NewNode, RenameFlags, Seek};
 use dfs_common::{FileKind, SetAttr, lock::LockClass};
+use dfs_vfs::{
+    AttrReply, CacheMode, Error, FallocateMode, OpenMode, OpenReply, WriteOffset, XattrSetMode,
+    is_stored_xattr,
+};
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Generation,
     INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, ReplyAttr, ReplyCreate, ReplyData,
@@ -34,20 +37,10 @@ use fuser::{
 
 pub(crate) use dispatch::{FuseAdapter, RequestStats};
 use inflight::RequestContext;
-pub(crate) use inflight::{InflightRequests, TRANSFER_TIME_FACTOR, BlockedRequest};
-pub(crate) use quiesce::QuiesceGate;
+pub(crate) use inflight::{BlockedRequest, InflightRequests, TRANSFER_TIME_FACTOR};
 pub(crate) use notify::{KernelNotifier, notification};
-pub(crate) use lease_renewal::renew_lease as keep_lease;
 use operation::Operation;
-
-use crate::fs::{
-    AttrReply,
-    error::Error,
-    file::{OpenMode, OpenReply, WriteOffset},
-    page_cache::CacheMode,
-    ranges::FallocateMode,
-    xattr::{XattrSetMode, is_stored_xattr},
-};
+pub(crate) use quiesce::QuiesceGate;
 
 /// Maximum size of a write request, bytes. Larger requests gain nothing; the kernel's default of
 /// 128 KiB costs a fifth of the throughput.
@@ -142,8 +135,9 @@ impl Filesystem for FuseAdapter {
                 {
                     Ok(None)
                 }
-                found => found
-                    .map(|found| Some((found, fs.cache().has_name_changed(seq, dir, &entry)))),
+                found => {
+                    found.map(|found| Some((found, fs.cache().has_name_changed(seq, dir, &entry))))
+                }
             }
         };
         let fs = Arc::clone(&self.fs);
@@ -261,8 +255,7 @@ impl Filesystem for FuseAdapter {
         let uid = req.uid();
         let gid = req.gid();
         let work = async move {
-            let kind =
-                kind.ok_or_else(|| Error::rejected(libc::EINVAL, "unknown file type"))?;
+            let kind = kind.ok_or_else(|| Error::rejected(libc::EINVAL, "unknown file type"))?;
             fs.mknod(
                 fs.inode(parent.0),
                 &entry,
@@ -276,7 +269,11 @@ impl Filesystem for FuseAdapter {
             )
             .await
         };
-        self.spawn_entry(RequestContext::new(Operation::Mknod, parent, req), work, reply);
+        self.spawn_entry(
+            RequestContext::new(Operation::Mknod, parent, req),
+            work,
+            reply,
+        );
     }
 
     fn mkdir(
@@ -368,7 +365,11 @@ impl Filesystem for FuseAdapter {
             )
             .await
         };
-        self.spawn_empty(RequestContext::new(Operation::Rename, parent, req), work, reply);
+        self.spawn_empty(
+            RequestContext::new(Operation::Rename, parent, req),
+            work,
+            reply,
+        );
     }
 
     fn link(
@@ -402,7 +403,9 @@ impl Filesystem for FuseAdapter {
         let work = async move { fs.open(fs.inode(ino.0), mode).await };
         let cleanup_fs = Arc::clone(&self.fs);
         let opener = Arc::clone(&self.fs);
-        let cleanup = move |opened: OpenReply| async move { cleanup_fs.release_orphan_handle(opened.handle).await };
+        let cleanup = move |opened: OpenReply| async move {
+            cleanup_fs.release_orphan_handle(opened.handle).await
+        };
         self.spawn_with_cleanup(
             RequestContext::new(Operation::Open, ino, req),
             work,
@@ -449,8 +452,9 @@ impl Filesystem for FuseAdapter {
         // This reply has a single TTL for the name and the attributes. Attributes of a file that is
         // being written must not be cached longer.
         let cleanup_fs = Arc::clone(&self.fs);
-        let cleanup =
-            move |(_, opened): (AttrReply, OpenReply)| async move { cleanup_fs.release_orphan_handle(opened.handle).await };
+        let cleanup = move |(_, opened): (AttrReply, OpenReply)| async move {
+            cleanup_fs.release_orphan_handle(opened.handle).await
+        };
         self.spawn_with_cleanup(
             RequestContext::new(Operation::Create, parent, req),
             work,
@@ -522,8 +526,8 @@ impl Filesystem for FuseAdapter {
             self.fs.record_writer(fh.0, locks::process(req, lock_owner));
         }
         // A write by anyone but root clears the set-user-ID and set-group-ID bits.
-        let drops_bits =
-            write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) && !self.fs.has_no_set_id(fh.0);
+        let drops_bits = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)
+            && !self.fs.has_no_set_id(fh.0);
         // `flags` are the descriptor's current flags, which may differ from those at open.
         // Write-back from a memory mapping always has a valid offset.
         let position = match flags.0 & libc::O_APPEND != 0 {
@@ -914,7 +918,10 @@ impl Filesystem for FuseAdapter {
             if may_execute {
                 Ok(())
             } else {
-                Err(Error::rejected(libc::EACCES, "the file has no execute permission"))
+                Err(Error::rejected(
+                    libc::EACCES,
+                    "the file has no execute permission",
+                ))
             }
         };
         self.spawn(
@@ -940,15 +947,15 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         fs.record_writer(fh.0, locks::process(req, None));
         let work = async move {
-            let what = FallocateMode::from_mode(mode).ok_or_else(|| {
-                Error::rejected(
-                    libc::EOPNOTSUPP,
-                    "unsupported fallocate mode",
-                )
-            })?;
+            let what = FallocateMode::from_mode(mode)
+                .ok_or_else(|| Error::rejected(libc::EOPNOTSUPP, "unsupported fallocate mode"))?;
             fs.allocate(fh.0, offset, length, what).await
         };
-        self.spawn_empty(RequestContext::new(Operation::Fallocate, ino, req), work, reply);
+        self.spawn_empty(
+            RequestContext::new(Operation::Fallocate, ino, req),
+            work,
+            reply,
+        );
     }
 
     fn lseek(

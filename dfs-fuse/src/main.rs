@@ -1,15 +1,13 @@
-//! `mount.dfs`: mounts a dfs cluster.
+//! `mount.dfs`: mounts a dfs cluster through FUSE.
 //!
-//! This program only contains what concerns the kernel: requests, handles, flags, cache policy, errno and mounting.
-//! Everything that talks to the cluster is in `dfs-client`. Modules: `fs` (the file system without FUSE), `fuse` (the
-//! adapter), `mount`, `status`, `metrics`, `daemon`, `config`.
+//! The file system itself is the `dfs-vfs` crate. This program adds the FUSE adapter (`fuse`),
+//! mounting and takeover (`mount`, `daemon`), the status socket and the metrics endpoint.
 //!
-//! Exit codes, as mount(8) defines them: 0 if it was mounted (in the background) or unmounted (in the foreground), 1
-//! for wrong usage, 32 if the mount failed.
+//! Exit codes follow mount(8): 0 once mounted (in the background) or unmounted (in the foreground),
+//! 1 for a usage error, 32 if mounting failed.
 
 mod config;
 mod daemon;
-mod fs;
 mod fuse;
 mod metrics;
 mod mount;
@@ -26,12 +24,15 @@ use std::{
 
 use anyhow::Context as _;
 use clap::error::ErrorKind;
-use dfs_daemon::{config::{LogFormat, ParseError}, failpoint};
+use dfs_daemon::{
+    config::{LogFormat, ParseError},
+    failpoint,
+};
 use tracing_subscriber::EnvFilter;
 
 use config::{Args, UsageError};
-use daemon::{StartupReport, ProcessRole};
-use mount::channel::{SupervisorChannel, ServerEvent};
+use daemon::{ProcessRole, StartupReport};
+use mount::channel::{ServerEvent, SupervisorChannel};
 
 const EXIT_USAGE: u8 = 1;
 const EXIT_FAILED: u8 = 32;
@@ -42,8 +43,9 @@ fn main() -> ExitCode {
         Err(usage_error) => {
             if matches!(ProcessRole::from_env(), ProcessRole::Server(_)) {
                 // If this fails, the supervisor reports the exit code.
-                let _ = supervisor()
-                    .and_then(|channel| channel.send(&ServerEvent::Failed(usage_error.to_string()), &[]));
+                let _ = supervisor().and_then(|channel| {
+                    channel.send(&ServerEvent::Failed(usage_error.to_string()), &[])
+                });
             }
             return print_usage_error(&usage_error);
         }
@@ -108,8 +110,7 @@ fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Resul
                 .err()
                 .map(|error| format!("{error:#}"));
             if !args.foreground {
-                daemon::new_session()
-                    .context("cannot detach from the terminal")?;
+                daemon::new_session().context("cannot detach from the terminal")?;
             }
             return serve_supervised(&args, &mountpoint);
         }
@@ -157,7 +158,11 @@ fn serve_supervised(args: &Args, mountpoint: &Path) -> anyhow::Result<()> {
     outcome
 }
 
-fn serve(args: &Args, mountpoint: &Path, supervisor: Option<&Arc<SupervisorChannel>>) -> anyhow::Result<()> {
+fn serve(
+    args: &Args,
+    mountpoint: &Path,
+    supervisor: Option<&Arc<SupervisorChannel>>,
+) -> anyhow::Result<()> {
     // The binary may have been started through `/proc/self/fd`, so set the name explicitly.
     // SAFETY: the pointer is to a NUL-terminated string; the kernel copies it.
     unsafe { libc::prctl(libc::PR_SET_NAME, c"mount.dfs".as_ptr()) };

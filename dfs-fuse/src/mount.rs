@@ -16,7 +16,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail};
-use channel::{SupervisorChannel, TakeoverState, SupervisorCommand, ServerEvent};
+use channel::{ServerEvent, SupervisorChannel, SupervisorCommand, TakeoverState};
 use dfs_client::{Client, SavedSession, mount_control};
 use dfs_common::{ErrorCode, FileKind, InodeId};
 use dfs_daemon::record_file::RecordFile;
@@ -30,10 +30,9 @@ use tokio::{
 
 use crate::{
     config::Args,
-    fs::takeover,
     fuse::{RequestStats, TRANSFER_TIME_FACTOR},
     metrics,
-    status::{self, StatusSource, StatusSocket},
+    status::{self, StatusSocket, StatusSource},
 };
 
 /// Kernel read-ahead, KiB. The default of 128 costs a sequential reader a third of its throughput.
@@ -51,14 +50,19 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 /// The mount point does not exist, is not a directory, or is a mount whose process has died.
 pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
-    let full = path.canonicalize().map_err(|error| match error.raw_os_error() {
-        Some(libc::ENOENT) => anyhow!("mount point {} does not exist; create it: mkdir -p {0}", path.display()),
-        Some(libc::ENOTCONN) => anyhow!(
-            "{} is a disconnected mount; unmount it first: umount {0} (or fusermount3 -u {0})",
-            path.display()
-        ),
-        _ => anyhow!("cannot access mount point {}: {error}", path.display()),
-    })?;
+    let full = path
+        .canonicalize()
+        .map_err(|error| match error.raw_os_error() {
+            Some(libc::ENOENT) => anyhow!(
+                "mount point {} does not exist; create it: mkdir -p {0}",
+                path.display()
+            ),
+            Some(libc::ENOTCONN) => anyhow!(
+                "{} is a disconnected mount; unmount it first: umount {0} (or fusermount3 -u {0})",
+                path.display()
+            ),
+            _ => anyhow!("cannot access mount point {}: {error}", path.display()),
+        })?;
     if !full.is_dir() {
         bail!("mount point {} is not a directory", path.display());
     }
@@ -135,8 +139,8 @@ pub(crate) async fn run(
             .try_clone()
             .context("cannot duplicate the checkpoint file descriptor")?
             .into();
-        let (opened, records) =
-            RecordFile::open(file).context("cannot read the checkpoint of the previous FUSE server")?;
+        let (opened, records) = RecordFile::open(file)
+            .context("cannot read the checkpoint of the previous FUSE server")?;
         checkpoint = Some(opened);
         found = records;
     } else if supervisor.is_some() {
@@ -154,7 +158,7 @@ pub(crate) async fn run(
     let outcome = async {
         let context = MountContext { args, mountpoint, dfs: &dfs, stats: Arc::clone(&stats), supervisor };
         let mut running = match takeover {
-            Some(takeover) => context.take_over(takeover, checkpoint, takeover::decode_all(found), &locks).await?,
+            Some(takeover) => context.take_over(takeover, checkpoint, found, &locks).await?,
             None => context.attach(checkpoint).await?,
         };
         if let Some(supervisor) = supervisor {
@@ -208,7 +212,8 @@ fn receive_command(supervisor: &SupervisorChannel) -> anyhow::Result<Option<Take
     match command.context("the supervisor has exited")? {
         (SupervisorCommand::Mount, _) => Ok(None),
         (SupervisorCommand::TakeOver(source), descriptors) => Ok(Some(
-            TakeoverState::from_parts(source, descriptors).context("cannot receive the supervisor's command")?,
+            TakeoverState::from_parts(source, descriptors)
+                .context("cannot receive the supervisor's command")?,
         )),
     }
 }
@@ -244,14 +249,17 @@ async fn find_root(dfs: &Client, names: &[String]) -> anyhow::Result<InodeId> {
     let mut ino = InodeId::ROOT;
     for (i, name) in names.iter().enumerate() {
         let path = || format!("/{}", names[..=i].join("/"));
-        let attr = dfs.lookup(ino, name.as_bytes()).await.map_err(|error| match error.code {
-            ErrorCode::NotFound => anyhow!(
-                "{} does not exist in the cluster; create it (dfsctl mkdir {0}), or mount an \
+        let attr = dfs
+            .lookup(ino, name.as_bytes())
+            .await
+            .map_err(|error| match error.code {
+                ErrorCode::NotFound => anyhow!(
+                    "{} does not exist in the cluster; create it (dfsctl mkdir {0}), or mount an \
                  existing directory",
-                path()
-            ),
-            _ => anyhow!(error).context(format!("cannot find {} in the cluster", path())),
-        })?;
+                    path()
+                ),
+                _ => anyhow!(error).context(format!("cannot find {} in the cluster", path())),
+            })?;
         if attr.kind != FileKind::Directory {
             bail!(
                 "{} is not a directory in the cluster ({:?}): only directories can be mounted",
@@ -283,7 +291,9 @@ async fn connect(
     let options = args.client.options(description);
     let within = options.deadline;
     let cluster = options.meta.join(", ");
-    let is_inherited = saved.as_ref().is_some_and(SavedSession::has_previous_session);
+    let is_inherited = saved
+        .as_ref()
+        .is_some_and(SavedSession::has_previous_session);
     let dfs = match saved {
         Some(saved) => Client::resume(options, saved).await,
         None => Client::connect_lazy(options).await,
@@ -316,7 +326,12 @@ async fn open_session(dfs: Client) {
 
 /// Opens the status socket and, if configured, the metrics endpoint. The mount works without them,
 /// so failures are only logged.
-fn open_socket(args: &Args, device: u64, connection: &OwnedFd, source: StatusSource) -> Option<StatusSocket> {
+fn open_socket(
+    args: &Args,
+    device: u64,
+    connection: &OwnedFd,
+    source: StatusSource,
+) -> Option<StatusSocket> {
     if let Some(address) = args.metrics_listen {
         tokio::spawn(metrics::serve(address, source.clone()));
     }
@@ -331,7 +346,9 @@ fn open_socket(args: &Args, device: u64, connection: &OwnedFd, source: StatusSou
         source,
     )
     .inspect_err(|error| {
-        tracing::warn!("cannot open the status socket, so `dfsctl mount` cannot query this mount: {error:#}")
+        tracing::warn!(
+            "cannot open the status socket, so `dfsctl mount` cannot query this mount: {error:#}"
+        )
     })
     .ok()
     .flatten()
@@ -342,7 +359,9 @@ fn open_socket(args: &Args, device: u64, connection: &OwnedFd, source: StatusSou
 fn device_of(mountpoint: &Path) -> anyhow::Result<u64> {
     // Old kernels skip lines of the mount table during concurrent unmounts.
     for _ in 0..10 {
-        if let Some(minor) = mount_control::device_at(mountpoint).context("cannot read the mount table")? {
+        if let Some(minor) =
+            mount_control::device_at(mountpoint).context("cannot read the mount table")?
+        {
             return Ok(libc::makedev(0, minor));
         }
     }

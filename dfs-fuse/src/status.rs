@@ -28,16 +28,17 @@ use anyhow::{Context as _, bail};
 use dfs_client::{
     Client,
     mount_control::{
-        self, ABORT_REQUEST, STATUS_REQUEST, UPGRADE_REQUEST, AbortResponse, CacheMode, InflightOperation, MountStatus, UpgradeResponse,
+        self, ABORT_REQUEST, AbortResponse, CacheMode, InflightOperation, MountStatus,
+        STATUS_REQUEST, UPGRADE_REQUEST, UpgradeResponse,
     },
 };
 use dfs_common::InodeId;
+use dfs_vfs::{CheckpointEntry, FileSystem, LeaseState};
 use tokio::runtime::Handle;
 
 use crate::{
-    fs::{FileSystem, cache_lease::LeaseState, takeover::CheckpointEntry},
-    fuse::{RequestStats, InflightRequests, QuiesceGate},
-    mount::channel::{SupervisorChannel, ServerEvent},
+    fuse::{InflightRequests, QuiesceGate, RequestStats},
+    mount::channel::{ServerEvent, SupervisorChannel},
 };
 
 /// The cluster is reported as unreachable after this timeout: longer than any healthy response, but
@@ -143,7 +144,9 @@ pub(crate) fn serve(
         .name("status".into())
         .spawn(move || {
             for caller in listener.incoming() {
-                if let Err(error) = caller.and_then(|caller| handle_connection(caller, &runtime, &source)) {
+                if let Err(error) =
+                    caller.and_then(|caller| handle_connection(caller, &runtime, &source))
+                {
                     tracing::debug!(%error, "cannot serve a status request");
                 }
             }
@@ -152,7 +155,11 @@ pub(crate) fn serve(
     Ok(Some(socket))
 }
 
-fn handle_connection(mut caller: UnixStream, runtime: &Handle, source: &StatusSource) -> io::Result<()> {
+fn handle_connection(
+    mut caller: UnixStream,
+    runtime: &Handle,
+    source: &StatusSource,
+) -> io::Result<()> {
     caller.set_read_timeout(Some(CONNECTION_TIMEOUT))?;
     caller.set_write_timeout(Some(CONNECTION_TIMEOUT))?;
     let mut request = String::new();
@@ -356,8 +363,11 @@ mod tests {
         let next = open(true).expect("it is mounted");
         drop(old);
         assert!(open(false).is_none(), "the mount no longer exists");
-        let connected = UnixStream::connect(mount_control::socket(dir.path(), 7)).expect("the socket exists");
-        next.1.accept().expect("the socket belongs to the new mount");
+        let connected =
+            UnixStream::connect(mount_control::socket(dir.path(), 7)).expect("the socket exists");
+        next.1
+            .accept()
+            .expect("the socket belongs to the new mount");
         drop(connected);
         drop(next);
         assert_eq!(fs::read_dir(dir.path()).expect("list").count(), 0);

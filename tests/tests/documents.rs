@@ -347,6 +347,7 @@ fn every_crash_point_is_passed_by_the_code_and_by_a_test() -> Result<()> {
     let code = read(&[
         "dfs-client/src",
         "dfs-fuse/src",
+        "dfs-vfs/src",
         "dfs-meta/src",
         "dfs-storage/src",
         "dfsctl/src",

@@ -4,9 +4,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dfs_client::StatFs;
 use dfs_common::{Attr, FileKind, SetTime};
+use dfs_vfs::{CacheMode, ListingCacheMode, OpenReply};
 use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, TimeOrNow};
-
-use crate::fs::{dir::ListingCacheMode, file::OpenReply, page_cache::CacheMode};
 
 /// Preferred I/O size reported by stat(2), bytes. `cp` uses this size anyway, and it makes stdio
 /// buffers large enough that line-by-line writers do not send a request per 4 KiB.

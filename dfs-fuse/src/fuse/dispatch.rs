@@ -15,6 +15,7 @@ use std::{
 use bytes::Bytes;
 use dfs_client::{Client, mount_control::LastError};
 use dfs_daemon::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
+use dfs_vfs::{AttrReply, Error, FileSystem, WriteOffset, cancellation};
 use fuser::{
     Errno, Generation, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, ReplyXattr,
 };
@@ -26,11 +27,10 @@ use tokio::{
 
 use super::{
     convert,
-    inflight::{RequestContext, InflightRequests, cancel_on_signal},
-    quiesce::{QuiesceGate, QuiesceGuard},
+    inflight::{InflightRequests, RequestContext, cancel_on_signal},
     operation::Operation,
+    quiesce::{QuiesceGate, QuiesceGuard},
 };
-use crate::fs::{AttrReply, FileSystem, cancellation, error::Error, file::WriteOffset};
 
 /// The adapter between FUSE and the file system. Clones share their state.
 #[derive(Clone)]
@@ -195,7 +195,9 @@ pub(super) fn reply_entry(fs: &FileSystem<Client>, found: &AttrReply, reply: Rep
     );
 }
 
-pub(super) fn reply_attr(reply: ReplyAttr) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
+pub(super) fn reply_attr(
+    reply: ReplyAttr,
+) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
     move |outcome| match outcome {
         Ok(found) => reply.attr(&found.ttl, &convert::attr(&found.attr)),
         Err(errno) => reply.error(super::stale_if_missing(errno)),
@@ -298,7 +300,12 @@ impl FuseAdapter {
 
     /// Call before a write through `handle`. If the write is going to fail because its outcome is
     /// unknown, records the error on the handle, so that the next fsync or close reports it too.
-    pub(super) fn fail_unsafe_replay(&self, request: RequestContext, handle: u64, position: WriteOffset) {
+    pub(super) fn fail_unsafe_replay(
+        &self,
+        request: RequestContext,
+        handle: u64,
+        position: WriteOffset,
+    ) {
         if self.is_unsafe_replay(request) {
             self.fs.fail_handle(handle, position, &outcome_unknown());
         }
@@ -352,9 +359,7 @@ impl FuseAdapter {
             work.poll(&mut Context::from_waker(Waker::noop()))
         }));
         let outcome = match polled {
-            Ok(Poll::Ready(outcome)) => {
-                outcome?.map_err(|error| self.stats.errno(request, &error))
-            }
+            Ok(Poll::Ready(outcome)) => outcome?.map_err(|error| self.stats.errno(request, &error)),
             Ok(Poll::Pending) => return None,
             Err(_) => {
                 tracing::error!(
@@ -518,23 +523,27 @@ impl FuseAdapter {
 #[cfg(test)]
 mod tests {
     use dfs_common::InodeId;
+    use dfs_vfs::{CheckpointLog, MountOptions};
     use fuser::INodeNo;
 
     use super::*;
-    use crate::fs::{self, takeover::CheckpointLog};
 
     #[tokio::test]
     async fn quiesce_waits_for_fast_path_write_reply() {
         // Nothing is sent to the cluster.
         let options = dfs_client::Options::new(vec!["127.0.0.1:1".to_owned()]);
         let dfs = Client::connect_lazy(options).await.expect("valid options");
-        let options = fs::MountOptions {
+        let options = MountOptions {
             root: InodeId::ROOT,
             write_once: false,
             attr_timeout: Duration::ZERO,
             keeps_killed: false,
         };
-        let fs = Arc::new(FileSystem::new(dfs.clone(), options, CheckpointLog::default()));
+        let fs = Arc::new(FileSystem::new(
+            dfs.clone(),
+            options,
+            CheckpointLog::default(),
+        ));
         let adapter = FuseAdapter::new(fs, dfs, Handle::current(), Arc::default());
         let request = RequestContext {
             operation: Operation::Append,
@@ -553,7 +562,9 @@ mod tests {
         drop(active);
         assert!(adapter.gate().close(Duration::from_secs(60)).await);
         assert!(
-            adapter.try_fast_path(request, async { Some(Ok(())) }).is_none(),
+            adapter
+                .try_fast_path(request, async { Some(Ok(())) })
+                .is_none(),
             "the write is left to the next server"
         );
     }

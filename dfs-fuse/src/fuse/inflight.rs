@@ -15,15 +15,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_vfs::{
+    Error,
+    procfs::{self, PendingSignal},
+};
 use fuser::{INodeNo, Request};
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, task::spawn_blocking, time::sleep};
 
 use super::operation::Operation;
-use crate::fs::{
-    procfs::{self, PendingSignal},
-    error::Error,
-};
 
 /// Interval between checks for pending signals; short enough that Ctrl-C feels immediate.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -174,21 +174,27 @@ impl InflightRequests {
     /// The blocked requests, oldest first.
     pub(crate) fn blocked(&self) -> Vec<BlockedRequest> {
         let table = self.table.lock();
-        let list = table.values().map(|InflightRequest { request, started: begun, .. }| BlockedRequest {
-            operation: request.operation.name(),
-            ino: request.ino.0,
-            pid: request.pid,
-            age: begun.elapsed(),
-            waits_for_lock: request.operation == Operation::SetlkWait,
-        });
+        let list = table.values().map(
+            |InflightRequest {
+                 request,
+                 started: begun,
+                 ..
+             }| BlockedRequest {
+                operation: request.operation.name(),
+                ino: request.ino.0,
+                pid: request.pid,
+                age: begun.elapsed(),
+                waits_for_lock: request.operation == Operation::SetlkWait,
+            },
+        );
         list.collect()
     }
 
     fn long_blocked(&self) -> Vec<(u64, RequestContext)> {
         let table = self.table.lock();
-        let old = table
-            .iter()
-            .filter(|(_, entry)| entry.request.pid != 0 && entry.started.elapsed() >= POLL_INTERVAL);
+        let old = table.iter().filter(|(_, entry)| {
+            entry.request.pid != 0 && entry.started.elapsed() >= POLL_INTERVAL
+        });
         old.map(|(number, entry)| (*number, entry.request))
             .collect()
     }
@@ -206,15 +212,16 @@ pub(crate) async fn cancel_on_signal(inflight: Weak<InflightRequests>) {
             continue;
         }
         let scan = spawn_blocking(move || {
-            let to_cancel = long_blocked.into_iter().filter_map(|(number, request)| {
-                match procfs::pending_signal(request.pid) {
-                    PendingSignal::Kill => Some((number, CancelReason::Killed)),
-                    PendingSignal::Signal if request.operation == Operation::SetlkWait => {
-                        Some((number, CancelReason::Interrupted))
-                    }
-                    PendingSignal::Signal | PendingSignal::Nothing => None,
-                }
-            });
+            let to_cancel =
+                long_blocked.into_iter().filter_map(
+                    |(number, request)| match procfs::pending_signal(request.pid) {
+                        PendingSignal::Kill => Some((number, CancelReason::Killed)),
+                        PendingSignal::Signal if request.operation == Operation::SetlkWait => {
+                            Some((number, CancelReason::Interrupted))
+                        }
+                        PendingSignal::Signal | PendingSignal::Nothing => None,
+                    },
+                );
             to_cancel.collect::<Vec<_>>()
         });
         let Ok(to_cancel) = scan.await else { return };

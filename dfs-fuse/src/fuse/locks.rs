@@ -10,15 +10,13 @@ use std::{
 
 use dfs_client::LockRequest;
 use dfs_common::lock::{LockClass, LockMode};
+use dfs_vfs::{
+    CallerId, Error, cancellation,
+    procfs::{self, Syscall},
+};
 use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, Request};
 
 use super::{dispatch::FuseAdapter, inflight::RequestContext, operation::Operation};
-use crate::fs::{
-    procfs::{self, Syscall},
-    cancellation,
-    dirty_owners::CallerId,
-    error::Error,
-};
 
 /// Interval between checks whether the caller is blocked in its system call. That takes
 /// microseconds unless the machine is overloaded.
@@ -117,7 +115,11 @@ impl FuseAdapter {
                 }
                 committed
             };
-            return self.spawn_empty(RequestContext::new(Operation::Unlock, ino, req), work, reply);
+            return self.spawn_empty(
+                RequestContext::new(Operation::Unlock, ino, req),
+                work,
+                reply,
+            );
         }
         let asked = RequestContext::new(
             if sleep {
@@ -172,14 +174,18 @@ mod tests {
         let (sender, receiver) = std::sync::mpsc::channel();
         let busy = Arc::clone(&is_busy);
         let caller = thread::spawn(move || {
-            sender.send(fs::read_link("/proc/thread-self"))
+            sender
+                .send(fs::read_link("/proc/thread-self"))
                 .expect("awaited");
             while busy.load(Ordering::Relaxed) {
                 hint::spin_loop();
             }
             file.lock()
         });
-        let link = receiver.recv().expect("the thread runs").expect("thread id");
+        let link = receiver
+            .recv()
+            .expect("the thread runs")
+            .expect("thread id");
         let pid = link
             .file_name()
             .and_then(|name| name.to_str()?.parse().ok())
@@ -199,7 +205,10 @@ mod tests {
             .await
             .expect_err("the request was cancelled");
         is_busy.store(false, Ordering::Relaxed);
-        assert_eq!(class_of(pid, range).await.expect("the caller blocks"), LockClass::Flock);
+        assert_eq!(
+            class_of(pid, range).await.expect("the caller blocks"),
+            LockClass::Flock
+        );
         held.as_file().unlock().expect("unlock");
         caller.join().expect("no panic").expect("locked");
     }

@@ -14,10 +14,9 @@ use std::{
 
 use dfs_common::InodeId;
 use dfs_daemon::mount_table::{self, Mount};
+use dfs_vfs::KernelCache;
 use fuser::{INodeNo, Notifier};
 use parking_lot::Mutex;
-
-use crate::fs::cache_lease;
 
 /// `FUSE_NOTIFY_INC_EPOCH` of include/uapi/linux/fuse.h: invalidates all dentries. Since Linux
 /// 6.16; not supported by fuser 0.18.
@@ -198,7 +197,7 @@ fn log_failure(what: &str, ino: InodeId, outcome: io::Result<()>) {
     }
 }
 
-impl cache_lease::KernelCache for KernelNotifier {
+impl KernelCache for KernelNotifier {
     fn invalidate_attr(&self, ino: InodeId) {
         log_failure(
             "attributes",
@@ -260,9 +259,7 @@ impl cache_lease::KernelCache for KernelNotifier {
         }
         let written = (&self.device).write(&notification(NOTIFY_INC_EPOCH, &[]));
         written
-            .inspect_err(
-                |error| tracing::debug!(%error, "cannot invalidate all dentries"),
-            )
+            .inspect_err(|error| tracing::debug!(%error, "cannot invalidate all dentries"))
             .is_ok()
     }
 }

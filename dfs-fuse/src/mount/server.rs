@@ -10,22 +10,21 @@ use std::{
 use anyhow::{Context as _, ensure};
 use dfs_client::Client;
 use dfs_common::InodeId;
-use dfs_daemon::record_file::{RecordGuard, RecordFile};
+use dfs_daemon::record_file::{InheritedRecords, RecordFile};
+use dfs_vfs::{
+    CheckpointLog, FileSystem, LockOwnerKey, MountOptions, abandoned_name_locks, renew_lease,
+    run_background_commits,
+};
 use tokio::{sync::oneshot, task::spawn_blocking};
 
 use super::{
-    channel::{SupervisorChannel, FORMAT, MountInfo as Mounted, TakeoverState, ServerEvent},
+    channel::{FORMAT, MountInfo, ServerEvent, SupervisorChannel, TakeoverState},
     detach, device, device_of, find_root, open_socket, request, sessions, set_read_ahead,
 };
 use crate::{
     config::{Args, KilledPolicy},
-    fs::{
-        self, FileSystem,
-        takeover::{CheckpointLog, CheckpointRecord},
-        locks::{LockOwnerKey, abandoned_name_locks},
-    },
-    fuse::{FuseAdapter, RequestStats, QuiesceGate, KernelNotifier, keep_lease},
-    status::{StatusSource, StatusSocket},
+    fuse::{FuseAdapter, KernelNotifier, QuiesceGate, RequestStats},
+    status::{StatusSocket, StatusSource},
 };
 
 /// Number of threads that read requests. With two, a reader and a writer do not wait for each
@@ -69,7 +68,10 @@ impl MountContext<'_> {
     ///
     /// # Errors
     /// The directory does not exist in the cluster, the cluster is unreachable, or mounting fails.
-    pub(super) async fn attach(&self, checkpoint: Option<Arc<RecordFile>>) -> anyhow::Result<RunningMount> {
+    pub(super) async fn attach(
+        &self,
+        checkpoint: Option<Arc<RecordFile>>,
+    ) -> anyhow::Result<RunningMount> {
         let root = find_root(self.dfs, &self.args.subtree).await?;
         let fs = self.file_system(root, checkpoint.clone());
         fs.prime_statfs_cache().await;
@@ -79,8 +81,7 @@ impl MountContext<'_> {
         let request = request(self.args, self.mountpoint);
         let (connected, init) = spawn_blocking(move || -> anyhow::Result<_> {
             let first = device::attach(&request)?;
-            let init =
-                sessions::read_init(&first).context("cannot read FUSE_INIT")?;
+            let init = sessions::read_init(&first).context("cannot read FUSE_INIT")?;
             let mut devices = vec![first];
             while devices.len() < REQUEST_THREADS {
                 devices.push(
@@ -108,7 +109,7 @@ impl MountContext<'_> {
         set_read_ahead(device);
         if let (Some(supervisor), Some(checkpoint)) = (self.supervisor, checkpoint) {
             if sessions::can_resend(&init) {
-                let mounted = Mounted {
+                let mounted = MountInfo {
                     format: FORMAT,
                     init,
                     init_reply,
@@ -127,9 +128,7 @@ impl MountContext<'_> {
                     .send(&ServerEvent::Mounted(mounted), &descriptors)
                     .context("the supervisor has exited")?;
             } else {
-                tracing::info!(
-                    "mount takeover is disabled: it requires Linux 6.9"
-                );
+                tracing::info!("mount takeover is disabled: it requires Linux 6.9");
                 status.supervisor = None;
             }
         }
@@ -150,7 +149,7 @@ impl MountContext<'_> {
         &self,
         takeover: TakeoverState,
         checkpoint: Option<Arc<RecordFile>>,
-        records: Vec<(CheckpointRecord, RecordGuard)>,
+        records: InheritedRecords,
         locks: &[LockOwnerKey],
     ) -> anyhow::Result<RunningMount> {
         let TakeoverState {
@@ -174,7 +173,8 @@ impl MountContext<'_> {
         let connected = connect(&adapter, devices, &mounted.init)?;
         sessions::check_init_reply(&mounted.init_reply, &connected.init_reply)?;
         // Must precede the first read, or the kernel would send that request twice.
-        sessions::resend(&connected.devices[0]).context("cannot make the kernel resend pending requests")?;
+        sessions::resend(&connected.devices[0])
+            .context("cannot make the kernel resend pending requests")?;
         // Nothing can fail from here on, so this server now owns the checkpoint.
         if let Some(checkpoint) = &checkpoint {
             checkpoint.take_over();
@@ -213,14 +213,22 @@ impl MountContext<'_> {
         })
     }
 
-    fn file_system(&self, root: InodeId, checkpoint: Option<Arc<RecordFile>>) -> Arc<FileSystem<Client>> {
-        let options = fs::MountOptions {
+    fn file_system(
+        &self,
+        root: InodeId,
+        checkpoint: Option<Arc<RecordFile>>,
+    ) -> Arc<FileSystem<Client>> {
+        let options = MountOptions {
             root,
             write_once: self.args.write_once,
             attr_timeout: self.args.attr_timeout.0,
             keeps_killed: self.args.killed == KilledPolicy::Keep,
         };
-        Arc::new(FileSystem::new(self.dfs.clone(), options, CheckpointLog::new(checkpoint)))
+        Arc::new(FileSystem::new(
+            self.dfs.clone(),
+            options,
+            CheckpointLog::new(checkpoint),
+        ))
     }
 
     fn adapter(&self, fs: &Arc<FileSystem<Client>>) -> FuseAdapter {
@@ -235,7 +243,12 @@ impl MountContext<'_> {
         adapter
     }
 
-    fn status_source(&self, fs: &Arc<FileSystem<Client>>, adapter: &FuseAdapter, predecessors: u64) -> StatusSource {
+    fn status_source(
+        &self,
+        fs: &Arc<FileSystem<Client>>,
+        adapter: &FuseAdapter,
+        predecessors: u64,
+    ) -> StatusSource {
         StatusSource {
             dfs: self.dfs.clone(),
             fs: Arc::clone(fs),
@@ -275,16 +288,23 @@ impl MountContext<'_> {
             .spawn(move || sender.send(run_all(sessions)))
             .context("cannot start the request threads")?;
         if fs.cache().can_lease() {
-            tokio::spawn(keep_lease(Arc::downgrade(fs), self.dfs.clone()));
+            tokio::spawn(renew_lease(Arc::downgrade(fs), self.dfs.clone()));
         }
         if !self.args.commit_interval.0.is_zero() {
-            tokio::spawn(fs::run_background_commits(Arc::downgrade(fs), self.args.commit_interval.0));
+            tokio::spawn(run_background_commits(
+                Arc::downgrade(fs),
+                self.args.commit_interval.0,
+            ));
         }
         Ok(ended)
     }
 }
 
-fn connect(adapter: &FuseAdapter, devices: Vec<OwnedFd>, init: &[u8]) -> anyhow::Result<FuseSessions> {
+fn connect(
+    adapter: &FuseAdapter,
+    devices: Vec<OwnedFd>,
+    init: &[u8],
+) -> anyhow::Result<FuseSessions> {
     let mut sessions = Vec::new();
     let mut init_reply = Vec::new();
     for device in &devices {

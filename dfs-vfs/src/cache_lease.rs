@@ -1,0 +1,851 @@
+//! The cache lease, which decides how long the kernel may cache names and attributes.
+//!
+//! While the leader's change feed is up to date, the kernel caches names and attributes for a
+//! minute and the mount invalidates whatever changes. Each response of the feed renews the lease
+//! for a short time (`attr_timeout`). If the lease expires, all caches are invalidated, and until
+//! it is reacquired the TTL is only `attr_timeout`.
+//!
+//! ```text
+//!            response: complete as of t         t + attr_timeout passes, or the feed is reset
+//!   SHORT ───────────────────────────► LEASED ───────────────────────────────────────────────► SHORT
+//!                                       │  ▲    invalidate all dentries and open inodes
+//!                                       └──┘ response: invalidate changed names and inodes, renew
+//! ```
+//!
+//! A reply to the kernel can be older than an invalidation already sent: directory pages are
+//! prefetched, and a change can arrive while an RPC is in flight. Every reply therefore carries the
+//! change sequence number at the time of its request ([`ChangeSeq`]), and gets a zero TTL if its
+//! inode has changed since. One race remains: the kernel creates an inode only after it receives
+//! the reply, and ignores invalidations of unknown inodes. So each invalidation is repeated shortly
+//! afterwards.
+//!
+//! After every change in a directory the kernel requests the directory's attributes again. The
+//! response to the change already contains them, so they are cached here with the same TTL.
+//! Responses can be reordered, but the one with the highest generation includes all changes.
+
+use std::{
+    collections::VecDeque,
+    num::NonZeroUsize,
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
+
+use dfs_common::{Attr, InodeId};
+use lru::LruCache;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use super::AttrReply;
+
+/// TTL under a lease. It bounds staleness when the server process is stopped and cannot send
+/// invalidations.
+const LEASED_TTL: Duration = Duration::from_secs(60);
+/// Minimum lease duration. Even a healthy leader could not renew a shorter lease in time.
+const LEASE_MIN: Duration = Duration::from_millis(400);
+/// Delay before an invalidation is repeated: the time the kernel may take to create an inode from a
+/// reply.
+const REINVALIDATE_DELAY: Duration = Duration::from_millis(500);
+/// How long an operation waits for the invalidation of pages that may be under read.
+const INVALIDATE_TIMEOUT: Duration = Duration::from_millis(200);
+/// Number of inodes whose last change is tracked. After an eviction, older replies are treated as
+/// stale.
+const RECENT_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
+/// How long an operation may still take effect after its caller got an error; longer than any
+/// deadline, including the servers'.
+const UNKNOWN_OUTCOME_WINDOW: Duration = Duration::from_secs(300);
+
+/// Invalidation interface of the kernel's caches.
+pub trait KernelCache: Send + Sync {
+    /// Invalidates the attributes of an inode. Takes no lock that an operation on the inode could
+    /// hold.
+    fn invalidate_attr(&self, ino: InodeId);
+    /// Invalidates cached data from `offset` on. Waits for reads and write-back of that range.
+    fn invalidate_data(&self, ino: InodeId, offset: u64);
+    /// Extends the cached size of a file to `size` bytes; `last` is its last byte.
+    fn extend_size(&self, ino: InodeId, size: u64, last: u8);
+    /// Invalidates the cached listing of a directory, also for open handles.
+    fn invalidate_listing(&self, dir: InodeId);
+    /// Whether there are submounts or bind mounts of this mount's directories. Their dentries must
+    /// only expire, never be dropped.
+    fn has_submounts(&self) -> bool;
+    /// Invalidates a dentry. May wait for operations in the directory, but not for the caller.
+    fn invalidate_entry(&self, parent: InodeId, name: &[u8]);
+    /// Invalidates all dentries and their attributes. Returns whether the kernel supports this.
+    fn invalidate_all_entries(&self) -> bool;
+}
+
+/// A change sequence number: the count of changes known at some point in time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ChangeSeq(u64);
+
+/// Open inodes, which the kernel can use without a lookup.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct OpenInodeSet {
+    pub(crate) files: Vec<InodeId>,
+    pub(crate) dirs: Vec<InodeId>,
+}
+
+/// State of the lease.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LeaseState {
+    /// Caching is off, or too short for a lease.
+    Off,
+    /// The lease is held: the change feed is up to date.
+    Leased,
+    /// The lease expired this long ago; `None` if it was never held.
+    Lost(Option<Duration>),
+}
+
+/// The last change of an inode. A change of a directory's entries counts as a change of the
+/// directory.
+struct LastChange {
+    seq: u64,
+    /// Sequence number of the last change whose response lacked the directory's attributes.
+    seq_without_attrs: u64,
+    /// Directory attributes that include all known changes, and when they arrived.
+    dir: Option<Box<(Attr, Instant)>>,
+}
+
+struct ChangeTracker {
+    /// The current change sequence number.
+    seq: u64,
+    recent: LruCache<InodeId, LastChange>,
+    /// The highest sequence number evicted from `recent`. Any inode may have changed up to this
+    /// number.
+    evicted_seq: u64,
+    /// Sequence number of the last local operation that may have moved or removed some directory.
+    dir_moved: u64,
+    leased_until: Option<Instant>,
+    lost_since: Option<Instant>,
+    watch_own_until: Option<Instant>,
+    has_submounts: bool,
+    /// Inodes whose invalidation is to be repeated.
+    repeat_attrs: VecDeque<(Instant, Vec<InodeId>)>,
+    /// Dentries whose invalidation is to be repeated, and targets of local renames.
+    repeat_entries: VecDeque<(Instant, Vec<Dentry>)>,
+    /// Sequence number of the last remote change of each name, and the highest number evicted.
+    names: LruCache<Dentry, u64>,
+    names_evicted_seq: u64,
+}
+
+/// A directory and a name in it.
+type Dentry = (InodeId, Vec<u8>);
+
+/// The cache lease and the record of recent changes.
+pub struct CacheLease {
+    /// The TTL without a lease, and the duration of a lease.
+    attr_timeout: Duration,
+    kernel: OnceLock<Arc<dyn KernelCache>>,
+    state: Mutex<ChangeTracker>,
+    /// All remote changes before this instant have been invalidated; `None` without a lease.
+    as_of: watch::Sender<Option<Instant>>,
+    /// Requests an immediate poll of the change feed.
+    poll_now: Notify,
+}
+
+impl CacheLease {
+    pub(crate) fn new(attr_timeout: Duration) -> Self {
+        let state = ChangeTracker {
+            seq: 0,
+            recent: LruCache::new(RECENT_MAX),
+            evicted_seq: 0,
+            dir_moved: 0,
+            leased_until: None,
+            lost_since: None,
+            watch_own_until: None,
+            has_submounts: false,
+            repeat_attrs: VecDeque::new(),
+            repeat_entries: VecDeque::new(),
+            names: LruCache::new(RECENT_MAX),
+            names_evicted_seq: 0,
+        };
+        let as_of = watch::Sender::new(None);
+        let poll_now = Notify::new();
+        Self {
+            attr_timeout,
+            kernel: OnceLock::new(),
+            state: Mutex::new(state),
+            as_of,
+            poll_now,
+        }
+    }
+
+    /// Connects the kernel's caches. Only the first call has an effect.
+    pub fn connect(&self, kernel: Box<dyn KernelCache>) {
+        let _ = self.kernel.set(Arc::from(kernel));
+    }
+
+    /// Maximum time for which remote changes may go unnoticed.
+    pub fn attr_timeout(&self) -> Duration {
+        self.attr_timeout
+    }
+
+    /// The current change sequence number. Take it before sending an RPC.
+    pub fn change_seq(&self) -> ChangeSeq {
+        ChangeSeq(self.state.lock().seq)
+    }
+
+    /// TTL of a dentry that was just looked up. No sequence number is needed: the kernel holds the
+    /// directory lock during the lookup, and an invalidation waits for that lock.
+    pub fn entry_ttl(&self) -> Duration {
+        self.ttl_in(&self.state.lock())
+    }
+
+    /// TTL of a negative dentry. `None` without a lease, because applications poll for names to
+    /// appear.
+    pub fn negative_ttl(&self) -> Option<Duration> {
+        let state = self.state.lock();
+        is_leased(&state).then(|| self.ttl_in(&state))
+    }
+
+    /// TTL of a reply that was requested at `seq` and depends on `inodes`.
+    pub(crate) fn ttl(&self, seq: ChangeSeq, inodes: &[InodeId]) -> Duration {
+        let state = self.state.lock();
+        if state.has_changed(seq, inodes) {
+            Duration::ZERO
+        } else {
+            self.ttl_in(&state)
+        }
+    }
+
+    /// Whether any of `inodes`, or any of their entries, may have changed since `seq`.
+    pub(crate) fn has_changed(&self, seq: ChangeSeq, inodes: &[InodeId]) -> bool {
+        self.state.lock().has_changed(seq, inodes)
+    }
+
+    /// Whether another mount may have changed a name since `seq`.
+    pub fn has_name_changed(&self, seq: ChangeSeq, dir: InodeId, name: &[u8]) -> bool {
+        let state = self.state.lock();
+        state.names_evicted_seq > seq.0
+            || state
+                .names
+                .peek(&(dir, name.to_vec()))
+                .is_some_and(|number| *number > seq.0)
+    }
+
+    /// Whether other mounts depend on directories of this one.
+    pub fn has_submounts(&self) -> bool {
+        self.kernel
+            .get()
+            .is_some_and(|kernel| kernel.has_submounts())
+    }
+
+    fn ttl_in(&self, state: &ChangeTracker) -> Duration {
+        if is_leased(state) && !state.has_submounts {
+            self.attr_timeout.max(LEASED_TTL)
+        } else {
+            self.attr_timeout
+        }
+    }
+
+    /// Records a local change. The kernel already knows it, but replies in flight may be older.
+    pub(crate) fn record_local_change(&self, ino: InodeId) {
+        self.state.lock().changed(ino);
+    }
+
+    /// Records a local change in directory `ino`, with the attributes `attr` from its response.
+    /// `requested_at` is the sequence number before the RPC; without it, `attr` is used only if it
+    /// supersedes cached attributes.
+    pub(crate) fn record_local_dir_change(
+        &self,
+        ino: InodeId,
+        requested_at: Option<ChangeSeq>,
+        attr: Option<Attr>,
+    ) {
+        let mut state = self.state.lock();
+        match attr.filter(|attr| attr.ino == ino) {
+            Some(attr) => state.dir_changed(requested_at, attr),
+            None => state.changed(ino),
+        }
+    }
+
+    /// Records a local rmdir, or a rename that may have moved a directory.
+    pub(crate) fn record_local_dir_move(&self) {
+        let mut state = self.state.lock();
+        state.seq += 1;
+        state.dir_moved = state.seq;
+    }
+
+    /// Cached attributes of a directory after local changes, unless something else has changed it
+    /// since.
+    pub(crate) fn cached_dir_attr(&self, ino: InodeId) -> Option<AttrReply> {
+        let state = self.state.lock();
+        let last = state.recent.peek(&ino)?;
+        let (attr, arrived) = last.dir.as_deref().filter(|_| last.seq > state.dir_moved)?;
+        let ttl = self
+            .ttl_in(&state)
+            .checked_sub(arrived.elapsed())
+            .filter(|left| !left.is_zero())?;
+        Some(AttrReply {
+            attr: attr.clone(),
+            ttl,
+        })
+    }
+
+    /// Schedules the invalidation of a local rename's target. If another mount replaced the source
+    /// just before, the kernel has moved the stale inode to this name.
+    pub(crate) fn record_local_rename(&self, dir: InodeId, name: &[u8]) {
+        let mut state = self.state.lock();
+        // Without a lease names are cached only briefly.
+        if state.leased_until.is_some() {
+            state
+                .repeat_entries
+                .push_back((Instant::now(), vec![(dir, name.to_vec())]));
+        }
+    }
+
+    /// Records a local attribute change that the kernel does not know, and invalidates the
+    /// attributes.
+    pub fn record_and_invalidate_attr(&self, ino: InodeId) {
+        self.record_local_change(ino);
+        self.invalidate_attrs(&[ino]);
+    }
+
+    /// Records attribute changes from the change feed, and invalidates the attributes.
+    pub(crate) fn attrs_changed(&self, inodes: &[InodeId]) {
+        let mut state = self.state.lock();
+        inodes.iter().for_each(|ino| state.changed(*ino));
+        if !inodes.is_empty() {
+            state
+                .repeat_attrs
+                .push_back((Instant::now(), inodes.to_vec()));
+        }
+        drop(state);
+        self.invalidate_attrs(inodes);
+    }
+
+    /// Invalidates the attributes of an inode, including those in replies to earlier requests.
+    pub fn invalidate_attr(&self, ino: InodeId) {
+        self.invalidate_attrs(&[ino]);
+    }
+
+    /// Invalidates cached data from `offset` on. If the file has grown, `longer` holds its new size
+    /// and last byte. Waits only briefly for reads in progress, because one may be stuck on an
+    /// unresponsive storage node.
+    pub(crate) async fn invalidate_data(
+        &self,
+        ino: InodeId,
+        offset: u64,
+        longer: Option<(u64, u8)>,
+    ) {
+        if let Some(kernel) = self.kernel.get().cloned() {
+            // The task does not panic, and it logs its own errors.
+            let invalidation = tokio::task::spawn_blocking(move || {
+                kernel.invalidate_data(ino, offset);
+                if let Some((size, last)) = longer {
+                    kernel.extend_size(ino, size, last);
+                }
+            });
+            let _ = tokio::time::timeout(INVALIDATE_TIMEOUT, invalidation).await;
+        }
+    }
+
+    /// Repeats the attribute invalidations that are due at `now`.
+    pub(crate) fn repeat_invalidations(&self, now: Instant) {
+        let mut state = self.state.lock();
+        let due = state
+            .repeat_attrs
+            .partition_point(|(at, _)| now.saturating_duration_since(*at) >= REINVALIDATE_DELAY);
+        let due: Vec<InodeId> = state
+            .repeat_attrs
+            .drain(..due)
+            .flat_map(|(_, inodes)| inodes)
+            .collect();
+        drop(state);
+        self.invalidate_attrs(&due);
+    }
+
+    /// Records remote changes of `entries`, which are about to be invalidated, and appends the
+    /// entries whose repeated invalidation is due. The first invalidation may have raced with a
+    /// lookup.
+    pub(crate) fn entries_to_invalidate(
+        &self,
+        mut entries: Vec<Dentry>,
+        now: Instant,
+    ) -> Vec<Dentry> {
+        let mut state = self.state.lock();
+        state.names_changed(&entries);
+        let due = state
+            .repeat_entries
+            .partition_point(|(at, _)| now.saturating_duration_since(*at) >= REINVALIDATE_DELAY);
+        let again: Vec<Dentry> = state
+            .repeat_entries
+            .drain(..due)
+            .flat_map(|(_, entries)| entries)
+            .collect();
+        if !entries.is_empty() {
+            state.repeat_entries.push_back((now, entries.clone()));
+        }
+        entries.extend(again);
+        entries
+    }
+
+    fn invalidate_attrs(&self, inodes: &[InodeId]) {
+        if let Some(kernel) = self.kernel.get() {
+            inodes.iter().for_each(|ino| kernel.invalidate_attr(*ino));
+        }
+    }
+
+    /// Waits until all remote changes made before this call have been invalidated. Returns
+    /// immediately without a lease.
+    pub(crate) async fn catch_up(&self) {
+        let now = Instant::now();
+        let mut as_of = self.as_of.subscribe();
+        self.poll_now.notify_one();
+        let is_enough = |as_of: &Option<Instant>| as_of.is_none_or(|as_of| as_of >= now);
+        // On timeout the lease has expired, which invalidates everything.
+        let _ = tokio::time::timeout(self.attr_timeout, as_of.wait_for(is_enough)).await;
+    }
+
+    /// Completes when an operation needs the change feed to be polled immediately.
+    pub(crate) async fn poll_requested(&self) {
+        self.poll_now.notified().await;
+    }
+
+    /// Renews the lease after all changes up to `as_of` have been invalidated. Returns whether the
+    /// lease is new.
+    pub(crate) fn renew(&self, as_of: Instant) -> bool {
+        let has_submounts = self
+            .kernel
+            .get()
+            .is_some_and(|kernel| kernel.has_submounts());
+        let mut state = self.state.lock();
+        state.has_submounts = has_submounts;
+        state.lost_since = None;
+        self.as_of.send_replace(Some(as_of));
+        state
+            .leased_until
+            .replace(as_of + self.attr_timeout)
+            .is_none()
+    }
+
+    pub(crate) fn is_leased(&self) -> bool {
+        is_leased(&self.state.lock())
+    }
+
+    /// When the lease expires, if one is held.
+    pub(crate) fn leased_until(&self) -> Option<Instant> {
+        self.state.lock().leased_until
+    }
+
+    /// Drops the lease, and invalidates all dentries and the attributes and listings of open
+    /// inodes. Returns whether a lease was held.
+    pub(crate) fn expire(&self, open_inodes: &OpenInodeSet) -> bool {
+        let mut state = self.state.lock();
+        let was_leased = state.leased_until.take().is_some();
+        state.lost_since.get_or_insert_with(Instant::now);
+        state.all_changed();
+        drop(state);
+        if was_leased {
+            self.invalidate_kernel(open_inodes);
+        }
+        self.as_of.send_replace(None);
+        was_leased
+    }
+
+    fn invalidate_kernel(&self, open_inodes: &OpenInodeSet) {
+        if let Some(kernel) = self.kernel.get() {
+            kernel.invalidate_all_entries();
+            self.invalidate_attrs(&open_inodes.files);
+            for dir in &open_inodes.dirs {
+                kernel.invalidate_attr(*dir);
+                kernel.invalidate_listing(*dir);
+            }
+        }
+    }
+
+    /// Invalidates everything, as in [`CacheLease::expire`], after a local operation with an
+    /// unknown outcome. For a while, the change feed then also reports this mount's own changes.
+    pub(crate) fn invalidate_all(&self, open_inodes: &OpenInodeSet) {
+        let mut state = self.state.lock();
+        state.watch_own_until = Some(Instant::now() + UNKNOWN_OUTCOME_WINDOW);
+        state.all_changed();
+        let is_leased = state.leased_until.is_some();
+        drop(state);
+        if is_leased {
+            self.invalidate_kernel(open_inodes);
+        }
+    }
+
+    /// Invalidates everything cached under a previous server, whose requests may still take effect.
+    pub(crate) fn take_over(&self, open_inodes: &OpenInodeSet) {
+        self.invalidate_all(open_inodes);
+        self.invalidate_kernel(open_inodes);
+    }
+
+    /// Whether the change feed must include this mount's own changes.
+    pub(crate) fn watches_own_changes(&self) -> bool {
+        self.state
+            .lock()
+            .watch_own_until
+            .is_some_and(|until| Instant::now() < until)
+    }
+
+    /// State of the lease for the status report.
+    pub fn lease_state(&self) -> LeaseState {
+        let state = self.state.lock();
+        match (is_leased(&state), state.lost_since) {
+            _ if self.attr_timeout < LEASE_MIN || state.has_submounts => LeaseState::Off,
+            (true, _) => LeaseState::Leased,
+            (false, since) => LeaseState::Lost(since.map(|since| since.elapsed())),
+        }
+    }
+
+    /// Whether a lease is possible: the kernel can invalidate all dentries at once, and the timeout
+    /// is long enough.
+    pub fn can_lease(&self) -> bool {
+        self.attr_timeout >= LEASE_MIN
+            && self
+                .kernel
+                .get()
+                .is_some_and(|kernel| kernel.invalidate_all_entries())
+    }
+
+    /// Invalidates dentries and the listings of their directories. May block.
+    pub(crate) fn invalidate_entries(&self, entries: &[Dentry]) {
+        let Some(kernel) = self.kernel.get() else {
+            return;
+        };
+        let mut last = None;
+        for (parent, name) in entries {
+            if last.replace(*parent) != Some(*parent) {
+                kernel.invalidate_listing(*parent);
+            }
+            kernel.invalidate_entry(*parent, name);
+        }
+    }
+}
+
+fn is_leased(state: &ChangeTracker) -> bool {
+    state
+        .leased_until
+        .is_some_and(|until| Instant::now() < until)
+}
+
+impl ChangeTracker {
+    fn has_changed(&self, seq: ChangeSeq, inodes: &[InodeId]) -> bool {
+        let changed = |ino| self.recent.peek(ino).is_some_and(|last| last.seq > seq.0);
+        self.evicted_seq > seq.0 || inodes.iter().any(changed)
+    }
+
+    fn all_changed(&mut self) {
+        self.seq += 1;
+        self.evicted_seq = self.seq;
+        self.recent.clear();
+    }
+
+    fn names_changed(&mut self, entries: &[Dentry]) {
+        if !entries.is_empty() {
+            self.seq += 1;
+        }
+        for entry in entries {
+            if let Some((old, number)) = self.names.push(entry.clone(), self.seq)
+                && old != *entry
+            {
+                self.names_evicted_seq = self.names_evicted_seq.max(number);
+            }
+        }
+    }
+
+    fn changed(&mut self, ino: InodeId) {
+        self.seq += 1;
+        self.insert(
+            ino,
+            LastChange {
+                seq: self.seq,
+                seq_without_attrs: self.seq,
+                dir: None,
+            },
+        );
+    }
+
+    fn dir_changed(&mut self, requested_at: Option<ChangeSeq>, attr: Attr) {
+        let ino = attr.ino;
+        let (number, seq_without_attrs, known) = match self.recent.pop(&ino) {
+            Some(LastChange {
+                seq: number,
+                seq_without_attrs,
+                dir,
+            }) => (number, seq_without_attrs, dir),
+            None => (0, self.evicted_seq, None),
+        };
+        let seq_without_attrs = seq_without_attrs.max(self.dir_moved);
+        let dir = match known.filter(|_| number > self.dir_moved) {
+            Some(known) if known.0.generation > attr.generation => known,
+            None if requested_at.is_none_or(|requested_at| seq_without_attrs > requested_at.0) => {
+                return self.changed(ino);
+            }
+            Some(_) | None => Box::new((attr, Instant::now())),
+        };
+        self.seq += 1;
+        self.insert(
+            ino,
+            LastChange {
+                seq: self.seq,
+                seq_without_attrs,
+                dir: Some(dir),
+            },
+        );
+    }
+
+    fn insert(&mut self, ino: InodeId, last: LastChange) {
+        if let Some((old, last)) = self.recent.push(ino, last)
+            && old != ino
+        {
+            self.evicted_seq = self.evicted_seq.max(last.seq);
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    const BOUND: Duration = Duration::from_secs(1);
+    const A: InodeId = InodeId(10);
+    const B: InodeId = InodeId(11);
+
+    #[derive(Default, Clone)]
+    pub(crate) struct FakeKernel(pub(crate) Arc<Mutex<Vec<String>>>);
+
+    impl KernelCache for FakeKernel {
+        fn invalidate_attr(&self, ino: InodeId) {
+            self.0.lock().push(format!("attr {ino}"));
+        }
+        fn invalidate_data(&self, ino: InodeId, offset: u64) {
+            self.0.lock().push(format!("bytes {ino} {offset}"));
+        }
+        fn extend_size(&self, ino: InodeId, size: u64, last: u8) {
+            self.0.lock().push(format!("longer {ino} {size} {last}"));
+        }
+        fn invalidate_listing(&self, dir: InodeId) {
+            self.0.lock().push(format!("listing {dir}"));
+        }
+        fn has_submounts(&self) -> bool {
+            self.0.lock().last().is_some_and(|call| call == "built on")
+        }
+        fn invalidate_entry(&self, parent: InodeId, name: &[u8]) {
+            self.0
+                .lock()
+                .push(format!("entry {parent} {}", name.escape_ascii()));
+        }
+        fn invalidate_all_entries(&self) -> bool {
+            self.0.lock().push("all".into());
+            true
+        }
+    }
+
+    fn leased() -> (CacheLease, FakeKernel) {
+        let cache = CacheLease::new(BOUND);
+        let kernel = FakeKernel::default();
+        cache.connect(Box::new(kernel.clone()));
+        cache.renew(Instant::now());
+        (cache, kernel)
+    }
+
+    #[test]
+    fn long_ttl_requires_lease() {
+        let cache = CacheLease::new(BOUND);
+        let seq = cache.change_seq();
+        assert_eq!((cache.ttl(seq, &[A]), cache.negative_ttl()), (BOUND, None));
+        assert!(cache.renew(Instant::now()));
+        assert_eq!(
+            (cache.ttl(seq, &[A]), cache.entry_ttl()),
+            (LEASED_TTL, LEASED_TTL)
+        );
+        assert_eq!(cache.negative_ttl(), Some(LEASED_TTL));
+        assert!(!cache.renew(Instant::now()), "the lease is not new");
+        // A delayed response.
+        cache.renew(
+            Instant::now()
+                .checked_sub(2 * BOUND)
+                .expect("the clock has run for a while"),
+        );
+        assert_eq!((cache.ttl(seq, &[A]), cache.negative_ttl()), (BOUND, None));
+    }
+
+    #[test]
+    fn submounts_force_short_ttl() {
+        let (cache, kernel) = leased();
+        kernel.0.lock().push("built on".into());
+        assert!(!cache.renew(Instant::now()));
+        assert_eq!(
+            (cache.entry_ttl(), cache.lease_state()),
+            (BOUND, LeaseState::Off)
+        );
+        kernel.0.lock().clear();
+        cache.renew(Instant::now());
+        assert_eq!(cache.entry_ttl(), LEASED_TTL);
+    }
+
+    #[test]
+    fn reply_older_than_change_is_not_cached() {
+        let (cache, kernel) = leased();
+        let old = cache.change_seq();
+        cache.attrs_changed(&[A]);
+        assert_eq!(cache.ttl(old, &[B, A]), Duration::ZERO);
+        assert_eq!(cache.ttl(old, &[B]), LEASED_TTL);
+        assert_eq!(
+            cache.ttl(cache.change_seq(), &[A]),
+            LEASED_TTL,
+            "requested after the change"
+        );
+        cache.record_local_change(B);
+        assert_eq!(cache.ttl(old, &[B]), Duration::ZERO);
+        assert_eq!(
+            *kernel.0.lock(),
+            ["attr 10"],
+            "local changes need no invalidation"
+        );
+    }
+
+    #[test]
+    fn attr_invalidation_is_repeated() {
+        let (cache, kernel) = leased();
+        let begun = Instant::now();
+        cache.attrs_changed(&[A, B]);
+        cache.repeat_invalidations(begun);
+        assert_eq!(kernel.0.lock().len(), 2, "not yet");
+        cache.repeat_invalidations(begun + 10 * REINVALIDATE_DELAY);
+        cache.repeat_invalidations(begun + 20 * REINVALIDATE_DELAY);
+        assert_eq!(
+            *kernel.0.lock(),
+            ["attr 10", "attr 11", "attr 10", "attr 11"]
+        );
+    }
+
+    #[test]
+    fn entry_invalidation_is_repeated() {
+        let (cache, _) = leased();
+        let begun = Instant::now();
+        let entry = |name: &str| (A, name.as_bytes().to_vec());
+        let seq = cache.change_seq();
+        assert_eq!(
+            cache.entries_to_invalidate(vec![entry("x")], begun),
+            [entry("x")]
+        );
+        let has_changed = |seq, name: &str| cache.has_name_changed(seq, A, name.as_bytes());
+        assert!(
+            has_changed(seq, "x")
+                && !has_changed(seq, "y")
+                && !has_changed(cache.change_seq(), "x")
+        );
+        assert_eq!(
+            cache.entries_to_invalidate(vec![entry("y")], begun + REINVALIDATE_DELAY / 2),
+            [entry("y")]
+        );
+        assert_eq!(
+            cache.entries_to_invalidate(vec![], begun + REINVALIDATE_DELAY),
+            [entry("x")]
+        );
+        assert_eq!(
+            cache.entries_to_invalidate(vec![entry("z")], begun + 2 * REINVALIDATE_DELAY),
+            [entry("z"), entry("y")]
+        );
+    }
+
+    #[test]
+    fn entry_invalidation_includes_parent_listing() {
+        let (cache, kernel) = leased();
+        cache.invalidate_entries(&[(A, b"x".to_vec()), (A, b"y".to_vec()), (B, b"x".to_vec())]);
+        assert_eq!(
+            *kernel.0.lock(),
+            [
+                "listing 10",
+                "entry 10 x",
+                "entry 10 y",
+                "listing 11",
+                "entry 11 x"
+            ]
+        );
+    }
+
+    #[test]
+    fn evicted_change_applies_to_all_inodes() {
+        let (cache, _) = leased();
+        let old = cache.change_seq();
+        (0..=RECENT_MAX.get() as u64).for_each(|ino| cache.record_local_change(InodeId(100 + ino)));
+        assert_eq!(cache.ttl(old, &[A]), Duration::ZERO);
+        assert_eq!(cache.ttl(cache.change_seq(), &[A]), LEASED_TTL);
+    }
+
+    #[test]
+    fn expired_lease_invalidates_all_once() {
+        let (cache, kernel) = leased();
+        let old = cache.change_seq();
+        let open_inodes = OpenInodeSet {
+            files: vec![A],
+            dirs: vec![B],
+        };
+        assert!(cache.expire(&open_inodes));
+        assert_eq!(
+            *kernel.0.lock(),
+            ["all", "attr 10", "attr 11", "listing 11"]
+        );
+        assert_eq!(
+            cache.ttl(old, &[B]),
+            Duration::ZERO,
+            "a change may have been missed"
+        );
+        assert_eq!(cache.ttl(cache.change_seq(), &[B]), BOUND);
+        assert!(matches!(cache.lease_state(), LeaseState::Lost(Some(_))));
+        assert!(!cache.expire(&open_inodes));
+        assert_eq!(kernel.0.lock().len(), 4);
+        assert!(cache.renew(Instant::now()));
+        assert_eq!(cache.lease_state(), LeaseState::Leased);
+    }
+
+    #[tokio::test]
+    async fn catch_up_waits_for_a_later_poll() {
+        CacheLease::new(BOUND).catch_up().await;
+        let (cache, _) = leased();
+        let report = async {
+            cache.poll_requested().await;
+            cache.renew(Instant::now());
+        };
+        let before = Instant::now();
+        tokio::join!(cache.catch_up(), report);
+        assert!(cache.as_of.borrow().is_some_and(|as_of| as_of >= before));
+        let report = async {
+            cache.poll_requested().await;
+            cache.expire(&OpenInodeSet::default());
+        };
+        tokio::join!(cache.catch_up(), report);
+        assert!(!cache.is_leased(), "the lease has expired");
+    }
+
+    #[test]
+    fn unknown_outcome_invalidates_all() {
+        let (cache, kernel) = leased();
+        let old = cache.change_seq();
+        assert!(!cache.watches_own_changes());
+        cache.invalidate_all(&OpenInodeSet {
+            files: vec![A],
+            dirs: vec![],
+        });
+        assert_eq!(*kernel.0.lock(), ["all", "attr 10"]);
+        assert!(cache.watches_own_changes());
+        assert_eq!(cache.ttl(old, &[B]), Duration::ZERO);
+        assert_eq!(
+            (cache.ttl(cache.change_seq(), &[B]), cache.lease_state()),
+            (LEASED_TTL, LeaseState::Leased)
+        );
+    }
+
+    #[test]
+    fn short_attr_timeout_disables_lease() {
+        for attr_timeout in [
+            Duration::ZERO,
+            Duration::from_millis(1),
+            Duration::from_millis(399),
+        ] {
+            let cache = CacheLease::new(attr_timeout);
+            cache.connect(Box::new(FakeKernel::default()));
+            assert!(!cache.can_lease(), "{attr_timeout:?}");
+            assert_eq!(cache.lease_state(), LeaseState::Off);
+            assert_eq!(cache.ttl(cache.change_seq(), &[A]), attr_timeout);
+        }
+        let (cache, _) = leased();
+        assert!(cache.can_lease());
+    }
+}

@@ -1,0 +1,490 @@
+//! Open directories: fetches listings page by page and serves them by offset.
+//!
+//! The cluster resumes a listing after a name, but POSIX requires offsets that seekdir(3) can
+//! return to. Offset 0 is `.`, 1 is `..`, and entry `i` has offset `i + 2`. The name at each offset
+//! is remembered ([`NameIndex`]), so offsets stay exact even while entries are removed (`rm -r`).
+//! The index survives an upgrade but not a crash. After a crash, a partly read listing fails,
+//! because entries could otherwise be skipped.
+
+mod name_index;
+
+use std::{sync::Arc, time::Duration};
+
+use dfs_client::{DirEntry, DirPage};
+use dfs_common::{Attr, FileKind, InodeId};
+use tokio::sync::Mutex;
+use tokio_util::task::AbortOnDropHandle;
+
+pub(crate) use name_index::{CachedListings, NameIndex};
+
+use super::{
+    AttrReply, FileSystem,
+    backend::Backend,
+    cache_lease::ChangeSeq,
+    error::Error,
+    takeover::{CheckpointEntry, CheckpointRecord, NAMES_BYTES},
+};
+
+/// Entries per page. With attributes a page takes about 300 KB, so two pages plus one prefetched
+/// take less than 1 MiB.
+const PAGE_ENTRIES: u32 = 2048;
+/// The offset after the last entry. It is the same for all listings, so a reader at the end never
+/// depends on the name index. It fits into a 32-bit `off_t`, and no directory has that many
+/// entries.
+const END: u64 = i32::MAX as u64;
+
+/// A directory entry.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ReaddirEntry<'a> {
+    /// The file name.
+    pub name: &'a [u8],
+    /// The inode that the name refers to.
+    pub ino: InodeId,
+    /// The file type.
+    pub kind: FileKind,
+    /// Offset of the next entry.
+    pub next: u64,
+    /// Attributes, if requested. The kernel counts entries with attributes as looked up, except `.` and `..`.
+    pub attr: Option<AttrReply>,
+}
+
+/// How the kernel may use its cache for a listing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ListingCacheMode {
+    /// Use the cached listing, and cache new entries.
+    Keep,
+    /// Drop the cached listing, and cache new entries.
+    Fresh,
+    /// Neither use nor fill the cache.
+    Bypass,
+}
+
+/// An open directory.
+pub(crate) struct DirStream {
+    ino: InodeId,
+    handle: u64,
+    /// Whether the kernel caches this handle's entries.
+    is_cached: bool,
+    cursor: Mutex<DirCursor>,
+    _recorded: CheckpointEntry,
+}
+
+impl DirStream {
+    pub(crate) fn ino(&self) -> InodeId {
+        self.ino
+    }
+}
+
+#[derive(Default)]
+struct DirCursor {
+    parent: Option<InodeId>,
+    page: Option<CursorPage>,
+    /// Another page of the same listing.
+    other: Option<CursorPage>,
+    prefetch: Option<PagePrefetch>,
+    index: Arc<NameIndex>,
+    /// Whether the kernel may have returned entries unknown to this cursor, from its cache or from
+    /// the previous server. An offset beyond the last known name then cannot be resolved by listing
+    /// further.
+    is_partial: bool,
+}
+
+struct CursorPage {
+    /// Index of the first entry.
+    first: u64,
+    entries: Vec<DirEntry>,
+    is_last: bool,
+    with_attrs: bool,
+    /// Change sequence number when the page was requested.
+    seq: ChangeSeq,
+}
+
+struct PagePrefetch {
+    after: Vec<u8>,
+    with_attrs: bool,
+    seq: ChangeSeq,
+    task: AbortOnDropHandle<Result<DirPage, dfs_client::Error>>,
+}
+
+impl CursorPage {
+    fn end(&self) -> u64 {
+        self.first + self.entries.len() as u64
+    }
+
+    fn contains(&self, index: u64) -> bool {
+        (self.first..self.end()).contains(&index)
+    }
+}
+
+impl<B: Backend> FileSystem<B> {
+    /// Opens a directory and decides how the kernel may cache its listing. The kernel shares one
+    /// cached listing among all handles, so only one handle may fill it, and it must be invalidated
+    /// after a change. Listings with uncommitted files are not cached, because those can disappear
+    /// without a change notification.
+    pub fn opendir(&self, ino: InodeId) -> Result<(u64, ListingCacheMode), Error> {
+        let seq = self.cache.change_seq();
+        let handle = self.dirs.allocate();
+        let _recorded = self
+            .checkpoint_log
+            .add(CheckpointRecord::Directory { handle, ino })?;
+        // Held to the end, so that only one of two concurrent calls finds the directory unused.
+        let mut listed = self.cached_listings.lock();
+        let is_alone = !self.dirs.map(DirStream::ino).contains(&ino);
+        let may_keep =
+            is_alone && self.cache.is_leased() && !self.uncommitted_names.lock().contains_dir(ino);
+        let known = listed.get(ino);
+        let listing = match &known {
+            _ if !may_keep => ListingCacheMode::Bypass,
+            Some((since, _)) if !self.cache.has_changed(*since, &[ino]) => ListingCacheMode::Keep,
+            Some(_) | None => {
+                listed.put(ino, seq, Arc::default());
+                ListingCacheMode::Fresh
+            }
+        };
+        let order = known.map(|(_, order)| order).unwrap_or_default();
+        let cursor = Mutex::new(DirCursor {
+            index: order,
+            is_partial: listing == ListingCacheMode::Keep,
+            ..DirCursor::default()
+        });
+        let is_cached = listing != ListingCacheMode::Bypass;
+        self.dirs.insert(
+            handle,
+            DirStream {
+                ino,
+                handle,
+                is_cached,
+                cursor,
+                _recorded,
+            },
+        );
+        Ok((handle, listing))
+    }
+
+    /// Closes a directory handle.
+    pub fn releasedir(&self, handle: u64) {
+        // Held to the end, because the next opendir needs the index of the listing that the kernel
+        // has cached.
+        let mut listed = self.cached_listings.lock();
+        if let Some(stream) = self.dirs.remove(handle).filter(|stream| stream.is_cached) {
+            let dir = stream.ino;
+            let order = Arc::into_inner(stream).map(|stream| stream.cursor.into_inner().index);
+            listed.set_index(dir, order);
+        }
+    }
+
+    /// Restores a directory handle of the previous server, with its name index.
+    pub(super) fn inherit_dir(
+        &self,
+        (ino, handle): (InodeId, u64),
+        order: NameIndex,
+        _recorded: CheckpointEntry,
+    ) {
+        let cursor = Mutex::new(DirCursor {
+            index: Arc::new(order),
+            is_partial: true,
+            ..DirCursor::default()
+        });
+        self.dirs.insert(
+            handle,
+            DirStream {
+                ino,
+                handle,
+                is_cached: false,
+                cursor,
+                _recorded,
+            },
+        );
+    }
+
+    /// Checkpoints the name indexes of all open directories for as long as the returned entries
+    /// live. No operation may be in progress.
+    pub async fn checkpoint_listings(&self) -> Result<Vec<CheckpointEntry>, Error> {
+        let mut recorded = Vec::new();
+        for stream in self.dirs.all() {
+            let handle = stream.handle;
+            let order = Arc::clone(&stream.cursor.lock().await.index);
+            for (part, names) in (0..).zip(order.text().chunks(NAMES_BYTES)) {
+                let mut text = [0; NAMES_BYTES];
+                text[..names.len()].copy_from_slice(names);
+                recorded.push(self.checkpoint_log.add(CheckpointRecord::Names {
+                    handle,
+                    first: order.first(),
+                    part,
+                    text,
+                })?);
+            }
+        }
+        Ok(recorded)
+    }
+
+    /// Passes the entries of the open directory `handle` to `sink`, starting at `offset`. `sink`
+    /// returns `true` if it is full and did not take the entry.
+    pub async fn readdir(
+        &self,
+        handle: u64,
+        offset: u64,
+        with_attrs: bool,
+        mut sink: impl FnMut(ReaddirEntry<'_>) -> bool + Send,
+    ) -> Result<(), Error> {
+        let stream = self.dirs.get(handle)?;
+        let mut cursor = stream.cursor.lock().await;
+        if offset == END {
+            return Ok(());
+        }
+        if offset == 0 {
+            // rewinddir(3) shows the current content of the directory.
+            *cursor = DirCursor::default();
+        }
+        self.seek_page(
+            stream.ino,
+            &mut cursor,
+            offset.saturating_sub(2),
+            with_attrs,
+        )
+        .await?;
+        // The parent of the mount's root is not visible.
+        let parent = cursor
+            .parent
+            .filter(|_| stream.ino != self.options.root)
+            .unwrap_or(stream.ino);
+        for (at, name, ino) in [(0, &b"."[..], stream.ino), (1, b"..", parent)] {
+            let attr = with_attrs.then(|| AttrReply {
+                attr: directory(ino),
+                ttl: Duration::ZERO,
+            });
+            if offset <= at
+                && sink(ReaddirEntry {
+                    name,
+                    ino,
+                    kind: FileKind::Directory,
+                    next: at + 1,
+                    attr,
+                })
+            {
+                return Ok(());
+            }
+        }
+        let mut index = offset.saturating_sub(2);
+        loop {
+            self.seek_page(stream.ino, &mut cursor, index, with_attrs)
+                .await?;
+            let Some(page) = cursor.page.as_ref().filter(|page| page.contains(index)) else {
+                return Ok(());
+            };
+            let at = usize::try_from(index - page.first).expect("pages are small");
+            let mut given = at;
+            let mut is_full = false;
+            for entry in &page.entries[at..] {
+                index += 1;
+                let attr = with_attrs.then(|| entry.attr.clone()).flatten();
+                if let Some(attr) = &attr {
+                    self.sync_kernel_size(attr).await;
+                }
+                let attr = attr.map(|attr| self.entry_reply(page.seq, stream.ino, attr));
+                let next = if page.is_last && index == page.end() {
+                    END
+                } else {
+                    index + 2
+                };
+                let entry = ReaddirEntry {
+                    name: &entry.name,
+                    ino: entry.ino,
+                    kind: entry.kind,
+                    next,
+                    attr,
+                };
+                is_full = sink(entry);
+                if is_full {
+                    break;
+                }
+                given += 1;
+            }
+            if !with_attrs {
+                self.cache_entries(stream.ino, &page.entries[at..given], page.seq);
+            }
+            if is_full {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Builds the reply for one entry. Its name and attributes share a TTL, so changes of the
+    /// directory count too.
+    fn entry_reply(&self, seq: ChangeSeq, dir: InodeId, attr: Attr) -> AttrReply {
+        // A file left by a failed create may disappear, so it is not cached.
+        let may_vanish = self.is_failed_create(&attr);
+        let mut found = self.attr_reply(seq, attr);
+        found.ttl = if may_vanish {
+            Duration::ZERO
+        } else {
+            found.ttl.min(self.cache.ttl(seq, &[dir]))
+        };
+        found
+    }
+
+    /// Makes the page with entry `index` the current one, or the last page if there is no such entry.
+    async fn seek_page(
+        &self,
+        ino: InodeId,
+        cursor: &mut DirCursor,
+        index: u64,
+        with_attrs: bool,
+    ) -> Result<(), Error> {
+        loop {
+            let fits = |page: &CursorPage| page.with_attrs || !with_attrs;
+            if let Some(page) = &cursor.page
+                && (page.contains(index) && fits(page) || page.is_last && index >= page.end())
+            {
+                return Ok(());
+            }
+            if cursor
+                .other
+                .as_ref()
+                .is_some_and(|page| page.contains(index) && fits(page))
+            {
+                std::mem::swap(&mut cursor.page, &mut cursor.other);
+                cursor.prefetch = None;
+                continue;
+            }
+            // Fetch the next page, an earlier one, or the same one with attributes. After
+            // seekdir(3) beyond the indexed names, the preceding pages are fetched first.
+            let first = if cursor.is_partial {
+                index
+            } else {
+                index.min(cursor.index.end())
+            };
+            let (first, after) = match cursor.index.before(first) {
+                Some(after) => (first, after.to_vec()),
+                // The oldest names of a very long listing have been evicted.
+                None if !cursor.is_partial => (0, Vec::new()),
+                None => {
+                    return Err(Error::rejected(
+                        libc::EIO,
+                        "the directory offset is no longer valid; list the directory again",
+                    ));
+                }
+            };
+            self.fetch_page(ino, cursor, first, after, with_attrs)
+                .await?;
+            cursor.is_partial = false;
+        }
+    }
+
+    /// Fetches the page that starts at entry `first`, after the name `after`, and prefetches the
+    /// next page. `with_attrs` says whether the kernel needs attributes; they may be fetched anyway
+    /// for the lookups that are likely to follow.
+    async fn fetch_page(
+        &self,
+        ino: InodeId,
+        cursor: &mut DirCursor,
+        first: u64,
+        after: Vec<u8>,
+        with_attrs: bool,
+    ) -> Result<(), Error> {
+        let prefetch = cursor
+            .prefetch
+            .take()
+            .filter(|prefetch| prefetch.after == after && (prefetch.with_attrs || !with_attrs));
+        let with_attrs = with_attrs || self.should_prefetch_attrs(first);
+        let (page, with_attrs, seq) = match prefetch {
+            Some(PagePrefetch {
+                task,
+                with_attrs,
+                seq,
+                ..
+            }) => {
+                let page = task.await.map_err(|_| {
+                    Error::rejected(libc::EIO, "the directory prefetch task was cancelled")
+                })?;
+                (page?, with_attrs, seq)
+            }
+            None => {
+                let seq = self.cache.change_seq();
+                (
+                    self.backend
+                        .readdir(ino, &after, PAGE_ENTRIES, with_attrs)
+                        .await?,
+                    with_attrs,
+                    seq,
+                )
+            }
+        };
+        cursor.parent = Some(page.parent);
+        let last = page.entries.last().map(|entry| entry.name.clone());
+        if let (false, Some(after)) = (page.end, last.clone()) {
+            let backend = Arc::clone(&self.backend);
+            let name = after.clone();
+            let seq = self.cache.change_seq();
+            let task =
+                tokio::spawn(
+                    async move { backend.readdir(ino, &name, PAGE_ENTRIES, with_attrs).await },
+                );
+            cursor.prefetch = Some(PagePrefetch {
+                after,
+                with_attrs,
+                seq,
+                task: AbortOnDropHandle::new(task),
+            });
+        }
+        // Treat an empty page as the last, or the listing would never end.
+        let is_last = page.end || page.entries.is_empty();
+        let upto = if is_last { None } else { last };
+        let entries = self.with_uncommitted_names(ino, &after, upto.as_deref(), page.entries);
+        Arc::make_mut(&mut cursor.index).replace_from(first, &after, &entries);
+        let before = cursor.page.replace(CursorPage {
+            first,
+            entries,
+            is_last,
+            with_attrs,
+            seq,
+        });
+        // Entries from `first` on may have been renumbered.
+        cursor.other = before.filter(|page| page.end() <= first);
+        Ok(())
+    }
+
+    /// Merges this mount's uncommitted files into a page.
+    fn with_uncommitted_names(
+        &self,
+        ino: InodeId,
+        after: &[u8],
+        upto: Option<&[u8]>,
+        mut entries: Vec<DirEntry>,
+    ) -> Vec<DirEntry> {
+        for (name, ino) in self.uncommitted_names.lock().between(ino, after, upto) {
+            if let Err(at) = entries.binary_search_by(|entry| entry.name.as_slice().cmp(&name)) {
+                let attr = self.inodes.get(ino).and_then(|inode| inode.last_attr());
+                entries.insert(
+                    at,
+                    DirEntry {
+                        name,
+                        ino,
+                        kind: FileKind::File,
+                        attr,
+                    },
+                );
+            }
+        }
+        entries
+    }
+}
+
+/// Attributes of `.` and `..`. The kernel uses only the inode number and type.
+fn directory(ino: InodeId) -> Attr {
+    Attr {
+        ino,
+        kind: FileKind::Directory,
+        mode: 0o755,
+        uid: 0,
+        gid: 0,
+        size: 0,
+        nlink: 2,
+        atime_ns: 0,
+        mtime_ns: 0,
+        ctime_ns: 0,
+        rdev: 0,
+        generation: 0,
+        file_id: None,
+    }
+}

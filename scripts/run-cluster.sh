@@ -186,7 +186,7 @@ YAML
 
 in_cluster() { docker exec dfs-meta-1 dfsctl --meta "$(meta_addresses)" "$@"; }
 
-alive() { in_cluster nodes --json 2>/dev/null | grep -oE '"state": ?"alive"' | wc -l || true; }
+alive() { in_cluster node list --json 2>/dev/null | grep -oE '"state": ?"alive"' | wc -l || true; }
 
 # wait_for SECONDS WHAT COMMAND...
 wait_for() {

@@ -2,10 +2,10 @@
 
 mod endpoints;
 mod mutate;
-mod write_lease;
 mod pins;
 mod request_ids;
 mod session;
+mod write_lease;
 
 use std::{
     sync::{Arc, atomic::AtomicBool},
@@ -13,20 +13,27 @@ use std::{
 };
 
 use dfs_common::ErrorCode;
-use dfs_rpc::{backoff::{Backoff, BackoffPolicy}, with_timeout, transport::Channel};
-use dfs_proto::{status::RpcError, v1::{
+use dfs_proto::{
+    status::RpcError,
+    v1::{
         GetAttrRequest, admin_service_client::AdminServiceClient,
         metadata_service_client::MetadataServiceClient,
-    }};
+    },
+};
+use dfs_rpc::{
+    backoff::{Backoff, BackoffPolicy},
+    transport::Channel,
+    with_timeout,
+};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Response, Status};
 
 pub(crate) use endpoints::{Current, Endpoints};
-pub(crate) use write_lease::LeaseGuard;
 pub use pins::VersionPin;
 pub(crate) use session::{Session, SessionState};
+pub(crate) use write_lease::LeaseGuard;
 
 use crate::{
     ClusterClock, Error, Options,
@@ -178,7 +185,7 @@ impl MetaClient {
         loop {
             tokio::select! {
                 biased;
-                response = &mut answer => return response,
+                response = &mut response => return response,
                 leader = &mut proven => {
                     return Err(RpcError::new(ErrorCode::Indeterminate, format!("no answer, and {leader} leads now")));
                 }
@@ -296,7 +303,10 @@ impl Retries {
             code => code,
         };
         let message = if retryable {
-            format!("cannot {operation}: {} (gave up, deadline {limit:?})", error.message)
+            format!(
+                "cannot {operation}: {} (gave up, deadline {limit:?})",
+                error.message
+            )
         } else {
             format!("cannot {operation}: {}", error.message)
         };

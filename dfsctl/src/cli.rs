@@ -1,45 +1,49 @@
-//! All options of dfsctl.
+//! The command line: global options and top-level commands.
 
-use std::path::PathBuf;
+use std::{ffi::OsString, path::PathBuf, str::FromStr};
 
 use clap::{Args, Parser, Subcommand};
 use dfs_client::config::ClientArgs;
+use dfs_common::{ChunkId, FileId};
 use dfs_daemon::config::LogFormat;
 
 use crate::{
     cmd::{
-        fs, clone, cluster, dev, events, explain, fsck, meta, mount, namespace, node,
-        rebalance, repair, replication, scrub, transfer, trash, wait,
+        clone, cluster, dev, events, explain, fs, fsck, meta, mount, namespace, node, rebalance,
+        repair::{self, RepairCommand},
+        replication, scrub, transfer,
+        trash::{self, TrashCommand},
+        wait,
     },
-    exit,
+    help::{HelpArgs, examples},
 };
 
 /// Manage a dfs cluster and its files
 #[derive(Parser, Debug)]
-#[command(name = "dfsctl", version, after_help = exit::HELP, propagate_version = true, infer_subcommands = false)]
+#[command(name = "dfsctl", version)]
 pub struct Cli {
-    /// Options of every verb.
+    /// Options that every command accepts.
     #[command(flatten)]
     pub global: GlobalArgs,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
-    pub verb: Command,
+    pub command: Command,
 }
 
-/// Options of every verb.
+/// Options that every command accepts.
 #[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "Every verb")]
+#[command(next_help_heading = "General")]
 pub struct GlobalArgs {
-    /// TOML file with values for the options common to all verbs
+    /// TOML file with defaults for the global options
     #[arg(long, env = "DFS_CONFIG", value_name = "FILE", global = true)]
     pub config: Option<PathBuf>,
-    /// Print JSON; errors are JSON too, on standard error
+    /// Print results, and errors on standard error, as JSON
     #[arg(long, global = true)]
     pub json: bool,
-    /// Show no progress bar and no remarks
+    /// Do not print progress bars and notes
     #[arg(short, long, global = true)]
     pub quiet: bool,
-    /// What to log to standard error: a level or a filter such as `dfs_client=debug`
+    /// Log level, or a filter such as `dfs_client=debug`
     #[arg(
         long,
         env = "DFS_LOG",
@@ -57,10 +61,10 @@ pub struct GlobalArgs {
         global = true
     )]
     pub log_format: LogFormat,
-    /// Where `upload` records which chunks are stored, for --resume [default: $XDG_STATE_HOME/dfs/uploads]
+    /// Directory for the state of resumable uploads [default: $XDG_STATE_HOME/dfs/uploads]
     #[arg(long, env = "DFS_MANIFEST_DIR", value_name = "DIR", global = true)]
     pub manifest_dir: Option<PathBuf>,
-    /// Where `download` puts files without --out
+    /// Directory for downloads without --out
     #[arg(
         long,
         env = "DFS_OUTPUT_DIR",
@@ -69,66 +73,227 @@ pub struct GlobalArgs {
         global = true
     )]
     pub output_dir: PathBuf,
-    /// The cluster and how to talk to it.
+    /// Cluster addresses and client tuning.
     #[command(flatten)]
     pub client: ClientArgs,
 }
 
-/// What to do.
+/// The top-level commands.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Copy a local file into the cluster
+    /// Upload a local file
+    ///
+    /// The file becomes visible, complete, when the upload ends. An interrupted upload can be
+    /// continued with --resume.
+    #[command(after_help = examples![
+        "dfsctl upload --file model.bin --name /models/v2.bin",
+        "dfsctl upload --file model.bin --name /models/v2.bin --resume",
+    ])]
     Upload(transfer::UploadArgs),
-    /// Copy a file out of the cluster
+    /// Download a file
+    #[command(after_help = examples!["dfsctl download --name /models/v2.bin --out model.bin"])]
     Download(transfer::DownloadArgs),
-    /// List files by prefix, with their ids
+    /// List files recursively by path prefix, with their ids
+    #[command(after_help = examples!["dfsctl list --prefix /models/"])]
     List(transfer::ListArgs),
-    /// Remove a file by name or id
+    /// Delete a file by name or id
+    #[command(after_help = examples![
+        "dfsctl delete --name /models/v1.bin",
+        "dfsctl delete --id 5f2b8c1e9a0d4c3b8e7f6a5d4c3b2a19",
+    ])]
     Delete(transfer::DeleteArgs),
     /// List a directory
+    #[command(after_help = examples!["dfsctl ls -l /datasets", "dfsctl ls /mnt/dfs/datasets"])]
     Ls(namespace::LsArgs),
-    /// Show the attributes of a file or directory and where its bytes are
+    /// Show the attributes of a file and the nodes that store it
+    #[command(after_help = examples!["dfsctl stat /datasets/train.parquet"])]
     Stat(namespace::StatArgs),
-    /// Print a file
+    /// Write a file to standard output
+    #[command(after_help = examples!["dfsctl cat /logs/job.log"])]
     Cat(namespace::CatArgs),
-    /// Make directories
+    /// Create directories
+    #[command(after_help = examples!["dfsctl mkdir -p /datasets/2026/01"])]
     Mkdir(fs::MkdirArgs),
     /// Remove files and directories
+    ///
+    /// Removed files can be restored with `dfsctl trash restore` until they expire.
+    #[command(after_help = examples!["dfsctl rm /logs/job.log", "dfsctl rm -r /datasets/old"])]
     Rm(fs::RmArgs),
-    /// Rename
+    /// Move or rename a file or directory
+    #[command(after_help = examples!["dfsctl mv /incoming/a.csv /datasets/"])]
     Mv(fs::MvArgs),
-    /// Restore removed or replaced content
+    /// List and restore removed or replaced files
+    ///
+    /// The trash keeps removed files, and the old content of replaced or overwritten files, for 24
+    /// hours by default. If a file is written repeatedly while it is open, only its content from
+    /// before the open is kept. Content that existed for less than 10 seconds is kept only while
+    /// its path has fewer than 8 entries. Directories are not kept. When space runs low, the oldest
+    /// entries are evicted early.
+    #[command(after_help = examples![
+        "dfsctl trash list --since 2h",
+        "dfsctl trash restore /reports/q3.pdf",
+    ])]
     Trash(trash::TrashArgs),
-    /// Copy files and trees inside the cluster without moving data
+    /// Copy a file or tree without copying its data
+    ///
+    /// The clone shares the chunks of the source. Existing files are never overwritten.
+    #[command(after_help = examples!["dfsctl clone -r /datasets/v1 /datasets/v2"])]
     Clone(clone::CloneArgs),
-    /// Show whether the cluster is healthy and what is at risk
+    /// Show cluster health and what is at risk
+    ///
+    /// The cluster is healthy if the metadata nodes have a leader and a quorum, every chunk is
+    /// fully replicated, writes can succeed, and no storage node with chunks is suspect outside of
+    /// maintenance. A failed node that endangers no data is only a warning.
+    ///
+    /// Exits with 5 if the cluster is not healthy, and with 6 if no leader responds within 10
+    /// seconds.
+    #[command(after_help = examples!["dfsctl status", "dfsctl status --json --meta meta-1:4001"])]
     Status(cluster::StatusArgs),
-    /// List the storage nodes
-    Nodes(cluster::NodesArgs),
     /// Show used and available space
+    ///
+    /// Sizes count every replica. STORABLE is the amount of file data that still fits.
+    #[command(after_help = examples!["dfsctl df"])]
     Df(cluster::DfArgs),
-    /// Check that the storage nodes hold every chunk of every file
+    /// Check that every chunk has all its replicas
+    ///
+    /// Compares the metadata with the chunks on the storage nodes; --verify also checks their
+    /// checksums. Missing and corrupt replicas are reported to the leader, which repairs them.
+    /// Files stay usable during the check.
+    ///
+    /// Exits with 5 if chunks are under-replicated, with 7 if chunks have no good replica, and with
+    /// 8 if nothing wrong was found but some storage nodes were unreachable.
+    #[command(after_help = examples!["dfsctl fsck", "dfsctl fsck /datasets --verify"])]
     Fsck(fsck::FsckArgs),
-    /// Explain why a file is slow or unavailable, and what to do
+    /// Diagnose why a file is slow or unavailable
+    ///
+    /// Shows the writers and readers of the file, its earlier versions in the trash, and the state
+    /// and latency of the storage nodes that store it. Given a chunk id, shows the replicas of that
+    /// chunk and a file that contains it.
+    ///
+    /// Exits with 5 if the file is readable but slow or at risk, with 7 if chunks have no good
+    /// replica, and with 8 if chunks are stored only on unreachable nodes.
+    #[command(after_help = examples![
+        "dfsctl explain /datasets/train.parquet",
+        "dfsctl explain /datasets/train.parquet --verify --chunks",
+    ])]
     Explain(explain::ExplainArgs),
-    /// Show what happened to nodes, copies, repairs and settings
+    /// Show the event log: node failures, repairs, setting changes
+    ///
+    /// The cluster keeps the newest 4096 events. They are printed oldest first, with times in UTC.
+    #[command(after_help = examples![
+        "dfsctl events --since 1h",
+        "dfsctl events --follow --kind node-state,repair-progress",
+    ])]
     Events(events::EventsArgs),
-    /// Wait until the cluster reaches a given state
+    /// Wait until the cluster is healthy
+    #[command(after_help = examples!["dfsctl wait healthy --timeout 10m"])]
     Wait(wait::WaitArgs),
-    /// Inspect, change and back up the metadata nodes
+    /// Inspect, add, remove and back up metadata nodes
+    #[command(after_help = examples![
+        "dfsctl meta status",
+        "dfsctl meta backup /backups/dfs-meta.bak",
+    ])]
     Meta(meta::MetaArgs),
     /// Inspect, abort and upgrade the mounts of this machine
+    ///
+    /// These commands work even if the cluster is unreachable. Only root and the user who mounted
+    /// can query a mount.
+    #[command(after_help = examples!["dfsctl mount list", "dfsctl mount status /mnt/dfs"])]
     Mount(mount::MountArgs),
-    /// Watch and control the repair of lost copies
+    /// Monitor and control the re-replication of lost replicas
+    #[command(after_help = examples!["dfsctl repair status", "dfsctl repair limits --rate 200M"])]
     Repair(repair::RepairArgs),
-    /// Watch and control the scrub, which verifies stored data
+    /// Monitor and control background checksum verification
+    ///
+    /// Each storage node periodically reads and verifies all its chunks (see `dfs-storage
+    /// --scrub-interval`). A corrupt replica is quarantined and replaced from a good one.
+    #[command(after_help = examples!["dfsctl scrub status", "dfsctl scrub start storage-2"])]
     Scrub(scrub::ScrubArgs),
-    /// Drain a storage node, put it in maintenance, or remove it
+    /// List, drain, maintain and remove storage nodes
+    #[command(after_help = examples!["dfsctl node list", "dfsctl node drain storage-2"])]
     Node(node::NodeArgs),
-    /// Move chunks from full storage nodes to empty ones
+    /// Even out disk usage across storage nodes
+    ///
+    /// Also moves replicas apart that share a rack or a host. A rebalance ends when the utilization
+    /// of every node is within a tenth of the mean, or when no further move is possible. It uses a
+    /// quarter of the repair limits and yields to repairs.
+    #[command(after_help = examples!["dfsctl rebalance start", "dfsctl rebalance status"])]
     Rebalance(rebalance::RebalanceArgs),
-    /// Show or change how many copies the cluster keeps
+    /// Show or change the replication factor
+    #[command(after_help = examples!["dfsctl replication", "dfsctl replication set 3"])]
     Replication(replication::ReplicationArgs),
-    /// Run a whole cluster on this machine
+    /// Run a development cluster on this machine
+    #[command(after_help = examples![
+        "dfsctl dev up --mount /tmp/dfs",
+        "dfsctl dev kill storage-2",
+        "dfsctl dev down",
+    ])]
     Dev(dev::DevArgs),
+    /// Show the help of a command or a topic
+    #[command(after_help = examples!["dfsctl help node drain", "dfsctl help options"])]
+    Help(HelpArgs),
+}
+
+impl Command {
+    /// The arguments that are cluster paths or path prefixes. Chunk ids and file ids are omitted.
+    pub(crate) fn paths_mut(&mut self) -> Vec<&mut OsString> {
+        match self {
+            Self::Upload(args) => vec![&mut args.name],
+            Self::Download(args) => vec![&mut args.name],
+            Self::List(args) => args.prefix.iter_mut().collect(),
+            Self::Delete(args) => args.name.iter_mut().collect(),
+            Self::Ls(args) => vec![&mut args.path],
+            Self::Stat(args) => vec![&mut args.path],
+            Self::Cat(args) => vec![&mut args.path],
+            Self::Mkdir(args) => args.paths.iter_mut().collect(),
+            Self::Rm(args) => args.paths.iter_mut().collect(),
+            Self::Mv(args) => vec![&mut args.source, &mut args.destination],
+            Self::Clone(args) => vec![&mut args.source, &mut args.destination],
+            Self::Fsck(args) => vec![&mut args.path],
+            Self::Explain(args) => unless_id::<ChunkId>(&mut args.path).into_iter().collect(),
+            Self::Repair(args) => match &mut args.command {
+                RepairCommand::Now(args) => args
+                    .what
+                    .iter_mut()
+                    .filter_map(unless_id::<ChunkId>)
+                    .collect(),
+                RepairCommand::Status | RepairCommand::Queue(_) | RepairCommand::Limits(_) => {
+                    vec![]
+                }
+            },
+            Self::Trash(args) => match &mut args.command {
+                TrashCommand::List(args) => args.prefix.iter_mut().collect(),
+                TrashCommand::Restore(args) => {
+                    // A recursive restore takes no id, so a name that looks like one is a path.
+                    let what = match args.recursive {
+                        true => Some(&mut args.what),
+                        false => unless_id::<FileId>(&mut args.what),
+                    };
+                    what.into_iter().chain(&mut args.to).collect()
+                }
+                TrashCommand::Empty(args) => args.path.iter_mut().collect(),
+                TrashCommand::Retention(_) => vec![],
+            },
+            Self::Status(_)
+            | Self::Df(_)
+            | Self::Events(_)
+            | Self::Wait(_)
+            | Self::Meta(_)
+            | Self::Mount(_)
+            | Self::Scrub(_)
+            | Self::Node(_)
+            | Self::Rebalance(_)
+            | Self::Replication(_)
+            | Self::Dev(_)
+            | Self::Help(_) => vec![],
+        }
+    }
+}
+
+/// Returns `argument` unless it parses as an `Id`.
+fn unless_id<Id: FromStr>(argument: &mut OsString) -> Option<&mut OsString> {
+    let is_id = argument
+        .to_str()
+        .is_some_and(|text| text.parse::<Id>().is_ok());
+    (!is_id).then_some(argument)
 }

@@ -1,11 +1,11 @@
 //! The commands, one module for each group.
 
-pub mod fs;
 pub mod clone;
 pub mod cluster;
 pub mod dev;
 pub mod events;
 pub mod explain;
+pub mod fs;
 pub mod fsck;
 pub mod meta;
 pub mod mount;
@@ -23,16 +23,17 @@ use crate::{
     cli::{Cli, Command},
     context::{self, Context},
     error::CliError,
+    help,
 };
 
 /// Runs a command.
 ///
 /// # Errors
 /// An error for the user, with the exit code of the process.
-pub fn run(cli: Cli) -> Result<(), CliError> {
+pub fn run(mut cli: Cli) -> Result<(), CliError> {
     context::init_logging(&cli.global)?;
-    let context = Context::new(cli.global)?;
-    match cli.verb {
+    let context = Context::new(cli.global, cli.command.paths_mut())?;
+    match cli.command {
         Command::Upload(args) => transfer::upload(&context, &args),
         Command::Download(args) => transfer::download(&context, &args),
         Command::List(args) => transfer::list(&context, &args),
@@ -46,7 +47,7 @@ pub fn run(cli: Cli) -> Result<(), CliError> {
         Command::Trash(args) => trash::run(&context, &args),
         Command::Clone(args) => clone::clone(&context, &args),
         Command::Status(_) => cluster::status(&context),
-        Command::Nodes(_) => cluster::nodes(&context),
+
         Command::Df(_) => cluster::df(&context),
         Command::Fsck(args) => fsck::run(&context, &args),
         Command::Explain(args) => explain::run(&context, &args),
@@ -60,5 +61,6 @@ pub fn run(cli: Cli) -> Result<(), CliError> {
         Command::Replication(args) => replication::run(&context, &args),
         Command::Node(args) => node::run(&context, &args),
         Command::Dev(args) => dev::run(&context, args),
+        Command::Help(args) => context.out.line(help::render(&args.topic)?),
     }
 }

@@ -2,21 +2,25 @@
 //! interrupts.
 
 use std::{
-    ffi::{CStr, OsStr},
+    ffi::{CStr, OsString},
     io::{self, IsTerminal},
     mem::MaybeUninit,
-    os::unix::ffi::OsStrExt,
-    path::Path,
     pin::Pin,
     time::Duration,
 };
 
-use dfs_client::{Client, mount_control};
+use dfs_client::{Client, Options};
 use dfs_common::ErrorCode;
 use dfs_daemon::config::LogFormat;
 use tokio::runtime::Runtime;
 
-use crate::{cli::GlobalArgs, error::CliError, output::Output};
+use crate::{
+    cli::GlobalArgs,
+    error::CliError,
+    format::escape,
+    output::Output,
+    path::{MountedCluster, PathTranslator},
+};
 
 /// Timeout for closing the session. A session that is not closed expires with its lease.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,14 +31,34 @@ pub(crate) struct Context {
     pub(crate) global: GlobalArgs,
     /// How to print.
     pub(crate) out: Output,
+    /// The mounts that contain path arguments.
+    mounts: Vec<MountedCluster>,
     /// `None` only while the context is dropped.
     runtime: Option<Runtime>,
 }
 
 impl Context {
+    /// Creates the context and translates the `paths` that are below a dfs mount to cluster paths.
+    /// If no metadata address was given, takes the addresses of the mount that contains the first
+    /// such path, or else the working directory.
+    ///
     /// # Errors
     /// The threads of the runtime cannot be started.
-    pub(crate) fn new(global: GlobalArgs) -> Result<Self, CliError> {
+    pub(crate) fn new(mut global: GlobalArgs, paths: Vec<&mut OsString>) -> Result<Self, CliError> {
+        let translator = PathTranslator::new();
+        let mut mounts: Vec<MountedCluster> = paths
+            .into_iter()
+            .filter_map(|path| translator.translate(path))
+            .collect();
+        mounts.dedup();
+        if global.client.meta.is_empty()
+            && let Some(cluster) = mounts
+                .first()
+                .cloned()
+                .or_else(|| translator.working_dir_cluster())
+        {
+            global.client.meta = cluster.addresses;
+        }
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -47,6 +71,7 @@ impl Context {
         Ok(Self {
             global,
             out,
+            mounts,
             runtime: Some(runtime),
         })
     }
@@ -88,7 +113,10 @@ impl Context {
         let session: Pin<Box<dyn Future<Output = Result<T, CliError>> + '_>> = Box::pin(async {
             let dfs = Client::connect_lazy(options).await?;
             let result = tokio::select! {
-                result = work(&dfs) => result,
+                result = async {
+                    self.check_mounts(&dfs).await?;
+                    work(&dfs).await
+                } => result,
                 failure = interrupted() => Err(failure),
             };
             // The result is already known, so a failure to close the session does not matter.
@@ -96,6 +124,35 @@ impl Context {
             result
         });
         self.runtime().block_on(session)
+    }
+
+    /// Checks that every path argument is on a mount of the cluster that `dfs` is connected to.
+    /// Otherwise a command would act on an unrelated file with the same path.
+    async fn check_mounts(&self, dfs: &Client) -> Result<(), CliError> {
+        let given = &self.global.client.meta;
+        for mount in &self.mounts {
+            if mount.addresses == *given {
+                continue;
+            }
+            // The addresses may be another spelling or another subset of the same nodes.
+            let mounted = Client::connect_lazy(Options {
+                meta: mount.addresses.clone(),
+                ..dfs.options().clone()
+            })
+            .await?;
+            if cluster_id(&mounted).await? != cluster_id(dfs).await? {
+                let message = format!(
+                    "cannot use a path below {}: it is a mount of another cluster than {}",
+                    mount.mount_point.display(),
+                    given.join(",")
+                );
+                return Err(CliError::from_code(ErrorCode::WrongCluster, message).hint(
+                    "omit --meta and unset DFS_META_ADDRS to use the cluster of the mount; see \
+                     `dfsctl help paths`",
+                ));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -106,6 +163,10 @@ impl Drop for Context {
             runtime.shutdown_background();
         }
     }
+}
+
+async fn cluster_id(dfs: &Client) -> Result<Vec<u8>, CliError> {
+    Ok(dfs.cluster_status().await?.cluster_id.to_vec())
 }
 
 async fn interrupted() -> CliError {
@@ -128,7 +189,7 @@ async fn interrupted() -> CliError {
         }
     };
     tokio::select! { _ = int.recv() => {}, _ = term.recv() => {}, _ = hung_up => {} }
-    CliError::local("interrupted")
+    CliError::local("the command was interrupted")
 }
 
 /// Whether this process ignores SIGHUP, as under nohup(1).
@@ -174,41 +235,9 @@ impl<T> PathContext<T> for Result<T, dfs_client::Error> {
                 | ErrorCode::NotEmpty => error.code.to_string(),
                 _ => error.to_string(),
             };
-            let failure = CliError::from_code(
-                error.code,
-                format!("{action} /{}: {why}", crate::format::escape(path)),
-            );
-            match wrong_root(path).filter(|_| error.code == ErrorCode::NotFound) {
-                Some(hint) => failure.hint(hint),
-                None => failure,
-            }
+            CliError::from_code(error.code, format!("{action} /{}: {why}", escape(path)))
         })
     }
-}
-
-/// A hint for a path that was not found and is probably that of a file on this machine, below a mount. `path` has no
-/// leading slash.
-pub(crate) fn wrong_root(path: &[u8]) -> Option<String> {
-    let inside = path_through_mount(path)?;
-    Some(format!(
-        "paths start at the root of the cluster, not of this machine; did you mean /{}?",
-        crate::format::escape(&inside)
-    ))
-}
-
-/// Maps a path of this machine that lies below a mount to the path in the cluster. Users often confuse the two. `path`
-/// has no leading slash.
-fn path_through_mount(path: &[u8]) -> Option<Vec<u8>> {
-    let path = Path::new("/").join(OsStr::from_bytes(path));
-    // If the mount table cannot be read, there is no hint.
-    let mounts = mount_control::list_mounts().unwrap_or_default();
-    let mount = mounts
-        .iter()
-        .filter(|mount| path.starts_with(&mount.path))
-        .max_by_key(|mount| mount.path.as_os_str().len())?;
-    let part = mount.source.split_once(":/").map_or("", |(_, part)| part);
-    let inside = Path::new(part).join(path.strip_prefix(&mount.path).ok()?);
-    Some(inside.as_os_str().as_bytes().to_vec())
 }
 
 /// The name of this machine.
@@ -241,58 +270,6 @@ pub(crate) fn apply_umask(mode: u32) -> u32 {
         mask
     };
     mode & !mask
-}
-
-/// Checks a path in the cluster and returns its bytes.
-///
-/// # Errors
-/// The path is empty, or a component is `..` or too long.
-pub(crate) fn cluster_path(path: &OsStr) -> Result<Vec<u8>, CliError> {
-    let bytes = path.as_bytes();
-    if bytes.is_empty() {
-        // Probably an unset variable in a script, which must not be taken for the root.
-        return Err(CliError::usage("the path is empty").hint("the root directory is /"));
-    }
-    let shown = crate::format::escape(bytes);
-    let parts = dfs_common::name::split(bytes).map_err(|code| {
-        let has = |name: &[u8]| bytes.split(|b| *b == b'/').any(|part| part == name);
-        let why = match code {
-            ErrorCode::InvalidArgument if has(b"..") => {
-                "`..` is not resolved here: give the path from the root without it".to_owned()
-            }
-            ErrorCode::NameTooLong => format!(
-                "a name in it is longer than {} bytes",
-                dfs_common::name::NAME_MAX
-            ),
-            _ => code.to_string(),
-        };
-        CliError::from_code(code, format!("path {shown}: {why}"))
-    })?;
-    Ok(parts.join(&b'/'))
-}
-
-/// Parent directory and name of a path in the cluster.
-///
-/// # Errors
-/// As [`cluster_path`], or the path is the root.
-pub(crate) fn parent_and_name(path: &OsStr) -> Result<(Vec<u8>, Vec<u8>), CliError> {
-    let bytes = cluster_path(path)?;
-    match bytes.iter().rposition(|b| *b == b'/') {
-        _ if bytes.is_empty() => Err(CliError::usage(
-            "the root directory cannot be created, removed or renamed",
-        )),
-        Some(slash) => Ok((bytes[..slash].to_vec(), bytes[slash + 1..].to_vec())),
-        None => Ok((vec![], bytes)),
-    }
-}
-
-/// The path of `name` in `directory`, as [`cluster_path`] returns it.
-pub(crate) fn join_path(directory: &[u8], name: &[u8]) -> Vec<u8> {
-    if directory.is_empty() {
-        name.to_vec()
-    } else {
-        [directory, b"/", name].concat()
-    }
 }
 
 /// Starts logging to standard error.
@@ -342,7 +319,7 @@ mod tests {
             assert_eq!(ignores_sighup(), is_ignored);
             hang_up();
             if !is_ignored {
-                assert_eq!(interrupted.await.message, "interrupted");
+                assert_eq!(interrupted.await.message, "the command was interrupted");
             }
         }
     }
@@ -362,23 +339,6 @@ mod tests {
         assert_eq!(
             failure.message,
             "cannot remove /a: looking up \"x\" in inode 7"
-        );
-    }
-
-    #[test]
-    fn parent_and_name_splits_at_last_slash() {
-        let cut = |path: &str| parent_and_name(OsStr::new(path));
-        assert_eq!(cut("/a"), Ok((vec![], b"a".to_vec())));
-        assert_eq!(cut("a//b/c/"), Ok((b"a/b".to_vec(), b"c".to_vec())));
-        assert_eq!(cut("/").expect_err("root").exit, ExitStatus::Usage);
-        let dots = cut("/a/../b").expect_err("dots");
-        assert_eq!(dots.exit, ExitStatus::Usage);
-        assert!(dots.message.contains("`..` is not resolved"), "{dots}");
-        assert!(
-            cut(&"x".repeat(256))
-                .expect_err("long")
-                .message
-                .contains("longer than 255 bytes")
         );
     }
 

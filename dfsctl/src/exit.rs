@@ -28,20 +28,20 @@ pub enum ExitStatus {
     Incomplete = 8,
 }
 
-/// Printed below `--help`.
-pub const HELP: &str = "\
-Exit codes:
-  0  success; status and wait: the cluster is healthy
-  1  the operation failed
-  2  the command line, the environment or the configuration file is wrong
-  3  not found
-  4  already exists
-  5  the cluster (status, wait), a file (fsck, explain) or a local process (dev status, mount status) is not healthy
-  6  the cluster cannot be reached or did not answer in time
-  7  files have chunks without a good copy (fsck, explain)
-  8  nothing wrong was found, but not every storage node could be asked (fsck, explain, scrub)
+/// The text of `dfsctl help exit-codes`.
+pub const HELP: &str = r#"Exit codes:
+  0  Success. For `status` and `wait`: the cluster is healthy.
+  1  The operation failed.
+  2  The command line, the environment or the configuration file is invalid.
+  3  The object was not found.
+  4  The object already exists.
+  5  The cluster (status, wait), a file (fsck, explain) or a process (dev, mount) is not healthy.
+  6  The cluster is unreachable or did not respond in time.
+  7  Some chunks have no good replica (fsck, explain).
+  8  Nothing wrong was found, but some storage nodes were unreachable (fsck, explain, scrub).
 
-Errors go to stderr, with --json as {\"error\":{\"code\":\"not_found\",\"message\":\"..\",\"hint\":\"..\"}}.";
+Errors are written to standard error. With --json they have this form:
+  {"error":{"code":"not_found","message":"...","hint":"..."}}"#;
 
 impl From<ErrorCode> for ExitStatus {
     fn from(code: ErrorCode) -> Self {

@@ -1,45 +1,39 @@
 //! dfsctl as a library: the definition of the command line ([`command`]) and its execution ([`run`]).
 //!
-//! Modules: `cli` (all options), `cmd` (one file for each group of verbs), `health` (evaluates the cluster status),
-//! `context` (connection and interruption), `output` and `text` (printing), `exit` and `failure` (exit codes and
-//! errors).
+//! `cli` and `help` define the command line, and `cmd` has one module for each group of commands.
+//! `context` owns the connection, `path` translates path arguments, `output` and `format` print
+//! results, and `exit` and `error` report errors.
 //!
 //! # JSON
 //!
 //! The output of `--json` is stable: fields are added, never renamed or removed. A name that is not UTF-8 is printed as
-//! text with replacement characters, and its exact bytes are in `KEY_hex`. The shapes are documented at the verbs in
+//! text with replacement characters, and its exact bytes are in `KEY_hex`. The shapes are documented at the commands in
 //! [`cmd`] and at [`health::Status`].
 
 pub mod cli;
 pub mod cmd;
-pub mod exit;
 pub mod error;
+pub mod exit;
 pub mod health;
 
+pub mod help;
+
 mod context;
-mod output;
 mod format;
+mod output;
+mod path;
 
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::{CommandFactory, FromArgMatches};
 use dfs_daemon::{config::ParseError, failpoint};
 
-use crate::{cli::Cli, exit::ExitStatus, error::CliError};
+use crate::{cli::Cli, error::CliError, exit::ExitStatus};
 
 /// Definition of the whole command line.
 #[must_use]
 pub fn command() -> clap::Command {
-    // `-h` shows the options of the verb itself. The client options, which every verb accepts, are shown by `--help`.
-    Cli::command().mut_args(|arg| {
-        let everyday =
-            ["meta", "json", "quiet", "help", "version"].contains(&arg.get_id().as_str());
-        if everyday {
-            arg
-        } else {
-            arg.hide_short_help(true)
-        }
-    })
+    help::configure(Cli::command())
 }
 
 /// Runs a command line, which includes the program's name, and returns the exit code.
@@ -156,7 +150,7 @@ mod tests {
             "rm -r /a",
             "mv /a /b",
             "status",
-            "nodes",
+            "node list",
             "df",
             "trash list --prefix /a --since 2h",
             "trash restore /a --to /b --parents",
@@ -182,9 +176,9 @@ mod tests {
             "replication set 3",
             "replication set 2 --write-quorum 2 --dry-run --yes",
             "scrub status --json",
-            "scrub start storage-1 2",
+            "scrub start storage-1 storage-2",
             "scrub pause",
-            "scrub resume 3",
+            "scrub resume storage-3",
             "dev up -m 3 -s 4 --dir D --mount M --replication 3 --heartbeat-interval 1s --suspect-timeout 2s --dead-timeout 5s --capacity 1G",
             "dev up --meta-arg --raft-heartbeat=50ms --storage-arg --rack=r --mount-opt allow_other",
             "dev status --json",
@@ -202,6 +196,7 @@ mod tests {
         }
         for line in [
             "wait",
+            "nodes",
             "wait healthy --timeout 10",
             "dev up -s 0",
             "dev kill storage-0",
@@ -230,7 +225,7 @@ mod tests {
         let cli = Cli::from_arg_matches(&command().try_get_matches_from(args).expect("parses"))
             .expect("fits");
         assert!(
-            matches!(cli.verb, Command::Cat(cat) if cat.path == OsString::from_vec(b"/a\xff".to_vec()))
+            matches!(cli.command, Command::Cat(cat) if cat.path == OsString::from_vec(b"/a\xff".to_vec()))
         );
     }
 }

@@ -11,9 +11,10 @@ use indicatif::{ProgressBar, ProgressDrawTarget};
 use serde_json::json;
 
 use crate::{
-    context::{Context, PathContext, join_path, cluster_path, parent_and_name},
+    context::{Context, PathContext},
     error::CliError,
     format::{bytes, counted, escape},
+    path::{cluster_path, join_path, parent_and_name},
 };
 
 /// `dfsctl clone`.
@@ -39,12 +40,14 @@ pub(super) fn clone(context: &Context, args: &CloneArgs) -> Result<(), CliError>
         false => ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden()),
     };
     let cloned = context.with_client(async |dfs| {
-        let attr = dfs.resolve(&source).await.context("cannot clone", &source)?;
+        let attr = dfs
+            .resolve(&source)
+            .await
+            .context("cannot clone", &source)?;
         if attr.kind == FileKind::Directory && !args.recursive {
             let message = format!("cannot clone /{}: it is a directory", escape(&source));
-            return Err(
-                CliError::from_code(ErrorCode::IsDirectory, message).hint("use `-r` to clone a directory")
-            );
+            return Err(CliError::from_code(ErrorCode::IsDirectory, message)
+                .hint("use `-r` to clone a directory"));
         }
         let (parent, name, to) = match dfs.resolve(&to).await {
             Ok(directory) if directory.kind == FileKind::Directory => {
@@ -91,15 +94,17 @@ pub(super) fn clone(context: &Context, args: &CloneArgs) -> Result<(), CliError>
 }
 
 fn exists(path: &[u8]) -> CliError {
-    let message = format!(
-        "cannot clone to /{}: it already exists",
-        escape(path)
-    );
-    CliError::from_code(ErrorCode::AlreadyExists, message).hint("remove it first, or choose another name")
+    let message = format!("cannot clone to /{}: it already exists", escape(path));
+    CliError::from_code(ErrorCode::AlreadyExists, message)
+        .hint("remove it first, or choose another name")
 }
 
 fn summary(sum: CloneStats) -> String {
-    let mut text = format!("{} and {}", counted(sum.files, "file"), counted(sum.directories, "directory"));
+    let mut text = format!(
+        "{} and {}",
+        counted(sum.files, "file"),
+        counted(sum.directories, "directory")
+    );
     if sum.others > 0 {
         text.push_str(&format!(", plus {}", counted(sum.others, "special file")));
     }

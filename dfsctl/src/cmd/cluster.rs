@@ -16,10 +16,10 @@ use tokio::time::timeout;
 use super::meta::{MetaProbe, probe_all};
 use crate::{
     context::Context,
-    exit::ExitStatus,
     error::CliError,
-    health::{MetaNodeStatus, StorageNodeStatus, ClusterStatus, seconds},
+    exit::ExitStatus,
     format::{Align, Table, bytes, escape, percent},
+    health::{ClusterStatus, MetaNodeStatus, StorageNodeStatus, seconds},
 };
 
 /// How long `status` waits for a leader. An election takes less than 2 s, so a longer wait
@@ -30,23 +30,7 @@ const DISKS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `dfsctl status`.
 #[derive(Args, Debug)]
-#[command(long_about = "\
-Show whether the cluster is healthy and what is at risk
-
-Healthy refers to the data, not to the machines. The cluster is healthy (exit code 0) when
-  - a metadata leader answers and a majority of the metadata nodes is reachable,
-  - every chunk of every file has all its live copies, and
-  - no storage node with chunks is suspect outside of maintenance.
-Some nodes are shown but do not make the cluster unhealthy: a dead storage node whose chunks are fully replicated
-elsewhere, a metadata node that is down while a majority is up, and nodes that are drained, in maintenance or nearly
-full.
-
-Exit code 5: not healthy. Exit code 6: no leader answered within 10 s; shows what is known without it.")]
 pub struct StatusArgs {}
-
-/// `dfsctl nodes`.
-#[derive(Args, Debug)]
-pub struct NodesArgs {}
 
 /// `dfsctl df`.
 #[derive(Args, Debug)]
@@ -207,7 +191,8 @@ fn node_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
 }
 
 pub(super) fn nodes(context: &Context) -> Result<(), CliError> {
-    let status = context.with_client(async |dfs| Ok(ClusterStatus::new(dfs.cluster_status().await?)))?;
+    let status =
+        context.with_client(async |dfs| Ok(ClusterStatus::new(dfs.cluster_status().await?)))?;
     if context.out.json {
         return context.out.print_json(&status.nodes);
     }

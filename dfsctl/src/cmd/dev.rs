@@ -19,14 +19,14 @@
 //! `resume` print one element of `processes`.
 
 mod down;
-mod layout;
 mod launch;
+mod layout;
 mod mounts;
-mod process_cmd;
-mod spec;
 mod ports;
 mod probe;
 mod process;
+mod process_cmd;
+mod spec;
 mod status;
 mod up;
 
@@ -37,35 +37,43 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use dfs_common::units::{ByteSize, HumanDuration};
 
-pub use self::spec::{ProcessName, ParseNameError};
-use crate::{context::Context, error::CliError};
+pub use self::spec::{ParseNameError, ProcessName};
+use crate::{context::Context, error::CliError, help::examples};
 
 /// `dfsctl dev`.
 #[derive(Args, Debug)]
 pub struct DevArgs {
     /// The subcommand.
     #[command(subcommand)]
-    pub verb: DevCommand,
+    pub command: DevCommand,
 }
 
 /// Subcommands of `dfsctl dev`.
 #[derive(Subcommand, Debug)]
 pub enum DevCommand {
-    /// Start all processes that are not running, and wait until the cluster is ready
+    /// Create or restart a local cluster; omitted options keep their previous values
+    #[command(after_help = examples!["dfsctl dev up -m 3 -s 4 --mount /tmp/dfs"])]
     Up(Box<UpArgs>),
     /// Show the processes; exit code 5 if any is not running
+    #[command(after_help = examples!["dfsctl dev status"])]
     Status(ClusterDirArgs),
     /// Stop all processes; the data is kept
+    #[command(after_help = examples!["dfsctl dev down --dir .dfs"])]
     Down(ClusterDirArgs),
     /// Start one process and wait until it responds
+    #[command(after_help = examples!["dfsctl dev start storage-2"])]
     Start(ProcessArgs),
     /// Stop one process gracefully (SIGTERM)
+    #[command(after_help = examples!["dfsctl dev stop mount"])]
     Stop(ProcessArgs),
     /// Kill one process (SIGKILL)
+    #[command(after_help = examples!["dfsctl dev kill meta-1"])]
     Kill(ProcessArgs),
     /// Pause one process (SIGSTOP)
+    #[command(after_help = examples!["dfsctl dev pause storage-1"])]
     Pause(ProcessArgs),
     /// Resume a paused process (SIGCONT)
+    #[command(after_help = examples!["dfsctl dev resume storage-1"])]
     Resume(ProcessArgs),
 }
 
@@ -144,7 +152,7 @@ pub struct UpArgs {
 }
 
 pub(super) fn run(context: &Context, args: DevArgs) -> Result<(), CliError> {
-    match args.verb {
+    match args.command {
         DevCommand::Up(args) => up::run(context, &args),
         DevCommand::Status(cluster) => status::run(context, &cluster),
         DevCommand::Down(cluster) => down::run(context, &cluster),

@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 use super::trash::before_now;
 use crate::{
     context::Context,
-    exit::ExitStatus,
     error::CliError,
-    format::{escape, parse_utc, format_utc},
+    exit::ExitStatus,
+    format::{escape, format_utc, parse_utc},
 };
 
 /// Maximum duration of one long poll.
@@ -29,12 +29,6 @@ const PAGE: u32 = 1000;
 
 /// `dfsctl events`.
 #[derive(Args, Debug)]
-#[command(long_about = "\
-Show what happened to nodes, copies, repairs and settings
-
-The metadata nodes keep the newest events, at most 4096; they are printed oldest first. Times are UTC by the leader's
-clock. Progress is summarized: one event covers all chunks with the same number of copies left that were repaired within
-some seconds.")]
 pub struct EventsArgs {
     /// Keep printing new events until interrupted
     #[arg(short, long)]
@@ -232,7 +226,10 @@ mod tests {
     #[test]
     fn since_accepts_duration_or_timestamp() {
         assert_eq!("10m".parse(), Ok(StartTime::Ago(Duration::from_secs(600))));
-        assert_eq!("1970-01-01T00:01".parse(), Ok(StartTime::At(60_000_000_000)));
+        assert_eq!(
+            "1970-01-01T00:01".parse(),
+            Ok(StartTime::At(60_000_000_000))
+        );
         assert!("yesterday".parse::<StartTime>().is_err());
     }
 }

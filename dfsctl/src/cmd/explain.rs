@@ -17,21 +17,22 @@ use std::{collections::BTreeMap, ffi::OsString, time::Duration};
 use clap::Args;
 use dfs_client::{
     Client,
-    fsck::{ChunkHealth, ChunkFinding, Fsck as Check, FsckTarget},
+    fsck::{ChunkFinding, ChunkHealth, Fsck as Check, FsckTarget},
 };
 use dfs_common::{Attr, ChunkId, ChunkRef, FileId, FileKind, Layout, NodeId};
 use dfs_proto::v1::{FileReader, FileWriter, TrashEntry};
 use serde_json::{Map, Value, json};
 
 use super::{
-    fsck::{FsckTotals, replica_noun, finding_json, describe_finding, unreachable_json},
+    fsck::{FsckTotals, describe_finding, finding_json, replica_noun, unreachable_json},
     repair, trash,
 };
 use crate::{
-    context::{Context, PathContext, cluster_path},
+    context::{Context, PathContext},
     error::CliError,
-    health::{StorageNodeStatus, ClusterStatus, seconds},
-    format::{Align, Table, bytes, counted, counted_is, escape, hex, json_name, format_utc},
+    format::{Align, Table, bytes, counted, counted_is, escape, format_utc, hex, json_name},
+    health::{ClusterStatus, StorageNodeStatus, seconds},
+    path::cluster_path,
 };
 
 /// A node that takes longer to list its replicas or to send a block is reported as slow.
@@ -43,19 +44,6 @@ const EARLIER_SHOWN: usize = 10;
 
 /// `dfsctl explain`.
 #[derive(Args, Debug)]
-#[command(long_about = "\
-Explain why a file is slow or unavailable, and what to do
-
-Shows the version, who writes it and who has it open, earlier versions in the trash, and which storage nodes hold each
-chunk, with their state and how long they took to answer and to send a block. With --verify the nodes read every byte.
-Given a chunk id from a log or an event, it shows the copies of that chunk and a file it belongs to.
-
-Exit codes:
-  0  every chunk can be read from all its copies
-  5  the file can be read, but copies are missing, bad or on unhealthy nodes
-  6  no metadata leader answers
-  7  some chunks have no good copy
-  8  some chunks have copies only on nodes that could not be asked")]
 pub struct ExplainArgs {
     /// File path or chunk id
     #[arg(value_name = "PATH")]
@@ -171,9 +159,9 @@ fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), CliError> {
         .lines(&repair::chunk_lines(&found.chunks, &names))?;
     let path = escape(&known.path);
     if !path.is_empty() {
-        context
-            .out
-            .note(format!("run `dfsctl explain {path}` for details about the file"));
+        context.out.note(format!(
+            "run `dfsctl explain {path}` for details about the file"
+        ));
     } else if found.paths_incomplete {
         context.out.note(repair::MORE_PATHS);
     }
@@ -229,7 +217,12 @@ impl FileDiagnosis {
         self.slots().map(slot).collect()
     }
 
-    async fn gather(dfs: &Client, path: Vec<u8>, attr: Attr, check: &Check) -> Result<Self, CliError> {
+    async fn gather(
+        dfs: &Client,
+        path: Vec<u8>,
+        attr: Attr,
+        check: &Check,
+    ) -> Result<Self, CliError> {
         let status = ClusterStatus::new(dfs.cluster_status().await?);
         let mut diagnosis = Self {
             path,
@@ -245,7 +238,9 @@ impl FileDiagnosis {
             attr,
         };
         if diagnosis.attr.kind != FileKind::File {
-            diagnosis.reasons.push("only regular files have chunks".into());
+            diagnosis
+                .reasons
+                .push("only regular files have chunks".into());
             return Ok(diagnosis);
         }
         let whole = [b"/", &diagnosis.path[..]].concat();
@@ -366,7 +361,10 @@ impl FileDiagnosis {
             "unknown"
         } else if under_replicated + missing_copies + corrupt_copies > 0 {
             "at-risk"
-        } else if unsure > 0 || self.unavailable_nodes().next().is_some() || self.slow().next().is_some() {
+        } else if unsure > 0
+            || self.unavailable_nodes().next().is_some()
+            || self.slow().next().is_some()
+        {
             "slow"
         } else {
             "good"
@@ -377,7 +375,7 @@ impl FileDiagnosis {
     fn reasons(&self, check: &Check, status: &ClusterStatus) -> Vec<String> {
         let mut reasons = self.chunk_reasons(check);
         for ReplicaNode { node, replicas, .. } in self.unavailable_nodes() {
-            let copies = counted(*copies, "replica");
+            let replicas = counted(*replicas, "replica");
             let why = node.describe_liveness(status.settings.suspect_ms);
             reasons.push(format!(
                 "{} stores {replicas} and is {}: {why}",
@@ -386,7 +384,9 @@ impl FileDiagnosis {
         }
         reasons.extend(self.slow().map(ReplicaNode::slowness));
         if !status.meta.quorum {
-            reasons.push("the metadata leader cannot reach a majority of the metadata nodes".to_owned());
+            reasons.push(
+                "the metadata leader cannot reach a majority of the metadata nodes".to_owned(),
+            );
         }
         if self.verdict() == "good" && self.attr.file_id.is_some() {
             reasons.push(match self.total.stats.chunks {
@@ -415,8 +415,9 @@ impl FileDiagnosis {
         } = self.total;
         let mut reasons = Vec::new();
         if self.attr.file_id.is_none() {
-            reasons
-                .push("the file has no committed content yet: its writer has not closed it".to_owned());
+            reasons.push(
+                "the file has no committed content yet: its writer has not closed it".to_owned(),
+            );
         }
         if lost > 0 {
             reasons.push(format!(
@@ -427,7 +428,9 @@ impl FileDiagnosis {
         if unknown > 0 {
             let unknown = counted_is(unknown, "chunk");
             reasons.push(match check.unreachable().is_empty() {
-                true => format!("{unknown} stored only in replicas that the metadata does not list"),
+                true => {
+                    format!("{unknown} stored only in replicas that the metadata does not list")
+                }
                 false => format!("{unknown} stored only on unreachable nodes"),
             });
         }
@@ -444,8 +447,11 @@ impl FileDiagnosis {
             ));
         }
         if missing_copies + corrupt_copies > 0 {
-            reasons
-                .push(format!("{} missing and {} corrupt", counted_is(missing_copies, "replica"), counted_is(corrupt_copies, "replica")));
+            reasons.push(format!(
+                "{} missing and {} corrupt",
+                counted_is(missing_copies, "replica"),
+                counted_is(corrupt_copies, "replica")
+            ));
         }
         reasons
     }
@@ -461,9 +467,11 @@ impl FileDiagnosis {
         } = self.total;
         let mut advice: Vec<String> = Vec::new();
         if lost > 0 {
-            advice
-                .push("bring the failed nodes or disks back online, or restore the file from a \
-                 backup".into());
+            advice.push(
+                "bring the failed nodes or disks back online, or restore the file from a \
+                 backup"
+                    .into(),
+            );
             advice.push(
                 "corrupt replicas are kept in the `quarantine` directory of each disk; if \
                  they are damaged at different offsets, the chunk can be reassembled \
@@ -539,7 +547,10 @@ impl FileDiagnosis {
             "size",
             format!("{} ({})", self.attr.size, bytes(self.attr.size)),
         );
-        row("modified", format!("{} UTC", format_utc(self.attr.mtime_ns)));
+        row(
+            "modified",
+            format!("{} UTC", format_utc(self.attr.mtime_ns)),
+        );
         if let (
             Some(id),
             Some(Layout::Replicated {

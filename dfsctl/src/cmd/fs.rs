@@ -11,9 +11,10 @@ use dfs_common::{ErrorCode, FileKind, InodeId};
 use tokio::task::JoinSet;
 
 use crate::{
-    context::{Context, PathContext, join_path, cluster_path, apply_umask, owner, parent_and_name},
+    context::{Context, PathContext, apply_umask, owner},
     error::CliError,
     format::escape,
+    path::{cluster_path, join_path, parent_and_name},
 };
 
 /// Directory entries per request.
@@ -173,7 +174,9 @@ async fn remove_contents(dfs: &Client, top: InodeId) -> Result<(), CliError> {
             let parent = frame.ino;
             // Another client may have moved the directory since the page was read. In that case it must not be emptied.
             match dfs.lookup(parent, &name).await {
-                Ok(attr) if attr.ino == ino => stack.push(RemovalFrame::new(ino, Some((parent, name)))),
+                Ok(attr) if attr.ino == ino => {
+                    stack.push(RemovalFrame::new(ino, Some((parent, name))))
+                }
                 other => ignore_not_found(other.map(drop))?,
             }
         } else if !frame.end {
@@ -286,7 +289,9 @@ pub(super) fn mv(context: &Context, args: &MvArgs) -> Result<(), CliError> {
         let outcome = renamed.context(&format!("cannot rename /{} to", escape(&source)), &to);
         // The default hint suggests `rm -r`, which would delete the destination.
         outcome.map_err(|failure| match is_full {
-            true => failure.hint("a directory can replace only an empty directory; choose another name"),
+            true => {
+                failure.hint("a directory can replace only an empty directory; choose another name")
+            }
             false => failure,
         })
     })

@@ -11,16 +11,17 @@ use std::{ffi::OsString, time::Duration};
 use clap::Args;
 use dfs_client::{
     Client,
-    fsck::{ChunkHealth, FileFindings, ChunkFinding, Fsck as Check, FsckStats, FsckTarget},
+    fsck::{ChunkFinding, ChunkHealth, FileFindings, Fsck as Check, FsckStats, FsckTarget},
 };
 use dfs_common::{FileKind, NodeId, node::NodeState};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    context::{Context, PathContext, cluster_path},
+    context::{Context, PathContext},
     error::CliError,
     format::{bytes, counted, counted_is, escape, json_name},
+    path::cluster_path,
 };
 
 /// Files per batch. Their layouts are requested together.
@@ -30,20 +31,6 @@ const FINDINGS_MAX: usize = 10_000;
 
 /// `dfsctl fsck`.
 #[derive(Args, Debug)]
-#[command(long_about = "\
-Check that the storage nodes hold every chunk of every file below PATH
-
-The storage nodes list the chunks they have; with --verify they read every byte and compare checksums. A copy that the
-metadata does not list (for example because it was found bad) counts only if --verify finds it good. Missing and corrupt
-copies are shown with their files and reported to the metadata nodes, which start the repair. Nodes that do not answer
-are listed, and their copies count as unknown. Files can be used during the check.
-
-Exit codes:
-  0  every chunk has all its copies; only --verify proves that they are good
-  5  some chunks lack good copies, but each has at least one: repair has started
-  6  no metadata leader answers
-  7  some chunks have no good copy: their files cannot be read in full
-  8  nothing wrong was found, but some storage nodes could not be asked")]
 pub struct FsckArgs {
     /// File or directory
     #[arg(value_name = "PATH", default_value = "/")]
@@ -116,9 +103,8 @@ impl FsckTotals {
                 "{} stored only in replicas that the metadata does not list",
                 counted_is(self.unknown, "chunk")
             );
-            return Err(
-                CliError::incomplete(message).hint("use `--verify` to check whether these replicas are intact")
-            );
+            return Err(CliError::incomplete(message)
+                .hint("use `--verify` to check whether these replicas are intact"));
         }
         if self.unknown > 0 {
             let chunks = counted_is(self.unknown, "chunk");
@@ -135,18 +121,28 @@ impl FsckTotals {
         let names: Vec<_> = silent.map(|(name, ..)| name.as_str()).collect();
         if faults == 0 && (self.unconfirmed > 0 || !names.is_empty()) {
             let unconfirmed = if self.unconfirmed > 0 {
-                format!(", so {} may be under-replicated", counted(self.unconfirmed, "chunk"))
+                format!(
+                    ", so {} may be under-replicated",
+                    counted(self.unconfirmed, "chunk")
+                )
             } else {
                 String::new()
             };
-            return Err(CliError::incomplete(format!("cannot reach {}{unconfirmed}", names.join(", ")))
-                .hint("start these nodes, or wait until they are declared dead and repaired, then \
-                 check again"));
+            return Err(CliError::incomplete(format!(
+                "cannot reach {}{unconfirmed}",
+                names.join(", ")
+            ))
+            .hint(
+                "start these nodes, or wait until they are declared dead and repaired, then \
+                 check again",
+            ));
         }
         if faults > 0 {
             let message = format!(
                 "{} under-replicated; {} missing and {} corrupt",
-                counted_is(self.under_replicated, "chunk"), counted_is(self.missing_replicas, "replica"), counted_is(self.corrupt_replicas, "replica")
+                counted_is(self.under_replicated, "chunk"),
+                counted_is(self.missing_replicas, "replica"),
+                counted_is(self.corrupt_replicas, "replica")
             );
             return Err(CliError::unhealthy(message)
                 .hint("repair has started; run `dfsctl wait healthy` to wait for it"));

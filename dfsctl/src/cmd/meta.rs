@@ -32,6 +32,7 @@ use crate::{
     context::Context,
     error::CliError,
     format::{Align, Table, bytes, counted, escape, hex},
+    help::examples,
 };
 
 /// `dfsctl meta`.
@@ -39,29 +40,46 @@ use crate::{
 pub struct MetaArgs {
     /// The subcommand.
     #[command(subcommand)]
-    pub verb: MetaCommand,
+    pub command: MetaCommand,
 }
 
 /// Subcommands of `dfsctl meta`.
 #[derive(Subcommand, Debug)]
 pub enum MetaCommand {
     /// Show the state of every metadata node; works without a leader
+    #[command(after_help = examples!["dfsctl meta status"])]
     Status,
     /// Make the leader write a Raft snapshot now
+    #[command(after_help = examples!["dfsctl meta snapshot"])]
     Snapshot,
-    /// Add a node that was started with --join
+    /// Add a metadata node that was started with --join
+    #[command(after_help = examples!["dfsctl meta add meta-4 10.0.0.4:4001"])]
     Add(Add),
     /// Remove a metadata node permanently
+    #[command(after_help = examples!["dfsctl meta remove meta-2"])]
     Remove(Remove),
     /// Replace a dead metadata node with a new one, in one step
+    #[command(after_help = examples!["dfsctl meta replace meta-2 meta-4 10.0.0.4:4001"])]
     Replace(Replace),
     /// Transfer leadership to another metadata node
+    #[command(after_help = examples!["dfsctl meta transfer-leader meta-3"])]
     TransferLeader(TransferLeader),
     /// Back up the metadata to a file while the cluster runs
+    #[command(after_help = examples![
+        "dfsctl meta backup /backups/dfs-meta.bak",
+        "dfsctl meta backup --verify /backups/dfs-meta.bak",
+    ])]
     Backup(Backup),
     /// Create a metadata data directory from a backup (runs `dfs-meta restore`)
+    #[command(after_help = examples![
+        "dfsctl meta restore --from meta.bak --data-dir /var/lib/dfs --name meta-1 --advertise m1:4001",
+    ])]
     Restore(Restore),
     /// Resume garbage collection after a restore
+    ///
+    /// After a restore, chunks that were written after the backup are kept as orphans. This command
+    /// allows their deletion.
+    #[command(after_help = examples!["dfsctl meta restore-finish --dry-run"])]
     RestoreFinish(RestoreFinish),
 }
 
@@ -149,7 +167,7 @@ pub(super) struct MetaProbe {
 }
 
 pub(super) fn run(context: &Context, args: &MetaArgs) -> Result<(), CliError> {
-    match &args.verb {
+    match &args.command {
         MetaCommand::Status => status(context),
         MetaCommand::Snapshot => {
             let index = context.with_client(async |dfs| Ok(dfs.trigger_snapshot().await?))?;
@@ -205,8 +223,9 @@ fn status(context: &Context) -> Result<(), CliError> {
         context.out.lines(&lines(&probes))?;
     }
     if probes.iter().all(|answer| answer.result.is_err()) {
-        return Err(CliError::unreachable("no metadata node responds")
-            .hint("check --meta or DFS_META_ADDRS, and that dfs-meta is running at these addresses"));
+        return Err(CliError::unreachable("no metadata node responds").hint(
+            "check --meta or DFS_META_ADDRS, and that dfs-meta is running at these addresses",
+        ));
     }
     let serves = |node: &MetaStatusResponse| {
         let voters = node.members.iter().filter(|member| member.voter).count();
@@ -222,10 +241,14 @@ fn status(context: &Context) -> Result<(), CliError> {
         .filter_map(|answer| answer.result.as_ref().ok())
         .any(serves)
     {
-        return Err(CliError::unhealthy("the cluster is unavailable: there is no metadata leader with a quorum")
-            .hint("start the stopped metadata nodes with their data directories; a leader is \
+        return Err(CliError::unhealthy(
+            "the cluster is unavailable: there is no metadata leader with a quorum",
+        )
+        .hint(
+            "start the stopped metadata nodes with their data directories; a leader is \
              elected about a second after a majority is up. A new cluster also needs the node \
-             with the lowest Raft id"));
+             with the lowest Raft id",
+        ));
     }
     Ok(())
 }
@@ -354,7 +377,8 @@ fn membership_lines(probes: &[MetaProbe]) -> Vec<String> {
         ));
         lines.push(format!(
             "garbage collection is suspended and keeps {}; run `dfsctl meta restore-finish` \
-             to resume it", counted(restored.orphan_chunks, "orphan replica")
+             to resume it",
+            counted(restored.orphan_chunks, "orphan replica")
         ));
     }
     lines
@@ -380,21 +404,9 @@ fn lines(probes: &[MetaProbe]) -> Vec<String> {
         match &answer.result {
             Err(error) => {
                 table.row(
-                    [
-                        "?",
-                        &address,
-                        "UNREACHABLE",
-                        "",
-                        "",
-                        "",
-                        "",
-                        "",
-                        "",
-                        "",
-                        "",
-                    ]
-                    .map(String::from)
-                    .to_vec(),
+                    ["?", &address, "UNREACHABLE", "", "", "", "", "", "", "", ""]
+                        .map(String::from)
+                        .to_vec(),
                 );
                 errors.push(format!("{address}: {error}"));
             }

@@ -17,7 +17,8 @@ use std::{
 
 use clap::{Args, Subcommand};
 use dfs_client::mount_control::{
-    self, ABORT_REQUEST, STATUS_REQUEST, UPGRADE_REQUEST, AbortResponse, CacheMode, MountEntry, MountStatus, UpgradeResponse,
+    self, ABORT_REQUEST, AbortResponse, CacheMode, MountEntry, MountStatus, STATUS_REQUEST,
+    UPGRADE_REQUEST, UpgradeResponse,
 };
 use dfs_common::units::HumanDuration;
 use serde::de::DeserializeOwned;
@@ -32,6 +33,7 @@ use crate::{
     context::Context,
     error::CliError,
     format::{Align, Table, bytes, counted, format_utc},
+    help::examples,
 };
 
 /// Timeout of a control request. The mount itself waits up to one second for the cluster. If its
@@ -55,20 +57,10 @@ const OPERATIONS_SHOWN: usize = 20;
 
 /// `dfsctl mount`.
 #[derive(Args, Debug)]
-#[command(long_about = "\
-Inspect, abort and upgrade the mounts of this machine
-
-Works even if the cluster is unreachable. Only root and the user who mounted can query a mount.
-
-`abort` makes every operation that waits for the mount fail with EIO; the mount stays and works again when the cluster
-does. As a last resort, --detach also unmounts it.
-
-`upgrade` lets the installed program take over the mount from the running one: nothing is unmounted, and open files and
-locks are kept.")]
 pub struct MountArgs {
     /// The subcommand.
     #[command(subcommand)]
-    pub verb: MountCommand,
+    pub command: MountCommand,
     /// Directory of the control sockets [default: /run/dfs and per user]
     #[arg(long, env = "DFS_RUN_DIR", value_name = "DIR", global = true)]
     pub run_dir: Option<PathBuf>,
@@ -78,12 +70,23 @@ pub struct MountArgs {
 #[derive(Subcommand, Debug)]
 pub enum MountCommand {
     /// List the mounts of this machine
+    #[command(after_help = examples!["dfsctl mount list"])]
     List,
     /// Show in-flight operations, memory use and the last error of mounts
+    #[command(after_help = examples!["dfsctl mount status /mnt/dfs"])]
     Status(StatusArgs),
     /// Fail all pending operations of a mount with EIO
+    ///
+    /// The mount stays in place and works again when the cluster does.
+    #[command(after_help = examples![
+        "dfsctl mount abort /mnt/dfs",
+        "dfsctl mount abort /mnt/dfs --detach",
+    ])]
     Abort(Abort),
     /// Switch a mount to the installed mount.dfs without unmounting it
+    ///
+    /// Open files and locks are preserved.
+    #[command(after_help = examples!["dfsctl mount upgrade /mnt/dfs"])]
     Upgrade(Upgrade),
 }
 
@@ -119,7 +122,7 @@ pub(super) fn run(context: &Context, args: &MountArgs) -> Result<(), CliError> {
         .run_dir
         .clone()
         .map_or_else(mount_control::run_dirs, |dir| vec![dir]);
-    match &args.verb {
+    match &args.command {
         MountCommand::List => list(context, &dirs),
         MountCommand::Status(args) => status(context, &dirs, args),
         MountCommand::Abort(args) => abort(context, &dirs, args),
@@ -167,10 +170,12 @@ impl MountState {
                 "process {pid} does not respond; run `kill -9 {pid}` so that its supervisor \
                  starts a new one, or run `umount -l {path}` if there is no supervisor"
             )),
-            Self::Unresponsive(None) => Some(format!("the mount process does not respond; run `umount -l {path}` to unmount it")),
-            Self::Dead => {
-                Some(format!("the mount process has exited; run `umount -l {path}` and mount again"))
-            }
+            Self::Unresponsive(None) => Some(format!(
+                "the mount process does not respond; run `umount -l {path}` to unmount it"
+            )),
+            Self::Dead => Some(format!(
+                "the mount process has exited; run `umount -l {path}` and mount again"
+            )),
             Self::Unknown(why) => Some(why.clone()),
         }
     }
@@ -220,9 +225,12 @@ async fn try_request<T: DeserializeOwned>(
     mounted: &MountEntry,
     request: &str,
 ) -> Result<T, MountState> {
-    let sockets = dirs.iter().map(|dir| mount_control::socket(dir, mounted.device));
-    let mut last_state =
-        MountState::Unknown("cannot find the control socket of the mount; check --run-dir".to_owned());
+    let sockets = dirs
+        .iter()
+        .map(|dir| mount_control::socket(dir, mounted.device));
+    let mut last_state = MountState::Unknown(
+        "cannot find the control socket of the mount; check --run-dir".to_owned(),
+    );
     for path in sockets {
         let mut stream = match UnixStream::connect(&path).await {
             Ok(stream) => stream,
@@ -265,10 +273,17 @@ async fn try_request<T: DeserializeOwned>(
 async fn state(dirs: &[PathBuf], mounted: &MountEntry) -> MountState {
     send_request(dirs, mounted, STATUS_REQUEST)
         .await
-        .map_or_else(|state| state, |report| MountState::Responding(Box::new(report)))
+        .map_or_else(
+            |state| state,
+            |report| MountState::Responding(Box::new(report)),
+        )
 }
 
-fn states(context: &Context, dirs: &[PathBuf], found: Vec<MountEntry>) -> Vec<(MountEntry, MountState)> {
+fn states(
+    context: &Context,
+    dirs: &[PathBuf],
+    found: Vec<MountEntry>,
+) -> Vec<(MountEntry, MountState)> {
     context.block_on(async {
         let mut states = Vec::with_capacity(found.len());
         for mounted in found {
@@ -411,9 +426,11 @@ fn lines(mounted: &MountEntry, state: &MountState) -> Vec<String> {
         lines.push(format!("  log        unavailable: {why}"));
     }
     if let Some(error) = &report.last_error {
-        let at = format_utc(i64::try_from(error.at_s)
-            .unwrap_or(i64::MAX)
-            .saturating_mul(1_000_000_000));
+        let at = format_utc(
+            i64::try_from(error.at_s)
+                .unwrap_or(i64::MAX)
+                .saturating_mul(1_000_000_000),
+        );
         lines.push(format!(
             "  last error {at}  {} of inode {}: {}",
             error.operation, error.ino, error.text
@@ -437,18 +454,14 @@ fn describe_supervisor(report: &MountStatus) -> String {
     match (report.is_supervised, report.predecessors) {
         (false, _) => "none; the mount fails if its process dies".to_owned(),
         (true, 0) => "running; a new process takes over if this one dies".to_owned(),
-        (true, count) => format!(
-            "running; {} so far",
-            counted(count, "takeover")
-        ),
+        (true, count) => format!("running; {} so far", counted(count, "takeover")),
     }
 }
 
 fn describe_cache(cache: CacheMode) -> String {
     match cache {
         CacheMode::Leased => {
-            "names and attributes are cached until the cluster invalidates them"
-                .to_owned()
+            "names and attributes are cached until the cluster invalidates them".to_owned()
         }
         CacheMode::Brief => "names and attributes are cached for a fixed timeout".to_owned(),
         CacheMode::Lost { since_ms } => {
@@ -478,9 +491,9 @@ fn abort(context: &Context, dirs: &[PathBuf], args: &Abort) -> Result<(), CliErr
     }
     if context.out.json {
         let path = mounted.path.to_string_lossy();
-        return context
-            .out
-            .print_json(&json!({ "path": path, "operations": operations, "detached": args.detach }));
+        return context.out.print_json(
+            &json!({ "path": path, "operations": operations, "detached": args.detach }),
+        );
     }
     let detached = if args.detach {
         " and detached the mount"
@@ -546,11 +559,12 @@ let limit = HumanDuration(UPGRADE_TIMEOUT);
         Ok((before, now))
     })?;
     if context.out.json {
-        let process = |report: &MountStatus| json!({ "pid": report.pid, "version": report.version });
+        let process =
+            |report: &MountStatus| json!({ "pid": report.pid, "version": report.version });
         let path = mounted.path.to_string_lossy();
-        return context
-            .out
-            .print_json(&json!({ "path": path, "before": process(&before), "now": process(&now) }));
+        return context.out.print_json(
+            &json!({ "path": path, "before": process(&before), "now": process(&now) }),
+        );
     }
     context.out.line(format!(
         "process {} (version {}) has handed {} over to process {} (version {})",

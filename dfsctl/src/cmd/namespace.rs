@@ -18,10 +18,11 @@ use dfs_proto::convert::NodeAddress;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    context::{Context, PathContext, cluster_path},
+    context::{Context, PathContext},
     error::CliError,
-    output::Output,
     format::{Align, Table, bytes, counted, escape, json_name},
+    output::Output,
+    path::cluster_path,
 };
 
 /// Entries per request; the server's maximum.
@@ -206,7 +207,8 @@ pub(super) fn stat(context: &Context, args: &StatArgs) -> Result<(), CliError> {
         add_target(dfs, &mut object, &attr).await?;
         let layout = match attr.file_id {
             Some(_) => {
-                let (_, layout, nodes) = dfs.layout(attr.ino).await.context("cannot stat", &path)?;
+                let (_, layout, nodes) =
+                    dfs.layout(attr.ino).await.context("cannot stat", &path)?;
                 Some(LayoutSummary::new(&layout, &nodes))
             }
             None => None,
@@ -349,10 +351,17 @@ pub(super) fn cat(context: &Context, args: &CatArgs) -> Result<(), CliError> {
             };
             return Err(CliError::from_code(
                 code,
-                format!("cannot read /{}: it is a {}", escape(&path), kind_name(attr.kind)),
+                format!(
+                    "cannot read /{}: it is a {}",
+                    escape(&path),
+                    kind_name(attr.kind)
+                ),
             ));
         }
-        let reader = dfs.open_reader(attr.ino).await.context("cannot read", &path)?;
+        let reader = dfs
+            .open_reader(attr.ino)
+            .await
+            .context("cannot read", &path)?;
         let mut offset = 0;
         while offset < reader.size() {
             let pieces = reader

@@ -1,4 +1,4 @@
-//! Administration of storage nodes: `node drain`, `node undrain`, `node maintenance` and `node
+//! Administration of storage nodes: `node list`, `node drain`, `node undrain`, `node maintenance` and `node
 //! remove`.
 //!
 //! JSON: `{node, action, dry_run, done, impact, blockers, warnings}`. `node` is as in `dfsctl node
@@ -16,8 +16,9 @@ use serde_json::{Map, Value, json};
 use crate::{
     context::Context,
     error::CliError,
+    format::{bytes, counted, escape, format_utc, json_names},
     health,
-    format::{bytes, counted, escape, json_names, format_utc},
+    help::examples,
 };
 
 /// `dfsctl node`.
@@ -25,19 +26,40 @@ use crate::{
 pub struct NodeArgs {
     /// The subcommand.
     #[command(subcommand)]
-    pub verb: NodeCommand,
+    pub command: NodeCommand,
 }
 
 /// Subcommands of `dfsctl node`.
 #[derive(Subcommand, Debug)]
 pub enum NodeCommand {
+    /// List the storage nodes and their disks
+    #[command(after_help = examples!["dfsctl node list"])]
+    List,
     /// Stop placing chunks on a node and copy its chunks to other nodes
+    #[command(after_help = examples![
+        "dfsctl node drain storage-2 --dry-run",
+        "dfsctl node drain storage-2",
+    ])]
     Drain(Drain),
     /// Cancel a drain and return the node to service
+    #[command(after_help = examples!["dfsctl node undrain storage-2"])]
     Undrain(Drain),
     /// Allow a node to be offline temporarily without triggering repair
+    ///
+    /// The node receives no new chunks. While it is offline, its replicas still count, except that
+    /// chunks with only one other replica are repaired immediately. Normal failure detection
+    /// resumes when the period ends.
+    #[command(after_help = examples![
+        "dfsctl node maintenance storage-2 --for 1h",
+        "dfsctl node maintenance storage-2 --end",
+    ])]
     Maintenance(Maintenance),
     /// Remove a node from the cluster permanently
+    ///
+    /// Succeeds if the node is drained, or if it is dead and fully repaired. Otherwise it fails and
+    /// shows what would be endangered or lost. The data directory of a removed node cannot be used
+    /// again.
+    #[command(after_help = examples!["dfsctl node remove storage-2"])]
     Remove(Remove),
 }
 
@@ -62,11 +84,6 @@ pub struct Drain {
 
 /// `dfsctl node maintenance`.
 #[derive(Args, Debug)]
-#[command(long_about = "\
-Allow a node to be offline for a while without starting repairs
-
-The node gets no new chunks. While it is silent its copies still count, except for chunks with only one other confirmed
-copy, which are copied at once. When the period ends, normal failure detection resumes.")]
 pub struct Maintenance {
     /// The node.
     #[command(flatten)]
@@ -81,12 +98,6 @@ pub struct Maintenance {
 
 /// `dfsctl node remove`.
 #[derive(Args, Debug)]
-#[command(long_about = "\
-Remove a node from the cluster for good
-
-Succeeds at once if the node is drained, or if it is dead and everything on it has been copied elsewhere. Otherwise it
-is refused, and shows what would be endangered or lost. The data directory of a removed node cannot be used again; to reuse the machine,
-start it with an empty one.")]
 pub struct Remove {
     /// The node.
     #[command(flatten)]
@@ -103,7 +114,8 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
         dry_run: which.dry_run,
         ..Default::default()
     };
-    let request = match &args.verb {
+    let request = match &args.command {
+        NodeCommand::List => return super::cluster::nodes(context),
         NodeCommand::Drain(Drain { which }) => ask(which, Wire::Drain),
         NodeCommand::Undrain(Drain { which }) => ask(which, Wire::Undrain),
         NodeCommand::Maintenance(Maintenance {
@@ -116,8 +128,8 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
                 ..ask(which, Wire::Maintenance)
             }
         }
-        NodeCommand::Remove(Remove { which, force: lose }) => v1::ChangeNodeRequest {
-            force: *lose,
+        NodeCommand::Remove(Remove { which, force }) => v1::ChangeNodeRequest {
+            force: *force,
             ..ask(which, Wire::Remove)
         },
     };
@@ -142,7 +154,8 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
     let first = match (node.state(), node.admin()) {
         (v1::NodeState::Dead, _) => {
             "restart it or, if other replicas exist, wait until repair has replaced its \
-             replicas".to_owned()
+             replicas"
+                .to_owned()
         }
         (_, v1::AdminState::Draining | v1::AdminState::Drained) => {
             "wait until it is drained and the other nodes respond (see `dfsctl status`)".to_owned()
@@ -162,9 +175,14 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
     } else {
         ""
     };
-    Err(CliError::from_code(ErrorCode::NotPermitted, format!("{name} {what}: it {}", response.blockers.join("; it ")))
-        .hint(format!("{first}; {when}`dfsctl node remove {asked} --force` removes it anyway, even if data \
-         is lost")))
+    Err(CliError::from_code(
+        ErrorCode::NotPermitted,
+        format!("{name} {what}: it {}", response.blockers.join("; it ")),
+    )
+    .hint(format!(
+        "{first}; {when}`dfsctl node remove {asked} --force` removes it anyway, even if data \
+         is lost"
+    )))
 }
 
 fn name_of(response: &v1::ChangeNodeResponse) -> String {
@@ -411,7 +429,10 @@ fn done_line(verb: Wire, name: &str, node: Option<&v1::NodeStatus>) -> String {
         Wire::Undrain => format!("{name} is in service"),
         Wire::Maintenance => {
             let until_ns = node.map_or(0, |node| node.maintenance_until_ns);
-            format!("{name} is in maintenance until {} UTC", format_utc(until_ns))
+            format!(
+                "{name} is in maintenance until {} UTC",
+                format_utc(until_ns)
+            )
         }
         Wire::EndMaintenance => format!("{name} is in service"),
         Wire::Remove => format!(

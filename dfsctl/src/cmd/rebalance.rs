@@ -13,38 +13,35 @@ use serde_json::json;
 use crate::{
     context::Context,
     error::CliError,
-    health::MisplacedChunks,
     format::{Align, Table, bytes, counted, escape, format_utc},
+    health::MisplacedChunks,
+    help::examples,
 };
 
 /// `dfsctl rebalance`.
 #[derive(Args, Debug)]
-#[command(long_about = "\
-Move chunks from full storage nodes to empty ones
-
-Copies of a chunk that are in one rack or on one machine are also moved apart, if there is room elsewhere. When this is
-done, the rebalance ends as soon as every node in service is within a tenth of the mean fill, or nothing more can move
-without putting copies into fewer failure domains. Moves use a quarter of the limits of repair and wait for repairs. The
-old copy of a moved chunk is deleted once the other copies are confirmed.")]
 pub struct RebalanceArgs {
     /// The subcommand.
     #[command(subcommand)]
-    pub verb: RebalanceCommand,
+    pub command: RebalanceCommand,
 }
 
 /// Subcommands of `dfsctl rebalance`.
 #[derive(Subcommand, Clone, Copy, Debug)]
 pub enum RebalanceCommand {
     /// Start a rebalance, which stops by itself when the cluster is balanced
+    #[command(after_help = examples!["dfsctl rebalance start"])]
     Start,
     /// Stop scheduling moves; moves that are already copied are completed
+    #[command(after_help = examples!["dfsctl rebalance stop"])]
     Stop,
     /// Show node utilization, misplaced chunks and progress
+    #[command(after_help = examples!["dfsctl rebalance status"])]
     Status,
 }
 
 pub(super) fn run(context: &Context, args: &RebalanceArgs) -> Result<(), CliError> {
-    let verb = match args.verb {
+    let verb = match args.command {
         RebalanceCommand::Start => Wire::Start,
         RebalanceCommand::Stop => Wire::Stop,
         RebalanceCommand::Status => Wire::Status,

@@ -21,10 +21,12 @@ use dfs_proto::v1::{self, RepairWait};
 use serde_json::{Value, json};
 
 use crate::{
-    context::{Context, PathContext, cluster_path},
+    context::{Context, PathContext},
     error::CliError,
-    health::seconds,
     format::{Align, Table, bytes, counted, counted_is, escape, hex, json_name},
+    health::seconds,
+    help::examples,
+    path::cluster_path,
 };
 
 /// Maximum number of failures to print.
@@ -40,19 +42,32 @@ const CHUNKS_PER_CALL: usize = 1024;
 pub struct RepairArgs {
     /// The subcommand.
     #[command(subcommand)]
-    pub verb: RepairCommand,
+    pub command: RepairCommand,
 }
 
 /// Subcommands of `dfsctl repair`.
 #[derive(Subcommand, Debug)]
 pub enum RepairCommand {
     /// Show repair progress, rate, ETA and recent failures
+    #[command(after_help = examples!["dfsctl repair status"])]
     Status,
     /// List under-replicated chunks, most endangered first, and why each one is waiting
+    #[command(after_help = examples!["dfsctl repair queue --limit 100"])]
     Queue(Queue),
     /// Retry failed repairs now, for one file or chunk or for all
+    #[command(after_help = examples![
+        "dfsctl repair now",
+        "dfsctl repair now /datasets/train.parquet",
+    ])]
     Now(Now),
     /// Show or change the repair limits
+    ///
+    /// Chunks with one replica left get the same number of additional streams and are exempt from
+    /// the rate limit. The limits are stored in the cluster.
+    #[command(after_help = examples![
+        "dfsctl repair limits",
+        "dfsctl repair limits --streams 4 --rate 200M",
+    ])]
     Limits(Limits),
 }
 
@@ -74,11 +89,6 @@ pub struct Now {
 
 /// `dfsctl repair limits`.
 #[derive(Args, Debug)]
-#[command(long_about = "\
-Show or change the limits of repair
-
-Chunks with one copy left have the same number of streams for themselves and are exempt from the rate limit. The limits
-are stored in the metadata and apply until they are changed again.")]
 pub struct Limits {
     /// Concurrent transfers per storage node; small chunks share a stream
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
@@ -92,7 +102,7 @@ pub struct Limits {
 }
 
 pub(super) fn run(context: &Context, args: &RepairArgs) -> Result<(), CliError> {
-    match &args.verb {
+    match &args.command {
         RepairCommand::Status => status(context),
         RepairCommand::Queue(args) => queue(context, args),
         RepairCommand::Now(args) => now(context, args),
@@ -163,7 +173,8 @@ fn status_lines(status: &v1::RepairStatusResponse, names: &NodeNames) -> Vec<Str
     row(
         "running",
         format!(
-            "{} ({} urgent), {}", counted(progress.active_replicas, "replica"),
+            "{} ({} urgent), {}",
+            counted(progress.active_replicas, "replica"),
             progress.active_urgent,
             bytes(progress.active_bytes)
         ),
@@ -200,9 +211,11 @@ fn status_lines(status: &v1::RepairStatusResponse, names: &NodeNames) -> Vec<Str
     }
     if !status.failures.is_empty() {
         lines.push(String::new());
-        lines
-            .push("these repairs failed and will be retried (`dfsctl repair now` retries \
-             immediately):".into());
+        lines.push(
+            "these repairs failed and will be retried (`dfsctl repair now` retries \
+             immediately):"
+                .into(),
+        );
         lines.extend(
             status
                 .failures
@@ -223,13 +236,17 @@ fn headline(progress: &v1::RepairProgress) -> String {
         }
         _ => {}
     }
-    let left = format!("{} missing ({})", counted_is(progress.missing_replicas, "replica"),
+    let left = format!(
+        "{} missing ({})",
+        counted_is(progress.missing_replicas, "replica"),
         bytes(progress.missing_bytes)
     );
     match progress.eta_ms {
         _ if progress.out_of_space => {
-            format!("{left}, and no node has space for some of them; add storage nodes or delete \
-             files")
+            format!(
+                "{left}, and no node has space for some of them; add storage nodes or delete \
+             files"
+            )
         }
         Some(eta) => format!(
             "{left}; repair runs at {}/s ({:.0} replicas/s) and will be done in {}",
@@ -237,9 +254,7 @@ fn headline(progress: &v1::RepairProgress) -> String {
             progress.chunks_per_s,
             seconds(eta)
         ),
-        None => format!(
-            "{left}, but no repair is running; `dfsctl repair queue` shows why"
-        ),
+        None => format!("{left}, but no repair is running; `dfsctl repair queue` shows why"),
     }
 }
 
@@ -349,7 +364,10 @@ async fn selected_chunks(dfs: &Client, what: &OsString) -> Result<Vec<ChunkId>, 
     if attr.file_id.is_none() {
         return Err(CliError::from_code(
             ErrorCode::NotFound,
-            format!("cannot repair /{}: it is not a file with committed content", escape(&path)),
+            format!(
+                "cannot repair /{}: it is not a file with committed content",
+                escape(&path)
+            ),
         )
         .hint("specify a file, or run `dfsctl repair now` without a path to retry all repairs"));
     }

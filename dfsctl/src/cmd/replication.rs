@@ -8,25 +8,33 @@ use dfs_proto::v1;
 use serde_json::json;
 
 use super::trash::confirm;
-use crate::{context::Context, error::CliError, health::ClusterStatus, format::{bytes, counted}};
+use crate::{
+    context::Context,
+    error::CliError,
+    format::{bytes, counted},
+    health::ClusterStatus,
+    help::examples,
+};
 
 /// `dfsctl replication`.
 #[derive(Args, Debug)]
-#[command(long_about = "\
-Show or change how many copies the cluster keeps
-
-The number applies to all files, also to those that exist. Missing copies are made like other repairs, and surplus copies
-are deleted once the others are confirmed.")]
 pub struct ReplicationArgs {
     /// The subcommand; without one, the replication factor is shown.
     #[command(subcommand)]
-    pub verb: Option<ReplicationCommand>,
+    pub command: Option<ReplicationCommand>,
 }
 
 /// Subcommands of `dfsctl replication`.
 #[derive(Subcommand, Debug)]
 pub enum ReplicationCommand {
     /// Change the replication factor
+    ///
+    /// Applies to all files, including existing ones. Missing replicas are created by repair, and
+    /// excess replicas are deleted once the others are confirmed.
+    #[command(after_help = examples![
+        "dfsctl replication set 3 --dry-run",
+        "dfsctl replication set 2 --write-quorum 2 --yes",
+    ])]
     Set(Set),
 }
 
@@ -34,7 +42,7 @@ pub enum ReplicationCommand {
 #[derive(Args, Debug)]
 pub struct Set {
     /// Number of replicas of each chunk
-    #[arg(value_name = "COPIES", value_parser = clap::value_parser!(u32).range(1..=16))]
+    #[arg(value_name = "REPLICAS", value_parser = clap::value_parser!(u32).range(1..=16))]
     pub replicas: u32,
     /// Durable replicas needed to acknowledge a write [default: a majority]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
@@ -48,15 +56,15 @@ pub struct Set {
 }
 
 pub(super) fn run(context: &Context, args: &ReplicationArgs) -> Result<(), CliError> {
-    match &args.verb {
+    match &args.command {
         Some(ReplicationCommand::Set(args)) => set(context, args),
         None => show(context),
     }
 }
 
 fn show(context: &Context) -> Result<(), CliError> {
-    let settings =
-        context.with_client(async |dfs| Ok(ClusterStatus::new(dfs.cluster_status().await?).settings))?;
+    let settings = context
+        .with_client(async |dfs| Ok(ClusterStatus::new(dfs.cluster_status().await?).settings))?;
     let replication = settings.replication;
     let write_quorum = settings.write_quorum;
     if context.out.json {
@@ -88,7 +96,10 @@ fn set(context: &Context, args: &Set) -> Result<(), CliError> {
         if replicas < before && !yes {
             confirm(
                 context.out,
-                &format!("{} of each chunk", counted((before - replicas).into(), "replica")),
+                &format!(
+                    "{} of each chunk",
+                    counted((before - replicas).into(), "replica")
+                ),
             )
             .await?;
         }
@@ -137,5 +148,3 @@ fn describe(replication: u32, write_quorum: u32) -> String {
         }
     )
 }
-
-

@@ -13,7 +13,7 @@ use clap::{Args, Subcommand};
 use dfs_client::Client;
 use dfs_common::{
     ErrorCode,
-    disk_report::{DiskReport, ScrubPass, ScrubState, ScrubAction},
+    disk_report::{DiskReport, ScrubAction, ScrubPass, ScrubState},
 };
 use dfs_proto::{convert, v1};
 use serde_json::{Value, json};
@@ -22,8 +22,9 @@ use tokio::time::{Instant, sleep};
 use crate::{
     context::Context,
     error::CliError,
-    health::seconds,
     format::{Align, Table, bytes, counted, counted_is, escape, format_utc},
+    health::seconds,
+    help::examples,
 };
 
 /// How long to wait for all nodes to accept a command: enough for several heartbeats and a leader
@@ -34,27 +35,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `dfsctl scrub`.
 #[derive(Args, Debug)]
-#[command(long_about = "\
-Watch and control the scrub, which verifies stored data
-
-Each storage node regularly reads every chunk on its disks in full, in the background (see its option --scrub-interval).
-A bad copy is moved to the directory `quarantine` of its data directory and replaced from a good one.")]
 pub struct ScrubArgs {
     /// The subcommand.
     #[command(subcommand)]
-    pub verb: ScrubCommand,
+    pub command: ScrubCommand,
 }
 
 /// Subcommands of `dfsctl scrub`.
 #[derive(Subcommand, Debug)]
 pub enum ScrubCommand {
     /// Show the progress, rate, ETA and findings of each disk
+    #[command(after_help = examples!["dfsctl scrub status"])]
     Status(NodeList),
     /// Start a full pass now
+    #[command(after_help = examples!["dfsctl scrub start storage-1 storage-2"])]
     Start(NodeList),
     /// Pause scrubbing until it is resumed, even across restarts
+    #[command(after_help = examples!["dfsctl scrub pause"])]
     Pause(NodeList),
     /// Resume a paused scrub
+    #[command(after_help = examples!["dfsctl scrub resume storage-2"])]
     Resume(NodeList),
 }
 
@@ -67,7 +67,7 @@ pub struct NodeList {
 }
 
 pub(super) fn run(context: &Context, args: &ScrubArgs) -> Result<(), CliError> {
-    match &args.verb {
+    match &args.command {
         ScrubCommand::Status(nodes) => status(context, nodes),
         ScrubCommand::Start(nodes) => run_command(context, ScrubAction::Start, nodes),
         ScrubCommand::Pause(nodes) => run_command(context, ScrubAction::Pause, nodes),
@@ -90,7 +90,8 @@ impl TryFrom<v1::ScrubNode> for ScrubNode {
     type Error = CliError;
 
     fn try_from(wire: v1::ScrubNode) -> Result<Self, CliError> {
-        let malformed = |error: dfs_proto::status::RpcError| CliError::from_code(error.code, error.message);
+        let malformed =
+            |error: dfs_proto::status::RpcError| CliError::from_code(error.code, error.message);
         Ok(Self {
             id: wire.node_id,
             name: wire.name,
@@ -118,7 +119,8 @@ async fn fetch_nodes(dfs: &Client, wanted: &NodeList) -> Result<Vec<ScrubNode>, 
         .into_iter()
         .map(ScrubNode::try_from)
         .collect::<Result<Vec<_>, _>>()?;
-    let is_named = |node: &ScrubNode, word: &String| node.name == *word || node.id.to_string() == *word;
+    let is_named =
+        |node: &ScrubNode, word: &String| node.name == *word || node.id.to_string() == *word;
     if let Some(unknown) = wanted
         .nodes
         .iter()
@@ -266,7 +268,8 @@ fn disk_json(disk: &DiskReport) -> Value {
 }
 
 fn run_command(context: &Context, verb: ScrubAction, wanted: &NodeList) -> Result<(), CliError> {
-    let (number, accepted, left) = context.with_client(async |dfs| send_command(dfs, verb, wanted).await)?;
+    let (number, accepted, left) =
+        context.with_client(async |dfs| send_command(dfs, verb, wanted).await)?;
     let names = |nodes: &[ScrubNode]| {
         nodes
             .iter()
@@ -304,12 +307,14 @@ fn run_command(context: &Context, verb: ScrubAction, wanted: &NodeList) -> Resul
         .iter()
         .map(|n| format!("{} ({})", escape(n.name.as_bytes()), n.state))
         .collect();
-    Err(
-        CliError::incomplete(format!("the command was not accepted{within} by {}", left.join(", "))).hint(
-            "a node accepts the command with its next heartbeat, unless the metadata leader \
+    Err(CliError::incomplete(format!(
+        "the command was not accepted{within} by {}",
+        left.join(", ")
+    ))
+    .hint(
+        "a node accepts the command with its next heartbeat, unless the metadata leader \
              changes first",
-        ),
-    )
+    ))
 }
 
 /// Sends the command and waits until the nodes accept it. Returns the command id, the nodes that

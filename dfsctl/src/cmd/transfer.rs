@@ -20,11 +20,12 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    context::{Context, PathContext, cluster_path, parent_and_name},
-    exit::ExitStatus,
+    context::{Context, PathContext},
     error::CliError,
-    output::Output,
+    exit::ExitStatus,
     format::{bytes, escape, json_name},
+    output::Output,
+    path::{cluster_path, from_root, parent_and_name},
 };
 
 /// Files per request.
@@ -132,9 +133,9 @@ pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliErro
     if args.resume && uploaded.reused_chunks > 0 {
         let kept = bytes(uploaded.reused_bytes);
         let sent = bytes(uploaded.sent_bytes);
-        context.out.note(format!(
-            "resumed the upload: reused {kept} and sent {sent}"
-        ));
+        context
+            .out
+            .note(format!("resumed the upload: reused {kept} and sent {sent}"));
     }
     transferred(context.out, "uploaded", &remote, &uploaded.attr)
 }
@@ -171,7 +172,8 @@ fn manifest_dir(context: &Context) -> Result<PathBuf, CliError> {
     };
     let state = absolute("XDG_STATE_HOME")
         .or_else(|| absolute("HOME").map(|home| home.join(".local/state")));
-    let message = "cannot choose a directory for upload manifests: neither XDG_STATE_HOME nor HOME is set";
+    let message =
+        "cannot choose a directory for upload manifests: neither XDG_STATE_HOME nor HOME is set";
     state
         .map(|dir| dir.join("dfs/uploads"))
         .ok_or_else(|| CliError::usage(message).hint("specify --manifest-dir DIR"))
@@ -185,12 +187,6 @@ fn transferred(out: Output, done: &str, path: &[u8], attr: &Attr) -> Result<(), 
         return Ok(());
     }
     out.line(format!("{done} /{} ({})", escape(path), bytes(attr.size)))
-}
-
-/// Adds the leading slash to a path that has none.
-fn from_root(path: &[u8]) -> Vec<u8> {
-    let bare = path.strip_prefix(b"/").unwrap_or(path);
-    [b"/", bare].concat()
 }
 
 fn file_json(path: &[u8], attr: &Attr) -> Map<String, Value> {
@@ -326,9 +322,11 @@ async fn names_of(dfs: &Client, id: FileId) -> Result<Vec<OsString>, CliError> {
     })
     .await?;
     if found.is_empty() {
-        return Err(CliError::not_found(format!("no file has the id {id}")).hint(
-            "a file gets a new id when it is replaced; `dfsctl list` shows the current ids",
-        ));
+        return Err(
+            CliError::not_found(format!("no file has the id {id}")).hint(
+                "a file gets a new id when it is replaced; `dfsctl list` shows the current ids",
+            ),
+        );
     }
     Ok(found)
 }

@@ -31,11 +31,13 @@ use serde_json::{Map, Value, json};
 
 use super::fs::create_dir_all;
 use crate::{
-    context::{Context, PathContext, cluster_path, apply_umask, owner, parent_and_name, wrong_root},
-    exit::ExitStatus,
+    context::{Context, PathContext, apply_umask, owner},
     error::CliError,
-    output::Output,
+    exit::ExitStatus,
     format::{bytes, counted, counted_is, escape, hex, json_name},
+    help::examples,
+    output::Output,
+    path::{cluster_path, parent_and_name},
 };
 
 /// Entries per request.
@@ -46,31 +48,30 @@ const RESTORES_IN_FLIGHT_MAX: usize = 64;
 
 /// `dfsctl trash`.
 #[derive(Args, Debug)]
-#[command(long_about = "\
-Restore removed or replaced content
-
-The trash keeps files that were removed, and the old content of files that were replaced or overwritten, for 24 hours
-unless changed. While a program has a file open and writes to it repeatedly, only the content from before the open is
-kept. Content that was current for less than ten seconds is kept only while the trash has fewer than eight entries for
-the same path. If a file is removed while a program has it open for writing, its content comes into the trash when the
-program closes it. Directories are not kept; `restore --parents` creates them again. When space runs short, the oldest
-entries are deleted early.")]
 pub struct TrashArgs {
     /// The subcommand.
     #[command(subcommand)]
-    pub verb: TrashCommand,
+    pub command: TrashCommand,
 }
 
 /// Subcommands of `dfsctl trash`.
 #[derive(Subcommand, Debug)]
 pub enum TrashCommand {
     /// List the contents of the trash
+    #[command(after_help = examples!["dfsctl trash list --prefix /reports/ --since 2h"])]
     List(List),
     /// Restore removed or replaced content; never overwrites a file
+    #[command(after_help = examples![
+        "dfsctl trash restore /reports/q3.pdf",
+        "dfsctl trash restore 5f2b8c1e9a0d4c3b8e7f6a5d4c3b2a19 --to /reports/q3-old.pdf",
+        "dfsctl trash restore -r /reports",
+    ])]
     Restore(Restore),
     /// Permanently delete entries before they expire
+    #[command(after_help = examples!["dfsctl trash empty --older-than 12h /scratch"])]
     Empty(Empty),
     /// Show or change how long entries are kept
+    #[command(after_help = examples!["dfsctl trash retention", "dfsctl trash retention 7d"])]
     Retention(Retention),
 }
 
@@ -128,7 +129,7 @@ pub struct Retention {
 }
 
 pub(super) fn run(context: &Context, args: &TrashArgs) -> Result<(), CliError> {
-    match &args.verb {
+    match &args.command {
         TrashCommand::List(args) => list(context, args),
         TrashCommand::Restore(args) => restore(context, args),
         TrashCommand::Empty(args) => empty(context, args),
@@ -300,10 +301,10 @@ fn restore(context: &Context, args: &Restore) -> Result<(), CliError> {
     })?;
     report_restored(context, args, &done, &skipped)?;
     if (args.recursive || args.parents) && done.iter().any(|(entry, _)| !is_own(entry)) {
-        context
-            .out
-            .note("recreated directories are accessible only to the owner of their files; check \
-             their permissions");
+        context.out.note(
+            "recreated directories are accessible only to the owner of their files; check \
+             their permissions",
+        );
     }
     match skipped
         .iter()
@@ -364,13 +365,15 @@ fn report_restored(
 
 /// Prints why each file stays in the trash.
 fn warn_skipped(context: &Context, skipped: &[(OsString, CliError)]) {
-    skipped.iter()
+    skipped
+        .iter()
         .for_each(|(_, failure)| context.out.warn(&failure.message));
 }
 
 /// Finds an entry by id, or the newest one of the file at a path.
 async fn find(dfs: &Client, what: &OsStr) -> Result<TrashEntry, CliError> {
-    let missing = || CliError::not_found(format!("{} is not in the trash", escape(what.as_bytes())));
+    let missing =
+        || CliError::not_found(format!("{} is not in the trash", escape(what.as_bytes())));
     if let Some(id) = what
         .to_str()
         .filter(|text| !text.starts_with('/'))
@@ -380,9 +383,15 @@ async fn find(dfs: &Client, what: &OsStr) -> Result<TrashEntry, CliError> {
             file_id: id.as_bytes().to_vec().into(),
             ..TrashFilter::default()
         };
-        return dfs.list_trash(filter, None, 1).await?.entries.pop().ok_or_else(|| {
-            missing().hint("see `dfsctl trash list`; a file gets a new id each time it is written")
-        });
+        return dfs
+            .list_trash(filter, None, 1)
+            .await?
+            .entries
+            .pop()
+            .ok_or_else(|| {
+                missing()
+                    .hint("see `dfsctl trash list`; a file gets a new id each time it is written")
+            });
     }
     let path = cluster_path(what)?;
     let whole = [b"/", &path[..]].concat();
@@ -410,11 +419,11 @@ async fn find(dfs: &Client, what: &OsStr) -> Result<TrashEntry, CliError> {
     })
     .await?;
     Err(missing().hint(match below {
-        0 => wrong_root(&path).unwrap_or_else(|| {
-            "see `dfsctl trash list`; a file that is still open for writing enters the trash \
-             when it is closed"
+        0 => {
+            "see `dfsctl trash list`; a file that is still open for writing enters the trash when \
+              it is closed"
                 .to_owned()
-        }),
+        }
         n => format!(
             "run `dfsctl trash restore --recursive {1}` to restore {0} below it",
             counted(n, "file"),
@@ -512,12 +521,14 @@ async fn restore_one(
         }
         found => found.context("cannot find", &parent)?,
     };
-    let id = convert::file_id(&entry.file_id).map_err(|error| CliError::from_code(error.code, error))?;
+    let id =
+        convert::file_id(&entry.file_id).map_err(|error| CliError::from_code(error.code, error))?;
     match dfs.restore(id, dir.ino, &name).await {
-        Err(error) if error.code == ErrorCode::AlreadyExists => {
-            Err(CliError::from_code(ErrorCode::AlreadyExists, format!("cannot restore /{}: it already exists", escape(&path)))
-                .hint("use --to PATH to restore under another name, or rename the existing file"))
-        }
+        Err(error) if error.code == ErrorCode::AlreadyExists => Err(CliError::from_code(
+            ErrorCode::AlreadyExists,
+            format!("cannot restore /{}: it already exists", escape(&path)),
+        )
+        .hint("use --to PATH to restore under another name, or rename the existing file")),
         Err(error) if error.code == ErrorCode::NotFound => Err(CliError::not_found(format!(
             "cannot restore /{}: it is no longer in the trash, or its parent directory was \
              removed",
@@ -570,9 +581,7 @@ async fn restore_below(
             "nothing below {} is in the trash",
             escape(args.what.as_bytes())
         ));
-        return Err(missing.hint(
-            wrong_root(&path).unwrap_or_else(|| "see `dfsctl trash list`".into()),
-        ));
+        return Err(missing.hint("see `dfsctl trash list`"));
     }
     let mut done = Vec::new();
     let mut skipped = Vec::new();
@@ -620,7 +629,8 @@ async fn restore_below(
         return Err(CliError::from_code(
             ErrorCode::AlreadyExists,
             format!(
-                "nothing was restored: {} already present", counted_is(skipped.len() as u64, "file")
+                "nothing was restored: {} already present",
+                counted_is(skipped.len() as u64, "file")
             ),
         )
         .hint("use --to PATH to restore individual files under another name"));
@@ -704,11 +714,13 @@ fn describe_versions(versions: u64, size: u64) -> String {
 /// The user declined, or standard input is not a terminal.
 pub(super) async fn confirm(out: Output, what: &str) -> Result<(), CliError> {
     if out.json || !io::stdin().is_terminal() {
-        return Err(CliError::usage(format!("{what} would be deleted permanently"))
-            .hint("add --yes to confirm"));
+        return Err(
+            CliError::usage(format!("{what} would be deleted permanently"))
+                .hint("add --yes to confirm"),
+        );
     }
-    let asked =
-        write!(io::stderr(), "permanently delete {what}? [y/N] ").and_then(|()| io::stderr().flush());
+    let asked = write!(io::stderr(), "permanently delete {what}? [y/N] ")
+        .and_then(|()| io::stderr().flush());
     asked.map_err(|error| CliError::io("cannot prompt for confirmation", &error))?;
     // Read in a separate thread, so that Ctrl-C can interrupt the prompt.
     let read = || -> io::Result<String> {

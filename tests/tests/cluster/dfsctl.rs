@@ -1,12 +1,17 @@
 //! The command line: transfers, subcommands, JSON and exit codes.
 
-use std::{fs, os::unix::fs::FileTypeExt as _, process::Stdio};
+use std::{
+    fs,
+    os::unix::fs::FileTypeExt as _,
+    path::Path,
+    process::{Command, Stdio},
+};
 
 use anyhow::{Context, Result, ensure};
 use dfs_tests::{
-    Cluster, Output, bins, cluster,
+    Cluster, Mount, Output, bins, cluster,
     files::{self, CHUNK},
-    process, wait,
+    process, program, wait,
 };
 use serde_json::Value;
 
@@ -49,7 +54,10 @@ fn upload_list_download_delete() -> Result<()> {
             "--out",
             &restart_after_crash.display().to_string(),
         ])?;
-        ensure!(fs::read(&restart_after_crash)? == fs::read(&source)?, "{size} bytes");
+        ensure!(
+            fs::read(&restart_after_crash)? == fs::read(&source)?,
+            "{size} bytes"
+        );
     }
     let all = cluster.dfsctl_ok(&["list"])?;
     let some = cluster.dfsctl_ok(&["list", "--prefix", "/data/file 3"])?;
@@ -443,4 +451,82 @@ fn errors_have_exit_codes_and_hints() -> Result<()> {
         "{lost:?}"
     );
     Ok(())
+}
+
+/// Runs `dfsctl` in `working_dir` without a metadata address, and requires exit code 0.
+fn run_in(working_dir: &Path, args: &[&str]) -> Result<String> {
+    let mut command = Command::new(bins::path("dfsctl")?);
+    command
+        .args(args)
+        .current_dir(working_dir)
+        .env_remove("DFS_META_ADDRS");
+    let output = program::output(&mut command)?;
+    ensure!(output.code == 0, "dfsctl {args:?}: {output:?}");
+    Ok(output.stdout)
+}
+
+#[test]
+fn paths_below_a_mount_point_are_accepted() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount()?;
+    fs::create_dir_all(mount.join("a/b"))?;
+    files::write(&mount.join("a/b/f"), b"content")?;
+    let source = format!("{}:/a/b", cluster.meta_addresses());
+    let subtree_point = cluster.dir().join("subtree");
+    let subtree = Mount::start(&source, &subtree_point, "", cluster.log("subtree"))?;
+    let file = mount.join("a/b/f").display().to_string();
+    let subtree_file = subtree.join("f").display().to_string();
+
+    // The mount provides both the cluster path and the metadata addresses.
+    for (working_dir, path) in [
+        (Path::new("/"), file.as_str()),
+        (Path::new("/"), subtree_file.as_str()),
+        (cluster.dir(), "subtree/f"),
+        (subtree.path(), "f"),
+        (&mount.join("a/b"), "../b/f"),
+        (subtree.path(), "/a/b/f"),
+    ] {
+        ensure!(run_in(working_dir, &["cat", path])? == "content", "{path}");
+    }
+    let stat = json(&expect(&cluster, 0, &["stat", &subtree_file, "--json"])?)?;
+    ensure!(stat["path"] == "/a/b/f", "{stat}");
+    // Two leading slashes turn the translation off.
+    expect(&cluster, 3, &["stat", &format!("/{file}")])?;
+
+    run_in(subtree.path(), &["clone", "f", "g"])?;
+    run_in(subtree.path(), &["mv", "g", "/a/b-sibling"])?;
+    let listed = run_in(subtree.path(), &["list", "--prefix", "."])?;
+    ensure!(
+        listed.contains("/a/b/f") && !listed.contains("sibling"),
+        "{listed}"
+    );
+    // A chunk id is not a relative path.
+    let explained = json(&cluster.dfsctl(&["explain", &file, "--chunks", "--json"])?)?;
+    let chunk = explained["layout"][0]["chunk"]
+        .as_str()
+        .context("a chunk id")?;
+    ensure!(run_in(subtree.path(), &["explain", chunk])?.contains(chunk));
+    cluster.finish([subtree, mount])
+}
+
+#[test]
+fn path_on_a_mount_of_another_cluster_is_rejected() -> Result<()> {
+    let mut mounted = Cluster::builder().start()?;
+    let other = Cluster::builder().start()?;
+    let mount = mounted.mount()?;
+    fs::create_dir(mount.join("d"))?;
+    other.dfsctl_ok(&["mkdir", "/d"])?;
+    let path = mount.join("d").display().to_string();
+
+    let rejected = expect(&other, 1, &["rm", "-r", &path])?;
+    ensure!(rejected.stderr.contains("another cluster"), "{rejected:?}");
+    ensure!(other.dfsctl_ok(&["ls", "/"])? == "d/\n");
+    ensure!(mounted.dfsctl_ok(&["ls", "/"])? == "d/\n");
+
+    // A different address list for the same cluster is accepted.
+    let addresses = format!("{},127.0.0.1:9", mounted.meta_addresses());
+    run_in(Path::new("/"), &["--meta", &addresses, "rm", "-r", &path])?;
+    ensure!(mounted.dfsctl_ok(&["ls", "/"])?.is_empty());
+    other.finish([])?;
+    mounted.finish([mount])
 }

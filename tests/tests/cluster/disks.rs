@@ -124,7 +124,7 @@ fn chunks(disk: &LoopDisk) -> Result<usize> {
 }
 
 fn node(cluster: &Cluster) -> Result<Value> {
-    let nodes: Value = serde_json::from_str(&cluster.dfsctl_ok(&["nodes", "--json"])?)?;
+    let nodes: Value = serde_json::from_str(&cluster.dfsctl_ok(&["node", "list", "--json"])?)?;
     let found = nodes
         .as_array()
         .context("an array")?
@@ -227,7 +227,7 @@ fn read_only_disk_fails_alone_and_is_repaired() -> Result<()> {
             .is_some_and(|reason| reason.contains("read-only")),
         "{response}"
     );
-    ensure!(cluster.dfsctl_ok(&["nodes"])?.contains("FAILED"));
+    ensure!(cluster.dfsctl_ok(&["node", "list"])?.contains("FAILED"));
     // The next full chunk report shows that the replicas on the failed disk are missing.
     wait::until("everything is on the other disk", || {
         chunks(&disks[0]).is_ok_and(|count| count == 18)

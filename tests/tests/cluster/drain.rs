@@ -40,7 +40,7 @@ fn read_all(mount: &Mount, count: u64) -> Result<()> {
 }
 
 fn node(cluster: &Cluster, name: &str) -> Result<Value> {
-    let nodes: Value = serde_json::from_str(&cluster.dfsctl_ok(&["nodes", "--json"])?)?;
+    let nodes: Value = serde_json::from_str(&cluster.dfsctl_ok(&["node", "list", "--json"])?)?;
     let nodes = nodes.as_array().context("an array")?;
     nodes
         .iter()
@@ -254,7 +254,8 @@ fn a_node_with_chunks_of_a_file_that_is_being_written_is_not_drained() -> Result
     })?;
     cluster.dfsctl_ok(&["node", "drain", "storage-1"])?;
     wait::until("the uncommitted chunks are reported", || {
-        node(&cluster, "storage-1").is_ok_and(|node| node["drain_remaining_chunks"].as_u64() > Some(0))
+        node(&cluster, "storage-1")
+            .is_ok_and(|node| node["drain_remaining_chunks"].as_u64() > Some(0))
     })?;
     let output = rejected(&cluster, &["node", "remove", "storage-1"])?;
     ensure!(output.stderr.contains("is not drained yet"), "{output:?}");
@@ -327,7 +328,8 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
     cluster.wait_healthy()?;
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "2M"])?;
     cluster.dfsctl_ok(&["node", "drain", "storage-2"])?;
-    let rests = |cluster: &Cluster| node(cluster, "storage-2").ok()?["drain_remaining_chunks"].as_u64();
+    let rests =
+        |cluster: &Cluster| node(cluster, "storage-2").ok()?["drain_remaining_chunks"].as_u64();
     let begun = rests(&cluster).context("it rests on it")?;
     wait::until("some replicas are created", || {
         rests(&cluster).is_some_and(|left| left < begun)
@@ -454,7 +456,9 @@ fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
     kill(&mut cluster, "storage-2")?;
     let output = rejected(&cluster, &["node", "remove", "storage-1"])?;
     ensure!(
-        output.stderr.contains("the only other replicas of 6 chunks"),
+        output
+            .stderr
+            .contains("the only other replicas of 6 chunks"),
         "{output:?}"
     );
     let words = cluster.dfsctl_ok(&["node", "remove", "storage-1", "--force"])?;
@@ -578,7 +582,8 @@ fn maintenance_defers_repair_until_it_expires() -> Result<()> {
         .as_u64()
         .context("dead_ms")?;
     wait::until("the node is down for longer than the dead timeout", || {
-        node(&cluster, "storage-1").is_ok_and(|node| node["last_seen_ms"].as_u64() > Some(dead_ms * 2))
+        node(&cluster, "storage-1")
+            .is_ok_and(|node| node["last_seen_ms"].as_u64() > Some(dead_ms * 2))
     })?;
     let silent = node(&cluster, "storage-1")?;
     ensure!(
@@ -624,7 +629,11 @@ fn maintenance_defers_repair_until_it_expires() -> Result<()> {
         .filter_map(|event| event["fields"]["reason"].as_str())
         .collect();
     ensure!(
-        reasons == ["an administrator ended it", "the maintenance window expired"],
+        reasons
+            == [
+                "an administrator ended it",
+                "the maintenance window expired"
+            ],
         "{reasons:?}"
     );
     cluster.start("storage-1")?;
@@ -710,7 +719,10 @@ fn rebalance_fills_new_node() -> Result<()> {
     cluster.start("storage-4")?;
     cluster.wait_alive(4)?;
     let restart_after_crash = status(&cluster)?;
-    ensure!(restart_after_crash["running"] == true, "{restart_after_crash}");
+    ensure!(
+        restart_after_crash["running"] == true,
+        "{restart_after_crash}"
+    );
 
     // A stopped rebalance continues when it is started again. A new leader continues it automatically.
     let text = cluster.dfsctl_ok(&["rebalance", "stop"])?;
@@ -726,7 +738,8 @@ fn rebalance_fills_new_node() -> Result<()> {
         cluster.leader().is_ok_and(|new| new != leader)
     })?;
     wait::until("all nodes are even", || {
-        status(&cluster).is_ok_and(|status| status["running"] == false && status["balanced"] == true)
+        status(&cluster)
+            .is_ok_and(|status| status["running"] == false && status["balanced"] == true)
     })?;
     cluster.start(&leader)?;
     ensure!(
@@ -798,8 +811,7 @@ fn replicas_spread_to_new_racks() -> Result<()> {
     let mount = cluster.mount()?;
     store(&mount, 6)?;
     cluster.wait_healthy()?;
-    let badly_spread =
-        |cluster: &Cluster| cluster.status().ok()?["misplaced"]["chunks"].as_u64();
+    let badly_spread = |cluster: &Cluster| cluster.status().ok()?["misplaced"]["chunks"].as_u64();
     wait::until("one rack is as good as it gets", || {
         badly_spread(&cluster) == Some(0)
     })?;

@@ -118,11 +118,12 @@ fn a_removed_tree_comes_back_with_its_directories() -> Result<()> {
     ensure!(rejected.stderr.contains("--recursive"), "{rejected:?}");
     let path = mount.join("a");
     let path = path.to_str().context("a readable path")?;
-    for args in [&["restore", path][..], &["restore", "--recursive", path]] {
-        let rejected = trash(&cluster, 3, args)?;
-        ensure!(rejected.stderr.contains("did you mean /a?"), "{rejected:?}");
-    }
-    trash(&cluster, 0, &["restore", "--recursive", "/a"])?;
+    let rejected = trash(&cluster, 3, &["restore", path])?;
+    ensure!(
+        rejected.stderr.contains("/a is not in the trash"),
+        "{rejected:?}"
+    );
+    trash(&cluster, 0, &["restore", "--recursive", path])?;
     for name in ["a/1", "a/b/2", "a/b/c/3"] {
         ensure!(fs::read(mount.join(name))? == name.as_bytes(), "{name}");
     }
@@ -244,7 +245,10 @@ fn the_trash_is_emptied_on_demand_and_by_its_retention() -> Result<()> {
     ensure!(unset.stderr.contains("the path is empty"), "{unset:?}");
     let response: Value =
         serde_json::from_str(&trash(&cluster, 0, &["empty", "/x", "--yes", "--json"])?.stdout)?;
-    ensure!(response == json!({ "versions": 1, "bytes": CHUNK }), "{response}");
+    ensure!(
+        response == json!({ "versions": 1, "bytes": CHUNK }),
+        "{response}"
+    );
     ensure!(listed(&cluster, &[])?.len() == 2);
     trash(&cluster, 0, &["empty", "--older-than", "1h", "--yes"])?;
     ensure!(listed(&cluster, &[])?.len() == 2, "nothing is that old");

@@ -10,14 +10,14 @@ use dfs_daemon::mount_table::Mount;
 
 use super::{
     ClusterDirArgs,
-    layout::ClusterDir,
     launch::MOUNT_TIMEOUT,
+    layout::ClusterDir,
     mounts,
-    spec::{ProcessName, ClusterSpec},
     process::{RunningProcess, Signal},
+    spec::{ClusterSpec, ProcessName},
     status::DevStatus,
 };
-use crate::{context::Context, error::CliError, output::Output, text::counted};
+use crate::{context::Context, error::CliError, format::counted, output::Output};
 
 /// How long a process may take to exit cleanly.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,22 +34,31 @@ pub(super) fn run(context: &Context, place: &ClusterDirArgs) -> Result<(), CliEr
         ended += stop_all(&home, &plan, &group, context.out)?;
     }
     if context.out.json {
-        return context.out.print_json(&DevStatus::new(context, &home, &plan)?);
+        return context
+            .out
+            .print_json(&DevStatus::new(context, &home, &plan)?);
     }
     match ended {
         _ if context.out.quiet => Ok(()),
         0 => context.out.line("no process was running"),
         n => context.out.line(format!(
-            "stopped {}; the data is kept in {}", counted(n, "process"),
+            "stopped {}; the data is kept in {}",
+            counted(n, "process"),
             home.dir().display()
         )),
     }
 }
 
 /// Terminates the processes concurrently and kills those that do not exit in time. Returns how many were running.
-pub(super) fn stop_all(home: &ClusterDir, plan: &ClusterSpec, names: &[ProcessName], out: Output) -> Result<u64, CliError> {
+pub(super) fn stop_all(
+    home: &ClusterDir,
+    plan: &ClusterSpec,
+    names: &[ProcessName],
+    out: Output,
+) -> Result<u64, CliError> {
     let all = |name: &ProcessName| plan.matcher(*name, home).find_all(&home.pid_file(*name));
-    let found: Vec<(ProcessName, Vec<RunningProcess>)> = names.iter().map(|name| (*name, all(name))).collect();
+    let found: Vec<(ProcessName, Vec<RunningProcess>)> =
+        names.iter().map(|name| (*name, all(name))).collect();
     for (name, running) in &found {
         // For a mount, the first process is the supervisor, which stops the serving process itself.
         running
@@ -99,7 +108,11 @@ pub(super) fn kill(name: ProcessName, running: &RunningProcess) -> Result<(), Cl
     .hint("it is blocked on a disk or a file system; see /proc/PID/wchan"))
 }
 
-pub(super) fn send(name: ProcessName, running: &RunningProcess, signal: Signal) -> Result<(), CliError> {
+pub(super) fn send(
+    name: ProcessName,
+    running: &RunningProcess,
+    signal: Signal,
+) -> Result<(), CliError> {
     let sent = running.signal(signal);
     sent.map_err(|error| {
         CliError::io(

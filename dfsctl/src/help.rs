@@ -1,0 +1,276 @@
+//! Help screens.
+//!
+//! The help of every command fits on one screen: it shows the command's own options and at least
+//! one example. The global options, the path rules and the exit codes are separate topics of
+//! `dfsctl help`.
+
+use clap::{Arg, ArgAction, Args, Command};
+
+use crate::{cli::GlobalArgs, error::CliError, exit};
+
+/// Formats command lines as the `Examples:` section of a help screen, for use as `after_help`.
+macro_rules! examples {
+    ($($line:literal),+ $(,)?) => {
+        concat!("Examples:", $("\n  ", $line),+)
+    };
+}
+pub(crate) use examples;
+
+/// Help text is wrapped at this many columns, or at the terminal width if that is less.
+const WIDTH_MAX: usize = 100;
+
+/// The sections of the top-level help.
+const GROUPS: [(&str, &[&str]); 5] = [
+    (
+        "Files",
+        &["ls", "stat", "cat", "mkdir", "rm", "mv", "clone", "trash"],
+    ),
+    ("Transfer", &["upload", "download", "list", "delete"]),
+    (
+        "Monitoring",
+        &["status", "df", "events", "explain", "fsck", "wait"],
+    ),
+    (
+        "Administration",
+        &[
+            "node",
+            "meta",
+            "replication",
+            "repair",
+            "rebalance",
+            "scrub",
+        ],
+    ),
+    ("This machine", &["mount", "dev"]),
+];
+
+const OVERVIEW_FOOTER: &str = "\
+Run `dfsctl COMMAND --help` for examples, and `dfsctl help options|paths|exit-codes` for the rest.";
+
+const COMMAND_FOOTER: &str =
+    "See `dfsctl help options` for --meta, --json and other global options.";
+
+const PATHS: &str = "\
+A path argument is either a path in the cluster or a local path below a dfs mount.
+
+  /mnt/dfs/data/a  Below a dfs mount point: the file that the mount shows there.
+  a, ./a, ../a     If the working directory is below a dfs mount: relative to it.
+  /data/a, data/a  Anywhere else: a path from the root of the cluster.
+  //mnt/dfs/a      Two leading slashes: always a path from the root of the cluster.
+
+Mounts of a subtree and bind mounts are supported. Symbolic links are not followed, and `..` is
+allowed only at the start of a relative path. Output always shows paths in the cluster.
+
+Without --meta or DFS_META_ADDRS, dfsctl connects to the cluster of the mount that contains the
+path or the working directory. A path on a mount of another cluster is rejected.";
+
+/// `dfsctl help`.
+#[derive(Args, Debug)]
+pub struct HelpArgs {
+    /// A command, or one of `options`, `paths` and `exit-codes`
+    #[arg(value_name = "TOPIC")]
+    pub topic: Vec<String>,
+}
+
+/// Applies the help layout to `root` and to all its subcommands.
+pub(crate) fn configure(root: Command) -> Command {
+    let overview = overview(&root);
+    // `HelpShort` selects the compact layout, with one line per option.
+    let help_flag = Arg::new("help")
+        .short('h')
+        .long("help")
+        .action(ArgAction::HelpShort)
+        .global(true)
+        .hide(true);
+    // Unlike `hide`, this keeps the options in suggestions and in the generated documentation.
+    root.mut_args(|arg| arg.hide_short_help(true).hide_long_help(true))
+        .disable_help_flag(true)
+        .disable_help_subcommand(true)
+        .arg(help_flag)
+        .max_term_width(WIDTH_MAX)
+        .help_template(overview)
+        .mut_subcommands(configure_subcommand)
+}
+
+fn configure_subcommand(command: Command) -> Command {
+    let description = command
+        .get_long_about()
+        .or(command.get_about())
+        .cloned()
+        .unwrap_or_default();
+    let examples = command.get_after_help().cloned().unwrap_or_default();
+    let has_sections = command.has_subcommands() || command.get_arguments().next().is_some();
+    let template = if has_sections {
+        "{before-help}{usage-heading} {usage}\n\n{all-args}{after-help}"
+    } else {
+        "{before-help}{usage-heading} {usage}{after-help}"
+    };
+    command
+        .before_help(description)
+        .after_help(format!("{examples}\n\n{COMMAND_FOOTER}"))
+        .help_template(template)
+        .mut_subcommands(configure_subcommand)
+}
+
+/// The top-level help: the commands by group.
+fn overview(root: &Command) -> String {
+    let mut text = String::from("{usage-heading} {usage}\n\n");
+    for (group, names) in GROUPS {
+        for (index, name) in names.iter().enumerate() {
+            let label = if index == 0 { group } else { "" };
+            let about = root
+                .find_subcommand(name)
+                .and_then(Command::get_about)
+                .cloned()
+                .unwrap_or_default();
+            text += &format!("{label:<16}{name:<13}{about}\n");
+        }
+    }
+    text + "\n" + OVERVIEW_FOOTER
+}
+
+/// The text of `dfsctl help TOPIC...`.
+///
+/// # Errors
+/// The words name neither a topic nor a command.
+pub(crate) fn render(topic: &[String]) -> Result<String, CliError> {
+    let words: Vec<&str> = topic.iter().map(String::as_str).collect();
+    let text = match words[..] {
+        ["options"] => global_options(),
+        ["paths"] => PATHS.to_owned(),
+        ["exit-codes"] => exit::HELP.to_owned(),
+        _ => {
+            let mut root = crate::command();
+            root.build();
+            let mut command = &mut root;
+            for word in &words {
+                command = command.find_subcommand_mut(word).ok_or_else(|| {
+                    CliError::usage(format!("there is no help for `{}`", words.join(" ")))
+                        .hint("`dfsctl --help` lists the commands and topics")
+                })?;
+            }
+            command.render_help().to_string()
+        }
+    };
+    Ok(text.trim_end().to_owned())
+}
+
+fn global_options() -> String {
+    GlobalArgs::augment_args(Command::new("dfsctl"))
+        .before_help(
+            "Every command accepts these options, before or after its name. A flag overrides the \
+             environment, which overrides the --config file.",
+        )
+        .mut_args(|arg| arg.hide_env_values(true))
+        .disable_help_flag(true)
+        .max_term_width(WIDTH_MAX)
+        .help_template("{before-help}{all-args}")
+        .render_help()
+        .to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use clap::{FromArgMatches as _, error::ErrorKind};
+
+    use super::*;
+    use crate::cli::Cli;
+
+    /// The height of one screen.
+    const LINES_MAX: usize = 30;
+
+    /// The names that lead to `command` and to each command below it.
+    fn command_paths(command: &Command, path: &[String]) -> Vec<Vec<String>> {
+        let mut paths = vec![path.to_vec()];
+        for subcommand in command.get_subcommands() {
+            let path = [path, &[subcommand.get_name().to_owned()]].concat();
+            paths.extend(command_paths(subcommand, &path));
+        }
+        paths
+    }
+
+    /// What `dfsctl PATH... --help` prints on a terminal with 100 columns.
+    fn help_screen(path: &[String]) -> String {
+        let line = [&["dfsctl".to_owned()], path, &["--help".to_owned()]].concat();
+        let error = crate::command()
+            .term_width(WIDTH_MAX)
+            .try_get_matches_from(line)
+            .expect_err("--help stops the parser");
+        assert_eq!(error.kind(), ErrorKind::DisplayHelp, "{path:?}");
+        error.to_string()
+    }
+
+    #[test]
+    fn every_help_fits_on_one_screen() {
+        for path in command_paths(&crate::command(), &[]) {
+            let screen = help_screen(&path);
+            assert!(screen.lines().count() <= LINES_MAX, "{screen}");
+            assert!(
+                screen.lines().all(|line| line.len() <= WIDTH_MAX),
+                "{screen}"
+            );
+            assert!(!screen.contains("--rpc-timeout"), "{screen}");
+        }
+    }
+
+    #[test]
+    fn every_command_has_examples_that_parse() {
+        for path in &command_paths(&crate::command(), &[])[1..] {
+            let screen = help_screen(path);
+            let (_, section) = screen
+                .split_once("Examples:\n")
+                .unwrap_or_else(|| panic!("no examples in {screen}"));
+            let examples: Vec<&str> = section
+                .lines()
+                .take_while(|line| !line.is_empty())
+                .collect();
+            assert!(!examples.is_empty(), "{screen}");
+            for example in examples {
+                let words: Vec<&str> = example.split_whitespace().collect();
+                assert!(
+                    words[0] == "dfsctl" && words[1..=path.len()] == path[..],
+                    "{example} is not an example of {path:?}"
+                );
+                let parsed = crate::command()
+                    .try_get_matches_from(words)
+                    .and_then(|matches| Cli::from_arg_matches(&matches));
+                assert!(parsed.is_ok(), "{example}: {parsed:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_command_is_in_exactly_one_group() {
+        let mut grouped: Vec<&str> = GROUPS
+            .iter()
+            .flat_map(|(_, names)| *names)
+            .copied()
+            .collect();
+        grouped.push("help");
+        grouped.sort_unstable();
+        let root = crate::command();
+        let commands: BTreeSet<&str> = root.get_subcommands().map(Command::get_name).collect();
+        assert_eq!(grouped, Vec::from_iter(commands));
+    }
+
+    #[test]
+    fn options_topic_lists_every_global_option() {
+        let text = render(&["options".into()]).expect("the topic exists");
+        for arg in crate::command().get_arguments() {
+            let long = arg.get_long().expect("global options have long names");
+            assert!(
+                long == "help" || text.contains(&format!("--{long}")),
+                "{long}"
+            );
+        }
+    }
+
+    #[test]
+    fn help_command_finds_subcommands() {
+        let text = render(&["node".into(), "drain".into()]).expect("the command exists");
+        assert!(text.contains("Usage: dfsctl node drain"), "{text}");
+        assert!(render(&["nodes".into()]).is_err());
+    }
+}

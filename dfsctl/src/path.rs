@@ -1,0 +1,249 @@
+//! Path arguments: validation of cluster paths, and translation of local paths below a dfs mount.
+//!
+//! Translation reads only the kernel's mount table and the working directory. It never accesses a
+//! mount, so it also works while the mount hangs.
+
+use std::{
+    ffi::{OsStr, OsString},
+    os::unix::ffi::OsStrExt as _,
+    path::{Component, Path, PathBuf},
+};
+
+use dfs_common::{ErrorCode, name};
+use dfs_daemon::mount_table::{self, Mount};
+
+use crate::{error::CliError, format::escape};
+
+/// The cluster behind a dfs mount.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct MountedCluster {
+    /// The mount point.
+    pub(crate) mount_point: PathBuf,
+    /// The metadata node addresses in the mount source.
+    pub(crate) addresses: Vec<String>,
+}
+
+/// Translates local paths below dfs mounts to cluster paths.
+pub(crate) struct PathTranslator {
+    /// All mounts of any type, in mount order.
+    mounts: Vec<Mount>,
+    /// `None` if the working directory has been removed.
+    working_dir: Option<PathBuf>,
+}
+
+impl PathTranslator {
+    /// Creates a translator for this process. Without a readable mount table, for example in a
+    /// container without `/proc`, every path is a cluster path.
+    pub(crate) fn new() -> Self {
+        Self {
+            mounts: mount_table::read().unwrap_or_default(),
+            working_dir: std::env::current_dir().ok(),
+        }
+    }
+
+    /// If `path` is below a dfs mount, replaces it with the cluster path and returns the cluster.
+    ///
+    /// The result ends with a slash if the argument does, or if it names a directory without
+    /// spelling its name (`.`, or the mount point), so that it also works as a prefix.
+    pub(crate) fn translate(&self, path: &mut OsString) -> Option<MountedCluster> {
+        let bytes = path.as_bytes();
+        if bytes.is_empty() || bytes.starts_with(b"//") {
+            return None;
+        }
+        let local = self.absolute(Path::new(path))?;
+        let mount = self.dfs_mount_of(&local)?;
+        let (cluster, subtree) = parse_source(mount);
+        let below_mount = local.strip_prefix(&mount.path).ok()?;
+        // `root` is the directory of the file system that a bind mount shows.
+        let mut translated = Path::new("/").join(subtree);
+        translated.extend(mount.root.components().skip(1));
+        translated.extend(below_mount.components());
+        let last_name = bytes.rsplit(|byte| *byte == b'/').next();
+        if below_mount.as_os_str().is_empty() || matches!(last_name, Some(b"" | b"." | b"..")) {
+            translated.push("");
+        }
+        *path = translated.into_os_string();
+        Some(cluster)
+    }
+
+    /// The cluster whose mount contains the working directory.
+    pub(crate) fn working_dir_cluster(&self) -> Option<MountedCluster> {
+        let mount = self.dfs_mount_of(self.working_dir.as_ref()?)?;
+        Some(parse_source(mount).0)
+    }
+
+    /// Resolves leading `..` components against the working directory, which contains no symbolic
+    /// links. Later ones are kept, because the name before them may be a link.
+    fn absolute(&self, path: &Path) -> Option<PathBuf> {
+        if path.is_absolute() {
+            return Some(path.to_owned());
+        }
+        let mut absolute = self.working_dir.clone()?;
+        let mut components = path
+            .components()
+            .filter(|component| *component != Component::CurDir)
+            .peekable();
+        while components.next_if_eq(&Component::ParentDir).is_some() {
+            absolute.pop();
+        }
+        absolute.extend(components);
+        Some(absolute)
+    }
+
+    /// The mount that is visible at `path`, if it is a dfs mount. A later mount hides earlier ones.
+    fn dfs_mount_of(&self, path: &Path) -> Option<&Mount> {
+        self.mounts
+            .iter()
+            .rfind(|mount| path.starts_with(&mount.path))
+            .filter(|mount| mount.kind == mount_table::DFS)
+    }
+}
+
+/// Splits a mount source, `HOST:PORT,...[:/SUBTREE]`, into the cluster and the relative subtree.
+fn parse_source(mount: &Mount) -> (MountedCluster, &str) {
+    let (addresses, subtree) = mount.source.split_once(":/").unwrap_or((&mount.source, ""));
+    let cluster = MountedCluster {
+        mount_point: mount.path.clone(),
+        addresses: addresses.split(',').map(str::to_owned).collect(),
+    };
+    (cluster, subtree)
+}
+
+/// Validates a cluster path and returns it without leading, trailing or repeated slashes.
+///
+/// # Errors
+/// The path is empty, or a component is `..` or too long.
+pub(crate) fn cluster_path(path: &OsStr) -> Result<Vec<u8>, CliError> {
+    let bytes = path.as_bytes();
+    if bytes.is_empty() {
+        // Probably an unset variable in a script, which must not be taken for the root.
+        return Err(CliError::usage("the path is empty").hint("the root directory is /"));
+    }
+    let parts = name::split(bytes).map_err(|code| {
+        let cause = match code {
+            ErrorCode::InvalidArgument if bytes.split(|b| *b == b'/').any(|part| part == b"..") => {
+                "`..` is not resolved here; write the path without it".to_owned()
+            }
+            ErrorCode::NameTooLong => {
+                format!("a component is longer than {} bytes", name::NAME_MAX)
+            }
+            _ => code.to_string(),
+        };
+        CliError::from_code(code, format!("cannot use {}: {cause}", escape(bytes)))
+    })?;
+    Ok(parts.join(&b'/'))
+}
+
+/// Splits a cluster path into its parent directory and its last component.
+///
+/// # Errors
+/// As [`cluster_path`], or the path is the root.
+pub(crate) fn parent_and_name(path: &OsStr) -> Result<(Vec<u8>, Vec<u8>), CliError> {
+    let bytes = cluster_path(path)?;
+    match bytes.iter().rposition(|b| *b == b'/') {
+        _ if bytes.is_empty() => Err(CliError::usage(
+            "the root directory cannot be created, removed or renamed",
+        )),
+        Some(slash) => Ok((bytes[..slash].to_vec(), bytes[slash + 1..].to_vec())),
+        None => Ok((vec![], bytes)),
+    }
+}
+
+/// The path of `name` in `directory`, in the form that [`cluster_path`] returns.
+pub(crate) fn join_path(directory: &[u8], name: &[u8]) -> Vec<u8> {
+    if directory.is_empty() {
+        name.to_vec()
+    } else {
+        [directory, b"/", name].concat()
+    }
+}
+
+/// Adds the leading slash to a path that has none.
+pub(crate) fn from_root(path: &[u8]) -> Vec<u8> {
+    [b"/", path.strip_prefix(b"/").unwrap_or(path)].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::exit::ExitStatus;
+
+    const MOUNT_TABLE: &[u8] = b"\
+1 0 8:1 / / rw - ext4 /dev/sda1 rw
+2 1 0:50 / /mnt/dfs rw - fuse.dfs a:1,b:2 rw
+3 1 0:51 / /mnt/sub rw - fuse.dfs c:3:/data/set rw
+4 1 0:51 /deep /srv/bind rw - fuse.dfs c:3:/data/set rw
+5 2 0:52 / /mnt/dfs/tmp rw - tmpfs tmpfs rw
+6 1 0:53 / /old/dfs rw - fuse.dfs a:1 rw
+7 1 0:54 / /old rw - tmpfs tmpfs rw
+";
+
+    fn translator(working_dir: &str) -> PathTranslator {
+        PathTranslator {
+            mounts: mount_table::parse(MOUNT_TABLE),
+            working_dir: Some(working_dir.into()),
+        }
+    }
+
+    #[test]
+    fn paths_below_a_mount_are_translated() {
+        for (working_dir, argument, expected) in [
+            ("/", "/mnt/dfs/a/b", "/a/b"),
+            ("/", "/mnt/dfs/a/", "/a/"),
+            ("/", "/mnt/dfs", "/"),
+            ("/", "/mnt/sub", "/data/set/"),
+            ("/", "/mnt/sub/f", "/data/set/f"),
+            ("/", "/srv/bind/f", "/data/set/deep/f"),
+            ("/mnt", "dfs/f", "/f"),
+            ("/mnt/dfs/a", "f", "/a/f"),
+            ("/mnt/dfs/a", ".", "/a/"),
+            ("/mnt/dfs/a/b", "./../f", "/a/f"),
+            ("/mnt/dfs", "../sub/f", "/data/set/f"),
+            ("/mnt/sub", "link/../f", "/data/set/link/../f"),
+        ] {
+            let mut path = OsString::from(argument);
+            assert!(translator(working_dir).translate(&mut path).is_some());
+            assert_eq!(path, expected, "{argument} in {working_dir}");
+        }
+    }
+
+    #[test]
+    fn other_paths_are_cluster_paths() {
+        for (working_dir, argument) in [
+            ("/home", "data/f"),
+            ("/mnt/sub", "/data/f"),
+            ("/mnt/sub", "../f"),
+            ("/mnt/dfs", ""),
+            ("/", "//mnt/dfs/f"),
+            ("/", "/mnt/dfs2/f"),
+            ("/", "/mnt/dfs/tmp/f"),
+            ("/", "/old/dfs/f"),
+        ] {
+            let mut path = OsString::from(argument);
+            assert_eq!(translator(working_dir).translate(&mut path), None);
+            assert_eq!(path, argument);
+        }
+    }
+
+    #[test]
+    fn mount_source_provides_the_addresses() {
+        let cluster = translator("/").translate(&mut "/mnt/dfs/f".into());
+        assert_eq!(cluster.expect("is mounted").addresses, ["a:1", "b:2"]);
+        let cluster = translator("/mnt/sub/x").working_dir_cluster();
+        assert_eq!(cluster.expect("is mounted").addresses, ["c:3"]);
+        assert_eq!(translator("/home").working_dir_cluster(), None);
+    }
+
+    #[test]
+    fn parent_and_name_splits_at_last_slash() {
+        let split = |path: &str| parent_and_name(OsStr::new(path));
+        assert_eq!(split("/a"), Ok((vec![], b"a".to_vec())));
+        assert_eq!(split("a//b/c/"), Ok((b"a/b".to_vec(), b"c".to_vec())));
+        assert_eq!(split("/").expect_err("root").exit, ExitStatus::Usage);
+        let dots = split("/a/../b").expect_err("dots");
+        assert_eq!(dots.exit, ExitStatus::Usage);
+        assert!(dots.message.contains("`..` is not resolved"), "{dots}");
+        let long = split(&"x".repeat(256)).expect_err("long");
+        assert!(long.message.contains("longer than 255 bytes"));
+    }
+}

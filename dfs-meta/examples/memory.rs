@@ -14,9 +14,14 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use dfs_common::{ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid, checksum::sha256, node::NodeLiveness};
+use dfs_common::{
+    ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid, checksum::sha256,
+    node::NodeLiveness,
+};
 use dfs_daemon::backup;
-use dfs_meta::fsm::{CommandBatch, Command, CommittedChunk, FsOp, CommandReply, ClusterSettings, MetaState};
+use dfs_fsm::{
+    ClusterSettings, Command, CommandBatch, CommandReply, CommittedChunk, FsOp, MetaState,
+};
 
 const PER_DIRECTORY: u64 = 1000;
 /// Typical number of commands per log entry under load.
@@ -376,17 +381,14 @@ fn backup(machine: &Driver, path: &Path) -> Result<()> {
 fn load(path: &Path, files: u64) -> Result<()> {
     let before = resident_bytes()?;
     let started = Instant::now();
-    let state = MetaState::read_snapshot(&mut BufReader::with_capacity(1 << 20, File::open(path)?))?;
+    let state =
+        MetaState::read_snapshot(&mut BufReader::with_capacity(1 << 20, File::open(path)?))?;
     println!(
         "{:<44} {:>10.2}",
         "snapshot read time, s",
         started.elapsed().as_secs_f64()
     );
-    println!(
-        "{:<44} {:>10.2}",
-        "  CPU time, s",
-        cpu_seconds()?
-    );
+    println!("{:<44} {:>10.2}", "  CPU time, s", cpu_seconds()?);
     let grown = resident_bytes()? - before;
     println!(
         "{:<44} {:>10}",

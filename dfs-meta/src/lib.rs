@@ -1,23 +1,24 @@
-//! The metadata node: a replicated, in-memory description of the file tree, the chunks and the storage nodes.
+//! The dfs metadata server: replicates the state machine of [`dfs_fsm`] with Raft and serves it.
 //!
-//! - [`fsm`] is the pure state machine: commands in, outcomes out.
-//! - [`raft`] replicates commands, applies and answers them, and serves reads under the leader's lease.
-//! - `store` keeps the log and the snapshots on disk.
-//! - [`leader`] is what the leader does on its own: failure detection, placement, repair, garbage.
-//! - [`offline`] restores and rescues a data directory.
-//! - [`rpc`] serves clients, storage nodes and administrators.
-//! - `metrics` reports figures to Prometheus.
-//! - [`server`] assembles the process; [`config`] holds its settings.
+//! - [`raft`] replicates and applies commands, and serves reads under the leader's lease.
+//! - `wal` and `store` persist the Raft log and the snapshots.
+//! - [`leader`] has the leader's components: failure detection, placement, repair, garbage
+//!   collection.
+//! - [`service`] implements the gRPC services for clients, storage nodes and administrators.
+//! - [`offline`] restores or rescues a data directory.
+//! - `metrics` exports Prometheus metrics.
+//! - [`server`] assembles the process from the settings in [`config`].
 
 mod change_feed;
 mod clock;
 pub mod config;
 pub mod leader;
-pub mod fsm;
 mod metrics;
 pub mod offline;
 pub mod raft;
-pub mod rpc;
 pub mod server;
+pub mod service;
 mod store;
+
+use dfs_fsm as fsm;
 mod wal;

@@ -13,7 +13,7 @@ use crate::{
     config::Config,
     leader,
     raft::{self, RaftNode, StartError},
-    rpc,
+    service,
 };
 
 /// Time that in-flight requests get to finish during shutdown.
@@ -73,7 +73,10 @@ impl MetaServer {
         Box::pin(Self::start_inner(config, tunables))
     }
 
-    async fn start_inner(config: &Config, tunables: leader::LeaderSettings) -> Result<Self, ServerError> {
+    async fn start_inner(
+        config: &Config,
+        tunables: leader::LeaderSettings,
+    ) -> Result<Self, ServerError> {
         let address = config.listen;
         // Bind first, so that a duplicate process fails before it touches the data directory.
         let listener = transport::listen(address)
@@ -95,7 +98,7 @@ impl MetaServer {
                 cancel.clone().cancelled_owned(),
             ));
         }
-        let router = rpc::add_services(
+        let router = service::add_services(
             &mut transport::server().layer(calls),
             node.handle(),
             control.clone(),
@@ -144,7 +147,9 @@ impl MetaServer {
         if raft.leadership().borrow().is_leader
             && raft.members().iter().filter(|member| member.voter).count() > 1
         {
-            match tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, raft.transfer_leadership(None)).await {
+            match tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, raft.transfer_leadership(None))
+                .await
+            {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
                     tracing::info!(%error, "shutting down without a leader transfer")

@@ -122,7 +122,7 @@ fn first_column(text: &str, headline: &str) -> Result<BTreeSet<String>> {
 #[test]
 fn every_kind_of_event_is_explained() -> Result<()> {
     let text = fs::read_to_string(document("operations/monitoring.md"))?;
-    let kinds: BTreeSet<String> = dfs_meta::fsm::EventKind::NAMES
+    let kinds: BTreeSet<String> = dfs_fsm::EventKind::NAMES
         .iter()
         .map(|kind| (*kind).to_owned())
         .collect();

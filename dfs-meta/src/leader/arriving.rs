@@ -18,7 +18,7 @@ use dfs_common::ChunkId;
 use dfs_proto::status::RpcError;
 use lru::LruCache;
 
-use super::Handle;
+use super::Controller;
 use crate::fsm::{ChunkRecord, CommittedChunk, MetaState};
 
 /// Maximum number of tracked chunks: a few seconds of commits on a busy cluster.

@@ -13,7 +13,7 @@ use dfs_common::{ChunkId, ErrorCode, NodeId, disk_report::{DiskEventKind, DiskEv
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
 
-use super::Handle;
+use super::Controller;
 use crate::fsm::{Command, EventKind, StorageNode};
 
 /// Maximum number of events kept per node for deduplication.

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::Handle;
+use super::Controller;
 use crate::fsm::{Command, EventKind};
 
 /// Minimum interval between two log entries with events.

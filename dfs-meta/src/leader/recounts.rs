@@ -2,7 +2,7 @@
 
 use tokio_util::sync::CancellationToken;
 
-use super::Handle;
+use super::Controller;
 use crate::fsm::{Command, MetaState};
 
 impl Controller {

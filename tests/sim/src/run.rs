@@ -8,12 +8,12 @@ use std::{
 };
 
 use dfs_common::{ChunkId, node::NodeState};
-use dfs_meta::fsm::{StorageNode, MetaState, check::check};
+use dfs_fsm::{MetaState, StorageNode, check::check};
 use dfs_tests::history::{self, Object, Operation, Verdict};
 use parking_lot::Mutex;
 
 use crate::{
-    cluster::{SimCluster, Role, SimulatedMachine, has_default_elections},
+    cluster::{Role, SimCluster, SimulatedMachine, has_default_elections},
     faults::{FaultInjector, chunk_files},
     shim, workload,
     world::{Bypass, MS, Ns, SECOND, World},
@@ -276,7 +276,12 @@ impl Run {
     }
 
     fn start(&mut self, world: &World) -> bool {
-        for at in [self.cluster.with_role(Role::Meta), self.cluster.with_role(Role::Storage)].concat() {
+        for at in [
+            self.cluster.with_role(Role::Meta),
+            self.cluster.with_role(Role::Storage),
+        ]
+        .concat()
+        {
             self.cluster.start(world, at);
         }
         let storages = self.cluster.with_role(Role::Storage).len();
@@ -553,9 +558,9 @@ impl Run {
                 Verdict::Violated(why) => self
                     .violations
                     .push(format!("{object:?} is not linearizable: {why}")),
-                Verdict::TooLong => self.violations.push(format!(
-                    "the history of {object:?} is too long to check"
-                )),
+                Verdict::TooLong => self
+                    .violations
+                    .push(format!("the history of {object:?} is too long to check")),
             }
         }
     }

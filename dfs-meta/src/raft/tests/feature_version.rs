@@ -9,8 +9,11 @@ use tokio::{net::TcpListener, time::timeout};
 use super::group::{Group, TIMEOUT, run, start};
 use crate::{
     fsm::{FEATURE_VERSION_MAX, MetaState},
-    raft::{Member, RaftSettings, leader_transfer, members, feature_version::raise},
+    raft::{Member, RaftSettings, feature_version::raise, leader_transfer, members},
 };
+
+/// The feature version of a hypothetical next release.
+const NEXT_VERSION: u32 = FEATURE_VERSION_MAX + 1;
 
 /// Restarts a node as a release that supports the given feature version.
 async fn install(group: &mut Group, at: usize, rules: u32) {
@@ -59,7 +62,7 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
     let mut group = Group::start(3).await;
     let session = group.open_session().await;
     for at in [0, 1] {
-        install(&mut group, at, FEATURE_VERSION_MAX).await;
+        install(&mut group, at, NEXT_VERSION).await;
     }
     lead(&group, 0).await;
     let core = group.handle(0).core.clone();
@@ -71,11 +74,11 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
         "it may come back with any release"
     );
     drop(core);
-    group.feature_versions[2] = FEATURE_VERSION_MAX;
+    group.feature_versions[2] = NEXT_VERSION;
     group.restart(2).await;
     timeout(TIMEOUT, async {
         // The leader may be replaced in between, and then the next one does it.
-        while raise(&group.handle(group.leader().await).core).await != Ok(FEATURE_VERSION_MAX) {
+        while raise(&group.handle(group.leader().await).core).await != Ok(NEXT_VERSION) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     })
@@ -88,8 +91,7 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
         feature_version_max: 1,
         ..group.settings(1)
     };
-    let text =
-        "feature version 2, but this dfs-meta supports only up to 1. Nothing was changed: \
+    let text = "feature version 2, but this dfs-meta supports only up to 1. Nothing was changed: \
          install the release";
     group.stop(1).await;
     let why = fatal_error(old.clone()).await;
@@ -97,11 +99,9 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
     group.restart(1).await;
     let applied = group.handle(group.leader().await).status().applied_index;
     group.applied(1, applied).await;
-    assert!(
-        group
-            .handle(1)
-            .read_local(|state| state.feature_version() == FEATURE_VERSION_MAX && state.session(session).is_some())
-    );
+    assert!(group.handle(1).read_local(
+        |state| state.feature_version() == NEXT_VERSION && state.session(session).is_some()
+    ));
     group.stop(1).await;
     fs::remove_dir_all(group.path(1)).expect("it was there");
     let why = fatal_error(old).await;
@@ -148,7 +148,10 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
             && error.message.contains("meta-9 supports only up to 1"),
         "{error}"
     );
-    assert_eq!(group.handle(leader).read_local(MetaState::feature_version), FEATURE_VERSION_MAX);
+    assert_eq!(
+        group.handle(leader).read_local(MetaState::feature_version),
+        NEXT_VERSION
+    );
     new.stop().await;
     group.end().await;
 }

@@ -1,0 +1,7 @@
+//! Chunks: reference counts, replica locations and redundancy statistics.
+
+pub(crate) mod lifecycle;
+pub(crate) mod reclassify;
+pub(crate) mod redundancy_stats;
+pub(crate) mod replica_index;
+pub(crate) mod replication;

@@ -1,0 +1,215 @@
+//! Incremental reclassification of a node's replicas after its state changes, and removal of the
+//! replicas of a decommissioned node.
+//!
+//! A node may have millions of replicas, and applying a command blocks all other mutations. Each
+//! command therefore processes a bounded number, and the leader proposes
+//! [`Command::Reclassification`](crate::Command::Reclassification) until all are done. Meanwhile [`MetaState::replica_class_of`]
+//! gives the effective class of each replica, and all counters are consistent with it.
+
+use dfs_common::{ChunkId, NodeId};
+
+use crate::{
+    chunks::replica_index::prefix,
+    cluster::event::EventKind,
+    command::CommandReply,
+    record::{ClusterCounters, ReplicaClass},
+    state::MetaState,
+};
+
+/// Maximum number of replicas that one command reclassifies or drops: about 20 ms of work, which is
+/// cheap enough to apply in place instead of to a clone. This crate's tests use a tiny step.
+pub const RECLASSIFY_STEP: usize = if cfg!(test) { 4 } else { 4_000 };
+
+/// How the replicas on a node count while they are being recounted: ranges of chunk ids, each with
+/// its first prefix and the share of its replicas. The first range starts at 0, and neighbours have
+/// different shares. A change of the number of replicas has ranges of chunks with that number
+/// instead.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Reclassification<T = ReplicaClass>(Vec<(u32, T)>);
+
+/// A range of chunk ids that is not recounted yet.
+pub(crate) struct PendingRange<T = ReplicaClass> {
+    /// Its position in the list.
+    at: usize,
+    pub(crate) start: u32,
+    /// Start of the next range.
+    pub(crate) end: Option<u32>,
+    before: T,
+}
+
+impl<T: Copy + PartialEq> Reclassification<T> {
+    /// Everything still counts like `before`.
+    pub(crate) fn all(before: T) -> Self {
+        Self(vec![(0, before)])
+    }
+
+    /// `None` if these are not valid ranges.
+    pub(crate) fn new(ranges: Vec<(u32, T)>) -> Option<Self> {
+        let starts_at_zero = ranges.first().is_some_and(|(start, _)| *start == 0);
+        (starts_at_zero && ranges.is_sorted_by(|a, b| a.0 < b.0)).then_some(Self(ranges))
+    }
+
+    pub(crate) fn ranges(&self) -> &[(u32, T)] {
+        &self.0
+    }
+
+    /// How a chunk counts.
+    pub(crate) fn of(&self, id: ChunkId) -> Option<T> {
+        let range = self.0.iter().rev().find(|(start, _)| *start <= prefix(id));
+        range.map(|(_, counts)| *counts)
+    }
+
+    /// The first range that does not count like `after`.
+    pub(crate) fn due(&self, after: T) -> Option<PendingRange<T>> {
+        let at = self.0.iter().position(|(_, counts)| *counts != after)?;
+        let (start, before) = self.0[at];
+        Some(PendingRange {
+            at,
+            start,
+            end: self.0.get(at + 1).map(|(start, _)| *start),
+            before,
+        })
+    }
+
+    /// A range counts like `after` now, up to the prefix `until` (exclusive).
+    pub(crate) fn advance(&mut self, due: &PendingRange<T>, until: Option<u32>, after: T) {
+        self.0[due.at].1 = after;
+        if let Some(until) = until.filter(|_| until != due.end) {
+            self.0.insert(due.at + 1, (until, due.before));
+        }
+        self.0.dedup_by_key(|(_, counts)| *counts);
+    }
+}
+
+impl MetaState {
+    /// How the replica of a chunk on a node counts.
+    pub(crate) fn replica_class_of(&self, node: NodeId, id: ChunkId) -> ReplicaClass {
+        self.reclassifications
+            .get(&node)
+            .and_then(|recount| recount.of(id))
+            .unwrap_or_else(|| self.replica_class(node))
+    }
+
+    /// Returns whether a reclassification is in progress, after a node state change or a change of
+    /// the replication factor.
+    #[must_use]
+    pub fn is_reclassifying(&self) -> bool {
+        !self.reclassifications.is_empty() || self.replication_change.is_some()
+    }
+
+    /// Recounts or forgets the replicas on a node after its record has changed, or the first of
+    /// them if there are many. `before` is how they counted until then.
+    pub(crate) fn start_reclassification(&mut self, node: NodeId, before: ReplicaClass) {
+        // If an earlier recount is not complete, this one takes over what it has left.
+        if !self.reclassifications.contains_key(&node) {
+            self.reclassifications
+                .insert(node, Reclassification::all(before));
+        }
+        self.reclassify_node(node);
+    }
+
+    /// Recounts more replicas. Starts with nodes whose replicas are lost, because their chunks may
+    /// be in danger. At the end, an event tells how many are: the events of the nodes could only
+    /// estimate that.
+    pub(crate) fn continue_reclassification(&mut self, now_ns: i64) -> CommandReply {
+        if !self.is_reclassifying() {
+            return CommandReply::Done;
+        }
+        match self
+            .reclassifications
+            .keys()
+            .copied()
+            .min_by_key(|node| (self.replica_class(*node), *node))
+        {
+            Some(node) => self.reclassify_node(node),
+            None => self.reclassify_chunks(),
+        }
+        if !self.is_reclassifying() {
+            let ClusterCounters {
+                endangered,
+                missing,
+                ..
+            } = self.counters;
+            self.event(
+                now_ns,
+                EventKind::ReplicasReclassified {
+                    endangered,
+                    missing,
+                },
+            );
+        }
+        CommandReply::Done
+    }
+
+    fn reclassify_node(&mut self, node: NodeId) {
+        let is_member = self.node(node).is_some_and(|node| node.is_member());
+        let is_done = if is_member {
+            self.reclassify_step(node)
+        } else {
+            self.drop_replicas_step(node)
+        };
+        if is_done {
+            self.reclassifications.remove(&node);
+        }
+    }
+
+    /// Returns whether all replicas on the node are recounted.
+    fn reclassify_step(&mut self, node: NodeId) -> bool {
+        let after = self.replica_class(node);
+        let mut left = RECLASSIFY_STEP;
+        while let Some(due) = self
+            .reclassifications
+            .get(&node)
+            .and_then(|recount| recount.due(after))
+        {
+            if left == 0 {
+                return false;
+            }
+            let (ids, until) = self.replicas_in(node, &due, left);
+            if let Some(recount) = self.reclassifications.get_mut(&node) {
+                recount.advance(&due, until, after);
+            }
+            left = left.saturating_sub(ids.len());
+            ids.into_iter()
+                .for_each(|id| self.reclassify_replica(id, node, due.before));
+        }
+        true
+    }
+
+    /// About `limit` chunks on a node that are in a range, and the first prefix behind them. Chunks with the same
+    /// prefix stay together.
+    fn replicas_in(
+        &self,
+        node: NodeId,
+        range: &PendingRange,
+        limit: usize,
+    ) -> (Vec<ChunkId>, Option<u32>) {
+        let mut ids = Vec::new();
+        let held = self
+            .chunks_by_node
+            .get(&node)
+            .into_iter()
+            .flat_map(|held| held.range(range.start..));
+        for prefix in held.take_while(|prefix| range.end.is_none_or(|end| **prefix < end)) {
+            if ids.len() >= limit {
+                return (ids, Some(*prefix));
+            }
+            ids.extend(self.replicas_with_prefix(node, *prefix).map(|(id, _)| id));
+        }
+        (ids, range.end)
+    }
+
+    /// Forgets replicas on a node that was removed permanently, including pending deletion ones.
+    /// Returns whether none are left.
+    fn drop_replicas_step(&mut self, node: NodeId) -> bool {
+        let held: Vec<ChunkId> = self.chunks_on(node, None).take(RECLASSIFY_STEP).collect();
+        let doomed = self.pending_deletes(node).map(|(chunk, _)| chunk);
+        let doomed: Vec<ChunkId> = doomed.take(RECLASSIFY_STEP - held.len()).collect();
+        held.into_iter()
+            .for_each(|id| self.remove_replica(id, node));
+        for id in doomed {
+            self.remove_pending_delete(node, id);
+        }
+        !self.chunks_by_node.contains_key(&node) && !self.pending_delete_stats.contains_key(&node)
+    }
+}

@@ -1,0 +1,400 @@
+//! The cluster event log.
+//!
+//! The log is part of the replicated state and retains the newest [`EVENTS_MAX`] events, up to
+//! [`EVENT_BYTES_MAX`] bytes. Sequence numbers start at 1, have no gaps and are never reused. Timestamps
+//! are cluster time and never decrease. An event stores a [`EventKind`] with typed fields; its text is
+//! generated on display.
+//!
+//! Commands record their own effects while they are applied. Events that only the leader observes,
+//! such as repairs and scrub passes, are merged and proposed at most once per second.
+//!
+//! Events are encoded with postcard, so variants may only be appended and their fields never
+//! change.
+
+mod display;
+
+use std::sync::Arc;
+
+use dfs_common::{ChunkId, NodeId, node::NodeState};
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+use crate::state::MetaState;
+
+/// Maximum number of events kept: enough for days in a quiet cluster, and for hours during a
+/// repair.
+pub const EVENTS_MAX: usize = 4096;
+/// Maximum number of encoded bytes of the events kept. An average event has 60 bytes; this limits
+/// those with long texts.
+pub const EVENT_BYTES_MAX: u64 = 1 << 20;
+/// Longest text in a fact, in bytes. Longer ones are cut.
+const TEXT_MAX: usize = 400;
+
+/// Severity of an event.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Severity {
+    /// Informational.
+    Info,
+    /// A failure that dfs handles automatically.
+    Warning,
+    /// Needs an administrator's attention.
+    Error,
+}
+
+/// The value of a field of a fact, for display.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum EventField {
+    /// A count, a size in bytes, or a time in nanoseconds.
+    Number(i64),
+    /// A text.
+    Text(String),
+    /// A storage node.
+    Node(NodeId),
+}
+
+/// A type that a field of a fact can have.
+trait FieldValue {
+    fn field(&self) -> EventField;
+    fn clip(&mut self) {}
+}
+
+impl FieldValue for u64 {
+    fn field(&self) -> EventField {
+        EventField::Number(i64::try_from(*self).unwrap_or(i64::MAX))
+    }
+}
+
+impl FieldValue for i64 {
+    fn field(&self) -> EventField {
+        EventField::Number(*self)
+    }
+}
+
+impl FieldValue for u32 {
+    fn field(&self) -> EventField {
+        EventField::Number(i64::from(*self))
+    }
+}
+
+impl FieldValue for bool {
+    fn field(&self) -> EventField {
+        EventField::Number(i64::from(*self))
+    }
+}
+
+impl FieldValue for NodeId {
+    fn field(&self) -> EventField {
+        EventField::Node(*self)
+    }
+}
+
+impl FieldValue for NodeState {
+    fn field(&self) -> EventField {
+        EventField::Text(self.to_string())
+    }
+}
+
+impl FieldValue for ChunkId {
+    fn field(&self) -> EventField {
+        EventField::Text(self.to_string())
+    }
+}
+
+impl FieldValue for String {
+    fn field(&self) -> EventField {
+        EventField::Text(self.clone())
+    }
+
+    fn clip(&mut self) {
+        if self.len() > TEXT_MAX {
+            let end = (0..=TEXT_MAX)
+                .rev()
+                .find(|at| self.is_char_boundary(*at))
+                .unwrap_or(0);
+            self.truncate(end);
+        }
+    }
+}
+
+/// Defines [`EventKind`] with the name and the fields of each variant.
+macro_rules! event_kinds {
+    ($($(#[$doc:meta])* $variant:ident $kind:literal { $($(#[$field_doc:meta])* $field:ident: $type:ty),* $(,)? })*) => {
+        /// The kind and the details of an event. Variants may only be appended, and their fields
+        /// never change. The names are part of the output of `dfsctl events --json`.
+        #[expect(missing_docs, reason = "most field names are self-explanatory")]
+        #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+        pub enum EventKind {
+            $($(#[$doc])* $variant { $($(#[$field_doc])* $field: $type),* },)*
+        }
+
+        impl EventKind {
+            /// The names of all kinds.
+            pub const NAMES: &[&str] = &[$($kind),*];
+
+            /// Stable name of the kind.
+            #[must_use]
+            pub fn name(&self) -> &'static str {
+                match self {
+                    $(Self::$variant { .. } => $kind,)*
+                }
+            }
+
+            /// Names and values of the fields, in the order of their definition.
+            #[must_use]
+            pub fn fields(&self) -> Vec<(&'static str, EventField)> {
+                match self {
+                    $(Self::$variant { $($field),* } => vec![$((stringify!($field), $field.field())),*],)*
+                }
+            }
+
+            /// Cuts texts that are too long for the log.
+            fn clip(&mut self) {
+                match self {
+                    $(Self::$variant { $($field),* } => { $($field.clip();)* })*
+                }
+            }
+        }
+    };
+}
+
+event_kinds! {
+    /// The cluster was created.
+    ClusterCreated "cluster-created" { replication: u32, write_quorum: u32, chunk_size: u32 }
+    /// A storage node joined or was restarted.
+    NodeRegistered "node-registered" { node: NodeId, address: String, created: bool }
+    /// A storage node changed state. The stats are those right after the change.
+    NodeState "node-state" {
+        node: NodeId,
+        from: NodeState,
+        to: NodeState,
+        /// Referenced chunks recorded on it.
+        replicas: u64,
+        /// Chunks of files with one live replica left.
+        endangered: u64,
+        /// Chunks of files without a live replica.
+        missing: u64,
+    }
+    /// A storage node returned with its old name, but with a new, empty data directory.
+    NodeWiped "node-wiped" { node: NodeId, replicas: u64 }
+    /// A data directory of a storage node failed.
+    DiskFailed "disk-failed" { node: NodeId, disk: String, reason: String, replicas: u64 }
+    /// A data directory of a storage node works again, or is new.
+    DiskReturned "disk-returned" { node: NodeId, disk: String }
+    /// A storage node fails and returns repeatedly. It must stay up for a while before it counts as
+    /// alive.
+    NodeFlapping "node-flapping" { node: NodeId, times: u64 }
+    /// A corrupt replica was found; `last` if no other live replica is known.
+    ReplicaCorrupt "replica-corrupt" { chunk: ChunkId, node: NodeId, reason: String, last: bool }
+    /// A corrupt replica was quarantined.
+    ReplicaQuarantined "replica-quarantined" { chunk: ChunkId, node: NodeId, disk: String }
+    /// Recorded replicas turned out to be missing.
+    ReplicasLost "replicas-lost" { node: NodeId, replicas: u64, reason: String }
+    /// Orphan replicas were scheduled for deletion.
+    ReplicasEvicted "replicas-evicted" { node: NodeId, replicas: u64, reason: String }
+    /// Excess replicas were scheduled for deletion.
+    ReplicasTrimmed "replicas-trimmed" { node: NodeId, replicas: u64, bytes: u64 }
+    /// Chunks were repaired, grouped by their previous number of live replicas. For urgent repairs,
+    /// replicas on unresponsive nodes are not counted.
+    RepairProgress "repair-progress" { live: u32, chunks: u64, bytes: u64, from_ns: i64, to_ns: i64 }
+    /// A chunk could not be copied. This is retried; `failures` counts all failures with the same kind of error since the
+    /// last event, also of other chunks and nodes.
+    RepairFailed "repair-failed" { chunk: ChunkId, source: NodeId, target: NodeId, reason: String, failures: u64 }
+    /// All chunks that can be repaired have all their replicas again.
+    RepairDone "repair-done" { chunks: u64, bytes: u64, from_ns: i64, to_ns: i64 }
+    /// An administrator changed a setting.
+    SettingChanged "setting-changed" { name: String, from: String, to: String }
+    /// All chunks on a draining node have enough replicas elsewhere.
+    DrainDone "drain-done" { node: NodeId, chunks: u64, bytes: u64 }
+    /// Maintenance of a node started. The node may be absent until `until_ns`.
+    MaintenanceStarted "maintenance-started" { node: NodeId, until_ns: i64 }
+    /// Maintenance of a node is over.
+    MaintenanceEnded "maintenance-ended" { node: NodeId, reason: String }
+    /// A node was removed permanently, which endangered or lost this many chunks.
+    NodeRemoved "node-removed" { node: NodeId, endangered: u64, lost: u64 }
+    /// Chunks moved from full nodes to empty ones.
+    RebalanceProgress "rebalance-progress" { chunks: u64, bytes: u64, from_ns: i64, to_ns: i64 }
+    /// A rebalance is complete: the nodes are evenly filled, and the replicas are spread.
+    RebalanceDone "rebalance-done" { chunks: u64, bytes: u64 }
+    /// Every chunk of a data directory was verified.
+    ScrubPass "scrub-pass" { node: NodeId, disk: String, chunks: u64, bytes: u64, corrupt: u64, took_s: u64 }
+    /// Trash was emptied by an administrator.
+    TrashEmptied "trash-emptied" { versions: u64, bytes: u64 }
+    /// Something was restored from the trash.
+    TrashRestored "trash-restored" { name: String, bytes: u64 }
+    /// Trash was evicted early because space ran low.
+    TrashEvicted "trash-evicted" { versions: u64, bytes: u64, reason: String }
+    /// Another metadata node became the leader.
+    LeaderChanged "leader-changed" { raft_id: u64, name: String, term: u64 }
+    /// A metadata node was added.
+    MemberAdded "member-added" { raft_id: u64, name: String, address: String }
+    /// A metadata node was removed.
+    MemberRemoved "member-removed" { raft_id: u64, name: String, address: String }
+    /// The state was written to a backup.
+    BackupCreated "backup-created" { index: u64, bytes: u64 }
+    /// This cluster was restored from a backup.
+    BackupRestored "backup-restored" { index: u64, taken_ns: i64 }
+    /// A storage node is nearly full.
+    SpaceLow "space-low" { node: NodeId, used_bytes: u64, capacity_bytes: u64 }
+    /// A storage node is no longer nearly full.
+    SpaceRecovered "space-recovered" { node: NodeId, used_bytes: u64, capacity_bytes: u64 }
+    /// Events were dropped, because there were too many for the log.
+    EventsDropped "events-dropped" { events: u64 }
+    /// A drain started; `chunks` have too few replicas elsewhere.
+    DrainStarted "drain-started" { node: NodeId, chunks: u64, bytes: u64 }
+    /// A drain was cancelled; `chunks` still had to be copied.
+    DrainCancelled "drain-cancelled" { node: NodeId, chunks: u64 }
+    /// A rebalance started.
+    RebalanceStarted "rebalance-started" {}
+    /// A rebalance was stopped before the nodes were evenly filled.
+    RebalanceStopped "rebalance-stopped" { chunks: u64, bytes: u64, reason: String }
+    /// A reclassification that took several commands has finished. The counts are as in
+    /// [`EventKind::NodeState`].
+    ReplicasReclassified "replicas-reclassified" { endangered: u64, missing: u64 }
+}
+
+/// An entry of the log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Event {
+    /// 1, 2, 3 ...
+    pub seq: u64,
+    /// The leader's clock, nanoseconds since the Unix epoch.
+    pub at_ns: i64,
+    /// What happened.
+    pub kind: EventKind,
+}
+
+impl Event {
+    fn encoded_bytes(&self) -> u64 {
+        let size = postcard::serialize_with_flavor(self, postcard::ser_flavors::Size::default());
+        size.expect("a fact is made of numbers and texts, which have a size") as u64
+    }
+}
+
+/// The newest events; older ones are dropped.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct EventLog {
+    /// By number, without gaps.
+    kept: OrdMap<u64, Arc<Event>>,
+    /// Number of the newest event ever, 0 before the first.
+    last: u64,
+    /// Derived: encoded bytes of `kept`.
+    bytes: u64,
+}
+
+impl EventLog {
+    fn push(&mut self, now_ns: i64, mut kind: EventKind) {
+        kind.clip();
+        let newest_ns = self
+            .kept
+            .get_max()
+            .map_or(i64::MIN, |(_, event)| event.at_ns);
+        self.last += 1;
+        let event = Event {
+            seq: self.last,
+            at_ns: now_ns.max(newest_ns),
+            kind,
+        };
+        self.bytes += event.encoded_bytes();
+        self.kept.insert(self.last, Arc::new(event));
+        while self.kept.len() > EVENTS_MAX || self.bytes > EVENT_BYTES_MAX {
+            let Some((number, oldest)) = self
+                .kept
+                .get_min()
+                .map(|(number, event)| (*number, Arc::clone(event)))
+            else {
+                break;
+            };
+            self.kept.remove(&number);
+            self.bytes -= oldest.encoded_bytes();
+        }
+    }
+
+    pub(crate) fn events(&self) -> impl Iterator<Item = &Arc<Event>> {
+        self.kept.values()
+    }
+
+    pub(crate) fn last(&self) -> u64 {
+        self.last
+    }
+
+    /// An empty log whose newest event has the number `last`. [`EventLog::restore`] adds the events.
+    pub(crate) fn starting_after(last: u64) -> Self {
+        Self {
+            last,
+            ..Self::default()
+        }
+    }
+
+    /// Adds an event from a snapshot. Events must come in order.
+    pub(crate) fn restore(&mut self, event: Arc<Event>) -> Result<(), &'static str> {
+        let follows = self
+            .kept
+            .get_max()
+            .is_none_or(|(last, _)| last + 1 == event.seq);
+        if !follows || event.seq > self.last {
+            return Err("an event out of order");
+        }
+        self.bytes += event.encoded_bytes();
+        self.kept.insert(event.seq, event);
+        Ok(())
+    }
+
+    /// Violated invariants.
+    pub(crate) fn violations(&self) -> Vec<String> {
+        let mut violations = Vec::new();
+        let numbers: Vec<u64> = self.kept.keys().copied().collect();
+        if !numbers.windows(2).all(|pair| pair[0] + 1 == pair[1])
+            || numbers.last().is_some_and(|n| *n != self.last)
+        {
+            violations.push(format!(
+                "event numbers have gaps or do not end with {}",
+                self.last
+            ));
+        }
+        if !self
+            .kept
+            .values()
+            .zip(self.kept.values().skip(1))
+            .all(|(a, b)| a.at_ns <= b.at_ns)
+        {
+            violations.push("the times of events fall".to_owned());
+        }
+        let bytes: u64 = self.kept.values().map(|event| event.encoded_bytes()).sum();
+        if bytes != self.bytes || bytes > EVENT_BYTES_MAX || numbers.len() > EVENTS_MAX {
+            violations.push(format!(
+                "{} events of {bytes} bytes, {} said",
+                numbers.len(),
+                self.bytes
+            ));
+        }
+        violations
+    }
+}
+
+impl MetaState {
+    /// Adds an event to the log.
+    pub(crate) fn event(&mut self, now_ns: i64, kind: EventKind) {
+        self.events.push(now_ns, kind);
+    }
+
+    /// Events after number `after`, oldest first.
+    pub fn events_after(&self, after: u64) -> impl Iterator<Item = &Event> + '_ {
+        let start = std::ops::Bound::Excluded(after);
+        self.events
+            .kept
+            .range::<_, u64>((start, std::ops::Bound::Unbounded))
+            .map(|(_, event)| event.as_ref())
+    }
+
+    /// Number of the newest event, 0 before the first.
+    #[must_use]
+    pub fn last_event(&self) -> u64 {
+        self.events.last
+    }
+
+    /// Number of the oldest event that is kept, 0 if there is none.
+    #[must_use]
+    pub fn first_event(&self) -> u64 {
+        self.events.kept.get_min().map_or(0, |(number, _)| *number)
+    }
+}

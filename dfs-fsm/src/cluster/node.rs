@@ -1,0 +1,323 @@
+//! Registration and liveness of storage nodes.
+
+use std::sync::Arc;
+
+use dfs_common::{
+    ErrorCode, NodeId, Uuid,
+    node::{NodeLiveness, NodeState},
+};
+
+use crate::{
+    cluster::event::EventKind,
+    command::{ApplyError, ApplyResult, CommandReply},
+    record::{AdminState, ClusterCounters, ReplicaClass, StorageNode},
+    state::MetaState,
+};
+
+/// Longest name, address or rack in bytes: a host name has at most 253, plus a port.
+const TEXT_MAX: usize = 260;
+
+/// What a storage node says about itself when it starts.
+pub(crate) struct Registration<'a> {
+    pub(crate) uuid: Uuid,
+    pub(crate) name: &'a str,
+    pub(crate) address: &'a str,
+    pub(crate) rack: &'a str,
+    pub(crate) capacity_bytes: u64,
+    pub(crate) incarnation: u64,
+}
+
+impl MetaState {
+    pub(crate) fn register_node(&mut self, now_ns: i64, request: &Registration<'_>) -> ApplyResult {
+        let known = self.nodes_by_uuid.get(&request.uuid).copied();
+        self.check_registration(known, request)?;
+        let conflicting_nodes: Vec<(NodeId, u64)> = self
+            .conflicting_nodes(known, request)
+            .map(|node| (node.id, node.chunk_count))
+            .collect();
+        for (other, copies) in conflicting_nodes {
+            self.change_health(now_ns, other, NodeLiveness::Dead);
+            if known.is_none() {
+                self.event(
+                    now_ns,
+                    EventKind::NodeWiped {
+                        node: other,
+                        replicas: copies,
+                    },
+                );
+            }
+        }
+        let id = known.unwrap_or_else(|| self.add_node(now_ns, request));
+        let is_new_process = self
+            .node(id)
+            .is_some_and(|node| node.incarnation != request.incarnation);
+        if let Some(node) = self.nodes.get_mut(&id).map(Arc::make_mut) {
+            request.name.clone_into(&mut node.name);
+            request.address.clone_into(&mut node.address);
+            request.rack.clone_into(&mut node.rack);
+            node.capacity_bytes = request.capacity_bytes;
+            node.incarnation = request.incarnation;
+        }
+        if is_new_process || known.is_none() {
+            let address = request.address.to_owned();
+            self.event(
+                now_ns,
+                EventKind::NodeRegistered {
+                    node: id,
+                    address,
+                    created: known.is_none(),
+                },
+            );
+        }
+        // The admin state does not change with a restart.
+        self.change_health(now_ns, id, NodeLiveness::Alive);
+        Ok(CommandReply::Node {
+            node: id,
+            created: known.is_none(),
+        })
+    }
+
+    fn check_registration(
+        &self,
+        known: Option<NodeId>,
+        request: &Registration<'_>,
+    ) -> Result<(), ApplyError> {
+        let texts = [request.name, request.address, request.rack];
+        if request.uuid.is_zero()
+            || request.name.is_empty()
+            || request.address.is_empty()
+            || texts.iter().any(|text| text.len() > TEXT_MAX)
+        {
+            let message = format!(
+                "cannot register the node: a uuid, a name and an address of at most \
+                 {TEXT_MAX} bytes each are required"
+            );
+            return Err(ApplyError::new(ErrorCode::InvalidArgument, message));
+        }
+        if let Some(node) = known.and_then(|id| self.nodes.get(&id))
+            && !node.is_member()
+        {
+            let message = format!(
+                "storage node {} (id {}) was removed from the cluster and cannot rejoin with \
+                 this data directory; to reuse the machine, start it with an empty data \
+                 directory",
+                node.name, node.id
+            );
+            return Err(ApplyError::new(ErrorCode::NotPermitted, message));
+        }
+        if let Some(other) = self
+            .conflicting_nodes(known, request)
+            .find(|node| !may_replace(request, node))
+        {
+            let advice = if other.address == request.address {
+                ""
+            } else {
+                "; choose another name, or wait until that node is dead (run `dfsctl node \
+                 maintenance NAME --end` if it is in maintenance)"
+            };
+            let message = format!(
+                "node {} ({} at {}) is {} and has this name or address{advice}",
+                other.id,
+                other.name,
+                other.address,
+                other.state()
+            );
+            return Err(ApplyError::new(ErrorCode::AlreadyExists, message));
+        }
+        Ok(())
+    }
+
+    /// Other nodes with the same name or address that have not been removed.
+    fn conflicting_nodes(
+        &self,
+        known: Option<NodeId>,
+        request: &Registration<'_>,
+    ) -> impl Iterator<Item = &StorageNode> {
+        self.nodes().filter(move |node| {
+            Some(node.id) != known
+                && node.is_member()
+                && (node.name == request.name || node.address == request.address)
+        })
+    }
+
+    fn add_node(&mut self, now_ns: i64, request: &Registration<'_>) -> NodeId {
+        let id = NodeId(self.next_node);
+        self.next_node += 1;
+        let node = StorageNode {
+            id,
+            uuid: request.uuid,
+            name: String::new(),
+            address: String::new(),
+            rack: String::new(),
+            capacity_bytes: 0,
+            incarnation: 0,
+            health: NodeLiveness::Dead,
+            since_ns: now_ns,
+            chunk_count: 0,
+            chunk_bytes: 0,
+            admin: AdminState::InService,
+        };
+        self.nodes.insert(id, Arc::new(node));
+        self.nodes_by_uuid.insert(request.uuid, id);
+        id
+    }
+
+    pub(crate) fn deregister_node(
+        &mut self,
+        now_ns: i64,
+        id: NodeId,
+        incarnation: u64,
+    ) -> ApplyResult {
+        let node = self.existing_node(id)?;
+        if node.incarnation != incarnation {
+            return Err(ApplyError::new(
+                ErrorCode::NodeStateConflict,
+                format!("node {id} has restarted in the meantime"),
+            ));
+        }
+        if node.health == NodeLiveness::Alive {
+            self.change_health(now_ns, id, NodeLiveness::Suspect);
+        }
+        Ok(CommandReply::Done)
+    }
+
+    pub(crate) fn set_node_health(
+        &mut self,
+        now_ns: i64,
+        id: NodeId,
+        health: NodeLiveness,
+        from: NodeLiveness,
+    ) -> ApplyResult {
+        let node = self.existing_node(id)?;
+        if !node.is_member() {
+            return Err(ApplyError::new(
+                ErrorCode::NotPermitted,
+                format!("node {id} was removed from the cluster"),
+            ));
+        }
+        if node.health != from {
+            return Err(ApplyError::new(
+                ErrorCode::NodeStateConflict,
+                format!("node {id} is {}, not {from}", node.health),
+            ));
+        }
+        self.change_health(now_ns, id, health);
+        Ok(CommandReply::Done)
+    }
+
+    pub(crate) fn existing_node(&self, id: NodeId) -> Result<&StorageNode, ApplyError> {
+        self.node(id).ok_or_else(|| {
+            ApplyError::new(ErrorCode::NotFound, format!("node {id} is not registered"))
+        })
+    }
+
+    fn change_health(&mut self, now_ns: i64, id: NodeId, health: NodeLiveness) {
+        let Some(from) = self.change_node(now_ns, id, |node| node.health = health) else {
+            return;
+        };
+        let Some(node) = self.node(id) else { return };
+        let to = node.state();
+        let copies = node.chunk_count;
+        if from != to {
+            let (endangered, missing) = self.endangered_and_missing(id);
+            self.event(
+                now_ns,
+                EventKind::NodeState {
+                    node: id,
+                    from,
+                    to,
+                    replicas: copies,
+                    endangered,
+                    missing,
+                },
+            );
+        }
+        // The maintenance is over: the replicas on a dead node are replaced.
+        if health == NodeLiveness::Dead
+            && matches!(
+                self.node(id).map(|node| node.admin),
+                Some(AdminState::Maintenance { .. })
+            )
+        {
+            self.end_maintenance(now_ns, id, "the node is dead");
+        }
+    }
+
+    /// Numbers of endangered and missing chunks after a change of node `id`, including those that
+    /// are at risk on dead nodes whose replicas are still being recounted.
+    fn endangered_and_missing(&self, id: NodeId) -> (u64, u64) {
+        if self.reclassifications.contains_key(&id) && self.replica_class(id) != ReplicaClass::Lost
+        {
+            // It has returned, and its replicas still count as lost.
+            return (0, 0);
+        }
+        let ClusterCounters {
+            mut endangered,
+            mut missing,
+            ..
+        } = self.counters;
+        for node in self
+            .reclassifications
+            .keys()
+            .filter(|node| self.replica_class(**node) == ReplicaClass::Lost)
+        {
+            let risk = self.risks.get(node).copied().unwrap_or_default();
+            missing += risk.lost.chunks;
+            // Where only one replica is wanted, no chunk counts as endangered.
+            if self.settings.replication > 1 {
+                endangered = (endangered + risk.endangered.chunks).saturating_sub(risk.lost.chunks);
+            }
+        }
+        (endangered, missing)
+    }
+
+    /// Changes the health or admin state of a node, and recounts or forgets its replicas if
+    /// necessary. Returns its previous state.
+    pub(crate) fn change_node(
+        &mut self,
+        now_ns: i64,
+        id: NodeId,
+        change: impl FnOnce(&mut StorageNode),
+    ) -> Option<NodeState> {
+        let node = self.nodes.get_mut(&id).map(Arc::make_mut)?;
+        let from = node.state();
+        let before = node.replica_class();
+        change(node);
+        let to = node.state();
+        let after = node.replica_class();
+        if from != to {
+            node.since_ns = now_ns;
+        }
+        // The replicas on a removed node are forgotten, even if they did not count before.
+        if before != after || to == NodeState::Decommissioned {
+            self.start_reclassification(id, before);
+        }
+        Some(from)
+    }
+
+    /// Counts a replica that was added to a node's records (`more`) or removed from them.
+    pub(crate) fn count_on_node(&mut self, id: NodeId, length: u32, more: bool) {
+        let Some(node) = self.nodes.get_mut(&id).map(Arc::make_mut) else {
+            return;
+        };
+        if more {
+            node.chunk_count += 1;
+            node.chunk_bytes += u64::from(length);
+        } else {
+            node.chunk_count = node.chunk_count.saturating_sub(1);
+            node.chunk_bytes = node.chunk_bytes.saturating_sub(u64::from(length));
+        }
+    }
+}
+
+/// Whether a node that registers may take the place of a `rival`, which is dead from then on.
+///
+/// Only one process can listen at an address, so an unresponsive node there has been replaced.
+/// Elsewhere it may only restart, or be in maintenance, and the new node has its name by mistake.
+fn may_replace(request: &Registration<'_>, other: &StorageNode) -> bool {
+    match other.health {
+        NodeLiveness::Alive => false,
+        NodeLiveness::Suspect => other.address == request.address,
+        NodeLiveness::Dead => true,
+    }
+}

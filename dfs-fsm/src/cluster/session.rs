@@ -1,0 +1,130 @@
+//! Sessions: exactly-once mutations, and cleanup after clients.
+
+use std::sync::Arc;
+
+use dfs_common::{ErrorCode, FileId, SessionId, Uuid};
+use imbl::OrdMap;
+
+use crate::{
+    command::{ApplyError, ApplyResult, CommandReply, FsOp},
+    content::version::ChunkDisposal,
+    record::SessionRecord,
+    state::MetaState,
+};
+
+/// Maximum number of outcomes kept for one session. Clients acknowledge outcomes with every call,
+/// so a session normally has no more of them than calls in flight. The limit protects against
+/// clients that do not acknowledge.
+pub(crate) const OUTCOMES_MAX: usize = 4096;
+/// Longest description of a session in bytes.
+const DESCRIPTION_MAX: usize = 1024;
+
+impl MetaState {
+    pub(crate) fn open_session(
+        &mut self,
+        now_ns: i64,
+        client_id: Uuid,
+        description: &str,
+    ) -> ApplyResult {
+        if let Some(session) = self.sessions_by_client.get(&client_id) {
+            return Ok(CommandReply::Session { session: *session });
+        }
+        let id = SessionId(self.next_session);
+        self.next_session += 1;
+        let end = (0..=DESCRIPTION_MAX.min(description.len()))
+            .rev()
+            .find(|at| description.is_char_boundary(*at))
+            .unwrap_or(0);
+        let session = SessionRecord {
+            id,
+            client_id,
+            description: description[..end].to_owned(),
+            opened_ns: now_ns,
+            acked: 0,
+            outcomes: OrdMap::new(),
+        };
+        self.sessions.insert(id, Arc::new(session));
+        self.sessions_by_client.insert(client_id, id);
+        Ok(CommandReply::Session { session: id })
+    }
+
+    /// Ends a session, together with its write leases, uncommitted inodes and reservations.
+    pub(crate) fn end_session(&mut self, now_ns: i64, id: SessionId) {
+        let Some(session) = self.sessions.remove(&id) else {
+            return;
+        };
+        self.sessions_by_client.remove(&session.client_id);
+        let pending: Vec<FileId> = self.leases_of(id).collect();
+        for file_id in pending {
+            // A client that died may return and resume its upload.
+            self.end_lease(now_ns, file_id, ChunkDisposal::Orphan);
+        }
+    }
+
+    /// Runs one client operation exactly once.
+    ///
+    /// Retryable errors are not stored: they changed nothing, and the client retries with the same
+    /// number.
+    pub(crate) fn mutate(
+        &mut self,
+        now_ns: i64,
+        id: SessionId,
+        seq: u64,
+        acked: u64,
+        op: &FsOp,
+    ) -> ApplyResult {
+        let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) else {
+            return Err(ApplyError::new(
+                ErrorCode::SessionExpired,
+                format!("session {id} has expired"),
+            ));
+        };
+        if acked >= seq {
+            return Err(ApplyError::new(
+                ErrorCode::InvalidArgument,
+                format!("request {seq} acknowledges its own response"),
+            ));
+        }
+        session.acknowledge(acked);
+        if seq <= session.acked {
+            let acked = session.acked;
+            return Err(ApplyError::new(
+                ErrorCode::AlreadyAcknowledged,
+                format!(
+                    "request {seq} of session {id} is a duplicate: responses up to {acked} were \
+                 acknowledged"
+                ),
+            ));
+        }
+        if let Some(outcome) = session.outcomes.get(&seq) {
+            return outcome.as_ref().clone();
+        }
+        if session.outcomes.len() >= OUTCOMES_MAX {
+            let message = format!("session {id} has {OUTCOMES_MAX} unacknowledged operations");
+            return Err(ApplyError::new(ErrorCode::Overloaded, message));
+        }
+        let outcome = self.run(now_ns, id, op);
+        let is_final = outcome
+            .as_ref()
+            .map_or_else(|error| !error.code.is_retryable(), |_| true);
+        if is_final && let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) {
+            session.outcomes.insert(seq, Arc::new(outcome.clone()));
+        }
+        outcome
+    }
+}
+
+impl SessionRecord {
+    /// Forgets the outcomes that the client has received.
+    fn acknowledge(&mut self, acked: u64) {
+        self.acked = self.acked.max(acked);
+        while let Some(first) = self
+            .outcomes
+            .get_min()
+            .map(|(seq, _)| *seq)
+            .filter(|seq| *seq <= self.acked)
+        {
+            self.outcomes.remove(&first);
+        }
+    }
+}

@@ -1,0 +1,627 @@
+//! Raft log commands and their results.
+//!
+//! Commands are encoded with postcard, which identifies enum variants by position and writes fields
+//! without names or lengths. Variants may therefore only be appended, and fields never change: a
+//! new field needs a new variant.
+//!
+//! All metadata nodes must derive the same state from the same log, also during a rolling upgrade.
+//! Behaviour therefore depends on the cluster's **feature version**, [`State::version`], never on the
+//! software release. The leader raises the feature version once every member supports the higher
+//! one. A release that changes any of the following increments [`FEATURE_VERSION_MAX`] and keeps the old
+//! behaviour until the new version is active:
+//!
+//! - the effects of commands, including their errors and events;
+//! - the limits that commands enforce, such as [`EVENTS_MAX`](crate::EVENTS_MAX);
+//! - the variants of anything in the log or in snapshots: [`Command`], [`FsOp`], [`EventKind`], [`AdminAction`]
+//!   and the records.
+//!
+//! The `recorded` test detects most accidental changes.
+//!
+//! [`State::version`]: crate::State::rules
+
+use dfs_common::{
+    Attr, ChunkId, ClusterId, ErrorCode, FileId, FileKind, InodeId, NodeId, SessionId, SetAttr,
+    Uuid,
+    layout::{CHUNK_SIZE_DEFAULT, Replicas},
+    node::NodeLiveness,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::{admin::AdminAction, event::EventKind, rebalance::RebalanceChange};
+
+/// The highest feature version that this release supports.
+pub const FEATURE_VERSION_MAX: u32 = 1;
+
+/// Decodes a value that occupies all of `bytes`. Postcard alone ignores trailing bytes, such as a
+/// field added by another release.
+///
+/// # Errors
+/// The bytes are not exactly one value of type `T`.
+pub fn decode_exact<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> postcard::Result<T> {
+    match postcard::take_from_bytes(bytes)? {
+        (value, []) => Ok(value),
+        _ => Err(postcard::Error::DeserializeBadEncoding),
+    }
+}
+
+/// One Raft log entry: a batch of commands with the time and entropy needed to apply them
+/// deterministically.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CommandBatch {
+    /// The leader's clock, nanoseconds since the Unix epoch.
+    pub now_ns: i64,
+    /// Random bits. Currently unused, because proposers generate all identifiers.
+    pub entropy: u64,
+    /// Applied in order.
+    pub commands: Vec<Command>,
+}
+
+/// Cluster-wide settings. The chunk size is fixed at creation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ClusterSettings {
+    /// Chunk size of new files in bytes.
+    pub chunk_size: u32,
+    /// Replication factor: the target number of replicas per chunk.
+    pub replication: u32,
+    /// Durable replicas required before a chunk can be committed.
+    pub write_quorum: u32,
+}
+
+impl ClusterSettings {
+    /// Maximum replication factor.
+    pub const REPLICATION_MAX: u32 = 16;
+
+    /// Returns the settings with another replication factor and write quorum.
+    ///
+    /// # Errors
+    /// Either value is out of range.
+    pub fn with_replication(self, replication: u32, write_quorum: u32) -> Result<Self, ApplyError> {
+        if replication > Self::REPLICATION_MAX || !(1..=replication).contains(&write_quorum) {
+            let message = format!(
+                "cannot set replication {replication} with write quorum {write_quorum}: \
+                 replication must be at most {}, and the quorum between 1 and the replication",
+                Self::REPLICATION_MAX
+            );
+            return Err(ApplyError::new(ErrorCode::InvalidArgument, message));
+        }
+        Ok(Self {
+            replication,
+            write_quorum,
+            ..self
+        })
+    }
+}
+
+impl Default for ClusterSettings {
+    /// Chunks of 4 MiB, three replicas, two before a write is acknowledged.
+    fn default() -> Self {
+        Self {
+            chunk_size: CHUNK_SIZE_DEFAULT,
+            replication: 3,
+            write_quorum: 2,
+        }
+    }
+}
+
+/// Repair limits that an administrator can change at runtime.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RepairLimits {
+    /// Concurrent 4 MiB transfers per source node; smaller chunks share a stream. Endangered chunks
+    /// have a separate allowance of the same size.
+    pub streams_per_node: u32,
+    /// Concurrent transfers in the whole cluster.
+    pub streams_total: u32,
+    /// Bytes per second for all nodes together; 0 for no limit. It does not apply to endangered chunks.
+    pub bytes_per_s: u64,
+}
+
+impl RepairLimits {
+    /// Highest `streams_per_node`. Each stream needs memory for a chunk at both ends.
+    pub const STREAMS_PER_NODE_MAX: u32 = 64;
+    /// Highest `streams_total`.
+    pub const STREAMS_TOTAL_MAX: u32 = 65_536;
+}
+
+impl Default for RepairLimits {
+    /// As fast as disks and networks allow, because the load costs less than another failure before the repair is done.
+    fn default() -> Self {
+        Self {
+            streams_per_node: 4,
+            streams_total: 1024,
+            bytes_per_s: 0,
+        }
+    }
+}
+
+/// A state transition.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Command {
+    /// Sets the cluster id and the settings. Only the first one has an effect. Returns [`CommandReply::Cluster`].
+    InitCluster {
+        /// The permanent id of the cluster.
+        cluster_id: ClusterId,
+        /// Chunk size, number of replicas and write quorum.
+        settings: ClusterSettings,
+    },
+    /// Opens a session for a client process. The same `client_id` gets the same session. Returns [`CommandReply::Session`].
+    OpenSession {
+        /// Random id generated by the client.
+        client_id: Uuid,
+        /// Host, pid, mount point: for the administrator.
+        description: String,
+    },
+    /// Ends a session. Succeeds if it has ended already.
+    CloseSession {
+        /// The session that ends.
+        session: SessionId,
+    },
+    /// Ends sessions whose leases have expired.
+    ExpireSessions {
+        /// The sessions to end; those that have ended already are skipped.
+        sessions: Vec<SessionId>,
+    },
+    /// Changes the file tree for a client, exactly once for each sequence number. Returns [`CommandReply::Mutated`].
+    Mutate {
+        /// The session of the client.
+        session: SessionId,
+        /// Sequence number in this session: 1, 2, 3 ...
+        seq: u64,
+        /// The client has received all responses up to this `seq` and will not retry them.
+        acked: u64,
+        /// The requested change.
+        op: FsOp,
+    },
+    /// Registers a storage node that has started. Returns [`CommandReply::Node`].
+    RegisterNode {
+        /// Its identity, stored in its data directory.
+        uuid: Uuid,
+        /// Name of the node, unique in the cluster.
+        name: String,
+        /// `host:port` of its listener.
+        address: String,
+        /// Failure domain; may be empty.
+        rack: String,
+        /// Bytes it may use.
+        capacity_bytes: u64,
+        /// Random number that identifies this run of the process.
+        incarnation: u64,
+    },
+    /// Records a graceful shutdown. The node becomes suspect immediately, and dead only if it does
+    /// not return.
+    DeregisterNode {
+        /// The storage node.
+        node: NodeId,
+        /// Incarnation of the stopping process. Rejected if the node has restarted since.
+        incarnation: u64,
+    },
+    /// Records a verdict of the failure detector. Rejected unless the current health is `from`.
+    SetNodeHealth {
+        /// The storage node.
+        node: NodeId,
+        /// The new health.
+        health: NodeLiveness,
+        /// The health that the detector based its decision on.
+        from: NodeLiveness,
+    },
+    /// Records replica acks from primaries. Returns [`CommandReply::Chunks`] with the chunks that belong
+    /// to no write lease or version.
+    CommitChunks {
+        /// One for each stored chunk.
+        acks: Vec<ReplicaAck>,
+    },
+    /// Records replicas from chunk reports. Returns [`CommandReply::Chunks`] with the orphan chunks.
+    ReplicasAdded {
+        /// Chunks, each with a node that holds it.
+        replicas: Vec<(ChunkId, NodeId)>,
+    },
+    /// Drops replicas that are missing or corrupt. Returns [`CommandReply::Chunks`] with the orphan
+    /// chunks.
+    ReplicasLost {
+        /// The storage node.
+        node: NodeId,
+        /// The chunks of these replicas.
+        chunks: Vec<ChunkId>,
+    },
+    /// Releases garbage versions that have no readers left. Those that are not garbage are skipped.
+    ReleaseVersions {
+        /// The versions to release.
+        file_ids: Vec<FileId>,
+    },
+    /// Acknowledges pending deletes.
+    ConfirmDeleted {
+        /// The storage node.
+        node: NodeId,
+        /// The deleted chunks. Those without a pending delete on this node are skipped.
+        chunks: Vec<ChunkId>,
+    },
+    /// Schedules orphan chunks for deletion. Returns [`CommandReply::Chunks`] with those that are kept
+    /// because a version references them or their write lease is still active.
+    DeleteOrphans {
+        /// The storage node.
+        node: NodeId,
+        /// Chunks, each with the file id in its footer.
+        chunks: Vec<(ChunkId, FileId)>,
+    },
+    /// Sets how long removed or replaced content stays in the trash.
+    SetTrashRetention {
+        /// Nanoseconds; 0 keeps nothing from now on. The trash planner removes what is already in the trash.
+        retention_ns: i64,
+    },
+    /// Deletes content from the trash. Returns [`CommandReply::TrashDropped`].
+    DropTrash {
+        /// The versions to delete; those that are not in the trash are skipped.
+        file_ids: Vec<FileId>,
+    },
+    /// Sets the repair limits.
+    SetRepairLimits {
+        /// All limits, including unchanged ones.
+        limits: RepairLimits,
+    },
+    /// Appends events that the leader has observed to the event log.
+    RecordEvents {
+        /// The events, in order.
+        events: Vec<EventKind>,
+    },
+    /// Finishes a restore or rescue, which re-enables the deletion of orphan chunks.
+    FinishRestore,
+    /// Changes the admin state of a storage node. Proposed by an administrator, or by the leader when a drain or
+    /// maintenance is over.
+    Administer {
+        /// The storage node.
+        node: NodeId,
+        /// The change.
+        action: AdminAction,
+    },
+    /// Starts or ends a rebalance. Proposed by an administrator, or by the leader when the rebalance is complete.
+    Rebalance {
+        /// The change.
+        change: RebalanceChange,
+    },
+    /// Continues the reclassification after a node state change or a `SetReplication`. The leader
+    /// proposes it until [`State::is_recounting`](crate::State::is_recounting) returns false.
+    Reclassify,
+    /// Marks the start of a backup. All current versions go to the trash when they are replaced,
+    /// even short-lived ones, so that a restored namespace finds its chunks.
+    NoteBackup,
+    /// Raises the feature version for all later entries. A lower version has no effect. A node that
+    /// does not support the version stops before applying this.
+    SetFeatureVersion {
+        /// The new feature version, which every member supports.
+        version: u32,
+    },
+    /// Sets the replication factor of all chunks, existing and new, and the write quorum.
+    SetReplication {
+        /// As in [`ClusterSettings`].
+        replication: u32,
+        /// As in [`ClusterSettings`].
+        write_quorum: u32,
+    },
+}
+
+/// Acknowledges that a chunk is durable on a set of nodes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReplicaAck {
+    /// The stored chunk.
+    pub chunk: ChunkId,
+    /// Its length in bytes.
+    pub length: u32,
+    /// SHA-256 of the bytes.
+    pub sha256: [u8; 32],
+    /// Nodes that hold it.
+    pub replicas: Replicas,
+    /// The write lease that it was written for.
+    pub file: FileId,
+}
+
+/// A chunk of a version that is being committed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CommittedChunk {
+    /// Chunk id; all zeros for a hole.
+    pub chunk: ChunkId,
+    /// Length in bytes; 0 only for a hole.
+    pub length: u32,
+    /// SHA-256 of the bytes.
+    pub sha256: [u8; 32],
+    /// Nodes that acknowledged it; empty for a chunk that is already recorded.
+    pub replicas: Replicas,
+    /// Number of consecutive slots that this entry covers: at least 1, and more only for a hole.
+    /// Run-length encoding keeps the command for a huge sparse file small.
+    pub hole_run: u32,
+}
+
+/// A file system operation. Names are raw bytes, as the application passed them.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum FsOp {
+    /// Reserves a name and grants a write lease.
+    Create {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+        /// Permission bits.
+        mode: u32,
+        /// Owner.
+        uid: u32,
+        /// Group.
+        gid: u32,
+        /// Fail with `AlreadyExists` if the name is committed, or reserved by any session.
+        exclusive: bool,
+        /// Random id for the write lease.
+        file_id: FileId,
+    },
+    /// Creates a directory.
+    Mkdir {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+        /// Permission bits.
+        mode: u32,
+        /// Owner.
+        uid: u32,
+        /// Group.
+        gid: u32,
+    },
+    /// Creates a symbolic link.
+    Symlink {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+        /// Target of the link.
+        target: Vec<u8>,
+        /// Owner.
+        uid: u32,
+        /// Group.
+        gid: u32,
+    },
+    /// Creates a pipe, socket or device node, or an empty file.
+    Mknod {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+        /// Kind of the new inode; directories and symbolic links are rejected.
+        kind: FileKind,
+        /// Permission bits.
+        mode: u32,
+        /// Owner.
+        uid: u32,
+        /// Group.
+        gid: u32,
+        /// Device number.
+        rdev: u32,
+        /// Version of an empty regular file; unused for the other kinds.
+        file_id: FileId,
+    },
+    /// Adds a name to an inode.
+    Link {
+        /// Inode.
+        ino: InodeId,
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+    },
+    /// Removes a name of anything except a directory.
+    Unlink {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+    },
+    /// Removes an empty directory.
+    Rmdir {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+    },
+    /// Renames or moves an entry.
+    Rename {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+        /// Target directory.
+        new_parent: InodeId,
+        /// Name in the target directory.
+        new_name: Vec<u8>,
+        /// Fail with `AlreadyExists` instead of replacing an entry.
+        no_replace: bool,
+        /// Swap the two entries.
+        exchange: bool,
+    },
+    /// Changes attributes.
+    SetAttr {
+        /// Inode.
+        ino: InodeId,
+        /// The attributes to change.
+        attrs: SetAttr,
+    },
+    /// Sets an extended attribute.
+    SetXattr {
+        /// Inode.
+        ino: InodeId,
+        /// Name.
+        name: Vec<u8>,
+        /// Value.
+        value: Vec<u8>,
+        /// Fail with `AlreadyExists` if the attribute exists.
+        create: bool,
+        /// Fail with `NoAttribute` if the attribute does not exist.
+        replace: bool,
+    },
+    /// Removes an extended attribute.
+    RemoveXattr {
+        /// Inode.
+        ino: InodeId,
+        /// Name.
+        name: Vec<u8>,
+    },
+    /// Grants a write lease on an existing file.
+    OpenWrite {
+        /// Inode.
+        ino: InodeId,
+        /// Random id for the write lease.
+        file_id: FileId,
+    },
+    /// Commits the complete content of a file under a write lease.
+    CommitFile {
+        /// The write lease.
+        file_id: FileId,
+        /// Size of the file in bytes.
+        size: u64,
+        /// The chunks in order; together, they cover every slot.
+        chunks: Vec<CommittedChunk>,
+        /// Attributes to change at the same time. Without a modification time, the leader's clock is used.
+        attrs: SetAttr,
+        /// Release the write lease with this commit.
+        release_lease: bool,
+    },
+    /// Releases a write lease and deletes its staged chunks. Idempotent.
+    AbortFile {
+        /// The write lease.
+        file_id: FileId,
+    },
+    /// Restores content from the trash as a file.
+    Restore {
+        /// The version in the trash.
+        file_id: FileId,
+        /// Directory.
+        parent: InodeId,
+        /// Name in it; it must be free.
+        name: Vec<u8>,
+    },
+    /// Releases a write lease but leaves its staged chunks as orphans, so that a resumed upload can
+    /// reference them within the grace period.
+    AbandonFile {
+        /// The write lease.
+        file_id: FileId,
+    },
+    /// Incremental `CommitFile`: lists only the slots that differ from `base`. Rejected if the
+    /// current version is not `base`, unless it already has the new content.
+    CommitChanges {
+        /// The write lease.
+        file_id: FileId,
+        /// The version that the writer opened or last committed. Zero for a new file; the commit
+        /// then fails with `AlreadyExists` if another session has committed a file under the name.
+        base: FileId,
+        /// Size of the file in bytes.
+        size: u64,
+        /// The changed chunks, each with the index of its first slot, in order. Other slots stay as they are; those
+        /// behind the end of `base` are holes.
+        chunks: Vec<(u32, CommittedChunk)>,
+        /// As in `CommitFile`.
+        attrs: SetAttr,
+        /// As in `CommitFile`.
+        release_lease: bool,
+    },
+}
+
+/// The result of applying a command.
+pub type ApplyResult = Result<CommandReply, ApplyError>;
+
+/// The result of a successful command.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum CommandReply {
+    /// The command took effect and has no result.
+    Done,
+    /// Of `InitCluster`.
+    Cluster {
+        /// The id from the first `InitCluster`.
+        cluster_id: ClusterId,
+    },
+    /// Of `OpenSession`.
+    Session {
+        /// The client's session.
+        session: SessionId,
+    },
+    /// Of `RegisterNode`.
+    Node {
+        /// The number of the storage node.
+        node: NodeId,
+        /// Whether the node is new.
+        created: bool,
+    },
+    /// Of `Mutate`.
+    Mutated {
+        /// The created or changed inode after the operation. After an `Unlink`, the link count is that of the remaining
+        /// names.
+        attr: Option<Attr>,
+        /// The created write lease, or the committed version.
+        file_id: Option<FileId>,
+        /// For `Create` without `exclusive`: whether the name already existed.
+        existed: bool,
+    },
+    /// Of the commands about chunks.
+    Chunks {
+        /// The chunks that the command did not apply to, in its order.
+        skipped: Vec<ChunkId>,
+    },
+    /// Of `DropTrash`.
+    TrashDropped {
+        /// Number of deleted entries.
+        versions: u64,
+        /// Bytes of their content. Less space becomes free if other files share chunks with them.
+        bytes: u64,
+    },
+}
+
+/// Why a command was rejected. A rejected command changes nothing.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("{code}: {message}")]
+pub struct ApplyError {
+    /// The error code that the client receives.
+    #[serde(with = "code_number")]
+    pub code: ErrorCode,
+    /// What was rejected, and for which object.
+    pub message: String,
+}
+
+impl ApplyError {
+    /// Creates an error. Long messages are cut, because a session stores its errors and a name in a
+    /// message may be as long as a request.
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        let mut message = message.into();
+        if message.len() > Self::MESSAGE_MAX {
+            let end = (0..=Self::MESSAGE_MAX)
+                .rev()
+                .find(|at| message.is_char_boundary(*at))
+                .unwrap_or(0);
+            message.truncate(end);
+            message.push_str("...");
+        }
+        Self { code, message }
+    }
+
+    /// Longest message in bytes.
+    const MESSAGE_MAX: usize = 8192;
+}
+
+impl From<ErrorCode> for ApplyError {
+    fn from(code: ErrorCode) -> Self {
+        Self::new(code, code.to_string())
+    }
+}
+
+/// Encodes error codes by their wire numbers, which are fixed, and not by variant position, which is not.
+mod code_number {
+    use dfs_common::ErrorCode;
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(crate) fn serialize<S: Serializer>(
+        code: &ErrorCode,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_u32(*code as u32)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<ErrorCode, D::Error> {
+        let number = u32::deserialize(deserializer)?;
+        ErrorCode::from_wire(number)
+            .ok_or_else(|| D::Error::custom(format!("unknown error code {number}")))
+    }
+}

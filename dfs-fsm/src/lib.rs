@@ -1,0 +1,81 @@
+//! The replicated metadata state machine of dfs.
+//!
+//! [`MetaState::apply`] is a pure, synchronous function from a state and a [`CommandBatch`] to a
+//! new state and one result per command. It uses no clock, randomness, I/O or hash map iteration,
+//! so every metadata node that applies the same log has the same state, byte for byte. Timestamps
+//! and random identifiers arrive in the commands.
+//!
+//! ```text
+//!   dentry ──► inode ──► version ──► chunk ──► replicas on storage nodes
+//!                ▲        ▲   ▲        ▲
+//!                │    trash   garbage  │ staged
+//!   session ──► write lease ───────────┘
+//! ```
+//!
+//! - `namespace`: directories, names, links and attributes.
+//! - `content`: file versions, write leases, chunk maps and the trash.
+//! - `chunks`: reference counts, replica locations and redundancy statistics.
+//! - `cluster`: storage nodes, sessions, administrative operations and the event log.
+//! - [`command`]: the log commands, and the rules for changing them.
+//! - [`snapshot`]: the snapshot format.
+//! - [`check`]: verifies all invariants, for tests.
+//!
+//! # Examples
+//!
+//! ```
+//! use dfs_common::Uuid;
+//! use dfs_fsm::{Command, CommandBatch, MetaState};
+//!
+//! let mut state = MetaState::default();
+//! let results = state.apply(&CommandBatch {
+//!     now_ns: 1,
+//!     entropy: 0,
+//!     commands: vec![Command::OpenSession {
+//!         client_id: Uuid([1; 16]),
+//!         description: "example".into(),
+//!     }],
+//! });
+//! assert!(results[0].is_ok());
+//! assert_eq!(state.counters().sessions, 1);
+//! ```
+
+pub mod check;
+pub mod command;
+pub mod snapshot;
+
+mod apply_cost;
+mod chunks;
+mod cluster;
+mod content;
+mod namespace;
+mod query;
+mod record;
+mod state;
+#[cfg(test)]
+mod tests;
+
+pub use apply_cost::ReleaseCost;
+pub use chunks::{
+    reclassify::RECLASSIFY_STEP,
+    redundancy_stats::{ChunkTotals, ClusterRisks, NodeRisk},
+    replica_index::ReplicaSet,
+};
+pub use cluster::{
+    admin::{AdminAction, NodeImpact, check_admin_action},
+    event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventField, EventKind, Severity},
+    rebalance::{RebalanceChange, RebalanceState},
+    restore::RestoreInfo,
+};
+pub use command::{
+    ApplyError, ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, CommittedChunk,
+    FEATURE_VERSION_MAX, FsOp, RepairLimits, ReplicaAck, decode_exact,
+};
+pub use content::{clock_jump::CLOCK_JUMP_MIN_NS, trash::TrashCursor};
+pub use namespace::{dentry::EntryName, invalidation::Invalidation};
+pub use query::{DirEntry, DirPage, FileLayout, READDIR_MAX};
+pub use record::{
+    AdminState, ChunkRecord, ClusterCounters, PendingDeleteStats, ReplicaClass, SessionRecord,
+    StorageNode, TrashEntry, TrashReason, WriteLease,
+};
+pub use snapshot::SnapshotError;
+pub use state::MetaState;

@@ -1,0 +1,7 @@
+//! The namespace: directories, names, links and attributes.
+
+pub(crate) mod attr;
+pub(crate) mod dentry;
+pub(crate) mod entries;
+pub(crate) mod invalidation;
+pub(crate) mod rename;

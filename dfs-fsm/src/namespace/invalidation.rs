@@ -1,0 +1,38 @@
+//! Cache invalidations produced by applying a command.
+
+use dfs_common::InodeId;
+
+use crate::{namespace::dentry::EntryName, state::MetaState};
+
+/// A change that invalidates a client's cached dentry or inode.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Invalidation {
+    /// A name was added or removed, or refers to another inode now. The change of the directory's attributes is
+    /// reported separately.
+    Entry {
+        /// The directory of the name.
+        parent: InodeId,
+        /// The name in it.
+        name: EntryName,
+    },
+    /// The attributes or the content of an inode changed, or the inode is gone.
+    Inode(InodeId),
+}
+
+impl MetaState {
+    pub(crate) fn entry_changed(&mut self, parent: InodeId, name: &EntryName) {
+        self.changes.push(Invalidation::Entry {
+            parent,
+            name: name.clone(),
+        });
+    }
+
+    /// Reports the change, unless only the writer can see the inode.
+    pub(crate) fn inode_changed(&mut self, ino: InodeId) {
+        if !self.uncommitted.contains_key(&ino)
+            && self.changes.last() != Some(&Invalidation::Inode(ino))
+        {
+            self.changes.push(Invalidation::Inode(ino));
+        }
+    }
+}

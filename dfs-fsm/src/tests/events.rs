@@ -1,0 +1,176 @@
+//! The event log: what commands record, its bounds, its snapshot.
+
+use dfs_common::{
+    NodeId, Uuid,
+    node::{NodeLiveness, NodeState},
+};
+
+use super::fixture::*;
+use crate::{
+    Command, EventKind, MetaState,
+    cluster::event::{EVENT_BYTES_MAX, EVENTS_MAX},
+};
+
+fn facts_after(fixture: &Fixture, after: u64) -> Vec<EventKind> {
+    fixture
+        .state
+        .events_after(after)
+        .map(|event| event.kind.clone())
+        .collect()
+}
+
+#[test]
+fn first_event_is_cluster_created() {
+    let fixture = Fixture::new();
+    let facts = facts_after(&fixture, 0);
+    assert_eq!(
+        facts[0],
+        EventKind::ClusterCreated {
+            replication: 3,
+            write_quorum: 2,
+            chunk_size: SLOT
+        }
+    );
+    let joined = |n: u32| EventKind::NodeRegistered {
+        node: NodeId(n),
+        address: format!("host-{n}:4000"),
+        created: true,
+    };
+    assert_eq!(
+        facts
+            .iter()
+            .filter(|kind| kind.name() == "node-registered")
+            .count(),
+        4
+    );
+    assert!((1..=4).all(|n| facts.contains(&joined(n))), "{facts:?}");
+}
+
+#[test]
+fn node_death_event_reports_impact() {
+    let mut fixture = Fixture::new();
+    let session = fixture.session(1);
+    fixture.publish(session, ROOT, "f", &[1, 2]);
+    let before = fixture.state.last_event();
+    fixture.set_health(1, NodeLiveness::Dead);
+    fixture.set_health(2, NodeLiveness::Dead);
+    fixture.set_health(3, NodeLiveness::Dead);
+    let died = |n, endangered, missing| EventKind::NodeState {
+        node: NodeId(n),
+        from: NodeState::Alive,
+        to: NodeState::Dead,
+        replicas: 2,
+        endangered,
+        missing,
+    };
+    assert_eq!(
+        facts_after(&fixture, before),
+        [died(1, 0, 0), died(2, 2, 0), died(3, 0, 2)]
+    );
+}
+
+#[test]
+fn registration_event_is_recorded_once_per_incarnation() {
+    let mut fixture = Fixture::new();
+    let before = fixture.state.last_event();
+    fixture.must(fixture.register(1));
+    assert_eq!(facts_after(&fixture, before), []);
+    let Command::RegisterNode {
+        uuid,
+        name,
+        address,
+        rack,
+        capacity_bytes,
+        ..
+    } = fixture.register(1)
+    else {
+        panic!()
+    };
+    fixture.must(Command::RegisterNode {
+        uuid,
+        name,
+        address: address.clone(),
+        rack,
+        capacity_bytes,
+        incarnation: 99,
+    });
+    assert_eq!(
+        facts_after(&fixture, before),
+        [EventKind::NodeRegistered {
+            node: NodeId(1),
+            address,
+            created: false
+        }]
+    );
+}
+
+#[test]
+fn wiped_node_is_recorded() {
+    let mut fixture = Fixture::new();
+    fixture.set_health(1, NodeLiveness::Suspect);
+    let before = fixture.state.last_event();
+    let Command::RegisterNode {
+        name,
+        address,
+        rack,
+        capacity_bytes,
+        incarnation,
+        ..
+    } = fixture.register(1)
+    else {
+        panic!()
+    };
+    fixture.must(Command::RegisterNode {
+        uuid: Uuid([77; 16]),
+        name,
+        address,
+        rack,
+        capacity_bytes,
+        incarnation,
+    });
+    let facts = facts_after(&fixture, before);
+    assert!(
+        facts.contains(&EventKind::NodeWiped {
+            node: NodeId(1),
+            replicas: 0
+        }),
+        "{facts:?}"
+    );
+}
+
+#[test]
+fn sequence_numbers_continue_after_eviction() {
+    let mut fixture = Fixture::new();
+    let before = fixture.state.last_event();
+    let kind = |n: u64| EventKind::EventsDropped { events: n };
+    fixture.must(Command::RecordEvents {
+        events: (0..EVENTS_MAX as u64 + 10).map(kind).collect(),
+    });
+    assert_eq!(fixture.state.events_after(0).count(), EVENTS_MAX);
+    assert_eq!(fixture.state.last_event(), before + EVENTS_MAX as u64 + 10);
+    assert_eq!(
+        fixture.state.first_event(),
+        fixture.state.last_event() - EVENTS_MAX as u64 + 1
+    );
+    let restored = MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]).expect("reads");
+    assert!(restored == fixture.state);
+}
+
+#[test]
+fn event_text_and_log_size_are_bounded() {
+    let mut fixture = Fixture::new();
+    let long = "\u{fc}".repeat(5000);
+    let kind = EventKind::ReplicasLost {
+        node: NodeId(1),
+        replicas: 1,
+        reason: long,
+    };
+    fixture.must(Command::RecordEvents {
+        events: vec![kind; 4000],
+    });
+    let kept = fixture.state.events_after(0).count() as u64;
+    assert!(
+        (EVENT_BYTES_MAX / 500..4000).contains(&kept),
+        "{kept} events kept"
+    );
+}

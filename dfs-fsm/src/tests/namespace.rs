@@ -1,0 +1,463 @@
+//! Names, directories, links, renames, attributes.
+
+use dfs_common::{ErrorCode, FileKind, InodeId, SetAttr, SetTime};
+
+use super::fixture::*;
+use crate::FsOp;
+
+#[test]
+fn names_are_checked() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let long = "x".repeat(256);
+    for (name, code) in [
+        ("", ErrorCode::InvalidArgument),
+        (".", ErrorCode::InvalidArgument),
+        ("..", ErrorCode::InvalidArgument),
+        ("a/b", ErrorCode::InvalidArgument),
+        ("a\0", ErrorCode::InvalidArgument),
+        (&long, ErrorCode::NameTooLong),
+    ] {
+        assert_eq!(fixture.code(s, mkdir(ROOT, name)), code, "{name:?}");
+        assert_eq!(
+            fixture.code(s, create(ROOT, name, file_id(1))),
+            code,
+            "{name:?}"
+        );
+        assert_eq!(
+            fixture.code(s, rename((ROOT, "a"), (ROOT, name))),
+            code,
+            "{name:?}"
+        );
+    }
+    fixture.mkdir(s, ROOT, &"x".repeat(255));
+}
+
+#[test]
+fn directories_count_their_subdirectories() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let a = fixture.mkdir(s, ROOT, "a");
+    let b = fixture.mkdir(s, a, "b");
+    fixture.publish(s, a, "f", &[1]);
+    assert_eq!(fixture.look(s, ROOT, "a").map(|attr| attr.nlink), Ok(3));
+    fixture.ok(s, rename((a, "b"), (ROOT, "b")));
+    assert_eq!(fixture.state.getattr(None, a).map(|attr| attr.nlink), Ok(2));
+    assert_eq!(
+        fixture.state.getattr(None, ROOT).map(|attr| attr.nlink),
+        Ok(4)
+    );
+    assert_eq!(
+        fixture.state.lookup(None, b, b"..").map(|attr| attr.ino),
+        Ok(ROOT)
+    );
+    assert_eq!(
+        fixture.state.lookup(None, ROOT, b"..").map(|attr| attr.ino),
+        Ok(ROOT)
+    );
+    assert_eq!(
+        fixture.state.lookup(None, b, b".").map(|attr| attr.ino),
+        Ok(b)
+    );
+}
+
+#[test]
+fn rmdir_requires_empty_directory() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let a = fixture.mkdir(s, ROOT, "a");
+    fixture.publish(s, a, "f", &[]);
+    assert_eq!(fixture.code(s, rmdir(ROOT, "a")), ErrorCode::NotEmpty);
+    assert_eq!(fixture.code(s, rmdir(a, "f")), ErrorCode::NotDirectory);
+    assert_eq!(fixture.code(s, unlink(ROOT, "a")), ErrorCode::IsDirectory);
+    assert_eq!(fixture.code(s, rmdir(ROOT, "none")), ErrorCode::NotFound);
+    fixture.ok(s, unlink(a, "f"));
+    fixture.ok(s, rmdir(ROOT, "a"));
+    assert_eq!(fixture.look(s, ROOT, "a"), Err(ErrorCode::NotFound));
+    assert_eq!(fixture.code(s, mkdir(a, "x")), ErrorCode::NotFound);
+}
+
+#[test]
+fn reserved_name_makes_directory_non_empty() {
+    let mut fixture = Fixture::new();
+    let a = fixture.session(1);
+    let b = fixture.session(2);
+    let dir = fixture.mkdir(a, ROOT, "dir");
+    fixture.mkdir(b, ROOT, "other");
+    let (_, id) = fixture.create(a, dir, "new");
+    assert_eq!(fixture.code(a, rmdir(ROOT, "dir")), ErrorCode::NotEmpty);
+    assert_eq!(fixture.code(b, rmdir(ROOT, "dir")), ErrorCode::NotEmpty);
+    assert_eq!(
+        fixture.code(b, rename((ROOT, "other"), (ROOT, "dir"))),
+        ErrorCode::NotEmpty
+    );
+    fixture.ok(a, FsOp::AbortFile { file_id: id });
+    fixture.ok(b, rmdir(ROOT, "dir"));
+}
+
+#[test]
+fn non_directory_has_no_entries() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let file = fixture.publish(s, ROOT, "f", &[1]).ino;
+    assert_eq!(fixture.code(s, mkdir(file, "x")), ErrorCode::NotDirectory);
+    assert_eq!(fixture.look(s, file, "x"), Err(ErrorCode::NotDirectory));
+    assert_eq!(
+        fixture.code(s, mkdir(InodeId(99), "x")),
+        ErrorCode::NotFound
+    );
+}
+
+#[test]
+fn entries_are_listed_in_byte_order_and_pages() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    for name in ["b", "a", "ab", "c", "aa"] {
+        fixture.mkdir(s, ROOT, name);
+    }
+    fixture.create(s, ROOT, "ac");
+    let mut after = Vec::new();
+    let mut seen = Vec::new();
+    loop {
+        let page = fixture
+            .state
+            .readdir(Some(s), ROOT, &after, 2)
+            .expect("a directory");
+        seen.extend(
+            page.entries
+                .iter()
+                .map(|entry| String::from_utf8_lossy(&entry.name).into_owned()),
+        );
+        if page.end {
+            break;
+        }
+        after = page
+            .entries
+            .last()
+            .expect("a page that is not the last has entries")
+            .name
+            .clone();
+    }
+    assert_eq!(seen, ["a", "aa", "ab", "ac", "b", "c"]);
+    let other = fixture.session(2);
+    assert_eq!(fixture.names(other, ROOT), ["a", "aa", "ab", "b", "c"]);
+}
+
+#[test]
+fn a_rename_replaces_a_file_and_its_content_becomes_garbage() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let new = fixture.publish(s, ROOT, "new", &[1]);
+    let old = fixture.publish(s, ROOT, "old", &[2]);
+    fixture.ok(s, rename((ROOT, "new"), (ROOT, "old")));
+    assert_eq!(fixture.names(s, ROOT), ["old"]);
+    assert_eq!(
+        fixture.look(s, ROOT, "old").map(|attr| attr.ino),
+        Ok(new.ino)
+    );
+    assert_eq!(
+        fixture
+            .state
+            .garbage()
+            .map(|(_, id)| Some(id))
+            .collect::<Vec<_>>(),
+        [old.file_id]
+    );
+}
+
+#[test]
+fn rename_checks_kinds_and_emptiness() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let a = fixture.mkdir(s, ROOT, "a");
+    let b = fixture.mkdir(s, ROOT, "b");
+    fixture.publish(s, ROOT, "f", &[1]);
+    fixture.publish(s, b, "x", &[2]);
+    assert_eq!(
+        fixture.code(s, rename((ROOT, "a"), (ROOT, "f"))),
+        ErrorCode::NotDirectory
+    );
+    assert_eq!(
+        fixture.code(s, rename((ROOT, "f"), (ROOT, "a"))),
+        ErrorCode::IsDirectory
+    );
+    assert_eq!(
+        fixture.code(s, rename((ROOT, "a"), (ROOT, "b"))),
+        ErrorCode::NotEmpty
+    );
+    fixture.ok(s, rename((ROOT, "b"), (ROOT, "a")));
+    assert_eq!(fixture.look(s, ROOT, "a").map(|attr| attr.ino), Ok(b));
+    assert_eq!(fixture.state.getattr(None, a), Err(ErrorCode::NotFound));
+    assert_eq!(
+        fixture.state.getattr(None, ROOT).map(|attr| attr.nlink),
+        Ok(3)
+    );
+}
+
+#[test]
+fn rename_cannot_create_cycle() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let a = fixture.mkdir(s, ROOT, "a");
+    let b = fixture.mkdir(s, a, "b");
+    let c = fixture.mkdir(s, b, "c");
+    fixture.mkdir(s, ROOT, "d");
+    assert_eq!(
+        fixture.code(s, rename((ROOT, "a"), (a, "x"))),
+        ErrorCode::InvalidArgument
+    );
+    assert_eq!(
+        fixture.code(s, rename((ROOT, "a"), (c, "x"))),
+        ErrorCode::InvalidArgument
+    );
+    assert_eq!(
+        fixture.code(s, rename_with((ROOT, "d"), (c, "x"), false, true)),
+        ErrorCode::NotFound
+    );
+    fixture.mkdir(s, c, "x");
+    assert_eq!(
+        fixture.code(s, rename_with((ROOT, "a"), (c, "x"), false, true)),
+        ErrorCode::InvalidArgument
+    );
+    assert_eq!(
+        fixture.code(s, rename_with((c, "x"), (ROOT, "a"), false, true)),
+        ErrorCode::InvalidArgument
+    );
+    fixture.ok(s, rename_with((c, "x"), (ROOT, "d"), false, true));
+}
+
+#[test]
+fn a_rename_onto_itself_or_its_other_name_changes_nothing() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let file = fixture.publish(s, ROOT, "a", &[1]).ino;
+    fixture.ok(s, link(file, ROOT, "b"));
+    fixture.ok(s, rename((ROOT, "a"), (ROOT, "a")));
+    fixture.ok(s, rename((ROOT, "a"), (ROOT, "b")));
+    assert_eq!(fixture.names(s, ROOT), ["a", "b"]);
+    assert_eq!(
+        fixture.code(s, rename_with((ROOT, "a"), (ROOT, "a"), true, false)),
+        ErrorCode::AlreadyExists
+    );
+}
+
+#[test]
+fn rename_honors_flags() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let d = fixture.mkdir(s, ROOT, "d");
+    let f = fixture.publish(s, d, "f", &[1]).ino;
+    assert_eq!(
+        fixture.code(s, rename_with((d, "f"), (ROOT, "d"), true, false)),
+        ErrorCode::AlreadyExists
+    );
+    assert_eq!(
+        fixture.code(s, rename_with((d, "f"), (ROOT, "d"), true, true)),
+        ErrorCode::InvalidArgument
+    );
+    let e = fixture.mkdir(s, ROOT, "e");
+    fixture.ok(s, rename_with((d, "f"), (ROOT, "e"), false, true));
+    assert_eq!(fixture.look(s, d, "f").map(|attr| attr.ino), Ok(e));
+    assert_eq!(fixture.look(s, ROOT, "e").map(|attr| attr.ino), Ok(f));
+    assert_eq!(
+        fixture.state.getattr(None, ROOT).map(|attr| attr.nlink),
+        Ok(3)
+    );
+    assert_eq!(fixture.state.getattr(None, d).map(|attr| attr.nlink), Ok(3));
+}
+
+#[test]
+fn hard_links_share_inode_until_last_unlink() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let file = fixture.publish(s, ROOT, "a", &[1]).ino;
+    let d = fixture.mkdir(s, ROOT, "d");
+    assert_eq!(fixture.attr(s, link(file, d, "b")).nlink, 2);
+    assert_eq!(fixture.code(s, link(d, ROOT, "x")), ErrorCode::NotPermitted);
+    assert_eq!(
+        fixture.code(s, link(file, ROOT, "d")),
+        ErrorCode::AlreadyExists
+    );
+    assert_eq!(fixture.attr(s, unlink(ROOT, "a")).nlink, 1);
+    assert_eq!(fixture.content(file), [1]);
+    assert_eq!(fixture.attr(s, unlink(d, "b")).nlink, 0);
+    assert_eq!(fixture.state.getattr(None, file), Err(ErrorCode::NotFound));
+}
+
+#[test]
+fn the_setgid_bit_of_a_directory_is_inherited() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let d = fixture.mkdir(s, ROOT, "d");
+    let set = SetAttr {
+        mode: Some(0o2775),
+        gid: Some(77),
+        ..SetAttr::default()
+    };
+    fixture.ok(s, FsOp::SetAttr { ino: d, attrs: set });
+    let sub = fixture.attr(s, mkdir(d, "sub"));
+    assert_eq!((sub.mode, sub.gid), (0o2755, 77));
+    let (file, _) = fixture.create(s, d, "f");
+    assert_eq!((file.mode, file.gid), (0o644, 77));
+}
+
+#[test]
+fn mutations_update_timestamps() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let d = fixture.mkdir(s, ROOT, "d");
+    let made = fixture.state.getattr(None, d).expect("made");
+    assert_eq!(
+        (made.atime_ns, made.mtime_ns, made.ctime_ns),
+        (fixture.now_ns, fixture.now_ns, fixture.now_ns)
+    );
+    fixture.mkdir(s, d, "x");
+    assert_eq!(
+        fixture.state.getattr(None, d).map(|attr| attr.mtime_ns),
+        Ok(fixture.now_ns)
+    );
+    let set = SetAttr {
+        atime: Some(SetTime::At(-5)),
+        mtime: Some(SetTime::Now),
+        ..SetAttr::default()
+    };
+    let attr = fixture.attr(s, FsOp::SetAttr { ino: d, attrs: set });
+    assert_eq!(
+        (attr.atime_ns, attr.mtime_ns, attr.ctime_ns),
+        (-5, fixture.now_ns, fixture.now_ns)
+    );
+    assert!(attr.generation > made.generation);
+}
+
+#[test]
+fn special_files_and_symlinks() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let mknod = |name: &str, kind, id| FsOp::Mknod {
+        parent: ROOT,
+        name: name.as_bytes().to_vec(),
+        kind,
+        mode: 0o600,
+        uid: 0,
+        gid: 0,
+        rdev: 7,
+        file_id: id,
+    };
+    let device = fixture.attr(s, mknod("dev", FileKind::CharDevice, file_id(0)));
+    assert_eq!((device.kind, device.rdev), (FileKind::CharDevice, 7));
+    assert_eq!(
+        fixture
+            .attr(s, mknod("fifo", FileKind::Fifo, file_id(0)))
+            .rdev,
+        0
+    );
+    let file = fixture.attr(s, mknod("file", FileKind::File, file_id(50)));
+    assert_eq!((file.size, file.file_id), (0, Some(file_id(50))));
+    assert_eq!(
+        fixture.code(s, mknod("d", FileKind::Directory, file_id(51))),
+        ErrorCode::InvalidArgument
+    );
+    assert_eq!(
+        fixture.code(s, mknod("dev", FileKind::Fifo, file_id(51))),
+        ErrorCode::AlreadyExists
+    );
+    let symlink = |target: &[u8]| FsOp::Symlink {
+        parent: ROOT,
+        name: b"link".to_vec(),
+        target: target.to_vec(),
+        uid: 0,
+        gid: 0,
+    };
+    assert_eq!(fixture.code(s, symlink(b"")), ErrorCode::InvalidArgument);
+    assert_eq!(
+        fixture.code(s, symlink(&[b'x'; 4096])),
+        ErrorCode::NameTooLong
+    );
+    let link = fixture.attr(s, symlink(b"../else\xff"));
+    assert_eq!(
+        (link.kind, link.size, link.mode),
+        (FileKind::Symlink, 8, 0o777)
+    );
+    assert_eq!(
+        fixture.state.readlink(link.ino),
+        Ok(b"../else\xff".to_vec())
+    );
+    assert_eq!(
+        fixture.state.readlink(device.ino),
+        Err(ErrorCode::InvalidArgument)
+    );
+    fixture.ok(s, unlink(ROOT, "dev"));
+    assert_eq!(
+        fixture.state.getattr(None, device.ino),
+        Err(ErrorCode::NotFound)
+    );
+}
+
+#[test]
+fn xattr_flags_and_limits_are_enforced() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let set = |name: &[u8], size: usize, create, replace| FsOp::SetXattr {
+        ino: ROOT,
+        name: name.to_vec(),
+        value: vec![7; size],
+        create,
+        replace,
+    };
+    assert_eq!(
+        fixture.code(s, set(b"user.a", 1, false, true)),
+        ErrorCode::NoAttribute
+    );
+    fixture.ok(s, set(b"user.a", 1, true, false));
+    assert_eq!(
+        fixture.code(s, set(b"user.a", 1, true, false)),
+        ErrorCode::AlreadyExists
+    );
+    fixture.ok(s, set(b"user.a", 2, false, true));
+    fixture.ok(s, set(b"user.b", 64 << 10, false, false));
+    assert_eq!(
+        fixture.code(s, set(b"user.c", (64 << 10) + 1, false, false)),
+        ErrorCode::TooLarge
+    );
+    assert_eq!(
+        fixture.code(s, set(&[b'x'; 256], 1, false, false)),
+        ErrorCode::NameTooLong
+    );
+    assert_eq!(
+        fixture.code(s, set(b"", 1, false, false)),
+        ErrorCode::InvalidArgument
+    );
+    for name in [b"user.c", b"user.d", b"user.e"] {
+        fixture.run(s, set(name, 64 << 10, false, false)).ok();
+    }
+    assert_eq!(
+        fixture.code(s, set(b"user.f", 64 << 10, false, false)),
+        ErrorCode::NoSpace
+    );
+    assert_eq!(fixture.state.getxattr(ROOT, b"user.a"), Ok(vec![7; 2]));
+    fixture.ok(
+        s,
+        FsOp::RemoveXattr {
+            ino: ROOT,
+            name: b"user.a".to_vec(),
+        },
+    );
+    assert_eq!(
+        fixture.code(
+            s,
+            FsOp::RemoveXattr {
+                ino: ROOT,
+                name: b"user.a".to_vec()
+            }
+        ),
+        ErrorCode::NoAttribute
+    );
+    assert_eq!(
+        fixture.state.getxattr(ROOT, b"user.a"),
+        Err(ErrorCode::NoAttribute)
+    );
+    assert_eq!(
+        fixture.state.listxattr(ROOT).map(|names| names[0].clone()),
+        Ok(b"user.b".to_vec())
+    );
+}

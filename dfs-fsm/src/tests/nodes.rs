@@ -1,0 +1,166 @@
+//! Numbers, names and states of storage nodes.
+
+use dfs_common::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
+
+use super::fixture::*;
+use crate::{AdminAction, Command, CommandReply};
+
+pub(super) fn register(uuid: u8, name: &str, address: &str) -> Command {
+    Command::RegisterNode {
+        uuid: Uuid([uuid; 16]),
+        name: name.into(),
+        address: address.into(),
+        rack: "r".into(),
+        capacity_bytes: 5,
+        incarnation: 77,
+    }
+}
+
+#[test]
+fn node_id_is_stable_for_uuid() {
+    let mut fixture = Fixture::new();
+    let reply = fixture.must(register(1, "renamed", "elsewhere:4000"));
+    assert_eq!(
+        reply,
+        CommandReply::Node {
+            node: NodeId(1),
+            created: false
+        }
+    );
+    let node = fixture.state.node(NodeId(1)).expect("registered");
+    assert_eq!(
+        (node.name.as_str(), node.rack.as_str(), node.incarnation),
+        ("renamed", "r", 77)
+    );
+    assert_eq!(
+        fixture.must(register(9, "new", "new:4000")),
+        CommandReply::Node {
+            node: NodeId(5),
+            created: true
+        }
+    );
+}
+
+#[test]
+fn a_name_is_taken_over_only_from_a_node_that_is_not_alive() {
+    let mut fixture = Fixture::new();
+    let error = fixture
+        .apply(register(9, "storage-1", "new:4000"))
+        .expect_err("taken");
+    assert_eq!(error.code, ErrorCode::AlreadyExists);
+    assert!(
+        error
+            .message
+            .contains("node 1 (storage-1 at host-1:4000) is alive"),
+        "{error}"
+    );
+    assert!(fixture.apply(register(9, "new", "host-1:4000")).is_err());
+    fixture.set_health(1, NodeLiveness::Suspect);
+    fixture.must(register(9, "storage-1", "host-1:4000"));
+    assert_eq!(fixture.node(1).health, NodeLiveness::Dead);
+    assert!(
+        fixture.apply(fixture.register(1)).is_err(),
+        "the old one finds its name taken"
+    );
+}
+
+#[test]
+fn suspect_node_keeps_its_name_until_dead() {
+    let mut fixture = Fixture::new();
+    let until_ns = fixture.now_ns + 60_000_000_000;
+    fixture
+        .administer(1, AdminAction::StartMaintenance { until_ns })
+        .expect("a minute");
+    for (node, known) in [(1, 1_u8), (2, 2)] {
+        fixture.set_health(node, NodeLiveness::Suspect);
+        let error = fixture
+            .apply(register(9, &format!("storage-{node}"), "new:4000"))
+            .expect_err("it may return");
+        assert_eq!(error.code, ErrorCode::AlreadyExists);
+        assert!(error.message.contains("choose another name"), "{error}");
+        assert_eq!(
+            fixture.node(node).health,
+            NodeLiveness::Suspect,
+            "and none of its chunks is copied"
+        );
+        fixture.must(fixture.register(known));
+    }
+    fixture.set_health(2, NodeLiveness::Dead);
+    fixture.must(register(9, "storage-2", "new:4000"));
+}
+
+#[test]
+fn a_node_needs_a_uuid_a_name_and_an_address() {
+    let mut fixture = Fixture::new();
+    for command in [
+        register(0, "a", "a:1"),
+        register(9, "", "a:1"),
+        register(9, "a", ""),
+        register(9, &"x".repeat(300), "a:1"),
+    ] {
+        assert_eq!(
+            fixture.apply(command).expect_err("refused").code,
+            ErrorCode::InvalidArgument
+        );
+    }
+}
+
+#[test]
+fn health_change_is_compare_and_swap() {
+    let mut fixture = Fixture::new();
+    let set = |from, health| Command::SetNodeHealth {
+        node: NodeId(1),
+        health,
+        from,
+    };
+    let code = fixture
+        .apply(set(NodeLiveness::Suspect, NodeLiveness::Dead))
+        .expect_err("is alive")
+        .code;
+    assert_eq!(code, ErrorCode::NodeStateConflict);
+    fixture.must(set(NodeLiveness::Alive, NodeLiveness::Suspect));
+    fixture.must(fixture.register(1));
+    assert!(
+        fixture
+            .apply(set(NodeLiveness::Suspect, NodeLiveness::Dead))
+            .is_err()
+    );
+}
+
+#[test]
+fn deregistered_node_is_suspect_immediately() {
+    let mut fixture = Fixture::new();
+    let stop = |incarnation| Command::DeregisterNode {
+        node: NodeId(2),
+        incarnation,
+    };
+    assert_eq!(
+        fixture.apply(stop(9)).expect_err("another process").code,
+        ErrorCode::NodeStateConflict
+    );
+    fixture.must(stop(2));
+    assert_eq!(fixture.node(2).health, NodeLiveness::Suspect);
+    assert!(
+        fixture
+            .apply(Command::DeregisterNode {
+                node: NodeId(50),
+                incarnation: 0
+            })
+            .is_err()
+    );
+}
+
+#[test]
+fn node_tracks_chunk_count_and_bytes() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1, 2]);
+    let holds = |fixture: &Fixture, n| {
+        fixture
+            .state
+            .node(NodeId(n))
+            .map(|node| (node.chunk_count, node.chunk_bytes))
+    };
+    assert_eq!(holds(&fixture, 1), Some((2, 200)));
+    assert_eq!(holds(&fixture, 4), Some((0, 0)));
+}

@@ -1,0 +1,495 @@
+//! A recorded log, `recorded.txt`, must always come to the same states.
+//!
+//! Metadata nodes of two releases apply the same log during an upgrade. This test fails if a program applies it
+//! differently than the one that recorded it, or encodes commands or snapshots differently: by accident, or because a
+//! change does not depend on the rules (see the module `command`).
+//!
+//! Each line has the result, the command, and the encoded batch. A result is the CRC32C of the snapshot after it, or
+//! the number of the error code. `DFS_UPDATE_LOG=1` records [`script`] anew. **From the first release on, existing
+//! lines may not change**: new commands come at the end of the script, after those that set their rules.
+
+use std::{
+    collections::BTreeSet,
+    fmt::Debug,
+    fs,
+    path::{Path, PathBuf},
+};
+
+use dfs_common::{FileKind, NodeId, SetAttr, SetTime, checksum::crc32c, node::NodeLiveness};
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error as _, Visitor, value::Error},
+    forward_to_deserialize_any,
+};
+
+use super::{fixture::*, nodes::register};
+use crate::{
+    AdminAction, CLOCK_JUMP_MIN_NS, Command, CommandBatch, CommittedChunk, EventKind,
+    FEATURE_VERSION_MAX, FsOp, MetaState, RebalanceChange, RepairLimits, RestoreInfo,
+    cluster::event::EVENTS_MAX, decode_exact, snapshot::SnapshotRecord,
+};
+
+const HELP: &str = "If you changed what a command does or how something is encoded: members of two releases would make \
+                    different states of one log. Let it depend on the rules (dfs-fsm/src/command.rs). Before the \
+                    first release, run this test with DFS_UPDATE_LOG=1 instead, and look at the change";
+
+fn path() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/recorded.txt")
+}
+
+/// Applies a batch. One without commands stands for a restore from a backup. `last_ns` is the time of the batch before.
+fn result(state: &mut MetaState, last_ns: &mut i64, batch: &CommandBatch) -> String {
+    state.advance_clock(*last_ns, batch.now_ns);
+    *last_ns = batch.now_ns;
+    if batch.commands.is_empty() {
+        state.resume_from(
+            7,
+            RestoreInfo {
+                as_of_ns: 5,
+                done_ns: batch.now_ns,
+                rescued: false,
+            },
+            1,
+        );
+    }
+    let outcomes = state.apply(batch);
+    match outcomes.iter().find_map(|outcome| outcome.as_ref().err()) {
+        // Only the code: the text may change, although sessions store it until it is acknowledged.
+        Some(error) => format!("refused-{}", error.code as u32),
+        None => format!("{:08x}", crc32c(&bytes_of(state))),
+    }
+}
+
+fn batches(text: &str) -> impl Iterator<Item = (&str, CommandBatch)> {
+    text.lines().map(|line| {
+        let (expected, rest) = line.split_once(' ').expect("a result and more");
+        let digits = rest.rsplit(' ').next().unwrap_or_default();
+        let byte = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal");
+        let bytes: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
+        let batch: CommandBatch =
+            decode_exact(&bytes).unwrap_or_else(|error| panic!("{error}: {rest}\n{HELP}"));
+        assert_eq!(
+            postcard::to_allocvec(&batch),
+            Ok(bytes),
+            "{batch:?} is encoded differently\n{HELP}"
+        );
+        (expected, batch)
+    })
+}
+
+#[test]
+fn recorded_log_replays_to_same_states() {
+    if std::env::var_os("DFS_UPDATE_LOG").is_some() {
+        fs::write(path(), record(&script())).expect("the source can be written");
+    }
+    let text = fs::read_to_string(path()).expect("it is there");
+    let mut state = MetaState::default();
+    let mut last_ns = 0;
+    let mut commands = Vec::new();
+    let mut records = BTreeSet::new();
+    for (number, (expected, batch)) in (1..).zip(batches(&text)) {
+        let found = result(&mut state, &mut last_ns, &batch);
+        assert_eq!(
+            found, expected,
+            "line {number} has another result: {:?}\n{HELP}",
+            batch.commands
+        );
+        records.extend(kinds(&bytes_of(&state)));
+        commands.extend(batch.commands);
+    }
+    assert_eq!(state.feature_version(), FEATURE_VERSION_MAX + 1);
+    check_complete(&commands, &records);
+}
+
+fn record(script: &[CommandBatch]) -> String {
+    let mut state = MetaState::default();
+    let mut last_ns = 0;
+    let mut line = |batch: &CommandBatch| {
+        let bytes = postcard::to_allocvec(batch).expect("it can be encoded");
+        let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let what = batch
+            .commands
+            .first()
+            .map_or_else(|| "restored".into(), name);
+        format!(
+            "{} {what} {digits}\n",
+            result(&mut state, &mut last_ns, batch)
+        )
+    };
+    script.iter().map(&mut line).collect()
+}
+
+/// Fails if there is a command, or a kind of record, that was not recorded.
+fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
+    let ops = commands.iter().filter_map(|command| match command {
+        Command::Mutate { op, .. } => Some(op),
+        _ => None,
+    });
+    let actions = commands.iter().filter_map(|command| match command {
+        Command::Administer { action, .. } => Some(action),
+        _ => None,
+    });
+    let rebalances = commands.iter().filter_map(|command| match command {
+        Command::Rebalance { change } => Some(change),
+        _ => None,
+    });
+    let facts = commands.iter().filter_map(|command| match command {
+        Command::RecordEvents { events: facts } => Some(facts),
+        _ => None,
+    });
+    let lacking = [
+        lacking::<Command>(commands.iter()),
+        lacking::<FsOp>(ops),
+        lacking::<AdminAction>(actions),
+        lacking::<RebalanceChange>(rebalances),
+        lacking::<EventKind>(facts.flatten()),
+        (0..)
+            .zip(variants::<SnapshotRecord>())
+            .filter(|(number, _)| !records.contains(number))
+            .map(|(_, name)| *name)
+            .collect(),
+    ];
+    assert_eq!(
+        lacking.concat(),
+        [""; 0],
+        "add them to the end of the script, and run the test with DFS_UPDATE_LOG=1"
+    );
+}
+
+/// The variants of an enum that `seen` does not have.
+fn lacking<'a, T: Deserialize<'a> + Debug + 'a>(
+    seen: impl Iterator<Item = &'a T>,
+) -> Vec<&'static str> {
+    let seen: BTreeSet<String> = seen.map(name).collect();
+    variants::<T>()
+        .iter()
+        .copied()
+        .filter(|variant| !seen.contains(*variant))
+        .collect()
+}
+
+fn name(value: &impl Debug) -> String {
+    format!("{value:?}")
+        .chars()
+        .take_while(char::is_ascii_alphanumeric)
+        .collect()
+}
+
+/// The kinds of the records in a snapshot, by their position in [`SnapshotRecord`].
+fn kinds(snapshot: &[u8]) -> BTreeSet<u8> {
+    let mut kinds = BTreeSet::new();
+    let mut rest = &snapshot[4..];
+    while let Some((length, record)) = rest.split_first_chunk() {
+        kinds.insert(record[0]);
+        rest = &record[u32::from_le_bytes(*length) as usize..];
+    }
+    kinds
+}
+
+/// The names of the variants of an enum.
+fn variants<'de, T: Deserialize<'de>>() -> &'static [&'static str] {
+    let mut names = Names(&[]);
+    drop(T::deserialize(&mut names));
+    names.0
+}
+
+/// Learns what an enum asks for, and gives nothing.
+struct Names(&'static [&'static str]);
+
+impl<'de> Deserializer<'de> for &mut Names {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+        Err(Error::custom("this is no enum"))
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        variants: &'static [&'static str],
+        _: V,
+    ) -> Result<V::Value, Error> {
+        self.0 = variants;
+        Err(Error::custom("that is all"))
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option unit unit_struct
+        newtype_struct seq tuple tuple_struct map struct identifier ignored_any
+    }
+}
+
+/// One fact of each kind, decoded from the number of its kind and bytes of 1.
+fn facts() -> Vec<EventKind> {
+    let fact = |kind: usize| {
+        let mut bytes = [1; 256];
+        bytes[0] = u8::try_from(kind).expect("few kinds");
+        postcard::take_from_bytes(&bytes)
+            .expect("1 is valid everywhere")
+            .0
+    };
+    (0..variants::<EventKind>().len()).map(fact).collect()
+}
+
+/// What is recorded: each command, such that the snapshots have each record at some time.
+fn script() -> Vec<CommandBatch> {
+    let mut fixture = Fixture::new();
+    let text = |text: &str| text.as_bytes().to_vec();
+    fixture.must(Command::SetTrashRetention {
+        retention_ns: 1 << 40,
+    });
+    let limits = RepairLimits {
+        streams_per_node: 5,
+        streams_total: 6,
+        bytes_per_s: 7,
+    };
+    fixture.must(Command::SetRepairLimits { limits });
+    let a = fixture.session(1);
+    let b = fixture.session(2);
+
+    let dir = fixture.mkdir(a, ROOT, "dir");
+    fixture.ok(
+        a,
+        FsOp::Symlink {
+            parent: dir,
+            name: text("symlink"),
+            target: text("target"),
+            uid: 3,
+            gid: 4,
+        },
+    );
+    let kind = FileKind::CharDevice;
+    let file_id = file_id(1 << 32);
+    fixture.ok(
+        a,
+        FsOp::Mknod {
+            parent: dir,
+            name: text("device"),
+            kind,
+            mode: 0o600,
+            uid: 5,
+            gid: 6,
+            rdev: 7,
+            file_id,
+        },
+    );
+    let ino = fixture.publish(a, dir, "file", &[1, 2, 1]).ino;
+    fixture.ok(a, link(ino, ROOT, "link"));
+    fixture.ok(a, rename((ROOT, "link"), (dir, "renamed")));
+    fixture.ok(
+        a,
+        rename_with((dir, "renamed"), (dir, "symlink"), false, true),
+    );
+    fixture.ok(a, mkdir(ROOT, "empty"));
+    fixture.code(a, mkdir(ROOT, "empty"));
+    fixture.ok(a, rmdir(ROOT, "empty"));
+    let set = SetAttr {
+        mode: Some(0o640),
+        uid: Some(8),
+        gid: Some(9),
+        atime: Some(SetTime::Now),
+        mtime: Some(SetTime::At(10)),
+    };
+    fixture.ok(a, FsOp::SetAttr { ino, attrs: set });
+    for (name, value) in [("user.kept", "value"), ("user.removed", "")] {
+        fixture.ok(
+            a,
+            FsOp::SetXattr {
+                ino,
+                name: text(name),
+                value: text(value),
+                create: true,
+                replace: false,
+            },
+        );
+    }
+    fixture.ok(
+        a,
+        FsOp::RemoveXattr {
+            ino,
+            name: text("user.removed"),
+        },
+    );
+
+    let written = fixture.open_write(b, ino);
+    fixture.ok(
+        b,
+        commit(written, &[stored(3, &[1, 2, 3]), stored(1, &[])], false),
+    );
+    let (_, pending) = fixture.create(b, dir, "reserved");
+    fixture.must(Command::CommitChunks {
+        acks: vec![ack(4, &[1, 4], pending)],
+    });
+    fixture.ok(b, rename((dir, "reserved"), (ROOT, "reserved")));
+    let (_, aborted) = fixture.create(a, ROOT, "aborted");
+    fixture.ok(a, FsOp::AbortFile { file_id: aborted });
+    let (_, left) = fixture.create(a, ROOT, "left");
+    fixture.ok(a, FsOp::AbandonFile { file_id: left });
+    let orphan = fixture.publish(a, ROOT, "orphan", &[5]);
+    fixture.open_write(b, orphan.ino);
+    fixture.ok(a, unlink(ROOT, "orphan"));
+
+    let removed = ["restored", "dropped"].map(|name| {
+        let file = fixture
+            .publish(a, ROOT, name, &[6, 7])
+            .file_id
+            .expect("published");
+        fixture.ok(a, unlink(ROOT, name));
+        file
+    });
+    fixture.ok(
+        a,
+        FsOp::Restore {
+            file_id: removed[0],
+            parent: dir,
+            name: text("restored"),
+        },
+    );
+    fixture.publish(a, ROOT, "last", &[8]);
+    fixture.must(Command::DropTrash {
+        file_ids: removed.to_vec(),
+    });
+    fixture.release();
+
+    let many: Vec<u8> = (20..30).collect();
+    fixture.publish(a, ROOT, "many", &many);
+    fixture.must(Command::ReplicasAdded {
+        replicas: many.iter().map(|n| (chunk_id(*n), NodeId(4))).collect(),
+    });
+    fixture.must(Command::ReplicasLost {
+        node: NodeId(1),
+        chunks: vec![chunk_id(20), chunk_id(21)],
+    });
+    fixture.must(Command::DeleteOrphans {
+        node: NodeId(2),
+        chunks: vec![(chunk_id(99), left), (chunk_id(98), left)],
+    });
+    fixture.must(Command::ConfirmDeleted {
+        node: NodeId(2),
+        chunks: vec![chunk_id(99)],
+    });
+    fixture.must(Command::DeregisterNode {
+        node: NodeId(4),
+        incarnation: 4,
+    });
+    fixture.set_health(4, NodeLiveness::Dead);
+    fixture.must(Command::Reclassify);
+    fixture.must(fixture.register(4));
+    while fixture.state.is_reclassifying() {
+        fixture.must(Command::Reclassify);
+    }
+    fixture
+        .administer(3, AdminAction::Drain)
+        .expect("may be drained");
+    fixture
+        .administer(3, AdminAction::Undrain)
+        .expect("is drained");
+    let until_ns = fixture.now_ns + 1_000_000;
+    fixture
+        .administer(3, AdminAction::StartMaintenance { until_ns })
+        .expect("may be maintained");
+    fixture
+        .administer(3, AdminAction::EndMaintenance { expired: false })
+        .expect("is maintained");
+    fixture.must(fixture.register(5));
+    fixture
+        .administer(5, AdminAction::Drain)
+        .expect("may be drained");
+    fixture
+        .administer(5, AdminAction::FinishDrain)
+        .expect("is empty");
+    fixture
+        .administer(5, AdminAction::Remove { force: false })
+        .expect("is empty");
+    fixture.must(Command::Rebalance {
+        change: RebalanceChange::Start,
+    });
+    fixture.must(Command::RecordEvents { events: facts() });
+    fixture.must(Command::Rebalance {
+        change: RebalanceChange::End {
+            reason: "enough".into(),
+        },
+    });
+
+    let c = fixture.session(3);
+    fixture.create(c, ROOT, "unfinished");
+    fixture.must(Command::CloseSession { session: b });
+    fixture.must(Command::ExpireSessions { sessions: vec![c] });
+    fixture.batches.push(CommandBatch {
+        now_ns: fixture.now_ns,
+        entropy: 0,
+        commands: Vec::new(),
+    });
+    result(
+        &mut fixture.state,
+        &mut fixture.now_ns,
+        &fixture.batches[fixture.batches.len() - 1],
+    );
+    fixture.must(Command::FinishRestore);
+    fixture.must(Command::RecordEvents {
+        events: vec![EventKind::RebalanceStarted {}; EVENTS_MAX],
+    });
+    fixture.must(Command::NoteBackup);
+    fixture.must(Command::SetFeatureVersion { version: 2 });
+
+    let d = fixture.session(4);
+    let (_, large) = fixture.create(d, ROOT, "large");
+    for last in [30, 31] {
+        let hole = CommittedChunk {
+            length: 0,
+            hole_run: 300,
+            ..stored(0, &[])
+        };
+        let size = 301 * u64::from(SLOT);
+        let chunks = vec![hole, stored(last, &[1, 2])];
+        fixture.ok(
+            d,
+            FsOp::CommitFile {
+                file_id: large,
+                size,
+                chunks,
+                attrs: SetAttr::default(),
+                release_lease: false,
+            },
+        );
+    }
+    let base = fixture
+        .look(d, ROOT, "large")
+        .ok()
+        .and_then(|attr| attr.file_id)
+        .expect("published");
+    fixture.ok(
+        d,
+        commit_changes(large, base, 302, &[(0, stored(32, &[1, 2]))]),
+    );
+
+    fixture
+        .apply(register(9, "storage-3", "new:4000"))
+        .expect_err("the name is taken");
+    fixture.set_health(3, NodeLiveness::Suspect);
+    fixture
+        .apply(register(9, "storage-3", "new:4000"))
+        .expect_err("its owner may return");
+    fixture.must(register(9, "storage-3", "host-3:4000"));
+    while fixture.state.is_reclassifying() {
+        fixture.must(Command::Reclassify);
+    }
+    let error = fixture
+        .administer(3, AdminAction::Remove { force: false })
+        .expect_err("its chunks are not copied yet");
+    assert!(error.message.contains("still under-replicated"), "{error}");
+
+    fixture.ok(d, unlink(ROOT, "large"));
+    fixture.now_ns += 2 * CLOCK_JUMP_MIN_NS;
+    fixture.must(Command::Reclassify);
+    for (replication, write_quorum) in [(2, 1), (3, 2)] {
+        fixture.must(Command::SetReplication {
+            replication,
+            write_quorum,
+        });
+        while fixture.state.is_reclassifying() {
+            fixture.must(Command::Reclassify);
+        }
+    }
+    fixture.batches
+}

@@ -1,0 +1,105 @@
+//! Operations take effect exactly once.
+
+use dfs_common::{ErrorCode, SessionId, Uuid};
+
+use super::fixture::*;
+use crate::{Command, CommandReply, cluster::session::OUTCOMES_MAX};
+
+fn mutate(session: SessionId, seq: u64, acked: u64, name: &str) -> Command {
+    Command::Mutate {
+        session,
+        seq,
+        acked,
+        op: mkdir(ROOT, name),
+    }
+}
+
+#[test]
+fn retried_operation_is_idempotent() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let first = fixture.apply(mutate(s, 1, 0, "a"));
+    let refused = fixture.apply(mutate(s, 2, 0, "a"));
+    assert!(first.is_ok());
+    let bytes = bytes_of(&fixture.state);
+    assert_eq!(fixture.apply(mutate(s, 1, 0, "a")), first);
+    assert_eq!(fixture.apply(mutate(s, 2, 0, "a")), refused);
+    assert_eq!(bytes_of(&fixture.state), bytes);
+}
+
+#[test]
+fn acknowledged_sequence_number_is_rejected() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.must(mutate(s, 1, 0, "a"));
+    fixture.must(mutate(s, 2, 1, "b"));
+    let code = |fixture: &mut Fixture, seq, acked| {
+        fixture
+            .apply(mutate(s, seq, acked, "x"))
+            .expect_err("refused")
+            .code
+    };
+    assert_eq!(code(&mut fixture, 1, 0), ErrorCode::AlreadyAcknowledged);
+    assert_eq!(code(&mut fixture, 3, 3), ErrorCode::InvalidArgument);
+    assert_eq!(code(&mut fixture, 0, 0), ErrorCode::InvalidArgument);
+    fixture.must(mutate(s, 5, 2, "out of order"));
+    fixture.must(mutate(s, 4, 2, "later"));
+}
+
+#[test]
+fn full_result_cache_gives_retryable_error() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let batch = |from: u64, to: u64| crate::CommandBatch {
+        now_ns: 1,
+        entropy: 0,
+        commands: (from..=to).map(|seq| mutate(s, seq, 0, "a")).collect(),
+    };
+    let max = OUTCOMES_MAX as u64;
+    assert_eq!(fixture.state.apply(&batch(1, max)).len(), OUTCOMES_MAX);
+    let code = fixture
+        .apply(mutate(s, max + 1, 0, "b"))
+        .expect_err("full")
+        .code;
+    assert_eq!(code, ErrorCode::Overloaded);
+    fixture.must(mutate(s, max + 1, 1, "b"));
+}
+
+#[test]
+fn one_client_has_one_session_until_it_ends() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    assert_eq!(fixture.session(1), s);
+    assert_ne!(fixture.session(2), s);
+    fixture.must(Command::CloseSession { session: s });
+    fixture.must(Command::CloseSession { session: s });
+    assert_eq!(
+        fixture.apply(mutate(s, 1, 0, "a")).expect_err("ended").code,
+        ErrorCode::SessionExpired
+    );
+    let again = fixture.session(1);
+    assert_ne!(again, s);
+    let description = "é".repeat(2000);
+    fixture.must(Command::OpenSession {
+        client_id: Uuid([7; 16]),
+        description,
+    });
+    assert!(
+        fixture
+            .state
+            .sessions()
+            .all(|session| session.description.len() <= 1024)
+    );
+}
+
+#[test]
+fn cluster_is_initialized_once() {
+    let mut fixture = Fixture::new();
+    let cluster_id = fixture.state.cluster_id().expect("named");
+    let other = Command::InitCluster {
+        cluster_id: dfs_common::ClusterId([8; 16]),
+        settings: Default::default(),
+    };
+    assert_eq!(fixture.must(other), CommandReply::Cluster { cluster_id });
+    assert_eq!(fixture.state.settings().chunk_size, SLOT);
+}

@@ -1,0 +1,452 @@
+//! Status RPCs. Most statistics are maintained incrementally by the state machine.
+
+use dfs_common::{
+    ErrorCode, FileId, InodeId, NodeId, SessionId, disk_report::DiskReport, node::NodeLiveness,
+};
+use dfs_proto::{
+    convert::{self, id_bytes, state_to_wire},
+    status::RpcError,
+    v1,
+};
+
+use super::{
+    MetaService, drain::misplaced_to_wire, invalid, repair::repair_progress_to_wire,
+    session::millis, trash::retention_ms,
+};
+use crate::{
+    fsm::{
+        AdminState, ChunkTotals, ClusterCounters, ClusterRisks, Command, NodeRisk,
+        PendingDeleteStats, StorageNode, WriteLease,
+    },
+    leader::{NodeStats, ReclaimableSpace},
+    raft::MemberStatus,
+};
+
+/// Maximum number of writers, and of readers, listed for one file.
+const USERS_MAX: usize = 1000;
+/// Maximum number of versions in a `FileUsers` request.
+const VERSIONS_MAX: usize = 1024;
+
+/// Approximate size of the footer of a large chunk on disk.
+const FOOTER_BYTES: u64 = 512;
+
+impl MetaService {
+    pub(super) async fn handle_cluster_status(
+        &self,
+        _: v1::ClusterStatusRequest,
+    ) -> Result<v1::ClusterStatusResponse, RpcError> {
+        let (cluster_id, settings, counters, nodes, state, pending_deletes, retention_ms) = self
+            .raft
+            .read_linearizable(|state| {
+                let nodes: Vec<StorageNode> = state
+                    .nodes()
+                    .filter(|node| node.is_member())
+                    .cloned()
+                    .collect();
+                let pending_deletes: Vec<_> = state.pending_delete_stats().collect();
+                (
+                    state.cluster_id(),
+                    state.settings(),
+                    state.counters(),
+                    nodes,
+                    state.clone(),
+                    pending_deletes,
+                    retention_ms(state),
+                )
+            })
+            .await?;
+        let arriving = self.control.arriving(&state)?;
+        let ClusterRisks {
+            by_node,
+            unreadable,
+        } = self.risks.risks(state).await;
+        let risks: Vec<NodeRisk> = nodes
+            .iter()
+            .map(|node| by_node.get(&node.id).copied().unwrap_or_default())
+            .collect();
+        let stats = self.control.figures(&nodes)?;
+        let disks = self.control.disks(&nodes)?;
+        let drain_remaining = nodes
+            .iter()
+            .map(|node| self.control.rests(node))
+            .collect::<Result<Vec<_>, _>>()?;
+        let members = self.raft.members();
+        let leader = members
+            .iter()
+            .find(|m| m.leader)
+            .map(|m| m.member.name.clone())
+            .unwrap_or_default();
+        let tunables = self.control.settings();
+        let held = self.control.held()?;
+        let client = held.holder.and_then(|id| {
+            self.raft
+                .read_local(|s| s.session(id).map(|s| s.description.clone()))
+        });
+        let space_held = v1::ReclaimableSpace {
+            untracked_bytes: untracked_bytes(&nodes, &stats, &pending_deletes),
+            ..reclaimable_to_wire(
+                counters,
+                retention_ms,
+                &held,
+                client,
+                pending_deletes_to_wire(&pending_deletes, &nodes),
+            )
+        };
+        let repair = self.control.repair_figures(&counters)?;
+        let repair_active = repair.active;
+        let no_room = self.control.no_room(&nodes)?.unwrap_or_default();
+        Ok(v1::ClusterStatusResponse {
+            out_of_space: no_room,
+            misplaced: self.control.badly_spread()?.map(misplaced_to_wire),
+            restored: self.restored(),
+            reclaimable: Some(space_held),
+            cluster_id: cluster_id
+                .map(|id| id_bytes(id.as_bytes()))
+                .unwrap_or_default(),
+            leader,
+            members: members.into_iter().map(member_to_wire).collect(),
+            nodes: nodes
+                .iter()
+                .zip(stats)
+                .zip(risks.into_iter().zip(drain_remaining).zip(disks))
+                .map(|((node, stats), (risks, disks))| node_to_wire(node, stats, risks, &disks))
+                .collect(),
+            chunks: Some(chunks_to_wire(counters)),
+            replicating: arriving,
+            unreadable,
+            inodes: counters.inodes,
+            sessions: counters.sessions,
+            write_leases: counters.write_leases,
+            garbage_bytes: counters.garbage_bytes,
+            garbage_chunks: counters.garbage_chunks,
+            repair_queue: counters.under_replicated.saturating_sub(repair_active),
+            repair_active,
+            repair: Some(repair_progress_to_wire(repair)),
+            detector: Some(v1::DetectorSettings {
+                suspect_ms: millis(tunables.suspect),
+                dead_ms: millis(tunables.dead),
+                heartbeat_ms: millis(tunables.heartbeat),
+                replication: settings.replication,
+                write_quorum: settings.write_quorum,
+                chunk_size: settings.chunk_size,
+            }),
+            replica_histogram: replica_histogram(&counters),
+            now_ns: self.raft.now_ns(),
+        })
+    }
+
+    pub(super) async fn handle_meta_status(
+        &self,
+        _: v1::MetaStatusRequest,
+    ) -> Result<v1::MetaStatusResponse, RpcError> {
+        let status = self.raft.status();
+        let (disk_free_bytes, disk_bytes) = self.raft.disk_space().unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot determine the free space of the data directory");
+            (0, 0)
+        });
+        Ok(v1::MetaStatusResponse {
+            disk_free_bytes,
+            disk_bytes,
+            raft_id: status.me.raft_id,
+            name: status.me.name,
+            role: status.role.to_owned(),
+            term: status.term,
+            last_log_index: status.last_log_index,
+            applied_index: status.applied_index,
+            snapshot_index: status.snapshot_index,
+            purged_index: status.purged_index,
+            log_disk_bytes: status.log_disk_bytes,
+            leader: status.leader.map(|leader| leader.name).unwrap_or_default(),
+            cluster_id: self
+                .raft
+                .cluster_id()
+                .map(|id| id_bytes(id.as_bytes()))
+                .unwrap_or_default(),
+            members: self
+                .raft
+                .members()
+                .into_iter()
+                .map(member_to_wire)
+                .collect(),
+            epoch: self.raft.epoch(),
+            restored: self.restored(),
+            address: status.me.address,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            feature_version: status.feature_version,
+            feature_version_max: status.feature_version_max,
+        })
+    }
+
+    pub(super) async fn handle_file_users(
+        &self,
+        request: v1::FileUsersRequest,
+    ) -> Result<v1::FileUsersResponse, RpcError> {
+        if request.versions.len() > VERSIONS_MAX {
+            return Err(invalid(format!(
+                "cannot list the readers of more than {VERSIONS_MAX} versions per request"
+            )));
+        }
+        let versions: Vec<FileId> = request
+            .versions
+            .iter()
+            .map(|id| convert::file_id(id))
+            .collect::<Result<_, _>>()?;
+        let readers = self.control.readers(&versions)?;
+        let users = self.raft.read_linearizable(|state| {
+            let client = |session| {
+                state
+                    .session(session)
+                    .map(|s| s.description.clone())
+                    .unwrap_or_default()
+            };
+            let writer = |(file_id, pending): (FileId, &WriteLease)| v1::FileWriter {
+                file_id: id_bytes(file_id.as_bytes()),
+                session_id: pending.session.0,
+                client: client(pending.session),
+                opened_ns: pending.opened_ns,
+                commits: pending.commits,
+                chunks: pending.staged_count(),
+            };
+            let reader = |(file_id, session): (FileId, SessionId)| v1::FileReader {
+                file_id: id_bytes(file_id.as_bytes()),
+                session_id: session.0,
+                client: client(session),
+            };
+            v1::FileUsersResponse {
+                writers: state
+                    .writers_of(InodeId(request.ino))
+                    .take(USERS_MAX)
+                    .map(writer)
+                    .collect(),
+                readers: readers.into_iter().take(USERS_MAX).map(reader).collect(),
+            }
+        });
+        users.await
+    }
+
+    fn restored(&self) -> Option<v1::RestoreInfo> {
+        let restored = self.raft.read_local(|state| state.restored())?;
+        Some(v1::RestoreInfo {
+            as_of_ns: restored.as_of_ns,
+            done_ns: restored.done_ns,
+            rescued: restored.rescued,
+            // Only the leader tracks orphan chunks.
+            orphan_chunks: self.control.unknown_chunks().unwrap_or(0),
+        })
+    }
+
+    pub(super) async fn handle_finish_restore(
+        &self,
+        request: v1::FinishRestoreRequest,
+    ) -> Result<v1::FinishRestoreResponse, RpcError> {
+        self.raft.read_linearizable(|_| ()).await?;
+        let restored = self.restored();
+        if request.dry_run {
+            return Ok(v1::FinishRestoreResponse {
+                was_restored: restored.is_some(),
+                restored,
+            });
+        }
+        match self.control.apply(Command::FinishRestore).await {
+            Ok(_) => {
+                tracing::info!("restore finished: orphan chunks can be deleted again");
+                Ok(v1::FinishRestoreResponse {
+                    was_restored: true,
+                    restored,
+                })
+            }
+            Err(error) if error.code == ErrorCode::NotFound => {
+                Ok(v1::FinishRestoreResponse::default())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(super) async fn handle_trigger_snapshot(
+        &self,
+        _: v1::TriggerSnapshotRequest,
+    ) -> Result<v1::TriggerSnapshotResponse, RpcError> {
+        self.raft.read_linearizable(|_| ()).await?;
+        Ok(v1::TriggerSnapshotResponse {
+            applied_index: self.raft.write_snapshot().await?,
+        })
+    }
+}
+
+fn member_to_wire(status: MemberStatus) -> v1::MetaMember {
+    let MemberStatus {
+        member,
+        leader,
+        voter,
+        matched_index,
+        lag,
+        reachable,
+    } = status;
+    v1::MetaMember {
+        raft_id: member.raft_id,
+        name: member.name,
+        address: member.address,
+        leader,
+        voter,
+        matched_index,
+        lag,
+        reachable,
+    }
+}
+
+pub(super) fn node_to_wire(
+    node: &StorageNode,
+    stats: NodeStats,
+    (risk, rests): (NodeRisk, ChunkTotals),
+    disks: &[DiskReport],
+) -> v1::NodeStatus {
+    let (admin, until_ns) = match node.admin {
+        AdminState::InService => (v1::AdminState::InService, 0),
+        AdminState::Draining => (v1::AdminState::Draining, 0),
+        // A drained node can receive replicas again as a last resort. It counts as draining until
+        // they have moved.
+        AdminState::Drained if rests.chunks > 0 && node.health != NodeLiveness::Dead => {
+            (v1::AdminState::Draining, 0)
+        }
+        AdminState::Drained => (v1::AdminState::Drained, 0),
+        AdminState::Maintenance { until_ns } => (v1::AdminState::Maintenance, until_ns),
+        AdminState::Decommissioned => (v1::AdminState::Decommissioned, 0),
+    };
+    v1::NodeStatus {
+        node_id: node.id.0,
+        name: node.name.clone(),
+        address: node.address.clone(),
+        rack: node.rack.clone(),
+        state: state_to_wire(node.state()).into(),
+        capacity_bytes: stats.capacity_bytes,
+        used_bytes: stats.used_bytes,
+        chunk_count: stats.chunk_count,
+        last_seen_ms: millis(stats.last_seen),
+        node_uuid: id_bytes(node.uuid.as_bytes()),
+        since_ns: node.since_ns,
+        lost_on_failure: Some(totals_to_wire(risk.lost)),
+        endangered_on_failure: Some(totals_to_wire(risk.endangered)),
+        disks: disks.iter().map(Into::into).collect(),
+        admin: admin.into(),
+        maintenance_until_ns: until_ns,
+        drain_remaining: Some(totals_to_wire(rests)),
+        rescan_pending: stats.rescan_pending,
+    }
+}
+
+pub(super) fn totals_to_wire(figure: ChunkTotals) -> v1::ChunkTotals {
+    v1::ChunkTotals {
+        chunks: figure.chunks,
+        bytes: figure.bytes,
+    }
+}
+
+fn replica_histogram(counters: &ClusterCounters) -> Vec<v1::ReplicaHistogramBucket> {
+    let class = |(live, figure): (u32, &ChunkTotals)| v1::ReplicaHistogramBucket {
+        live,
+        chunks: figure.chunks,
+        bytes: figure.bytes,
+    };
+    (0..).zip(&counters.by_live).map(class).collect()
+}
+
+pub(super) fn chunks_to_wire(counters: ClusterCounters) -> v1::ChunkCounts {
+    v1::ChunkCounts {
+        total: counters.chunks,
+        full: counters.full,
+        under_replicated: counters.under_replicated,
+        endangered: counters.endangered,
+        missing: counters.missing,
+        moving: counters.moving,
+    }
+}
+
+fn reclaimable_to_wire(
+    counters: ClusterCounters,
+    trash_retention_ms: u64,
+    held: &ReclaimableSpace,
+    client: Option<String>,
+    pending_deletes: Vec<v1::PendingDeletes>,
+) -> v1::ReclaimableSpace {
+    let short = counters.trash_under_replicated + counters.trash_missing;
+    v1::ReclaimableSpace {
+        trash: Some(v1::SpaceUsage {
+            versions: counters.trash_versions,
+            chunks: counters.trash_chunks,
+            bytes: counters.trash_bytes,
+            replicas: counters.trash_replicas,
+            replica_bytes: counters.trash_replica_bytes,
+        }),
+        garbage: Some(v1::SpaceUsage {
+            versions: counters.garbage_versions,
+            chunks: counters.garbage_chunks,
+            bytes: counters.garbage_bytes,
+            replicas: counters.garbage_replicas,
+            replica_bytes: counters.garbage_replica_bytes,
+        }),
+        pinned: Some(v1::PinnedSpace {
+            versions: held.pinned.versions,
+            bytes: held.pinned.bytes,
+            oldest_ns: held.pinned.oldest.map_or(0, |(since_ns, _)| since_ns),
+            session_id: held.holder.map_or(0, |session| session.0),
+            client: client.unwrap_or_default(),
+        }),
+        pending_deletes: pending_deletes,
+        orphan_replicas: held.orphans,
+        trash_retention_ms,
+        trash_chunks: Some(v1::ChunkCounts {
+            total: counters.trash_chunks,
+            full: counters.trash_chunks.saturating_sub(short),
+            under_replicated: counters.trash_under_replicated,
+            endangered: counters.trash_endangered,
+            missing: counters.trash_missing,
+            moving: 0,
+        }),
+        trash_evicted: held.trash_evicted,
+        untracked_bytes: 0,
+    }
+}
+
+/// Returns the bytes that storage nodes use beyond their recorded replicas, as of their last
+/// heartbeats.
+fn untracked_bytes(
+    nodes: &[StorageNode],
+    stats: &[NodeStats],
+    pending_deletes: &[(NodeId, PendingDeleteStats)],
+) -> u64 {
+    let on_node = |(node, stats): (&StorageNode, &NodeStats)| {
+        let pending_deletes = pending_deletes
+            .iter()
+            .find(|(id, _)| *id == node.id)
+            .map_or(0, |(_, on)| on.bytes);
+        let footers = stats.chunk_count * FOOTER_BYTES;
+        stats
+            .used_bytes
+            .saturating_sub(node.chunk_bytes)
+            .saturating_sub(pending_deletes)
+            .saturating_sub(footers)
+    };
+    nodes
+        .iter()
+        .zip(stats)
+        .filter(|(node, _)| node.health != NodeLiveness::Dead)
+        .map(on_node)
+        .sum()
+}
+
+fn pending_deletes_to_wire(
+    pending_deletes: &[(NodeId, PendingDeleteStats)],
+    nodes: &[StorageNode],
+) -> Vec<v1::PendingDeletes> {
+    let space = |(id, on): &(NodeId, PendingDeleteStats)| {
+        let node = nodes.iter().find(|node| node.id == *id)?;
+        Some(v1::PendingDeletes {
+            node_id: id.0,
+            node: node.name.clone(),
+            state: state_to_wire(node.state()).into(),
+            replicas: on.replicas,
+            bytes: on.bytes,
+        })
+    };
+    pending_deletes.iter().filter_map(space).collect()
+}

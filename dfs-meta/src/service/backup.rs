@@ -1,0 +1,157 @@
+//! Online backups: streams a point-in-time copy of the state.
+
+use std::{
+    io::{self, Write},
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use dfs_daemon::{backup, clock::unix_now_ns};
+use dfs_proto::{status::RpcError, v1};
+use tokio::{runtime::Handle, sync::mpsc};
+use tokio_stream::{Stream, wrappers::ReceiverStream};
+use tonic::Status;
+
+use super::MetaService;
+use crate::fsm::{Command, EventKind, MetaState};
+
+/// Size of one message, in bytes.
+const PART_BYTES: usize = 1 << 20;
+/// Maximum number of messages buffered for the client.
+const QUEUE_PARTS: usize = 4;
+/// The backup is aborted if the client stalls for this long, because the frozen state uses more
+/// memory the further the live state diverges from it.
+const STALL_MAX: Duration = Duration::from_secs(30);
+
+type Part = Result<v1::BackupPart, Status>;
+
+impl MetaService {
+    pub(super) async fn handle_backup(
+        &self,
+        _: v1::BackupRequest,
+    ) -> Result<impl Stream<Item = Part> + Send + use<>, RpcError> {
+        let (state, last_index, last_term) = self.freeze_for_backup().await?;
+        let backup_header = self.backup_header(&state, last_index, last_term);
+        let (parts, stream) = mpsc::channel::<Part>(QUEUE_PARTS);
+        let runtime = Handle::current();
+        let control = self.control.clone();
+        tokio::task::spawn_blocking(move || {
+            let mut sink = PartWriter {
+                parts: parts.clone(),
+                buffer: BytesMut::new(),
+                runtime: runtime.clone(),
+                sent: 0,
+            };
+            let written = backup::write(&mut sink, &backup_header, |out| state.write_snapshot(out));
+            match written {
+                Ok(()) => {
+                    tracing::info!(
+                        last_index,
+                        inodes = backup_header.inodes,
+                        bytes = sink.sent,
+                        "backup complete"
+                    );
+                    control.record_event(EventKind::BackupCreated {
+                        index: last_index,
+                        bytes: sink.sent,
+                    });
+                }
+                Err(error) => {
+                    tracing::info!(%error, "backup aborted");
+                    // Best effort: the client rejects a stream without a trailer anyway.
+                    drop(runtime.block_on(tokio::time::timeout(
+                        STALL_MAX,
+                        parts.send(Err(Status::aborted(error.to_string()))),
+                    )));
+                }
+            }
+        });
+        Ok(ReceiverStream::new(stream))
+    }
+
+    /// Freezes the state and returns it with the index and term of its last entry. The state
+    /// includes every mutation acknowledged before the call. Its file versions go to the trash when
+    /// they are replaced.
+    async fn freeze_for_backup(&self) -> Result<(MetaState, u64, u64), RpcError> {
+        loop {
+            self.control.apply(Command::NoteBackup).await?;
+            let frozen = self.raft.clone_state();
+            // `NoteBackup` covers versions committed up to the second in which it was applied.
+            // Retry if later entries were applied before the freeze.
+            if frozen.0.is_covered_by_backup(self.raft.applied_ns()) {
+                return Ok(frozen);
+            }
+        }
+    }
+
+    fn backup_header(
+        &self,
+        state: &MetaState,
+        last_index: u64,
+        last_term: u64,
+    ) -> backup::BackupHeader {
+        let counters = state.counters();
+        let settings = state.settings();
+        backup::BackupHeader {
+            cluster_id: state
+                .cluster_id()
+                .map(|id| id.to_string())
+                .unwrap_or_default(),
+            epoch: self.raft.epoch(),
+            created_ns: unix_now_ns(),
+            created_by: self.raft.status().me.name,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            last_index,
+            last_term,
+            chunk_size: settings.chunk_size,
+            replication: settings.replication,
+            write_quorum: settings.write_quorum,
+            inodes: counters.inodes,
+            chunks: counters.chunks,
+            nodes: state.nodes().filter(|node| node.is_member()).count() as u64,
+            pending: counters.write_leases,
+        }
+    }
+}
+
+/// A writer that splits its input into `BackupPart` messages.
+struct PartWriter {
+    parts: mpsc::Sender<Part>,
+    buffer: BytesMut,
+    runtime: Handle,
+    sent: u64,
+}
+
+impl PartWriter {
+    fn send(&mut self) -> io::Result<()> {
+        let data: Bytes = self.buffer.split().freeze();
+        self.sent += data.len() as u64;
+        if data.is_empty() {
+            return Ok(());
+        }
+        let sent = self.parts.send(Ok(v1::BackupPart { data }));
+        match self.runtime.block_on(tokio::time::timeout(STALL_MAX, sent)) {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) => Err(io::Error::other("the client disconnected")),
+            Err(_) => Err(io::Error::other(format!(
+                "the client stalled for {STALL_MAX:?}"
+            ))),
+        }
+    }
+}
+
+impl Write for PartWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let room = PART_BYTES - self.buffer.len();
+        let taken = &bytes[..bytes.len().min(room)];
+        self.buffer.extend_from_slice(taken);
+        if self.buffer.len() == PART_BYTES {
+            self.send()?;
+        }
+        Ok(taken.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.send()
+    }
+}

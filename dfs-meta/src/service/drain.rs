@@ -1,0 +1,151 @@
+//! Node administration (drain, maintenance, removal) and rebalancing.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use dfs_common::NodeId;
+use dfs_proto::{status::RpcError, v1};
+
+use super::{
+    MetaService,
+    admin::{node_to_wire, totals_to_wire},
+    invalid,
+};
+use crate::leader::{
+    RebalanceStatus,
+    nodes::{NodeChange, NodeChangePreview},
+    rebalance::NodeUsage,
+    spread::MisplacedCount,
+};
+
+impl MetaService {
+    pub(super) async fn handle_change_node(
+        &self,
+        request: v1::ChangeNodeRequest,
+    ) -> Result<v1::ChangeNodeResponse, RpcError> {
+        let action = match request.action() {
+            v1::NodeAction::Unspecified => {
+                return Err(invalid("the node action is not specified".to_owned()));
+            }
+            v1::NodeAction::Drain => NodeChange::Drain,
+            v1::NodeAction::Undrain => NodeChange::Undrain,
+            v1::NodeAction::Maintenance => {
+                NodeChange::Maintenance(Duration::from_millis(request.duration_ms))
+            }
+            v1::NodeAction::EndMaintenance => NodeChange::EndMaintenance,
+            v1::NodeAction::Remove => NodeChange::Remove {
+                force: request.force,
+            },
+        };
+        let preview = self
+            .control
+            .change_node(&request.node, action, request.dry_run)
+            .await?;
+        let id = preview.node.id;
+        let (now, risk) = self
+            .raft
+            .read_linearizable(|state| (state.node(id).cloned(), state.node_risks().remove(&id)))
+            .await?;
+        let risk = risk.unwrap_or_default();
+        let now = now.unwrap_or_else(|| preview.node.clone());
+        let drain_remaining = self.control.rests(&now)?;
+        let stats = self.control.figures(std::slice::from_ref(&now))?;
+        let disks = self
+            .control
+            .disks(std::slice::from_ref(&now))?
+            .pop()
+            .unwrap_or_default();
+        let node = stats
+            .into_iter()
+            .next()
+            .map(|stats| node_to_wire(&now, stats, (risk, drain_remaining), &disks));
+        let done = preview.done;
+        let blockers = preview.blockers.clone();
+        let warnings = preview.warnings.clone();
+        Ok(v1::ChangeNodeResponse {
+            node,
+            impact: Some(impact_to_wire(preview)),
+            applied: done,
+            blockers: blockers,
+            warnings,
+        })
+    }
+}
+
+impl MetaService {
+    pub(super) async fn handle_rebalance(
+        &self,
+        request: v1::RebalanceRequest,
+    ) -> Result<v1::RebalanceResponse, RpcError> {
+        let run = match request.action() {
+            v1::RebalanceAction::Unspecified => {
+                return Err(invalid("the rebalance action is not specified"));
+            }
+            v1::RebalanceAction::Status => None,
+            v1::RebalanceAction::Start => Some(true),
+            v1::RebalanceAction::Stop => Some(false),
+        };
+        let RebalanceStatus {
+            rebalance,
+            nodes,
+            active,
+            rate,
+            misplaced: badly_spread,
+        } = self.control.rebalance(run).await?;
+        let name = |id: NodeId| {
+            self.raft
+                .read_local(|state| state.node(id).map(|node| node.name.clone()))
+        };
+        let fill = |(fill, even): (NodeUsage, bool)| v1::NodeUtilization {
+            node_id: fill.node.0,
+            name: name(fill.node).unwrap_or_default(),
+            bytes: fill.bytes,
+            capacity_bytes: fill.capacity_bytes,
+            balanced: even,
+        };
+        Ok(v1::RebalanceResponse {
+            running: rebalance.running,
+            started_ns: rebalance.started_ns,
+            ended_ns: rebalance.ended_ns,
+            chunks: rebalance.chunks,
+            bytes: rebalance.bytes,
+            active,
+            bytes_per_s: rate.bytes_per_s,
+            nodes: nodes.into_iter().map(fill).collect(),
+            misplaced: badly_spread.map(misplaced_to_wire),
+        })
+    }
+}
+
+pub(super) fn misplaced_to_wire(count: MisplacedCount) -> v1::MisplacedChunks {
+    v1::MisplacedChunks {
+        chunks: count.chunks,
+        at_ns: count.at_ns,
+    }
+}
+
+fn paths_to_wire(paths: &[Arc<[u8]>]) -> Vec<Bytes> {
+    paths
+        .iter()
+        .map(|path| Bytes::copy_from_slice(path))
+        .collect()
+}
+
+fn impact_to_wire(preview: NodeChangePreview) -> v1::NodeImpact {
+    let impact = preview.impact;
+    v1::NodeImpact {
+        stored: Some(totals_to_wire(impact.stored)),
+        under_replicated: Some(totals_to_wire(impact.under_replicated)),
+        endangered: Some(totals_to_wire(impact.endangered)),
+        lost: Some(totals_to_wire(impact.lost)),
+        to_copy: Some(totals_to_wire(impact.to_copy)),
+        free_bytes: preview.free_bytes,
+        targets: u32::try_from(preview.targets).unwrap_or(u32::MAX),
+        lost_paths: paths_to_wire(&preview.lost_paths),
+        lost_files: preview.lost_files,
+        endangered_paths: paths_to_wire(&preview.endangered_paths),
+        endangered_files: preview.endangered_files,
+        files_incomplete: preview.more_files,
+        partial: preview.is_partial,
+    }
+}

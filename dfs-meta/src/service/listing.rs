@@ -1,0 +1,331 @@
+//! `ListFiles`: a paginated recursive listing, sorted bytewise by full path.
+//!
+//! A directory is scanned in name order, but the children of a subdirectory sort as `name + "/"`:
+//! `a!` and `a-b` come between the directory `a` and its children, because `!` and `-` are smaller
+//! than `/`. A subdirectory is therefore deferred until the next name no longer sorts before its
+//! children. The deferred names form a stack in which each is a prefix of the next.
+//!
+//! Each read of the state is bounded by the entries visited, not only by the files found, so that a
+//! tree of empty directories cannot hold the lock for long.
+
+use std::collections::VecDeque;
+
+use dfs_common::{Attr, ErrorCode, FileKind, InodeId, name::PATH_MAX};
+use dfs_proto::{status::RpcError, v1};
+
+use super::{MetaService, files::path_error, invalid};
+use crate::fsm::MetaState;
+
+/// Maximum number of files per response.
+const LIST_MAX: usize = 4096;
+/// Maximum number of entries visited per read of the state (about 1 ms).
+const ENTRIES_PER_READ: usize = 8192;
+/// Directory entries fetched at a time.
+const READDIR_PAGE_ENTRIES: usize = 256;
+/// Maximum depth listed. A path has at most 2048 components; only renames can create deeper trees.
+const DEPTH_MAX: usize = 2048;
+
+impl MetaService {
+    pub(super) async fn handle_list_files(
+        &self,
+        request: v1::ListFilesRequest,
+    ) -> Result<v1::ListFilesResponse, RpcError> {
+        let prefix = absolute(&request.prefix);
+        if prefix.len() > PATH_MAX {
+            return Err(path_error(ErrorCode::NameTooLong, &prefix));
+        }
+        let limit = match request.limit as usize {
+            0 => LIST_MAX,
+            limit => limit.min(LIST_MAX),
+        };
+        let mut after = if request.after.is_empty() {
+            Vec::new()
+        } else {
+            absolute(&request.after)
+        };
+        if after.len() > PATH_MAX * 256 {
+            return Err(invalid("the cursor path is too long"));
+        }
+        loop {
+            let page = self
+                .raft
+                .read_linearizable(|state| list(state, &prefix, &after, limit, ENTRIES_PER_READ))
+                .await?;
+            let page = page.map_err(|code| path_error(code, &prefix))?;
+            match page.resume {
+                Some(resume) if page.files.is_empty() => after = resume,
+                resume => {
+                    let files = page.files.iter();
+                    let files = files.map(|(path, attr)| v1::ListedFile {
+                        path: path.clone().into(),
+                        attr: Some(attr.into()),
+                    });
+                    return Ok(v1::ListFilesResponse {
+                        files: files.collect(),
+                        end: resume.is_none(),
+                    });
+                }
+            }
+        }
+    }
+}
+
+fn absolute(path: &[u8]) -> Vec<u8> {
+    let slash: &[u8] = if path.starts_with(b"/") { b"" } else { b"/" };
+    [slash, path].concat()
+}
+
+/// One page of the listing.
+#[derive(Debug, Default, PartialEq)]
+struct ListPage {
+    files: Vec<(Vec<u8>, Attr)>,
+    /// Cursor for the next page, if any. The cursor of a directory ends with `/`.
+    resume: Option<Vec<u8>>,
+}
+
+/// The next step of a directory scan.
+enum ScanStep {
+    File(Vec<u8>, Attr),
+    Directory(Vec<u8>, InodeId),
+    /// The buffer is empty, but the directory may have more entries.
+    Refill,
+    End,
+}
+
+/// The scan state of one directory.
+struct DirScan {
+    ino: InodeId,
+    /// Path of the directory, with a trailing `/`.
+    path: Vec<u8>,
+    /// Only names with this prefix are listed.
+    name_prefix: Vec<u8>,
+    /// Last name fetched from the state.
+    after: Vec<u8>,
+    buffer: VecDeque<(Vec<u8>, Attr)>,
+    end: bool,
+    /// Subdirectories whose children sort after the current position.
+    deferred: Vec<(Vec<u8>, InodeId)>,
+}
+
+/// Lists at most `limit` files after `after`, visiting about `budget` entries at most.
+fn list(
+    state: &MetaState,
+    prefix: &[u8],
+    after: &[u8],
+    limit: usize,
+    budget: usize,
+) -> Result<ListPage, ErrorCode> {
+    let cut = prefix
+        .iter()
+        .rposition(|b| *b == b'/')
+        .map_or(0, |slash| slash + 1);
+    let (base, name_prefix) = prefix.split_at(cut);
+    let Some(ino) = find_directory(state, base)? else {
+        return Ok(ListPage::default());
+    };
+    let rest = match after.strip_prefix(base) {
+        Some(rest) => rest,
+        None if after < base => b"",
+        None => return Ok(ListPage::default()),
+    };
+    let mut frames = resume(
+        state,
+        DirScan::new(ino, base.to_vec(), name_prefix.to_vec()),
+        rest,
+    );
+    let mut page = ListPage::default();
+    let mut left = budget;
+    while let Some(frame) = frames.last_mut() {
+        match frame.next() {
+            ScanStep::File(name, attr) => {
+                page.files
+                    .push(([frame.path.as_slice(), &name].concat(), attr));
+                if page.files.len() == limit {
+                    page.resume = page.files.last().map(|(path, _)| path.clone());
+                    return Ok(page);
+                }
+            }
+            ScanStep::Directory(name, ino) => {
+                let path = [frame.path.as_slice(), &name, b"/"].concat();
+                if left == 0 {
+                    // The budget is only checked here, where the position can be expressed as a
+                    // path. Files are bounded by `limit`.
+                    page.resume = Some(path);
+                    return Ok(page);
+                }
+                if frames.len() < DEPTH_MAX {
+                    frames.push(DirScan::new(ino, path, Vec::new()));
+                }
+            }
+            ScanStep::Refill => left = left.saturating_sub(frame.refill(state)?.max(1)),
+            ScanStep::End => drop(frames.pop()),
+        }
+    }
+    Ok(page)
+}
+
+/// Resolves a directory path with a trailing `/`. Returns `None` if it is not a directory.
+fn find_directory(state: &MetaState, path: &[u8]) -> Result<Option<InodeId>, ErrorCode> {
+    let mut ino = InodeId::ROOT;
+    for name in dfs_common::name::split(path)? {
+        match directory(state, ino, name) {
+            Some(child) => ino = child,
+            None => return Ok(None),
+        }
+    }
+    Ok(Some(ino))
+}
+
+fn directory(state: &MetaState, parent: InodeId, name: &[u8]) -> Option<InodeId> {
+    dfs_common::name::check(name).ok()?;
+    let attr = state.lookup(None, parent, name).ok()?;
+    (attr.kind == FileKind::Directory).then_some(attr.ino)
+}
+
+/// Rebuilds the frame stack that continues the listing after `rest`, a path relative to `frame`.
+fn resume(state: &MetaState, mut frame: DirScan, mut rest: &[u8]) -> Vec<DirScan> {
+    let mut frames = Vec::new();
+    if rest < frame.name_prefix.as_slice() {
+        frame.start_at_prefix(state);
+        return vec![frame];
+    }
+    loop {
+        let slash = rest.iter().position(|b| *b == b'/');
+        let name = &rest[..slash.unwrap_or(rest.len())];
+        if !name.is_empty() {
+            frame.start_after(state, name, slash.is_some());
+        }
+        let child = slash
+            .and_then(|_| directory(state, frame.ino, name))
+            .filter(|_| frame.matches_prefix(name));
+        let path = [frame.path.as_slice(), name, b"/"].concat();
+        frames.push(frame);
+        match (child, slash) {
+            (Some(ino), Some(slash)) if frames.len() < DEPTH_MAX => {
+                frame = DirScan::new(ino, path, Vec::new());
+                rest = &rest[slash + 1..];
+            }
+            _ => return frames,
+        }
+    }
+}
+
+impl DirScan {
+    fn new(ino: InodeId, path: Vec<u8>, name_prefix: Vec<u8>) -> Self {
+        Self {
+            ino,
+            path,
+            name_prefix,
+            after: Vec::new(),
+            buffer: VecDeque::new(),
+            end: false,
+            deferred: Vec::new(),
+        }
+    }
+
+    fn matches_prefix(&self, name: &[u8]) -> bool {
+        name.starts_with(&self.name_prefix)
+    }
+
+    /// Positions the scan at the first name that has the prefix.
+    fn start_at_prefix(&mut self, state: &MetaState) {
+        if self.name_prefix.is_empty() {
+            return;
+        }
+        self.after.clone_from(&self.name_prefix);
+        if let Ok(attr) = state.lookup(None, self.ino, &self.name_prefix)
+            && dfs_common::name::check(&self.name_prefix).is_ok()
+        {
+            self.buffer.push_back((self.name_prefix.clone(), attr));
+        }
+    }
+
+    /// Positions the scan after `name`, or after its children if `and_children` is set.
+    /// Subdirectories that sort before this position but whose children sort after it are deferred
+    /// again.
+    fn start_after(&mut self, state: &MetaState, name: &[u8], and_children: bool) {
+        for length in 1..=name.len() {
+            let behind = match name.get(length) {
+                Some(next) => *next < b'/',
+                None => !and_children,
+            };
+            let candidate = &name[..length];
+            if behind
+                && self.matches_prefix(candidate)
+                && let Some(ino) = directory(state, self.ino, candidate)
+            {
+                self.deferred.push((candidate.to_vec(), ino));
+            }
+        }
+        self.after = name.to_vec();
+        if and_children {
+            // No name contains a slash, so this skips the names between `name` and its children, which were already
+            // listed.
+            self.after.push(b'/');
+        }
+    }
+
+    fn next(&mut self) -> ScanStep {
+        loop {
+            let Some((name, attr)) = self.buffer.front() else {
+                if !self.end {
+                    return ScanStep::Refill;
+                }
+                return self
+                    .deferred
+                    .pop()
+                    .map_or(ScanStep::End, |(name, ino)| ScanStep::Directory(name, ino));
+            };
+            let sorts_before = |deferred: &[u8]| {
+                name.strip_prefix(deferred)
+                    .is_some_and(|tail| tail.first() < Some(&b'/'))
+            };
+            if let Some((name, ino)) = self
+                .deferred
+                .pop_if(|(deferred, _)| !sorts_before(deferred))
+            {
+                return ScanStep::Directory(name, ino);
+            }
+            let is_directory = attr.kind == FileKind::Directory;
+            let Some((name, attr)) = self.buffer.pop_front() else {
+                continue;
+            };
+            if !is_directory {
+                return ScanStep::File(name, attr);
+            }
+            self.deferred.push((name, attr.ino));
+        }
+    }
+
+    /// Fetches the next entries and returns their number.
+    fn refill(&mut self, state: &MetaState) -> Result<usize, ErrorCode> {
+        let page = match state.readdir(None, self.ino, &self.after, READDIR_PAGE_ENTRIES) {
+            Ok(page) => page,
+            // The directory was removed since its parent was read.
+            Err(ErrorCode::NotFound | ErrorCode::NotDirectory) => {
+                self.end = true;
+                return Ok(0);
+            }
+            Err(code) => return Err(code),
+        };
+        self.end = page.end;
+        let count = page.entries.len();
+        if let Some(last) = page.entries.last() {
+            self.after.clone_from(&last.name);
+        } else {
+            self.end = true;
+        }
+        for entry in page.entries {
+            if !self.matches_prefix(&entry.name) {
+                self.end = true;
+                break;
+            }
+            self.buffer.push_back((entry.name, entry.attr));
+        }
+        Ok(count)
+    }
+}
+
+#[cfg(test)]
+#[path = "listing/tests.rs"]
+mod tests;

@@ -1,0 +1,38 @@
+//! File locks.
+
+use std::time::Duration;
+
+use dfs_common::SessionId;
+use dfs_proto::{convert, status::RpcError, v1};
+
+use super::{MetaService, invalid};
+
+/// Maximum time that a lock request blocks before the client must retry. Shorter than the timeout
+/// after which a client looks for another leader.
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
+
+impl MetaService {
+    pub(super) async fn handle_lock(
+        &self,
+        request: v1::LockRequest,
+    ) -> Result<v1::LockResponse, RpcError> {
+        let wire = request
+            .lock
+            .ok_or_else(|| invalid("the lock request has no lock"))?;
+        let (ino, lock) = convert::lock(SessionId(request.session_id), &wire)?;
+        let conflict = match convert::lock_action(request.action)? {
+            convert::LockAction::TryLock => {
+                self.control.take_lock(ino, lock, Duration::ZERO).await?
+            }
+            convert::LockAction::Wait => self.control.take_lock(ino, lock, LOCK_WAIT_MAX).await?,
+            convert::LockAction::Test => self.control.test_lock(ino, lock).await?,
+            convert::LockAction::Unlock => {
+                self.control.give_up_lock(ino, lock).await?;
+                None
+            }
+        };
+        Ok(v1::LockResponse {
+            conflict: conflict.map(|lock| convert::lock_to_wire(ino, &lock)),
+        })
+    }
+}

@@ -1,0 +1,489 @@
+//! `Mutate`: converts requests into state machine operations and their results into responses.
+
+use std::collections::{BTreeSet, HashMap};
+
+use bytes::Bytes;
+use dfs_common::{ChunkId, ErrorCode, FileId, InodeId, NodeId, SessionId, node::NodeState};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_proto::{
+    convert::{self, id_bytes},
+    status::RpcError,
+    v1::{self, mutate_request},
+};
+
+use super::{INLINE_CHUNKS_MAX, MetaService, invalid};
+use crate::fsm::{
+    ChunkRecord, Command, CommandReply, CommittedChunk, FsOp, MetaState, StorageNode,
+};
+
+/// Maximum number of replicas that a request may list for one chunk.
+const REPLICAS_MAX: usize = 16;
+
+impl MetaService {
+    pub(super) async fn handle_mutate(
+        &self,
+        request: v1::MutateRequest,
+    ) -> Result<v1::MutateResponse, RpcError> {
+        if request.seq == 0 {
+            return Err(invalid("sequence numbers start at 1"));
+        }
+        let wire = request.op.ok_or_else(|| {
+            invalid("the mutation has no operation, or one that this release does not support")
+        })?;
+        let op = op(wire)?;
+        let released = match &op {
+            FsOp::AbortFile { file_id }
+            | FsOp::CommitFile {
+                file_id,
+                release_lease: true,
+                ..
+            }
+            | FsOp::CommitChanges {
+                file_id,
+                release_lease: true,
+                ..
+            } => Some(*file_id),
+            _ => None,
+        };
+        let abandoned = match &op {
+            FsOp::AbandonFile { file_id } => {
+                self.raft.read_local(|state| state.staged_by(*file_id))
+            }
+            _ => Vec::new(),
+        };
+        let (committed, chunks): (_, Vec<&CommittedChunk>) = match &op {
+            FsOp::CommitFile {
+                file_id, chunks, ..
+            } => (Some(*file_id), chunks.iter().collect()),
+            FsOp::CommitChanges {
+                file_id, chunks, ..
+            } => (
+                Some(*file_id),
+                chunks.iter().map(|(_, chunk)| chunk).collect(),
+            ),
+            _ => (None, Vec::new()),
+        };
+        self.check_replicas_live(SessionId(request.session_id), request.seq, &chunks)
+            .await?;
+        let parent = match &op {
+            FsOp::Create { parent, .. } | FsOp::Unlink { parent, .. } => Some(*parent),
+            _ => None,
+        };
+        let applied = match &op {
+            FsOp::Create { .. } => Some(Failpoint::CreateApplied),
+            FsOp::CommitFile { .. } | FsOp::CommitChanges { .. } => Some(Failpoint::CommitApplied),
+            FsOp::Restore { .. } => Some(Failpoint::RestoreApplied),
+            _ => None,
+        };
+        let command = Command::Mutate {
+            session: SessionId(request.session_id),
+            seq: request.seq,
+            acked: request.acked,
+            op,
+        };
+        let reply = self.control.apply(command).await?;
+        applied.into_iter().for_each(failpoint::hit);
+        self.control.left_behind(abandoned);
+        if let Some(file) = committed {
+            // Only an optimization, so errors are ignored.
+            let _ = self.control.writer_published(file);
+        }
+        if let Some(file) = released {
+            // If leadership was lost, the staged chunks are collected as orphans after the grace
+            // period.
+            let _ = self.control.writer_ended(file);
+        }
+        let now_ns = self.raft.now_ns();
+        Ok(match reply {
+            CommandReply::Mutated {
+                attr,
+                file_id,
+                existed,
+            } => {
+                // A local read suffices, because this node has just applied the mutation.
+                let dir_now = |state: &MetaState| {
+                    let dir = parent.or_else(|| state.parent_of(attr.as_ref()?.ino))?;
+                    state.getattr(None, dir).ok()
+                };
+                let returns_dir = parent.is_some() || committed.is_some();
+                let dir = if returns_dir {
+                    self.raft.read_local(dir_now)
+                } else {
+                    None
+                };
+                v1::MutateResponse {
+                    attr: attr.as_ref().map(Into::into),
+                    file_id: file_id
+                        .map(|id| id_bytes(id.as_bytes()))
+                        .unwrap_or_default(),
+                    existed,
+                    now_ns,
+                    dir: dir.as_ref().map(Into::into),
+                }
+            }
+            CommandReply::Done
+            | CommandReply::Cluster { .. }
+            | CommandReply::Session { .. }
+            | CommandReply::Node { .. }
+            | CommandReply::Chunks { .. }
+            | CommandReply::TrashDropped { .. } => v1::MutateResponse {
+                now_ns,
+                ..Default::default()
+            },
+        })
+    }
+}
+
+impl MetaService {
+    /// Rejects a commit if every replica of a new chunk is lost or on a dead node, while the writer
+    /// can still be notified. The writer retries until its deadline in case a replica returns.
+    pub(super) async fn check_replicas_live(
+        &self,
+        session: SessionId,
+        seq: u64,
+        chunks: &[&CommittedChunk],
+    ) -> Result<(), RpcError> {
+        for (turn, some) in chunks.chunks(INLINE_CHUNKS_MAX).enumerate() {
+            if turn > 0 {
+                tokio::task::yield_now().await;
+            }
+            self.check_batch_live(session, seq, some).await?;
+            // Fails only on a follower, which rejects the mutation anyway.
+            let _ = self.control.expect_copies(some);
+        }
+        Ok(())
+    }
+
+    async fn check_batch_live(
+        &self,
+        session: SessionId,
+        seq: u64,
+        chunks: &[&CommittedChunk],
+    ) -> Result<(), RpcError> {
+        // Only the leader tracks lost replicas, and a follower rejects the mutation anyway.
+        let mut gone = self
+            .control
+            .lost_among(chunks.iter().map(|chunk| chunk.chunk))
+            .unwrap_or_default();
+        // The local state may be outdated, so a hit is confirmed with a linearizable read.
+        if self
+            .raft
+            .read_local(|state| without_live_replica(state, chunks, &gone).next().is_none())
+        {
+            return Ok(());
+        }
+        let lost: BTreeSet<ChunkId> = self
+            .raft
+            .read_linearizable(|state| {
+                // A retry of an applied mutation must get the cached result.
+                let is_done = state
+                    .session(session)
+                    .is_some_and(|session| session.has_outcome(seq));
+                if is_done {
+                    BTreeSet::new()
+                } else {
+                    without_live_replica(state, chunks, &gone).collect()
+                }
+            })
+            .await?;
+        // The other chunks have a live replica.
+        gone.retain(|chunk, _| lost.contains(chunk));
+        for chunk in lost {
+            if !self.control.is_sighted(chunk)? {
+                self.control.look_for(&gone)?;
+                let message = format!(
+                    "cannot commit the file: every replica of chunk {chunk} is lost or on a \
+                     dead node"
+                );
+                return Err(RpcError::new(ErrorCode::NotEnoughNodes, message));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the new chunks of a commit whose known replicas are all on dead nodes or lost. `gone`
+/// maps a chunk to the nodes that have lost it.
+fn without_live_replica(
+    state: &MetaState,
+    chunks: &[&CommittedChunk],
+    gone: &HashMap<ChunkId, Vec<NodeId>>,
+) -> impl Iterator<Item = ChunkId> {
+    let is_dead =
+        |node: &StorageNode| matches!(node.state(), NodeState::Dead | NodeState::Decommissioned);
+    let has_no_live_replica = move |chunk: &&&CommittedChunk| {
+        let known = state.chunk(chunk.chunk);
+        if known.is_some_and(ChunkRecord::is_acknowledged) {
+            return false;
+        }
+        let replica_nodes = known
+            .into_iter()
+            .flat_map(|known| known.replicas.iter())
+            .chain(&chunk.replicas);
+        let mut replica_nodes = replica_nodes
+            .filter_map(|node| state.node(*node))
+            .peekable();
+        let is_gone = |node: &StorageNode| {
+            gone.get(&chunk.chunk)
+                .is_some_and(|nodes| nodes.contains(&node.id))
+        };
+        replica_nodes.peek().is_some() && replica_nodes.all(|node| is_dead(node) || is_gone(node))
+    };
+    chunks
+        .iter()
+        .filter(has_no_live_replica)
+        .map(|chunk| chunk.chunk)
+}
+
+/// Converts a wire operation. Names and paths are validated by the state machine.
+fn op(wire: mutate_request::Op) -> Result<FsOp, RpcError> {
+    use mutate_request::Op as Wire;
+    Ok(match wire {
+        Wire::Create(v1::Create {
+            parent,
+            name,
+            mode,
+            uid,
+            gid,
+            exclusive,
+            nonce: draw,
+        }) => FsOp::Create {
+            parent: InodeId(parent),
+            name: name.into(),
+            mode,
+            uid,
+            gid,
+            exclusive,
+            file_id: lease_id(&draw)?,
+        },
+        Wire::Mkdir(v1::Mkdir {
+            parent,
+            name,
+            mode,
+            uid,
+            gid,
+        }) => FsOp::Mkdir {
+            parent: InodeId(parent),
+            name: name.into(),
+            mode,
+            uid,
+            gid,
+        },
+        Wire::Symlink(v1::Symlink {
+            parent,
+            name,
+            target,
+            uid,
+            gid,
+        }) => FsOp::Symlink {
+            parent: InodeId(parent),
+            name: name.into(),
+            target: target.into(),
+            uid,
+            gid,
+        },
+        Wire::Mknod(node) => mknod(node)?,
+        Wire::Link(v1::Link { ino, parent, name }) => FsOp::Link {
+            ino: InodeId(ino),
+            parent: InodeId(parent),
+            name: name.into(),
+        },
+        Wire::Unlink(v1::Unlink { parent, name }) => FsOp::Unlink {
+            parent: InodeId(parent),
+            name: name.into(),
+        },
+        Wire::Rmdir(v1::Rmdir { parent, name }) => FsOp::Rmdir {
+            parent: InodeId(parent),
+            name: name.into(),
+        },
+        Wire::Rename(v1::Rename {
+            parent,
+            name,
+            new_parent,
+            new_name,
+            no_replace,
+            exchange,
+        }) => FsOp::Rename {
+            parent: InodeId(parent),
+            name: name.into(),
+            new_parent: InodeId(new_parent),
+            new_name: new_name.into(),
+            no_replace,
+            exchange,
+        },
+        Wire::SetAttr(set) => FsOp::SetAttr {
+            ino: InodeId(set.ino),
+            attrs: convert::set_attr(&set),
+        },
+        Wire::SetXattr(v1::SetXattr {
+            ino,
+            name,
+            value,
+            create,
+            replace,
+        }) => FsOp::SetXattr {
+            ino: InodeId(ino),
+            name: name.into(),
+            value: value.into(),
+            create,
+            replace,
+        },
+        Wire::RemoveXattr(v1::RemoveXattr { ino, name }) => FsOp::RemoveXattr {
+            ino: InodeId(ino),
+            name: name.into(),
+        },
+        Wire::OpenWrite(v1::OpenWrite { ino, nonce: draw }) => FsOp::OpenWrite {
+            ino: InodeId(ino),
+            file_id: lease_id(&draw)?,
+        },
+        Wire::CommitFile(commit) => commit_file(commit)?,
+        Wire::CommitChanges(commit) => commit_changes(commit)?,
+        Wire::AbortFile(v1::AbortFile {
+            file_id,
+            keep_chunks: true,
+        }) => FsOp::AbandonFile {
+            file_id: convert::file_id(&file_id)?,
+        },
+        Wire::AbortFile(v1::AbortFile {
+            file_id,
+            keep_chunks: false,
+        }) => FsOp::AbortFile {
+            file_id: convert::file_id(&file_id)?,
+        },
+        Wire::Restore(v1::Restore {
+            file_id,
+            parent,
+            name,
+        }) => FsOp::Restore {
+            file_id: convert::file_id(&file_id)?,
+            parent: InodeId(parent),
+            name: name.into(),
+        },
+    })
+}
+
+/// Derives the file id of a write lease from the client's nonce.
+fn lease_id(draw: &[u8]) -> Result<FileId, RpcError> {
+    match <[u8; FileId::LEN]>::try_from(draw) {
+        Ok(draw) => Ok(FileId::from_nonce(draw)),
+        Err(_) if draw.is_empty() => Ok(FileId::random()),
+        Err(_) => Err(invalid(format!(
+            "the nonce must have {} bytes, not {}",
+            FileId::LEN,
+            draw.len()
+        ))),
+    }
+}
+
+fn mknod(node: v1::Mknod) -> Result<FsOp, RpcError> {
+    let v1::Mknod {
+        parent,
+        name,
+        kind,
+        mode,
+        uid,
+        gid,
+        rdev,
+    } = node;
+    let kind = convert::kind(kind)?;
+    let parent = InodeId(parent);
+    let name = name.into();
+    let file_id = FileId::random();
+    Ok(FsOp::Mknod {
+        parent,
+        name,
+        kind,
+        mode,
+        uid,
+        gid,
+        rdev,
+        file_id,
+    })
+}
+
+fn commit_file(commit: v1::CommitFile) -> Result<FsOp, RpcError> {
+    let v1::CommitFile {
+        file_id,
+        size,
+        chunks,
+        attrs: set,
+        release_lease: done,
+    } = commit;
+    let file_id = convert::file_id(&file_id)?;
+    let chunks = chunks
+        .into_iter()
+        .map(committed_chunk)
+        .collect::<Result<_, _>>()?;
+    let set = set.as_ref().map(convert::set_attr).unwrap_or_default();
+    Ok(FsOp::CommitFile {
+        file_id,
+        size,
+        chunks,
+        attrs: set,
+        release_lease: done,
+    })
+}
+
+fn commit_changes(commit: v1::CommitChanges) -> Result<FsOp, RpcError> {
+    let v1::CommitChanges {
+        file_id,
+        base,
+        size,
+        chunks,
+        attrs: set,
+        release_lease: done,
+    } = commit;
+    let (file_id, base) = (convert::file_id(&file_id)?, convert::file_id(&base)?);
+    let changed = |v1::ChangedChunk { index, chunk }| {
+        Ok((
+            index,
+            committed_chunk(chunk.ok_or_else(|| invalid("a changed slot has no chunk"))?)?,
+        ))
+    };
+    let chunks = chunks
+        .into_iter()
+        .map(changed)
+        .collect::<Result<_, RpcError>>()?;
+    let set = set.as_ref().map(convert::set_attr).unwrap_or_default();
+    Ok(FsOp::CommitChanges {
+        file_id,
+        base,
+        size,
+        chunks,
+        attrs: set,
+        release_lease: done,
+    })
+}
+
+fn committed_chunk(wire: v1::CommittedChunk) -> Result<CommittedChunk, RpcError> {
+    let v1::CommittedChunk {
+        chunk_id,
+        length,
+        sha256,
+        replicas,
+        hole_run: slots,
+    } = wire;
+    let chunk = convert::chunk_id(&chunk_id)?;
+    let sha256 = hash(chunk, &sha256)?;
+    if replicas.len() > REPLICAS_MAX {
+        return Err(invalid(format!(
+            "chunk {chunk} lists more than {REPLICAS_MAX} replicas"
+        )));
+    }
+    Ok(CommittedChunk {
+        chunk,
+        length,
+        sha256,
+        replicas: convert::replicas(&replicas),
+        hole_run: slots.max(1),
+    })
+}
+
+/// Parses a chunk's SHA-256, which may be omitted for a hole.
+fn hash(chunk: ChunkId, sha256: &Bytes) -> Result<[u8; 32], RpcError> {
+    if chunk.is_zero() && sha256.is_empty() {
+        Ok([0; 32])
+    } else {
+        convert::sha256(sha256)
+    }
+}

@@ -1,0 +1,323 @@
+//! RPCs from storage nodes: registration, heartbeats, replica acks and repair results.
+
+use bytes::Bytes;
+use dfs_common::{
+    ChunkId, ErrorCode, NodeId, Uuid, disk_report::DiskReport, layout::CHUNK_SIZE_MAX,
+};
+use dfs_proto::{
+    WIRE_VERSION,
+    convert::{self, disk::sanitize, id_bytes},
+    status::RpcError,
+    v1,
+};
+use dfs_rpc::transport::check_address;
+
+use super::{MetaService, invalid, session::millis};
+use crate::{
+    fsm::ReplicaAck,
+    leader::{
+        disks::QuarantinedReplica,
+        heartbeat::{Heartbeat, NodeCommands, NodeRegistration},
+        inventory::{ReportPage, ReportedReplica},
+        repair::FailureCause,
+        reports::RepairResult,
+    },
+};
+
+/// Maximum length of a name, rack or address in bytes.
+const TEXT_MAX: usize = 255;
+/// Maximum number of replicas in one ack.
+const REPLICAS_MAX: usize = 16;
+/// The message of a failed repair is truncated to this many characters.
+const MESSAGE_MAX: usize = 512;
+/// Maximum number of volumes per node.
+const DISKS_MAX: usize = 256;
+/// Maximum number of repair results per report.
+const OUTCOMES_MAX: usize = 4096;
+
+impl MetaService {
+    pub(super) async fn handle_register_node(
+        &self,
+        request: v1::RegisterNodeRequest,
+    ) -> Result<v1::RegisterNodeResponse, RpcError> {
+        let cluster_id = self.cluster_id().await?;
+        if !request.cluster_id.is_empty() && convert::cluster_id(&request.cluster_id)? != cluster_id
+        {
+            return Err(RpcError::new(
+                ErrorCode::WrongCluster,
+                format!(
+                    "the data directory of {} belongs to another cluster than {cluster_id}; \
+                     check --meta and --data-dir, or start with an empty directory to join as \
+                     a new node",
+                    request.name
+                ),
+            ));
+        }
+        if request.wire_version.abs_diff(WIRE_VERSION) > 1 {
+            return Err(RpcError::new(
+                ErrorCode::Incompatible,
+                format!(
+                    "the storage node has wire version {}, but the metadata leader has \
+                     {WIRE_VERSION}",
+                    request.wire_version
+                ),
+            ));
+        }
+        let node = self.control.register(registration(request)?).await?;
+        Ok(v1::RegisterNodeResponse {
+            node_id: node.0,
+            cluster_id: id_bytes(cluster_id.as_bytes()),
+            heartbeat_ms: millis(self.control.settings().heartbeat),
+            epoch: self.raft.epoch(),
+            meta_addresses: self.raft.voter_addresses(),
+        })
+    }
+
+    pub(super) async fn handle_deregister_node(
+        &self,
+        request: v1::DeregisterNodeRequest,
+    ) -> Result<v1::DeregisterNodeResponse, RpcError> {
+        self.control
+            .deregister(NodeId(request.node_id), request.incarnation)
+            .await?;
+        Ok(v1::DeregisterNodeResponse {})
+    }
+
+    pub(super) async fn handle_node_starting(
+        &self,
+        request: v1::NodeStartingRequest,
+    ) -> Result<v1::NodeStartingResponse, RpcError> {
+        self.control.starting(node_uuid(&request.uuid)?)?;
+        Ok(v1::NodeStartingResponse {})
+    }
+
+    pub(super) async fn handle_heartbeat(
+        &self,
+        request: v1::HeartbeatRequest,
+    ) -> Result<v1::HeartbeatResponse, RpcError> {
+        let commands = self.control.heartbeat(heartbeat(request)?).await?;
+        Ok(self.commands_to_wire(commands))
+    }
+
+    pub(super) async fn handle_commit_chunk(
+        &self,
+        request: v1::CommitChunkRequest,
+    ) -> Result<v1::CommitChunkResponse, RpcError> {
+        let acks = request
+            .acks
+            .into_iter()
+            .map(replica_ack)
+            .collect::<Result<_, _>>()?;
+        self.control.commit_chunks(acks).await?;
+        Ok(v1::CommitChunkResponse {})
+    }
+
+    pub(super) async fn handle_report_repair_result(
+        &self,
+        request: v1::ReportRepairResultRequest,
+    ) -> Result<v1::ReportRepairResultResponse, RpcError> {
+        if request.outcomes.len() > OUTCOMES_MAX {
+            return Err(invalid(format!(
+                "the report has {} results, but the limit is {OUTCOMES_MAX}",
+                request.outcomes.len()
+            )));
+        }
+        let results = request
+            .outcomes
+            .into_iter()
+            .map(outcome)
+            .collect::<Result<_, _>>()?;
+        self.control
+            .repair_results(NodeId(request.node_id), results, request.in_flight_bytes)
+            .await?;
+        Ok(v1::ReportRepairResultResponse {})
+    }
+
+    fn commands_to_wire(&self, commands: NodeCommands) -> v1::HeartbeatResponse {
+        let repair = commands
+            .repair
+            .into_iter()
+            .map(|(job, target_address)| v1::RepairJob {
+                job_id: job.id,
+                chunk_id: id_bytes(job.chunk.as_bytes()),
+                length: job.length,
+                sha256: id_bytes(&job.sha256),
+                target: job.target.0,
+                target_address,
+                lease_ms: millis(job.lease),
+                urgent: job.urgent,
+            });
+        v1::HeartbeatResponse {
+            register_again: commands.register_again,
+            acked_seq: commands.acked_seq,
+            delete: commands
+                .delete
+                .iter()
+                .map(|chunk| id_bytes(chunk.as_bytes()))
+                .collect(),
+            repair: repair.collect(),
+            full_report: commands.full_report.map(|page| v1::ChunkReportRequest {
+                after: page
+                    .after
+                    .map(|chunk| id_bytes(chunk.as_bytes()))
+                    .unwrap_or_default(),
+                limit: page.limit,
+                report_id: page.id,
+                ids_only: page.ids_only,
+            }),
+            more: commands.more,
+            leader_term: commands.term,
+            leader_incarnation: commands.leader_incarnation,
+            verify: commands
+                .verify
+                .iter()
+                .map(|chunk| id_bytes(chunk.as_bytes()))
+                .collect(),
+            repair_streams: commands.streams,
+            scrub: commands.scrub.map(Into::into),
+            epoch: self.raft.epoch(),
+            meta_addresses: self.raft.voter_addresses(),
+        }
+    }
+}
+
+fn node_uuid(bytes: &[u8]) -> Result<Uuid, RpcError> {
+    let uuid = Uuid::from_slice(bytes).filter(|uuid| !uuid.is_zero());
+    uuid.ok_or_else(|| invalid("the node uuid must have 16 bytes and be nonzero"))
+}
+
+fn registration(request: v1::RegisterNodeRequest) -> Result<NodeRegistration, RpcError> {
+    let uuid = node_uuid(&request.node_uuid)?;
+    check_address(&request.address).map_err(|error| invalid(error.to_string()))?;
+    let is_text = |text: &str| text.len() <= TEXT_MAX && !text.chars().any(char::is_control);
+    if request.name.is_empty()
+        || !is_text(&request.name)
+        || !is_text(&request.rack)
+        || !is_text(&request.address)
+    {
+        return Err(invalid(format!(
+            "the node name, rack and address must be printable text of at most {TEXT_MAX} \
+             bytes"
+        )));
+    }
+    Ok(NodeRegistration {
+        uuid,
+        name: request.name,
+        address: request.address,
+        rack: request.rack,
+        capacity_bytes: request.capacity_bytes,
+        used_bytes: request.used_bytes,
+        chunk_count: request.chunk_count,
+        incarnation: request.incarnation,
+    })
+}
+
+fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
+    let page = request
+        .full_report
+        .map(|page| {
+            Ok::<_, RpcError>(ReportPage {
+                request_id: page.report_id,
+                chunks: chunk_entries(page.chunks)?,
+                last: page.last,
+            })
+        })
+        .transpose()?;
+    Ok(Heartbeat {
+        node: NodeId(request.node_id),
+        incarnation: request.incarnation,
+        capacity_bytes: request.capacity_bytes,
+        used_bytes: request.used_bytes,
+        chunk_count: request.chunk_count,
+        active_streams: request.active_streams,
+        added: chunk_entries(request.added)?,
+        removed: chunk_ids(&request.removed)?,
+        deleted: chunk_ids(&request.deleted)?,
+        unreachable: request.unreachable.into_iter().map(NodeId).collect(),
+        seq: request.report_seq,
+        page,
+        verified: chunk_ids(&request.verified)?,
+        quarantined: request
+            .quarantined
+            .into_iter()
+            .map(quarantined)
+            .collect::<Result<_, _>>()?,
+        notices: request
+            .disk_events
+            .into_iter()
+            .map(TryInto::try_into)
+            .collect::<Result<_, _>>()?,
+        disks: disks(request.disks)?,
+        executed_scrub_command: request.applied_scrub_command,
+        full_report_due: request.full_report_due,
+        clock_ns: request.now_ns,
+    })
+}
+
+fn quarantined(wire: v1::QuarantinedReplica) -> Result<QuarantinedReplica, RpcError> {
+    Ok(QuarantinedReplica {
+        chunk: convert::chunk_id(&wire.chunk_id)?,
+        disk: sanitize(&wire.disk),
+        reason: sanitize(&wire.reason),
+    })
+}
+
+fn disks(wire: Vec<v1::DiskReport>) -> Result<Vec<DiskReport>, RpcError> {
+    if wire.len() > DISKS_MAX {
+        return Err(invalid(format!(
+            "the node reports {} volumes, but the limit is {DISKS_MAX}",
+            wire.len()
+        )));
+    }
+    wire.into_iter().map(TryInto::try_into).collect()
+}
+
+fn chunk_entries(wire: Vec<v1::ChunkEntry>) -> Result<Vec<ReportedReplica>, RpcError> {
+    wire.into_iter()
+        .map(|entry| {
+            let chunk = convert::chunk_id(&entry.chunk_id)?;
+            Ok(ReportedReplica {
+                chunk,
+                file: convert::file_id(&entry.file_id)?,
+                length: entry.length,
+            })
+        })
+        .collect()
+}
+
+fn outcome(wire: v1::RepairOutcome) -> Result<RepairResult, RpcError> {
+    let failure = (wire.code != 0).then(|| FailureCause {
+        code: ErrorCode::from_wire(wire.code).unwrap_or(ErrorCode::Io),
+        message: wire
+            .message
+            .chars()
+            .filter(|c| !c.is_control())
+            .take(MESSAGE_MAX)
+            .collect(),
+    });
+    let chunk = convert::chunk_id(&wire.chunk_id)?;
+    Ok(RepairResult {
+        job: wire.job_id,
+        chunk,
+        target: NodeId(wire.target),
+        failure,
+    })
+}
+
+fn chunk_ids(wire: &[Bytes]) -> Result<Vec<ChunkId>, RpcError> {
+    wire.iter().map(|bytes| convert::chunk_id(bytes)).collect()
+}
+
+fn replica_ack(wire: v1::ReplicaAck) -> Result<ReplicaAck, RpcError> {
+    let chunk = convert::chunk_id(&wire.chunk_id)?;
+    if wire.length == 0 || wire.length > CHUNK_SIZE_MAX || wire.replicas.len() > REPLICAS_MAX {
+        return Err(invalid(format!("malformed replica ack for chunk {chunk}")));
+    }
+    Ok(ReplicaAck {
+        chunk,
+        length: wire.length,
+        sha256: convert::sha256(&wire.sha256)?,
+        replicas: convert::replicas(&wire.replicas),
+        file: convert::file_id(&wire.file_id)?,
+    })
+}

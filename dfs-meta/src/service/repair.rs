@@ -1,0 +1,244 @@
+//! Repair status, queue and limits.
+
+use std::collections::BTreeSet;
+
+use dfs_common::ChunkId;
+use dfs_proto::{
+    convert::{self, id_bytes},
+    status::RpcError,
+    v1,
+};
+
+use super::{MetaService, admin::chunks_to_wire, invalid, session::millis};
+use crate::{
+    fsm::{MetaState, RepairLimits, StorageNode},
+    leader::{
+        patience::{FILE_SCAN_BUDGET, ScanBudget},
+        repair::{PlanOutcome, RepairFailure},
+        repairs::{ChunkRepairStatus, LimitChange, NodeRepairLoad, RepairStats},
+    },
+};
+
+/// Maximum number of failures per response.
+const FAILURES_MAX: usize = 1000;
+/// Maximum number of chunks per request or response.
+const QUEUE_MAX: usize = 4096;
+
+impl MetaService {
+    pub(super) async fn handle_repair_status(
+        &self,
+        request: v1::RepairStatusRequest,
+    ) -> Result<v1::RepairStatusResponse, RpcError> {
+        let (limits, counters, nodes) = self
+            .raft
+            .read_linearizable(|state| {
+                (
+                    state.repair_limits(),
+                    state.counters(),
+                    state.nodes().cloned().collect::<Vec<StorageNode>>(),
+                )
+            })
+            .await?;
+        let stats = self.control.repair_figures(&counters)?;
+        let failures = self
+            .control
+            .repair_failures((request.failures_limit as usize).min(FAILURES_MAX))?;
+        Ok(v1::RepairStatusResponse {
+            limits: Some(limits_to_wire(limits)),
+            progress: Some(repair_progress_to_wire(stats)),
+            chunks: Some(chunks_to_wire(counters)),
+            failures: failures.into_iter().map(failure_to_wire).collect(),
+            nodes: self
+                .control
+                .repair_loads(&nodes)?
+                .into_iter()
+                .map(load_to_wire)
+                .collect(),
+        })
+    }
+
+    pub(super) async fn handle_repair_queue(
+        &self,
+        request: v1::RepairQueueRequest,
+    ) -> Result<v1::RepairQueueResponse, RpcError> {
+        let after = match &request.after[..] {
+            [] => None,
+            id => Some((request.after_live, convert::chunk_id(id)?)),
+        };
+        let limit = (request.limit as usize).clamp(1, QUEUE_MAX);
+        if request.chunk_ids.len() > QUEUE_MAX {
+            return Err(invalid(format!(
+                "the request lists {} chunks, but the limit is {QUEUE_MAX}",
+                request.chunk_ids.len()
+            )));
+        }
+        let named: Vec<ChunkId> = request
+            .chunk_ids
+            .iter()
+            .map(|id| convert::chunk_id(id))
+            .collect::<Result<_, _>>()?;
+        let (chunks, end) = match named.is_empty() {
+            true => self.control.repair_queue(after, limit).await?,
+            false => (self.control.chunks(&named).await?, true),
+        };
+        let wanted: BTreeSet<ChunkId> = chunks.iter().map(|queued| queued.chunk).collect();
+        // Finding the paths scans all versions, so it runs on the blocking pool.
+        let find_paths = move |state: &MetaState| {
+            let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
+            let paths = state.paths_of_chunks(&wanted, || budget.try_step());
+            (state.under_replicated_count(), paths, budget.is_exhausted())
+        };
+        let (total, paths, more_paths) = self.raft.read_blocking(find_paths).await?;
+        let to_wire = |queued: ChunkRepairStatus| {
+            let path = paths
+                .get(&queued.chunk)
+                .map(|path| path.to_vec().into())
+                .unwrap_or_default();
+            v1::QueuedChunk {
+                path,
+                ..queued_to_wire(queued)
+            }
+        };
+        let chunks = chunks.into_iter().map(to_wire).collect();
+        Ok(v1::RepairQueueResponse {
+            chunks,
+            total: total as u64,
+            end,
+            paths_incomplete: more_paths,
+        })
+    }
+
+    pub(super) async fn handle_repair_now(
+        &self,
+        request: v1::RepairNowRequest,
+    ) -> Result<v1::RepairNowResponse, RpcError> {
+        if request.chunk_ids.len() > QUEUE_MAX {
+            return Err(invalid(format!(
+                "the request lists {} chunks, but the limit is {QUEUE_MAX}",
+                request.chunk_ids.len()
+            )));
+        }
+        let chunks: Vec<ChunkId> = request
+            .chunk_ids
+            .iter()
+            .map(|id| convert::chunk_id(id))
+            .collect::<Result<_, _>>()?;
+        let begun = self.control.repair_now(&chunks).await?;
+        let counters = self
+            .raft
+            .read_linearizable(|state| state.counters())
+            .await?;
+        let stats = self.control.repair_figures(&counters)?;
+        Ok(v1::RepairNowResponse {
+            backoffs_cleared: begun.backoffs_cleared as u64,
+            chunks: begun.chunks.into_iter().map(queued_to_wire).collect(),
+            active_replicas: stats.active,
+            missing_replicas: stats.missing,
+        })
+    }
+
+    pub(super) async fn handle_set_repair_limits(
+        &self,
+        request: v1::SetRepairLimitsRequest,
+    ) -> Result<v1::SetRepairLimitsResponse, RpcError> {
+        let v1::SetRepairLimitsRequest {
+            streams_per_node,
+            streams_total,
+            bytes_per_s,
+        } = request;
+        let change = LimitChange {
+            streams_per_node,
+            streams_total,
+            bytes_per_s,
+        };
+        let limits = self.control.change_repair_limits(change).await?;
+        Ok(v1::SetRepairLimitsResponse {
+            limits: Some(limits_to_wire(limits)),
+        })
+    }
+}
+
+fn limits_to_wire(limits: RepairLimits) -> v1::RepairLimits {
+    let RepairLimits {
+        streams_per_node,
+        streams_total,
+        bytes_per_s,
+    } = limits;
+    v1::RepairLimits {
+        streams_per_node,
+        streams_total,
+        bytes_per_s,
+    }
+}
+
+pub(super) fn repair_progress_to_wire(stats: RepairStats) -> v1::RepairProgress {
+    v1::RepairProgress {
+        active_replicas: stats.active,
+        active_urgent: stats.urgent,
+        active_bytes: stats.active_bytes,
+        missing_replicas: stats.missing,
+        missing_bytes: stats.missing_bytes,
+        chunks_per_s: stats.rate.chunks_per_s,
+        bytes_per_s: stats.rate.bytes_per_s,
+        eta_ms: stats.eta.map(millis),
+        over_replicated: stats.over_replicated,
+        trimming: stats.trimming,
+        out_of_space: stats.out_of_space,
+    }
+}
+
+fn failure_to_wire(failure: RepairFailure) -> v1::RepairFailure {
+    v1::RepairFailure {
+        chunk_id: id_bytes(failure.chunk.as_bytes()),
+        node_id: failure.node.0,
+        is_source: failure.was_source,
+        failures: failure.failures,
+        ago_ms: millis(failure.ago),
+        retry_in_ms: millis(failure.retry_in),
+        code: failure.cause.code as u32,
+        message: failure.cause.message,
+    }
+}
+
+fn load_to_wire(load: NodeRepairLoad) -> v1::RepairNode {
+    v1::RepairNode {
+        node_id: load.node.0,
+        name: load.name,
+        sending: load.sending.0,
+        sending_bytes: load.sending.1,
+        receiving: load.receiving.0,
+        receiving_bytes: load.receiving.1,
+    }
+}
+
+fn queued_to_wire(queued: ChunkRepairStatus) -> v1::QueuedChunk {
+    let (source, target) = queued
+        .route
+        .map_or((0, 0), |(source, target)| (source.0, target.0));
+    v1::QueuedChunk {
+        chunk_id: id_bytes(queued.chunk.as_bytes()),
+        length: queued.length,
+        live: queued.live,
+        target_replication: queued.target,
+        replicas: queued.replicas.iter().map(|node| node.0).collect(),
+        wait: wait_to_wire(queued.outcome).into(),
+        failure: queued.failure.map(failure_to_wire),
+        source,
+        target,
+        path: bytes::Bytes::new(),
+    }
+}
+
+fn wait_to_wire(verdict: PlanOutcome) -> v1::RepairWait {
+    match verdict {
+        PlanOutcome::Planned => v1::RepairWait::Next,
+        PlanOutcome::Satisfied => v1::RepairWait::Satisfied,
+        PlanOutcome::Running => v1::RepairWait::Running,
+        PlanOutcome::Grace => v1::RepairWait::Grace,
+        PlanOutcome::NoSource => v1::RepairWait::NoSource,
+        PlanOutcome::NoTarget => v1::RepairWait::NoTarget,
+        PlanOutcome::Backoff => v1::RepairWait::Backoff,
+        PlanOutcome::Busy => v1::RepairWait::Busy,
+        PlanOutcome::Throttled => v1::RepairWait::Throttled,
+    }
+}

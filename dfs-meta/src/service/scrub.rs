@@ -1,0 +1,59 @@
+//! Scrub status and control.
+
+use dfs_common::NodeId;
+use dfs_daemon::clock::unix_now_ns;
+use dfs_proto::{
+    convert::{disk::scrub_action, state_to_wire},
+    status::RpcError,
+    v1,
+};
+
+use super::MetaService;
+use crate::{fsm::StorageNode, leader::disks::NodeScrubStatus};
+
+impl MetaService {
+    pub(super) async fn handle_scrub_status(
+        &self,
+        _: v1::ScrubStatusRequest,
+    ) -> Result<v1::ScrubStatusResponse, RpcError> {
+        let nodes: Vec<StorageNode> = self
+            .raft
+            .read_linearizable(|state| state.nodes().cloned().collect())
+            .await?;
+        let scrubs = self.control.scrubs(&nodes)?;
+        let nodes = nodes
+            .iter()
+            .zip(scrubs)
+            .map(|(node, scrub)| node_to_wire(node, &scrub))
+            .collect();
+        Ok(v1::ScrubStatusResponse {
+            nodes,
+            now_ns: unix_now_ns(),
+        })
+    }
+
+    pub(super) async fn handle_control_scrub(
+        &self,
+        request: v1::ControlScrubRequest,
+    ) -> Result<v1::ControlScrubResponse, RpcError> {
+        let action = scrub_action(request.action)?;
+        let nodes: Vec<NodeId> = request.node_ids.into_iter().map(NodeId).collect();
+        let (number, notified) = self.control.order_scrub(action, &nodes).await?;
+        Ok(v1::ControlScrubResponse {
+            seq: number,
+            node_ids: notified.into_iter().map(|node| node.0).collect(),
+        })
+    }
+}
+
+fn node_to_wire(node: &StorageNode, scrub: &NodeScrubStatus) -> v1::ScrubNode {
+    v1::ScrubNode {
+        node_id: node.id.0,
+        name: node.name.clone(),
+        state: state_to_wire(node.state()).into(),
+        disks: scrub.disks.iter().map(Into::into).collect(),
+        applied_command: scrub.executed_command,
+        pending_command: scrub.pending_command,
+        pending_verifications: scrub.pending_verifications as u64,
+    }
+}

@@ -1,0 +1,143 @@
+//! Sessions: open, renew, close.
+
+use dfs_common::{ClusterId, ErrorCode, FileId, SessionId, Uuid};
+use dfs_proto::{
+    convert::{self, id_bytes},
+    status::RpcError,
+    v1,
+};
+
+use super::{MetaService, invalid};
+use crate::{
+    fsm::{ClusterSettings, Command, CommandReply},
+    leader::sessions::PinReport,
+};
+
+/// Maximum length of a client description in bytes.
+const DESCRIPTION_MAX: usize = 1024;
+
+impl MetaService {
+    pub(super) async fn handle_open_session(
+        &self,
+        request: v1::OpenSessionRequest,
+    ) -> Result<v1::OpenSessionResponse, RpcError> {
+        let client_id = Uuid::from_slice(&request.client_id)
+            .filter(|id| !id.is_zero())
+            .ok_or_else(|| invalid("the client id must have 16 bytes and be nonzero"))?;
+        if request.description.len() > DESCRIPTION_MAX {
+            return Err(invalid(format!(
+                "the client description exceeds {DESCRIPTION_MAX} bytes"
+            )));
+        }
+        let pins = file_ids(&request.pins)?;
+        let cluster_id = self.cluster_id().await?;
+        let asked_ns = self.raft.now_ns();
+        let reply = self
+            .control
+            .apply(Command::OpenSession {
+                client_id,
+                description: request.description,
+            })
+            .await?;
+        let CommandReply::Session { session } = reply else {
+            return Err(RpcError::new(
+                ErrorCode::Internal,
+                "unexpected reply to OpenSession",
+            ));
+        };
+        let (opened_ns, settings) = self.raft.read_local(|state| {
+            (
+                state.session(session).map(|found| found.opened_ns),
+                state.settings(),
+            )
+        });
+        // An existing session may have pins that this leader does not know.
+        if opened_ns.is_some_and(|opened| opened >= asked_ns) {
+            self.control.session_opened(session, pins)?;
+        } else {
+            self.control.session_reopened(session)?;
+        }
+        Ok(v1::OpenSessionResponse {
+            session_id: session.0,
+            lease_ms: self.lease_ms(),
+            cluster_id: id_bytes(cluster_id.as_bytes()),
+            settings: Some(settings_to_wire(settings)),
+            meta_addresses: self.raft.voter_addresses(),
+            now_ns: self.raft.now_ns(),
+        })
+    }
+
+    pub(super) async fn handle_renew_session(
+        &self,
+        request: v1::RenewSessionRequest,
+    ) -> Result<v1::RenewSessionResponse, RpcError> {
+        let renewal = PinReport {
+            full: request.full,
+            pins: file_ids(&request.pins)?,
+            unpins: file_ids(&request.unpins)?,
+            age: std::time::Duration::from_millis(request.age_ms.into()),
+        };
+        let session = SessionId(request.session_id);
+        let locks = request
+            .locks
+            .iter()
+            .map(|wire| convert::lock(session, wire))
+            .collect::<Result<_, _>>()?;
+        let need_full = self.control.renew(session, renewal, locks).await?;
+        Ok(v1::RenewSessionResponse {
+            leader_term: self.control.term(),
+            need_full,
+            lease_ms: self.lease_ms(),
+            meta_addresses: self.raft.voter_addresses(),
+            now_ns: self.raft.now_ns(),
+        })
+    }
+
+    pub(super) async fn handle_close_session(
+        &self,
+        request: v1::CloseSessionRequest,
+    ) -> Result<v1::CloseSessionResponse, RpcError> {
+        let session = SessionId(request.session_id);
+        let left = self
+            .raft
+            .read_local(|state| state.staged_by_session(session));
+        self.control
+            .apply(Command::CloseSession { session })
+            .await?;
+        self.control.left_behind(left);
+        self.control.session_closed(session)?;
+        Ok(v1::CloseSessionResponse {})
+    }
+
+    /// Returns the cluster id, or `Unavailable` while the cluster is bootstrapping.
+    pub(super) async fn cluster_id(&self) -> Result<ClusterId, RpcError> {
+        let found = self
+            .raft
+            .read_linearizable(|state| state.cluster_id())
+            .await?;
+        found.ok_or_else(|| {
+            RpcError::new(ErrorCode::Unavailable, "the cluster is still bootstrapping")
+        })
+    }
+
+    fn lease_ms(&self) -> u64 {
+        millis(self.control.settings().session_lease)
+    }
+}
+
+/// Converts a duration to milliseconds, saturating.
+pub(super) fn millis(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn settings_to_wire(settings: ClusterSettings) -> v1::ClusterSettings {
+    v1::ClusterSettings {
+        chunk_size: settings.chunk_size,
+        replication: settings.replication,
+        write_quorum: settings.write_quorum,
+    }
+}
+
+fn file_ids(wire: &[bytes::Bytes]) -> Result<Vec<FileId>, RpcError> {
+    wire.iter().map(|bytes| convert::file_id(bytes)).collect()
+}

@@ -1,0 +1,422 @@
+//! Test fixtures: an in-process metadata node and a raw gRPC client.
+
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use dfs_common::{ChunkId, ErrorCode, FileId, InodeId, Uuid};
+use dfs_proto::{
+    convert::id_bytes,
+    status::RpcError,
+    v1::{
+        self, admin_service_client::AdminServiceClient,
+        metadata_service_client::MetadataServiceClient, mutate_request,
+    },
+};
+use dfs_rpc::transport::{self, Channel};
+use tokio::{net::TcpListener, task::JoinHandle};
+use tokio_util::sync::CancellationToken;
+use tonic::{Response, Status};
+
+use crate::{
+    fsm::{self, Command},
+    leader::{self, LeaderSettings, RepairSettings},
+    raft::{self, Member, RaftNode},
+};
+
+pub(super) const CHUNK_SIZE: u32 = 64 << 10;
+
+/// Settings with short intervals. The failure detector's timeouts stay long, because fake storage
+/// nodes only send heartbeats on demand.
+pub(super) fn quick() -> LeaderSettings {
+    LeaderSettings {
+        tick: Duration::from_millis(20),
+        heartbeat: Duration::from_millis(200),
+        suspect: Duration::from_secs(60),
+        dead: Duration::from_secs(120),
+        session_lease: Duration::from_secs(60),
+        renewal: Duration::from_millis(50),
+        gc_grace: Duration::from_millis(50),
+        orphan_grace: Duration::from_millis(300),
+        trim_grace: Duration::from_millis(50),
+        repair: RepairSettings {
+            grace: Duration::from_millis(100),
+            lease: Duration::from_millis(400),
+            backoff: Duration::from_millis(50),
+            ..RepairSettings::default()
+        },
+        ..LeaderSettings::default()
+    }
+}
+
+/// Settings for tests that wait for unresponsive nodes to be declared dead.
+pub(super) fn fast_failure_detection() -> LeaderSettings {
+    LeaderSettings {
+        suspect: Duration::from_millis(700),
+        dead: Duration::from_millis(1500),
+        ..quick()
+    }
+}
+
+/// A running metadata node.
+pub(super) struct TestCluster {
+    node: RaftNode,
+    address: SocketAddr,
+    cancel: CancellationToken,
+    tasks: Vec<JoinHandle<()>>,
+    dir: PathBuf,
+    _temp: tempfile::TempDir,
+}
+
+impl TestCluster {
+    pub(super) async fn start(settings: LeaderSettings) -> Self {
+        Self::start_from(None, settings).await
+    }
+
+    /// Restores a backup first, if there is one.
+    pub(super) async fn start_from(backup: Option<&Path>, settings: LeaderSettings) -> Self {
+        let temp = tempfile::tempdir().expect("a temporary directory");
+        let dir = temp.path().to_owned();
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound");
+        let me = Member {
+            raft_id: 1,
+            name: "meta-1".into(),
+            address: address.to_string(),
+        };
+        if let Some(backup) = backup {
+            raft::restore(backup, &dir, &me, None)
+                .await
+                .expect("is restored");
+        }
+        let node = RaftNode::start(raft::RaftSettings {
+            me: me.clone(),
+            peers: vec![me],
+            join: Vec::new(),
+            data_dir: dir.clone(),
+            heartbeat_interval: Duration::from_millis(100),
+            election_timeout_min: Duration::from_millis(400),
+            election_timeout_max: Duration::from_millis(800),
+            snapshot_threshold: 8192,
+            log_retain_entries: 1000,
+            log_segment_bytes: crate::wal::SEGMENT_BYTES,
+            log_bytes_max: raft::LOG_BYTES_MAX,
+            feature_version_max: 1,
+            trash_retention: std::time::Duration::ZERO,
+            cluster: fsm::ClusterSettings {
+                chunk_size: CHUNK_SIZE,
+                replication: 3,
+                write_quorum: 2,
+            },
+        })
+        .await
+        .expect("starts");
+        let cancel = CancellationToken::new();
+        let control = leader::Controller::new(node.handle(), settings);
+        let router =
+            super::super::add_services(&mut transport::server(), node.handle(), control.clone());
+        let stop = cancel.clone();
+        let serve = tokio::spawn(async move {
+            let incoming = transport::incoming(listener);
+            router
+                .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
+                .await
+                .expect("serves");
+        });
+        let tasks = vec![serve, tokio::spawn(leader::run(control, cancel.clone()))];
+        let cluster = Self {
+            node,
+            address,
+            cancel,
+            tasks,
+            dir,
+            _temp: temp,
+        };
+        let handle = cluster.node.handle();
+        for _ in 0..12_000 {
+            if handle
+                .read_linearizable(|state| state.cluster_id().is_some())
+                .await
+                == Ok(true)
+            {
+                return cluster;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        panic!("the cluster is not formed: {:?}", handle.status());
+    }
+
+    pub(super) fn raft(&self) -> raft::RaftHandle {
+        self.node.handle()
+    }
+
+    /// Registers `count` storage nodes with ids from 1. They send no heartbeats.
+    pub(super) async fn add_storage(&self, count: u8) {
+        for n in 1..=count {
+            let register = Command::RegisterNode {
+                uuid: Uuid([n; 16]),
+                name: format!("storage-{n}"),
+                address: format!("host-{n}:1"),
+                rack: String::new(),
+                capacity_bytes: 1 << 30,
+                incarnation: 1,
+            };
+            self.raft()
+                .propose(register)
+                .await
+                .expect("is applied")
+                .expect("registers");
+        }
+    }
+
+    pub(super) fn channel(&self) -> Channel {
+        transport::connect(&self.address.to_string(), Duration::from_secs(1)).expect("an address")
+    }
+
+    pub(super) fn meta(&self) -> MetadataServiceClient<Channel> {
+        MetadataServiceClient::new(self.channel())
+    }
+
+    pub(super) fn admin(&self) -> AdminServiceClient<Channel> {
+        AdminServiceClient::new(self.channel())
+    }
+
+    /// Makes a backup of the metadata.
+    pub(super) async fn backup(&self) -> Vec<u8> {
+        let mut parts = self
+            .admin()
+            .backup(v1::BackupRequest {})
+            .await
+            .expect("begins")
+            .into_inner();
+        let mut bytes = Vec::new();
+        while let Some(part) = parts.message().await.expect("goes on") {
+            bytes.extend_from_slice(&part.data);
+        }
+        bytes
+    }
+
+    pub(super) async fn status(&self) -> v1::ClusterStatusResponse {
+        let mut admin = AdminServiceClient::new(self.channel());
+        admin
+            .cluster_status(v1::ClusterStatusRequest {})
+            .await
+            .expect("responds")
+            .into_inner()
+    }
+
+    /// Waits until a storage node is in the given state.
+    pub(super) async fn until_node(&self, id: u32, state: v1::NodeState) {
+        for _ in 0..12_000 {
+            let nodes = self.status().await.nodes;
+            if nodes
+                .iter()
+                .any(|node| node.node_id == id && node.state == state as i32)
+            {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        panic!("node {id} is never {state:?}: {:?}", self.status().await);
+    }
+
+    pub(super) async fn meta_status(&self) -> v1::MetaStatusResponse {
+        let mut admin = AdminServiceClient::new(self.channel());
+        admin
+            .meta_status(v1::MetaStatusRequest {})
+            .await
+            .expect("responds")
+            .into_inner()
+    }
+
+    pub(super) async fn stop(self) {
+        self.cancel.cancel();
+        for task in self.tasks {
+            tokio::time::timeout(Duration::from_secs(5), task)
+                .await
+                .expect("ends in time")
+                .expect("ends well");
+        }
+        self.node.stop().await;
+        assert!(self.dir.exists());
+    }
+}
+
+/// Returns the error code of a request that must fail.
+pub(super) fn code<T: std::fmt::Debug>(result: Result<Response<T>, Status>) -> ErrorCode {
+    RpcError::from(result.expect_err("is rejected")).code
+}
+
+/// A client of the cluster.
+pub(super) struct TestClient {
+    pub(super) meta: MetadataServiceClient<Channel>,
+    pub(super) session: u64,
+    seq: u64,
+}
+
+impl TestClient {
+    pub(super) async fn open(cluster: &TestCluster, id: u8) -> Self {
+        Self::open_with(cluster, id, &[]).await
+    }
+
+    /// Opens a session with `pins` carried over from an earlier session.
+    pub(super) async fn open_with(cluster: &TestCluster, id: u8, pins: &[FileId]) -> Self {
+        let mut meta = cluster.meta();
+        let request = v1::OpenSessionRequest {
+            client_id: vec![id; 16].into(),
+            description: format!("test {id}"),
+            pins: pins.iter().map(|id| id_bytes(id.as_bytes())).collect(),
+        };
+        let session = meta
+            .open_session(request)
+            .await
+            .expect("opens")
+            .into_inner()
+            .session_id;
+        Self {
+            meta,
+            session,
+            seq: 0,
+        }
+    }
+
+    pub(super) async fn send(
+        &mut self,
+        seq: u64,
+        op: mutate_request::Op,
+    ) -> Result<v1::MutateResponse, RpcError> {
+        let request = v1::MutateRequest {
+            session_id: self.session,
+            seq,
+            acked: 0,
+            op: Some(op),
+        };
+        self.meta
+            .mutate(request)
+            .await
+            .map(Response::into_inner)
+            .map_err(RpcError::from)
+    }
+
+    pub(super) async fn mutate(
+        &mut self,
+        op: mutate_request::Op,
+    ) -> Result<v1::MutateResponse, RpcError> {
+        self.seq += 1;
+        self.send(self.seq, op).await
+    }
+
+    pub(super) async fn create(&mut self, name: &str) -> FileId {
+        let response = self.mutate(create(name)).await.expect("creates");
+        FileId::from_slice(&response.file_id).expect("16 bytes")
+    }
+
+    /// Commits a single-chunk file with the given replicas.
+    pub(super) async fn commit(&mut self, file: FileId, chunk: ChunkId, replicas: &[u32]) {
+        self.try_commit(file, chunk, replicas)
+            .await
+            .expect("commits");
+    }
+
+    pub(super) async fn try_commit(
+        &mut self,
+        file: FileId,
+        chunk: ChunkId,
+        replicas: &[u32],
+    ) -> Result<(), RpcError> {
+        self.commit_chunks(file, &[chunk], replicas, true).await
+    }
+
+    /// Commits a file with the given chunks and replicas. The write lease is kept unless `done` is
+    /// set.
+    pub(super) async fn commit_chunks(
+        &mut self,
+        file: FileId,
+        chunks: &[ChunkId],
+        replicas: &[u32],
+        done: bool,
+    ) -> Result<(), RpcError> {
+        let committed = |chunk: &ChunkId| v1::CommittedChunk {
+            chunk_id: id_bytes(chunk.as_bytes()),
+            length: 100,
+            sha256: vec![1; 32].into(),
+            replicas: replicas.to_vec(),
+            hole_run: 1,
+        };
+        let commit = v1::CommitFile {
+            file_id: id_bytes(file.as_bytes()),
+            size: (chunks.len() as u64 - 1) * u64::from(CHUNK_SIZE) + 100,
+            chunks: chunks.iter().map(committed).collect(),
+            attrs: None,
+            release_lease: done,
+        };
+        self.mutate(mutate_request::Op::CommitFile(commit))
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn lookup(&mut self, name: &str) -> Result<v1::Attr, ErrorCode> {
+        let request = v1::LookupRequest {
+            parent: InodeId::ROOT.0,
+            name: name.to_owned().into(),
+            session_id: self.session,
+        };
+        let found = self
+            .meta
+            .lookup(request)
+            .await
+            .map_err(|status| RpcError::from(status).code)?;
+        Ok(found.into_inner().attr.expect("an entry has attributes"))
+    }
+
+    pub(super) async fn renew(
+        &mut self,
+        full: bool,
+        pins: &[FileId],
+        unpins: &[FileId],
+    ) -> v1::RenewSessionResponse {
+        let ids = |list: &[FileId]| {
+            list.iter()
+                .map(|id| id_bytes(id.as_bytes()))
+                .collect::<Vec<Bytes>>()
+        };
+        let request = v1::RenewSessionRequest {
+            session_id: self.session,
+            full,
+            pins: ids(pins),
+            unpins: ids(unpins),
+            leader_term: 0,
+            locks: vec![],
+            ..Default::default()
+        };
+        self.meta
+            .renew_session(request)
+            .await
+            .expect("renews")
+            .into_inner()
+    }
+}
+
+pub(super) fn create(name: &str) -> mutate_request::Op {
+    let parent = InodeId::ROOT.0;
+    let name = name.to_owned().into();
+    mutate_request::Op::Create(v1::Create {
+        parent,
+        name,
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+        exclusive: true,
+        nonce: Bytes::new(),
+    })
+}
+
+pub(super) fn unlink(name: &str) -> mutate_request::Op {
+    mutate_request::Op::Unlink(v1::Unlink {
+        parent: InodeId::ROOT.0,
+        name: name.to_owned().into(),
+    })
+}

@@ -1,0 +1,112 @@
+//! File locks.
+
+use dfs_common::ErrorCode;
+use dfs_proto::{status::RpcError, v1};
+
+use super::cluster::{TestClient, TestCluster};
+use crate::leader::LeaderSettings;
+
+fn lock(client: &TestClient, action: v1::LockAction, exclusive: bool) -> v1::LockRequest {
+    let lock = v1::FileLock {
+        ino: 7,
+        record: false,
+        owner: 1,
+        exclusive,
+        start: 0,
+        end: 99,
+        pid: 5,
+    };
+    v1::LockRequest {
+        session_id: client.session,
+        lock: Some(lock),
+        action: action.into(),
+    }
+}
+
+async fn ask(
+    client: &mut TestClient,
+    action: v1::LockAction,
+    exclusive: bool,
+) -> Option<v1::FileLock> {
+    let request = lock(client, action, exclusive);
+    client
+        .meta
+        .lock(request)
+        .await
+        .expect("is answered")
+        .into_inner()
+        .conflict
+}
+
+#[tokio::test]
+async fn exclusive_lock_blocks_until_released() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let mut a = TestClient::open(&cluster, 1).await;
+    let mut b = TestClient::open(&cluster, 2).await;
+    assert_eq!(ask(&mut a, v1::LockAction::TryLock, true).await, None);
+    assert_eq!(
+        ask(&mut a, v1::LockAction::TryLock, true).await,
+        None,
+        "locking is idempotent"
+    );
+    assert!(
+        ask(&mut b, v1::LockAction::Test, false)
+            .await
+            .is_some_and(|found| found.exclusive && found.pid == 5)
+    );
+    assert!(
+        ask(&mut b, v1::LockAction::Wait, false).await.is_some(),
+        "the wait times out with the conflict"
+    );
+    let request = lock(&b, v1::LockAction::Wait, true);
+    let mut meta = b.meta.clone();
+    let waiting = tokio::spawn(async move { meta.lock(request).await });
+    assert_eq!(ask(&mut a, v1::LockAction::Unlock, true).await, None);
+    let granted = waiting
+        .await
+        .expect("does not panic")
+        .expect("is answered")
+        .into_inner();
+    assert_eq!(granted.conflict, None);
+    assert!(ask(&mut a, v1::LockAction::TryLock, false).await.is_some());
+    // Locks end with their session.
+    b.meta
+        .close_session(v1::CloseSessionRequest {
+            session_id: b.session,
+        })
+        .await
+        .expect("closes");
+    assert_eq!(ask(&mut a, v1::LockAction::TryLock, false).await, None);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn invalid_lock_requests_are_rejected() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let good = lock(&client, v1::LockAction::TryLock, true);
+    let mut backwards = good;
+    backwards.lock.as_mut().expect("is there").start = 100;
+    for (request, code) in [
+        (
+            v1::LockRequest { lock: None, ..good },
+            ErrorCode::InvalidArgument,
+        ),
+        (
+            v1::LockRequest { action: 0, ..good },
+            ErrorCode::InvalidArgument,
+        ),
+        (backwards, ErrorCode::InvalidArgument),
+        (
+            v1::LockRequest {
+                session_id: 77,
+                ..good
+            },
+            ErrorCode::SessionExpired,
+        ),
+    ] {
+        let refused = client.meta.lock(request).await.expect_err("rejected");
+        assert_eq!(RpcError::from(refused).code, code, "{request:?}");
+    }
+    cluster.stop().await;
+}

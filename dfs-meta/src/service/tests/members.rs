@@ -1,0 +1,109 @@
+//! Membership changes that the client cancels.
+
+use std::time::Duration;
+
+use dfs_common::ErrorCode;
+use dfs_proto::v1::{
+    self, HelloRequest, HelloResponse, PreVoteReply, RaftReply, RaftRequest, SnapshotPart,
+    raft_service_server::{RaftService, RaftServiceServer},
+};
+use dfs_rpc::transport;
+use tokio::net::TcpListener;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::cluster::{TestCluster, code};
+use crate::leader::LeaderSettings;
+
+/// A metadata node that waits to be added but rejects all log entries.
+struct StuckPeer;
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+fn reject<T>() -> RpcResult<T> {
+    Err(Status::unavailable("stuck"))
+}
+
+#[tonic::async_trait]
+impl RaftService for StuckPeer {
+    async fn append_entries(&self, _: Request<RaftRequest>) -> RpcResult<RaftReply> {
+        reject()
+    }
+
+    async fn vote(&self, _: Request<RaftRequest>) -> RpcResult<RaftReply> {
+        reject()
+    }
+
+    async fn install_snapshot(&self, _: Request<Streaming<SnapshotPart>>) -> RpcResult<RaftReply> {
+        reject()
+    }
+
+    async fn hello(&self, _: Request<HelloRequest>) -> RpcResult<HelloResponse> {
+        Ok(Response::new(HelloResponse {
+            raft_id: 4,
+            name: "meta-4".into(),
+            ..Default::default()
+        }))
+    }
+
+    async fn take_over(&self, _: Request<RaftRequest>) -> RpcResult<RaftReply> {
+        reject()
+    }
+
+    async fn pre_vote(&self, _: Request<RaftRequest>) -> RpcResult<PreVoteReply> {
+        reject()
+    }
+}
+
+#[tokio::test]
+async fn learner_can_be_removed_after_cancelled_add() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("bound").to_string();
+    let router = transport::server().add_service(RaftServiceServer::new(StuckPeer));
+    let stuck = tokio::spawn(router.serve_with_incoming(transport::incoming(listener)));
+
+    let add = v1::AddMetaNodeRequest {
+        name: "meta-4".into(),
+        address,
+        replaces: String::new(),
+    };
+    let mut steps = cluster
+        .admin()
+        .add_meta_node(add)
+        .await
+        .expect("begins")
+        .into_inner();
+    while !steps
+        .message()
+        .await
+        .expect("goes on")
+        .expect("is not done")
+        .step
+        .starts_with("filling")
+    {}
+    assert_eq!(cluster.raft().members().len(), 2);
+    drop(steps);
+
+    let mut admin = cluster.admin();
+    let removed = async {
+        loop {
+            match admin
+                .remove_meta_node(v1::RemoveMetaNodeRequest {
+                    name: "meta-4".into(),
+                })
+                .await
+            {
+                Ok(removed) => break removed.into_inner(),
+                // The leader has not noticed the disconnect yet.
+                busy => assert_eq!(code(busy), ErrorCode::Unavailable),
+            }
+        }
+    };
+    let removed = tokio::time::timeout(Duration::from_secs(20), removed)
+        .await
+        .expect("the change ends");
+    assert_eq!(removed.voters, ["meta-1"]);
+    assert_eq!(cluster.raft().members().len(), 1);
+    cluster.stop().await;
+    stuck.abort();
+}

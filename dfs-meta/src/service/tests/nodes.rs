@@ -1,0 +1,1275 @@
+//! Storage nodes from the leader's point of view: registration, placement, repair, garbage.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use dfs_common::{ChunkId, ErrorCode, FileId};
+use dfs_proto::{
+    WIRE_VERSION,
+    convert::{chunk_id, id_bytes},
+    v1::{self, metadata_service_client::MetadataServiceClient},
+};
+use dfs_rpc::transport::Channel;
+
+use super::cluster::{TestClient, TestCluster, code, fast_failure_detection, quick, unlink};
+use crate::leader::{LeaderSettings, RepairSettings};
+
+mod losses;
+mod removal;
+mod replicating;
+mod replication;
+
+const CAPACITY: u64 = 1 << 30;
+
+/// A fake storage node.
+struct FakeStorageNode {
+    meta: MetadataServiceClient<Channel>,
+    number: u8,
+    id: u32,
+    incarnation: u64,
+    used_bytes: u64,
+    stored: BTreeSet<ChunkId>,
+    deleted: Vec<Bytes>,
+    page: Option<v1::ChunkReportPage>,
+    /// Replicas verified as intact, to report in the next heartbeat.
+    verified: Vec<Bytes>,
+    /// Number of verify commands received.
+    verify_commands: usize,
+    /// Replicas that fail verification.
+    corrupt: BTreeSet<ChunkId>,
+    /// Quarantined replicas, to report in the next heartbeat.
+    quarantined: Vec<v1::QuarantinedReplica>,
+    /// Missing replicas, to report in the next heartbeat. Verification adds to them if
+    /// `reports_missing` is set.
+    removed: Vec<Bytes>,
+    reports_missing: bool,
+    disk_events: Vec<v1::DiskEvent>,
+    /// Whether its disk is reported as failed.
+    has_failed: bool,
+    scrub_seq: u64,
+    /// Whether it ignores delete commands.
+    ignores_deletes: bool,
+    /// Whether it accepts repair jobs but never reports a result.
+    loses_jobs: bool,
+    jobs: Vec<v1::RepairJob>,
+}
+
+impl FakeStorageNode {
+    fn new(cluster: &TestCluster, number: u8) -> Self {
+        Self {
+            meta: cluster.meta(),
+            number,
+            id: 0,
+            incarnation: 1,
+            used_bytes: 0,
+            stored: BTreeSet::new(),
+            deleted: vec![],
+            page: None,
+            verified: vec![],
+            verify_commands: 0,
+            corrupt: BTreeSet::new(),
+            quarantined: vec![],
+            removed: vec![],
+            reports_missing: false,
+            disk_events: vec![],
+            has_failed: false,
+            scrub_seq: 0,
+            ignores_deletes: false,
+            loses_jobs: false,
+            jobs: vec![],
+        }
+    }
+
+    async fn start(cluster: &TestCluster, number: u8) -> Self {
+        let mut node = Self::new(cluster, number);
+        node.register().await;
+        node
+    }
+
+    async fn register(&mut self) {
+        let request = v1::RegisterNodeRequest {
+            node_uuid: vec![self.number; 16].into(),
+            name: format!("storage-{}", self.number),
+            address: format!("127.0.0.1:{}", 5000 + u16::from(self.number)),
+            capacity_bytes: CAPACITY,
+            used_bytes: self.used_bytes,
+            incarnation: self.incarnation,
+            wire_version: WIRE_VERSION,
+            ..Default::default()
+        };
+        self.id = self
+            .meta
+            .register_node(request)
+            .await
+            .expect("registers")
+            .into_inner()
+            .node_id;
+    }
+
+    fn chunk_entry(chunk: &ChunkId) -> v1::ChunkEntry {
+        v1::ChunkEntry {
+            chunk_id: id_bytes(chunk.as_bytes()),
+            file_id: vec![7; 16].into(),
+            length: 100,
+        }
+    }
+
+    fn disk(&self) -> v1::DiskReport {
+        let scrub = v1::ScrubReport {
+            state: v1::ScrubState::Waiting.into(),
+            ..Default::default()
+        };
+        let path = format!("/disk-{}", self.number);
+        let disk_id = vec![self.number; 16].into();
+        let failed = self.has_failed;
+        v1::DiskReport {
+            disk_id,
+            path,
+            failed,
+            scrub: Some(scrub),
+            ..Default::default()
+        }
+    }
+
+    /// Executes a verify command.
+    fn verify(&mut self, id: &Bytes) {
+        let chunk = chunk_id(id).expect("a chunk id");
+        if !self.stored.contains(&chunk) {
+            self.removed
+                .extend(self.reports_missing.then(|| id.clone()));
+        } else if self.corrupt.remove(&chunk) {
+            self.stored.remove(&chunk);
+            let reason = "block 3 does not match".into();
+            let disk = format!("/disk-{}", self.number);
+            self.quarantined.push(v1::QuarantinedReplica {
+                chunk_id: id.clone(),
+                reason,
+                disk,
+                ..Default::default()
+            });
+        } else {
+            self.verified.push(id.clone());
+        }
+    }
+
+    /// Deregisters, as in a graceful shutdown.
+    async fn deregister(&mut self) {
+        let left = v1::DeregisterNodeRequest {
+            node_id: self.id,
+            incarnation: self.incarnation,
+        };
+        self.meta.deregister_node(left).await.expect("accepted");
+    }
+
+    /// Sends a heartbeat and executes the commands in the response.
+    async fn heartbeat(&mut self) -> v1::HeartbeatResponse {
+        let request = v1::HeartbeatRequest {
+            node_id: self.id,
+            incarnation: self.incarnation,
+            capacity_bytes: CAPACITY,
+            used_bytes: self.used_bytes,
+            deleted: std::mem::take(&mut self.deleted),
+            full_report: self.page.take(),
+            report_seq: 9,
+            verified: std::mem::take(&mut self.verified),
+            quarantined: std::mem::take(&mut self.quarantined),
+            removed: std::mem::take(&mut self.removed),
+            disk_events: std::mem::take(&mut self.disk_events),
+            applied_scrub_command: self.scrub_seq,
+            disks: vec![self.disk()],
+            ..Default::default()
+        };
+        let response = self
+            .meta
+            .heartbeat(request)
+            .await
+            .expect("responds")
+            .into_inner();
+        for id in response.delete.iter().filter(|_| !self.ignores_deletes) {
+            self.stored.remove(&chunk_id(id).expect("a chunk id"));
+            self.deleted.push(id.clone());
+        }
+        self.jobs.extend(response.repair.clone());
+        self.verify_commands += response.verify.len();
+        self.scrub_seq = response.scrub.map_or(self.scrub_seq, |order| order.seq);
+        response.verify.iter().for_each(|id| self.verify(id));
+        if let Some(asked) = &response.full_report {
+            let after = chunk_id(&asked.after).ok();
+            let rest: Vec<_> = self
+                .stored
+                .iter()
+                .filter(|c| after.is_none_or(|a| **c > a))
+                .collect();
+            let chunks = rest
+                .iter()
+                .take(asked.limit as usize)
+                .map(|c| Self::chunk_entry(c))
+                .collect();
+            let last = rest.len() <= asked.limit as usize;
+            self.page = Some(v1::ChunkReportPage {
+                after: asked.after.clone(),
+                chunks,
+                last,
+                report_id: asked.report_id,
+            });
+        }
+        response
+    }
+}
+
+/// A set of registered fake storage nodes.
+struct FakeStorageNodes(Vec<FakeStorageNode>);
+
+impl FakeStorageNodes {
+    async fn start(cluster: &TestCluster, count: u8) -> Self {
+        let mut nodes = vec![];
+        for number in 1..=count {
+            nodes.push(FakeStorageNode::start(cluster, number).await);
+        }
+        let mut nodes = Self(nodes);
+        // After registration, the leader requests an ids-only chunk report and then a full one.
+        for _ in 0..3 {
+            nodes.round(&[]).await;
+        }
+        nodes
+    }
+
+    /// One heartbeat from each node except the `silent` ones. Repair jobs are done at once.
+    async fn round(&mut self, silent: &[u32]) {
+        for i in 0..self.0.len() {
+            if silent.contains(&self.0[i].id) {
+                continue;
+            }
+            let response = self.0[i].heartbeat().await;
+            assert!(!response.register_again);
+            assert_eq!(response.acked_seq, 9);
+            if self.0[i].loses_jobs {
+                continue;
+            }
+            for job in response.repair {
+                let chunk = chunk_id(&job.chunk_id).expect("a chunk id");
+                assert!(
+                    self.0[i].stored.contains(&chunk),
+                    "the repair source has a replica"
+                );
+                let source = self.0[i].id;
+                self.node(job.target).stored.insert(chunk);
+                let result = v1::ReportRepairResultRequest {
+                    node_id: source,
+                    outcomes: vec![v1::RepairOutcome {
+                        job_id: job.job_id,
+                        chunk_id: job.chunk_id,
+                        target: job.target,
+                        ..Default::default()
+                    }],
+                    in_flight_bytes: 0,
+                };
+                self.0[i]
+                    .meta
+                    .report_repair_result(result)
+                    .await
+                    .expect("accepted");
+            }
+        }
+    }
+
+    fn node(&mut self, id: u32) -> &mut FakeStorageNode {
+        self.0
+            .iter_mut()
+            .find(|node| node.id == id)
+            .expect("a node")
+    }
+
+    /// Runs rounds until `done` returns true.
+    async fn until(
+        &mut self,
+        cluster: &TestCluster,
+        silent: &[u32],
+        done: impl Fn(&v1::ClusterStatusResponse) -> bool,
+    ) {
+        self.until_with(cluster, None, silent, done).await;
+    }
+
+    /// Runs rounds until only `chunks` chunks are garbage. The client keeps renewing, because
+    /// garbage collection waits for its pins.
+    async fn until_released(
+        &mut self,
+        cluster: &TestCluster,
+        client: &mut TestClient,
+        chunks: u64,
+    ) {
+        self.until_with(cluster, Some(client), &[], |status| {
+            status.garbage_chunks == chunks
+        })
+        .await;
+    }
+
+    async fn until_with(
+        &mut self,
+        cluster: &TestCluster,
+        mut client: Option<&mut TestClient>,
+        silent: &[u32],
+        done: impl Fn(&v1::ClusterStatusResponse) -> bool,
+    ) {
+        for _ in 0..300 {
+            if done(&cluster.status().await) {
+                return;
+            }
+            if let Some(client) = &mut client {
+                client.renew(false, &[], &[]).await;
+            }
+            self.round(silent).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        panic!("never: {:?}", cluster.status().await);
+    }
+
+    /// Commits a single-chunk file with replicas on the first `copies` nodes.
+    async fn store(
+        &mut self,
+        client: &mut TestClient,
+        name: &str,
+        copies: usize,
+    ) -> (FileId, ChunkId) {
+        let file = client.create(name).await;
+        let chunk = ChunkId::derive(file, 0, 0);
+        let replica_nodes: Vec<u32> = self.0.iter_mut().take(copies).map(|node| node.id).collect();
+        for id in &replica_nodes {
+            self.node(*id).stored.insert(chunk);
+        }
+        self.commit(client, (file, chunk), &replica_nodes, &[])
+            .await;
+        (file, chunk)
+    }
+
+    /// Commits a single-chunk file. If its nodes are considered dead, all but the `silent` nodes
+    /// send heartbeats first.
+    async fn commit(
+        &mut self,
+        client: &mut TestClient,
+        (file, chunk): (FileId, ChunkId),
+        replica_nodes: &[u32],
+        silent: &[u32],
+    ) {
+        while let Err(error) = client.try_commit(file, chunk, replica_nodes).await {
+            assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
+            self.round(silent).await;
+        }
+    }
+}
+
+fn full(count: u64) -> impl Fn(&v1::ClusterStatusResponse) -> bool {
+    move |status| {
+        status
+            .chunks
+            .is_some_and(|chunks| chunks.full == count && chunks.total == count)
+    }
+}
+
+/// Waits for an event of this kind, and returns the texts of all such events.
+async fn events(cluster: &TestCluster, kind: &str) -> Vec<String> {
+    let mut ask = v1::ListEventsRequest {
+        wait_ms: 1000,
+        kinds: vec![kind.to_owned()],
+        ..Default::default()
+    };
+    for _ in 0..20 {
+        let response = cluster
+            .admin()
+            .list_events(ask.clone())
+            .await
+            .expect("responds")
+            .into_inner();
+        if !response.events.is_empty() {
+            return response
+                .events
+                .into_iter()
+                .map(|event| event.text)
+                .collect();
+        }
+        ask.after = response.next;
+    }
+    panic!("timed out waiting for a {kind} event");
+}
+
+#[tokio::test]
+async fn space_low_event_is_recorded_once() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut node = FakeStorageNode::start(&cluster, 1).await;
+    for used_bytes in [
+        CAPACITY / 2,
+        CAPACITY / 100 * 95,
+        CAPACITY / 100 * 88,
+        CAPACITY,
+    ] {
+        node.used_bytes = used_bytes;
+        node.heartbeat().await;
+    }
+    let texts = events(&cluster, "space-low").await;
+    assert!(
+        texts.len() == 1 && texts[0].starts_with("storage-1 is nearly full"),
+        "{texts:?}"
+    );
+    node.used_bytes = 0;
+    node.heartbeat().await;
+    node.heartbeat().await;
+    assert_eq!(events(&cluster, "space-recovered").await.len(), 1);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn flapping_node_is_recorded() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut node = FakeStorageNode::start(&cluster, 1).await;
+    for _ in 0..8 {
+        node.heartbeat().await;
+        node.deregister().await;
+        cluster.until_node(node.id, v1::NodeState::Suspect).await;
+        node.incarnation += 1;
+        node.register().await;
+    }
+    let texts = events(&cluster, "node-flapping").await;
+    assert!(texts[0].starts_with("storage-1 is flapping"), "{texts:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn placements_use_only_live_nodes() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let ask = v1::AllocateChunksRequest {
+        session_id: client.session,
+        count: 8,
+        ..Default::default()
+    };
+    assert_eq!(
+        code(client.meta.allocate_chunks(ask.clone()).await),
+        ErrorCode::NotEnoughNodes
+    );
+    let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
+    let response = client
+        .meta
+        .allocate_chunks(ask.clone())
+        .await
+        .expect("four nodes")
+        .into_inner();
+    assert_eq!((response.placements.len(), response.nodes.len()), (8, 4));
+    assert!(
+        response
+            .placements
+            .iter()
+            .all(|p| p.nodes.iter().collect::<BTreeSet<_>>().len() == 3)
+    );
+    let first = nodes.0[0].id;
+    nodes.0[0].deregister().await;
+    cluster.until_node(first, v1::NodeState::Suspect).await;
+    let response = client
+        .meta
+        .allocate_chunks(ask.clone())
+        .await
+        .expect("three nodes")
+        .into_inner();
+    assert!(
+        response
+            .placements
+            .iter()
+            .all(|p| !p.nodes.contains(&first))
+    );
+    let room = client
+        .meta
+        .stat_fs(v1::StatFsRequest {})
+        .await
+        .expect("responds")
+        .into_inner();
+    assert_eq!((room.capacity_bytes, room.replication), (4 * CAPACITY, 3));
+    let nobody = v1::AllocateChunksRequest {
+        session_id: 999,
+        ..ask
+    };
+    assert_eq!(
+        code(client.meta.allocate_chunks(nobody).await),
+        ErrorCode::SessionExpired
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn unknown_incarnation_reregisters_and_foreign_node_is_rejected() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 1).await;
+    let node = &mut nodes.0[0];
+    node.incarnation = 2;
+    assert!(node.heartbeat().await.register_again);
+    node.register().await;
+    assert!(!node.heartbeat().await.register_again);
+    let mut request = v1::RegisterNodeRequest {
+        node_uuid: vec![9; 16].into(),
+        cluster_id: vec![1; 16].into(),
+        name: "x".into(),
+        address: "h:1".into(),
+        wire_version: WIRE_VERSION,
+        ..Default::default()
+    };
+    assert_eq!(
+        code(node.meta.register_node(request.clone()).await),
+        ErrorCode::WrongCluster
+    );
+    request.wire_version = WIRE_VERSION + 2;
+    request.cluster_id = Bytes::new();
+    assert_eq!(
+        code(node.meta.register_node(request).await),
+        ErrorCode::Incompatible
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn replica_lost_before_recheck_is_not_recorded() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    let file = client.create("f").await;
+    let chunk = ChunkId::derive(file, 0, 0);
+    // The replica is reported before the commit, so the leader rechecks it a second later.
+    let first = &mut nodes.0[0];
+    let report = v1::HeartbeatRequest {
+        node_id: first.id,
+        incarnation: first.incarnation,
+        capacity_bytes: CAPACITY,
+        added: vec![FakeStorageNode::chunk_entry(&chunk)],
+        report_seq: 8,
+        ..Default::default()
+    };
+    first.meta.heartbeat(report).await.expect("accepted");
+    let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
+    client.commit(file, chunk, &replica_nodes).await;
+    assert!(full(1)(&cluster.status().await));
+    // Its node restarts without the replica, and repair is blocked.
+    for node in &mut nodes.0 {
+        node.loses_jobs = true;
+    }
+    nodes.0[1].stored.insert(chunk);
+    nodes.0[2].stored.insert(chunk);
+    nodes.0[0].incarnation = 2;
+    nodes.0[0].register().await;
+    let lacks_one = |status: &v1::ClusterStatusResponse| {
+        status.chunks.is_some_and(|c| c.full == 0 && c.total == 1)
+    };
+    nodes.until(&cluster, &[], lacks_one).await;
+    for _ in 0..75 {
+        nodes.round(&[]).await;
+        assert!(
+            lacks_one(&cluster.status().await),
+            "a missing replica was recorded"
+        );
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn missing_and_dead_replicas_are_repaired() {
+    let cluster = TestCluster::start(fast_failure_detection()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
+    for n in 0..10 {
+        nodes.store(&mut client, &format!("f{n}"), 2).await;
+    }
+    nodes.until(&cluster, &[], full(10)).await;
+    let first = nodes.0[0].id;
+    // Its replicas may be replaced in the same round in which it is declared dead.
+    nodes
+        .until(&cluster, &[first], |status| {
+            status.nodes[0].state == v1::NodeState::Dead as i32
+        })
+        .await;
+    nodes.until(&cluster, &[first], full(10)).await;
+    nodes
+        .until(&cluster, &[], |status| {
+            status.nodes[0].state == v1::NodeState::Alive as i32
+        })
+        .await;
+    // The chunks are now over-replicated, and the excess replicas are deleted.
+    for _ in 0..300 {
+        nodes.round(&[]).await;
+        if nodes.0.iter().map(|node| node.stored.len()).sum::<usize>() == 30 {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert_eq!(
+        nodes.0.iter().map(|node| node.stored.len()).sum::<usize>(),
+        30
+    );
+    assert!(full(10)(&cluster.status().await));
+    assert!(
+        nodes
+            .0
+            .iter()
+            .map(|node| node.verify_commands)
+            .sum::<usize>()
+            >= 30,
+        "three other replicas are verified before each deletion"
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn expired_repair_job_is_reassigned() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    nodes.0.iter_mut().for_each(|node| node.loses_jobs = true);
+    nodes.store(&mut client, "f", 2).await;
+    for _ in 0..300 {
+        nodes.round(&[]).await;
+        if nodes.0.iter().map(|node| node.jobs.len()).sum::<usize>() >= 2 {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let jobs: Vec<u64> = nodes
+        .0
+        .iter()
+        .flat_map(|node| &node.jobs)
+        .map(|job| job.job_id)
+        .collect();
+    assert!(
+        jobs.len() >= 2 && jobs.iter().collect::<BTreeSet<_>>().len() == jobs.len(),
+        "{jobs:?}"
+    );
+    nodes.0.iter_mut().for_each(|node| node.loses_jobs = false);
+    nodes.until(&cluster, &[], full(1)).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn unlinked_files_are_collected_unless_pinned() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    // The third replica is repaired although the file is unlinked.
+    let (kept, kept_chunk) = nodes.store(&mut client, "kept", 2).await;
+    nodes.store(&mut client, "gone", 3).await;
+    // The client has it open, loses its session, and opens a new one.
+    client.renew(true, &[kept], &[]).await;
+    client
+        .meta
+        .close_session(v1::CloseSessionRequest {
+            session_id: client.session,
+        })
+        .await
+        .expect("closes");
+    let mut client = TestClient::open_with(&cluster, 1, &[kept]).await;
+    client.mutate(unlink("kept")).await.expect("is there");
+    client.mutate(unlink("gone")).await.expect("is there");
+    nodes.until_released(&cluster, &mut client, 1).await;
+    for _ in 0..20 {
+        nodes.round(&[]).await;
+    }
+    assert!(
+        nodes
+            .0
+            .iter()
+            .all(|node| node.stored == BTreeSet::from([kept_chunk]))
+    );
+    client.renew(false, &[], &[kept]).await;
+    nodes.until_released(&cluster, &mut client, 0).await;
+    for _ in 0..3 {
+        nodes.round(&[]).await;
+    }
+    assert!(nodes.0.iter().all(|node| node.stored.is_empty()));
+    assert!(
+        nodes.0[0].heartbeat().await.delete.is_empty(),
+        "an acknowledged deletion is not repeated"
+    );
+    cluster.stop().await;
+}
+
+fn corruption(chunk: ChunkId, node_id: u32, missing: bool) -> v1::ReportCorruptionRequest {
+    v1::ReportCorruptionRequest {
+        chunk_id: id_bytes(chunk.as_bytes()),
+        node_id,
+        reason: "test\n".into(),
+        missing,
+    }
+}
+
+#[tokio::test]
+async fn corruption_report_needs_verification_by_node() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    let (_, chunk) = nodes.store(&mut client, "f", 3).await;
+    let ids: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
+    let locate = v1::GetChunkLocationsRequest {
+        chunk_ids: vec![id_bytes(chunk.as_bytes())],
+    };
+    // False reports (a hostile client, a bad cable) have no effect.
+    for id in &ids {
+        client
+            .meta
+            .report_corruption(corruption(chunk, *id, false))
+            .await
+            .expect("accepted");
+        client
+            .meta
+            .report_corruption(corruption(chunk, *id, true))
+            .await
+            .expect("accepted");
+    }
+    for _ in 0..3 {
+        nodes.round(&[]).await;
+        let found = client
+            .meta
+            .get_chunk_locations(locate.clone())
+            .await
+            .expect("responds")
+            .into_inner();
+        assert_eq!(found.chunks[0].replicas, ids);
+    }
+    assert_eq!(
+        nodes
+            .0
+            .iter()
+            .map(|node| node.verify_commands)
+            .sum::<usize>(),
+        3,
+        "each replica is verified once"
+    );
+    // A replica that is really corrupt is dropped and repaired, and events are recorded.
+    nodes.0[0].corrupt.insert(chunk);
+    client
+        .meta
+        .report_corruption(corruption(chunk, ids[0], false))
+        .await
+        .expect("accepted");
+    nodes.0[0].heartbeat().await;
+    nodes.0[0].heartbeat().await;
+    let found = client
+        .meta
+        .get_chunk_locations(locate.clone())
+        .await
+        .expect("responds")
+        .into_inner();
+    assert_eq!(found.chunks[0].replicas, ids[1..]);
+    nodes.until(&cluster, &[], full(1)).await;
+    for _ in 0..100 {
+        if !events(&cluster, "replica-quarantined").await.is_empty() {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let corrupt = events(&cluster, "replica-corrupt").await;
+    let aside = events(&cluster, "replica-quarantined").await;
+    assert!(
+        corrupt.len() == 1 && corrupt[0].contains("block 3"),
+        "{corrupt:?}"
+    );
+    assert!(
+        aside.len() == 1 && aside[0].contains("/disk-1"),
+        "{aside:?}"
+    );
+    // Another replica is missing altogether.
+    nodes.0[1].stored.clear();
+    nodes.0[1].reports_missing = true;
+    client
+        .meta
+        .report_corruption(corruption(chunk, ids[1], true))
+        .await
+        .expect("accepted");
+    nodes.0[1].heartbeat().await;
+    nodes.0[1].heartbeat().await;
+    let found = client
+        .meta
+        .get_chunk_locations(locate)
+        .await
+        .expect("responds")
+        .into_inner();
+    assert!(!found.chunks[0].replicas.contains(&ids[1]));
+    nodes.until(&cluster, &[], full(1)).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn fully_corrupt_chunk_is_missing_but_keeps_its_record() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    let (_, chunk) = nodes.store(&mut client, "f", 3).await;
+    for at in 0..3 {
+        nodes.0[at].corrupt.insert(chunk);
+        let report = corruption(chunk, nodes.0[at].id, false);
+        client
+            .meta
+            .report_corruption(report)
+            .await
+            .expect("accepted");
+        // A real node would not send a corrupt replica.
+        nodes.0[at].loses_jobs = true;
+    }
+    nodes
+        .until(&cluster, &[], |status| {
+            status.chunks.is_some_and(|chunks| chunks.missing == 1)
+        })
+        .await;
+    let locate = v1::GetChunkLocationsRequest {
+        chunk_ids: vec![id_bytes(chunk.as_bytes())],
+    };
+    let found = client
+        .meta
+        .get_chunk_locations(locate)
+        .await
+        .expect("responds")
+        .into_inner();
+    assert_eq!((found.chunks.len(), found.chunks[0].replicas.len()), (1, 0));
+    assert!(
+        nodes.0.iter().all(|node| node.deleted.is_empty()),
+        "nothing is deleted"
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn scrub_commands_and_results_use_heartbeats() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut admin = cluster.admin();
+    let mut nodes = FakeStorageNodes::start(&cluster, 2).await;
+    let verb = v1::ScrubAction::Start.into();
+    let unknown = v1::ControlScrubRequest {
+        action: verb,
+        node_ids: vec![99],
+    };
+    assert_eq!(
+        code(admin.control_scrub(unknown).await),
+        ErrorCode::NotFound
+    );
+    assert_eq!(
+        code(
+            admin
+                .control_scrub(v1::ControlScrubRequest::default())
+                .await
+        ),
+        ErrorCode::InvalidArgument
+    );
+    let second = nodes.0[1].id;
+    let one = v1::ControlScrubRequest {
+        action: verb,
+        node_ids: vec![second],
+    };
+    let given = admin
+        .control_scrub(one)
+        .await
+        .expect("accepted")
+        .into_inner();
+    assert_eq!(given.node_ids, [second]);
+    assert!(nodes.0[0].heartbeat().await.scrub.is_none());
+    let order = nodes.0[1].heartbeat().await.scrub.expect("present");
+    assert_eq!((order.seq, order.action), (given.seq, verb));
+    assert!(
+        nodes.0[1].heartbeat().await.scrub.is_none(),
+        "the command was acknowledged"
+    );
+    let pass = v1::ScrubPass {
+        started_ns: 1,
+        ended_ns: 7_000_000_001,
+        chunks: 5,
+        bytes: 6,
+        corrupt: 1,
+    };
+    let what = Some(v1::disk_event::Kind::ScrubPass(pass));
+    let notice = v1::DiskEvent {
+        disk_id: vec![2; 16].into(),
+        disk: "/disk-2".into(),
+        kind: what,
+    };
+    for _ in 0..2 {
+        nodes.0[1].disk_events.push(notice.clone());
+        nodes.0[1].heartbeat().await;
+    }
+    let status = admin
+        .scrub_status(v1::ScrubStatusRequest {})
+        .await
+        .expect("responds")
+        .into_inner();
+    let node = status
+        .nodes
+        .iter()
+        .find(|node| node.node_id == second)
+        .expect("listed");
+    assert_eq!((node.applied_command, node.disks.len()), (given.seq, 1));
+    for _ in 0..100 {
+        if !events(&cluster, "scrub-pass").await.is_empty() {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let passes = events(&cluster, "scrub-pass").await;
+    assert_eq!(
+        passes.len(),
+        1,
+        "the duplicate event is ignored: {passes:?}"
+    );
+    assert!(passes[0].contains("in 7 s, 1 corrupt"), "{passes:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn full_report_reconciles_replicas_and_deletes_orphans() {
+    let cluster = TestCluster::start(LeaderSettings {
+        orphans_max: 10,
+        ..quick()
+    })
+    .await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    let (_, chunk) = nodes.store(&mut client, "f", 3).await;
+    // More orphans than the leader tracks at once.
+    let strays: BTreeSet<ChunkId> = (1..=18).map(|n| ChunkId([n; 32])).collect();
+    let node = &mut nodes.0[2];
+    node.stored = strays.clone();
+    node.incarnation = 5;
+    node.register().await;
+    nodes
+        .until(&cluster, &[], |status| {
+            status
+                .chunks
+                .is_some_and(|chunks| chunks.under_replicated == 1)
+        })
+        .await;
+    nodes.until(&cluster, &[], full(1)).await;
+    for _ in 0..300 {
+        nodes.round(&[]).await;
+        if nodes.0[2].stored.is_disjoint(&strays) {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert_eq!(nodes.0[2].stored, BTreeSet::from([chunk]));
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn commit_fails_when_all_replicas_on_dead_nodes() {
+    let cluster = TestCluster::start(fast_failure_detection()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
+    let file = client.create("f").await;
+    let published = client.create("published").await;
+    let [first, second, third] = [0, 1, 2].map(|n| nodes.0[n].id);
+    let chunk = ChunkId::derive(file, 0, 0);
+    let old = ChunkId::derive(published, 0, 0);
+    for node in [first, second] {
+        nodes.node(node).stored.extend([chunk, old]);
+    }
+    nodes
+        .commit(&mut client, (published, old), &[first, second], &[])
+        .await;
+    let both_dead = |status: &v1::ClusterStatusResponse| {
+        status
+            .nodes
+            .iter()
+            .filter(|node| node.state == v1::NodeState::Dead as i32)
+            .count()
+            == 2
+    };
+    nodes.until(&cluster, &[first, second], both_dead).await;
+
+    let error = client
+        .try_commit(file, chunk, &[first, second])
+        .await
+        .expect_err("it may be lost");
+    assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
+    assert!(error.message.contains(&chunk.to_string()), "{error}");
+    let mut other = TestClient::open(&cluster, 2).await;
+    assert_eq!(other.lookup("f").await, Err(ErrorCode::NotFound));
+    // A chunk that is already committed can be referenced again.
+    let again = client.create("again").await;
+    client.commit(again, old, &[]).await;
+
+    // One replica on a live node suffices, and the first file can be committed once its nodes
+    // return.
+    let third_has_it = client.create("g").await;
+    let there = ChunkId::derive(third_has_it, 0, 0);
+    nodes.node(third).stored.insert(there);
+    nodes
+        .commit(
+            &mut client,
+            (third_has_it, there),
+            &[first, third],
+            &[first, second],
+        )
+        .await;
+    let both_back = |status: &v1::ClusterStatusResponse| {
+        status
+            .nodes
+            .iter()
+            .all(|node| node.state == v1::NodeState::Alive as i32)
+    };
+    nodes.until(&cluster, &[], both_back).await;
+    nodes
+        .commit(&mut client, (file, chunk), &[first, second], &[])
+        .await;
+    other.lookup("f").await.expect("committed");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn excess_replica_is_kept_until_others_are_verified() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
+    let (_, chunk) = nodes.store(&mut client, "f", 4).await;
+    // The replica is lost, but still recorded.
+    let second = nodes.0[1].id;
+    nodes.node(second).stored.clear();
+    for _ in 0..30 {
+        nodes.round(&[]).await;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert!(
+        nodes
+            .0
+            .iter()
+            .map(|node| node.verify_commands)
+            .sum::<usize>()
+            > 3,
+        "verification is retried"
+    );
+    assert_eq!(
+        nodes
+            .0
+            .iter()
+            .filter(|node| node.stored.contains(&chunk))
+            .count(),
+        3,
+        "none was deleted"
+    );
+    let status = cluster.status().await.repair.expect("present");
+    assert_eq!((status.over_replicated, status.trimming), (1, 1));
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn wiped_node_replaces_its_predecessor_immediately() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
+    nodes.store(&mut client, "f", 3).await;
+    let first = nodes.0[0].id;
+    let address = format!("127.0.0.1:{}", 5000 + u16::from(nodes.0[0].number));
+    let request = v1::RegisterNodeRequest {
+        node_uuid: vec![77; 16].into(),
+        name: "storage-1".into(),
+        address,
+        capacity_bytes: CAPACITY,
+        incarnation: 8,
+        wire_version: WIRE_VERSION,
+        ..Default::default()
+    };
+    assert_eq!(
+        code(client.meta.register_node(request.clone()).await),
+        ErrorCode::AlreadyExists
+    );
+    for _ in 0..5 {
+        nodes.round(&[]).await;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        assert!(
+            client.meta.register_node(request.clone()).await.is_err(),
+            "a live node cannot be replaced"
+        );
+    }
+    nodes
+        .until(&cluster, &[first], |status| {
+            status
+                .nodes
+                .iter()
+                .any(|n| n.state == v1::NodeState::Suspect as i32)
+        })
+        .await;
+    let id = client
+        .meta
+        .register_node(request)
+        .await
+        .expect("the first node is unresponsive")
+        .into_inner()
+        .node_id;
+    assert_ne!(id, first);
+    nodes.0.push(FakeStorageNode {
+        id,
+        incarnation: 8,
+        ..FakeStorageNode::new(&cluster, 77)
+    });
+    let status = cluster.status().await;
+    assert!(
+        status
+            .nodes
+            .iter()
+            .any(|n| n.node_id == first && n.state == v1::NodeState::Dead as i32)
+    );
+    nodes.until(&cluster, &[first], full(1)).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn repair_reports_out_of_space() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 2).await;
+    nodes.store(&mut client, "f", 2).await;
+    let mut full = FakeStorageNode {
+        used_bytes: CAPACITY,
+        ..FakeStorageNode::new(&cluster, 3)
+    };
+    full.register().await;
+    nodes.0.push(full);
+    let no_room = |status: &v1::ClusterStatusResponse| {
+        status.repair.is_some_and(|repair| repair.out_of_space)
+    };
+    nodes.until(&cluster, &[], no_room).await;
+    assert_eq!(
+        cluster
+            .status()
+            .await
+            .repair
+            .and_then(|repair| repair.eta_ms),
+        None
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn repair_admin_rpcs_report_and_control_repair() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut admin = cluster.admin();
+    let mut nodes = FakeStorageNodes::start(&cluster, 2).await;
+    let (_, chunk) = nodes.store(&mut client, "f", 2).await;
+    let page = v1::RepairQueueRequest {
+        limit: 10,
+        ..Default::default()
+    };
+    let response = admin
+        .repair_queue(page.clone())
+        .await
+        .expect("responds")
+        .into_inner();
+    assert_eq!(
+        (response.chunks.len(), response.total, response.end),
+        (1, 1, true)
+    );
+    let waits = |response: &v1::RepairQueueResponse| response.chunks[0].wait();
+    assert!(matches!(
+        waits(&response),
+        v1::RepairWait::Grace | v1::RepairWait::NoTarget
+    ));
+    let now = v1::RepairNowRequest {
+        chunk_ids: vec![id_bytes(chunk.as_bytes())],
+    };
+    let response = admin
+        .repair_now(now.clone())
+        .await
+        .expect("responds")
+        .into_inner();
+    assert_eq!(
+        response.chunks[0].wait(),
+        v1::RepairWait::NoTarget,
+        "there is no third node"
+    );
+
+    let limits = v1::SetRepairLimitsRequest {
+        bytes_per_s: Some(1),
+        ..Default::default()
+    };
+    let set = admin
+        .set_repair_limits(limits)
+        .await
+        .expect("sane")
+        .into_inner()
+        .limits
+        .expect("present");
+    assert_eq!((set.streams_per_node, set.bytes_per_s), (4, 1));
+    let nonsense = v1::SetRepairLimitsRequest {
+        streams_per_node: Some(0),
+        ..Default::default()
+    };
+    assert_eq!(
+        code(admin.set_repair_limits(nonsense).await),
+        ErrorCode::InvalidArgument
+    );
+    nodes.0.push(FakeStorageNode::start(&cluster, 3).await);
+    nodes.0.iter_mut().for_each(|node| node.loses_jobs = true);
+    let status = admin
+        .repair_status(v1::RepairStatusRequest { failures_limit: 9 })
+        .await
+        .expect("responds")
+        .into_inner();
+    let progress = status.progress.expect("present");
+    assert_eq!(
+        (progress.missing_replicas, progress.missing_bytes),
+        (1, 100)
+    );
+    let free = v1::SetRepairLimitsRequest {
+        bytes_per_s: Some(0),
+        ..Default::default()
+    };
+    admin.set_repair_limits(free).await.expect("sane");
+    let response = admin.repair_now(now).await.expect("responds").into_inner();
+    assert_eq!(
+        (response.chunks[0].wait(), response.chunks[0].target),
+        (v1::RepairWait::Running, nodes.0[2].id)
+    );
+    // The job fails, and the cause is remembered.
+    while nodes.0.iter().all(|node| node.jobs.is_empty()) {
+        nodes.round(&[]).await;
+    }
+    let source = nodes
+        .0
+        .iter_mut()
+        .find(|node| !node.jobs.is_empty())
+        .expect("waited for");
+    let job = source.jobs.remove(0);
+    let outcome = v1::RepairOutcome {
+        job_id: job.job_id,
+        chunk_id: job.chunk_id,
+        target: job.target,
+        code: ErrorCode::NoSpace as u32,
+        message: "the disk of storage-3 is full".into(),
+    };
+    let report = v1::ReportRepairResultRequest {
+        node_id: source.id,
+        outcomes: vec![outcome],
+        in_flight_bytes: 0,
+    };
+    client
+        .meta
+        .report_repair_result(report)
+        .await
+        .expect("accepted");
+    let status = admin
+        .repair_status(v1::RepairStatusRequest { failures_limit: 9 })
+        .await
+        .expect("responds")
+        .into_inner();
+    assert!(
+        status
+            .failures
+            .iter()
+            .any(|f| f.message.contains("is full")),
+        "{:?}",
+        status.failures
+    );
+    let response = admin
+        .repair_queue(page)
+        .await
+        .expect("responds")
+        .into_inner();
+    assert!(response.chunks[0].failure.is_some(), "{response:?}");
+    nodes.0.iter_mut().for_each(|node| node.loses_jobs = false);
+    admin
+        .repair_now(v1::RepairNowRequest::default())
+        .await
+        .expect("responds");
+    nodes.until(&cluster, &[], full(1)).await;
+    cluster.stop().await;
+}

@@ -1,0 +1,54 @@
+//! Reclassification that takes several commands.
+
+use std::time::Duration;
+
+use dfs_common::{ChunkId, NodeId, node::NodeLiveness};
+
+use super::cluster::{TestClient, TestCluster};
+use crate::{
+    fsm::{Command, MetaState, check::check},
+    leader::LeaderSettings,
+};
+
+#[tokio::test]
+async fn leader_drives_reclassification_to_completion() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let raft = cluster.raft();
+    cluster.add_storage(3).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    for n in 0..10 {
+        let file = client.create(&format!("f{n}")).await;
+        client.commit(file, ChunkId([n + 1; 32]), &[1, 2, 3]).await;
+    }
+    let mut newest_event = raft.newest_event();
+    let dies = Command::SetNodeHealth {
+        node: NodeId(1),
+        health: NodeLiveness::Dead,
+        from: NodeLiveness::Alive,
+    };
+    let wants_fewer = Command::SetReplication {
+        replication: 2,
+        write_quorum: 2,
+    };
+    for (change, lacking) in [(dies, 10), (wants_fewer, 0)] {
+        raft.propose(change)
+            .await
+            .expect("is applied")
+            .expect("is possible");
+        let recounted = async {
+            // The end of a recount is an event.
+            while raft.read_local(MetaState::is_reclassifying) {
+                newest_event.changed().await.expect("the node runs");
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), recounted)
+            .await
+            .expect("it ends");
+        assert_eq!(
+            raft.read_local(|state| state.counters().under_replicated),
+            lacking
+        );
+        assert_eq!(raft.read_local(check), Ok(()));
+    }
+    cluster.stop().await;
+}

@@ -1,0 +1,365 @@
+//! Trash administration. Listings are paginated by path; a restore is an ordinary mutation.
+//!
+//! Each read of the state is bounded by the entries visited, not by the entries found.
+
+use dfs_common::{FileId, InodeId, name::PATH_MAX};
+use dfs_proto::{
+    convert::{self, id_bytes},
+    status::RpcError,
+    v1,
+};
+
+use super::{MetaService, invalid, session::millis};
+use crate::fsm::{
+    Command, CommandReply, EventKind, MetaState, TrashCursor, TrashEntry, TrashReason,
+};
+
+/// Maximum number of entries per response and per `DropTrash` command.
+const PAGE_MAX: usize = 1024;
+/// Maximum number of entries visited per read of the state (about 1 ms).
+const ENTRIES_PER_READ: usize = 8192;
+/// Maximum retention: ten years.
+const RETENTION_MS_MAX: u64 = 10 * 366 * 86_400_000;
+/// Maximum path length in a cursor. Renames can create trash paths longer than `PATH_MAX`.
+const CURSOR_PATH_MAX: usize = 8 * PATH_MAX;
+
+impl MetaService {
+    pub(super) async fn handle_list_trash(
+        &self,
+        request: v1::ListTrashRequest,
+    ) -> Result<v1::ListTrashResponse, RpcError> {
+        let filter = TrashFilter::new(request.filter)?;
+        let after = cursor(request.after)?;
+        let limit = match request.limit as usize {
+            0 => PAGE_MAX,
+            limit => limit.min(PAGE_MAX),
+        };
+        self.raft
+            .read_linearizable(|state| {
+                let page = filter.page(state, after, limit);
+                let entries = page.found.iter().filter_map(|id| {
+                    let (entry, size) = state.trashed(*id)?;
+                    let kept_ns = state
+                        .trash_retention_ns()
+                        .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
+                    Some(entry_to_wire(*id, entry, size, kept_ns))
+                });
+                v1::ListTrashResponse {
+                    entries: entries.collect(),
+                    next: page.next.map(cursor_to_wire),
+                }
+            })
+            .await
+    }
+
+    pub(super) async fn handle_empty_trash(
+        &self,
+        request: v1::EmptyTrashRequest,
+    ) -> Result<v1::EmptyTrashResponse, RpcError> {
+        let filter = TrashFilter::new(request.filter)?;
+        let after = cursor(request.after)?;
+        let (page, bytes) = self
+            .raft
+            .read_linearizable(|state| {
+                let page = filter.page(state, after, PAGE_MAX);
+                let bytes = page
+                    .found
+                    .iter()
+                    .filter_map(|id| state.trashed(*id))
+                    .map(|(_, size)| size)
+                    .sum();
+                (page, bytes)
+            })
+            .await?;
+        let next = page.next.map(cursor_to_wire);
+        let versions = page.found.len() as u64;
+        if request.dry_run || page.found.is_empty() {
+            return Ok(v1::EmptyTrashResponse {
+                versions,
+                bytes,
+                next,
+            });
+        }
+        // The reply omits entries that have left the trash since the read.
+        match self
+            .control
+            .apply(Command::DropTrash {
+                file_ids: page.found,
+            })
+            .await?
+        {
+            CommandReply::TrashDropped { versions, bytes } => {
+                self.control
+                    .record_event(EventKind::TrashEmptied { versions, bytes });
+                Ok(v1::EmptyTrashResponse {
+                    versions,
+                    bytes,
+                    next,
+                })
+            }
+            other => Err(RpcError::new(
+                dfs_common::ErrorCode::Internal,
+                format!("unexpected reply to DropTrash: {other:?}"),
+            )),
+        }
+    }
+
+    pub(super) async fn handle_trash_retention(
+        &self,
+        request: v1::TrashRetentionRequest,
+    ) -> Result<v1::TrashRetentionResponse, RpcError> {
+        if request.set {
+            if request.retention_ms > RETENTION_MS_MAX {
+                return Err(invalid("the trash retention must not exceed ten years"));
+            }
+            let retention_ns = i64::try_from(request.retention_ms * 1_000_000).unwrap_or(i64::MAX);
+            let old_ms = self.raft.read_linearizable(retention_ms).await?;
+            self.control
+                .apply(Command::SetTrashRetention { retention_ns })
+                .await?;
+            self.control
+                .setting_changed("trash-retention-ms", old_ms, request.retention_ms);
+            tracing::info!(
+                retention_ms = request.retention_ms,
+                "trash retention changed"
+            );
+        }
+        self.raft
+            .read_linearizable(|state| v1::TrashRetentionResponse {
+                retention_ms: retention_ms(state),
+                versions: state.counters().trash_versions,
+            })
+            .await
+    }
+}
+
+/// Returns the trash retention in milliseconds.
+pub(super) fn retention_ms(state: &MetaState) -> u64 {
+    millis(std::time::Duration::from_nanos(
+        u64::try_from(state.trash_retention_ns()).unwrap_or(0),
+    ))
+}
+
+struct TrashFilter {
+    path: Vec<u8>,
+    subtree: bool,
+    since_ns: i64,
+    until_ns: i64,
+    id: Option<FileId>,
+    ino: Option<InodeId>,
+}
+
+#[derive(Debug, Default, PartialEq)]
+struct TrashPage {
+    found: Vec<FileId>,
+    next: Option<TrashCursor>,
+}
+
+impl TrashFilter {
+    fn new(wire: Option<v1::TrashFilter>) -> Result<Self, RpcError> {
+        let v1::TrashFilter {
+            path,
+            subtree: whole,
+            since_ns,
+            until_ns,
+            file_id,
+            ino,
+        } = wire.unwrap_or_default();
+        if path.len() > CURSOR_PATH_MAX {
+            return Err(invalid("the path is too long"));
+        }
+        let id = if file_id.is_empty() {
+            None
+        } else {
+            Some(convert::file_id(&file_id)?)
+        };
+        let path = if path.starts_with(b"/") {
+            path.to_vec()
+        } else {
+            [b"/", &path[..]].concat()
+        };
+        // The subtree of the root is the whole trash.
+        let whole = whole && path != b"/";
+        let until_ns = if until_ns == 0 { i64::MAX } else { until_ns };
+        Ok(Self {
+            path,
+            subtree: whole,
+            since_ns,
+            until_ns,
+            id,
+            ino: Some(InodeId(ino)).filter(|ino| ino.0 != 0),
+        })
+    }
+
+    fn matches(&self, state: &MetaState, at: &TrashCursor) -> bool {
+        if self.ino.is_some() && self.ino != state.trashed(at.id).map(|(entry, _)| entry.ino) {
+            return false;
+        }
+        // Clock jumps do not count towards the age of an entry.
+        let removed_ns = at
+            .at_ns
+            .saturating_add(state.clock_jumps_since_ns(at.at_ns));
+        let is_time =
+            removed_ns < self.until_ns && (self.since_ns == 0 || self.since_ns <= removed_ns);
+        is_time && (!self.subtree || matches!(at.path.get(self.path.len()), None | Some(b'/')))
+    }
+
+    /// Returns at most `limit` entries after `after`, and the next cursor.
+    fn page(&self, state: &MetaState, after: Option<TrashCursor>, limit: usize) -> TrashPage {
+        if let Some(id) = self.id {
+            return TrashPage {
+                found: state.trashed(id).map(|_| id).into_iter().collect(),
+                next: None,
+            };
+        }
+        let mut page = TrashPage::default();
+        let first = TrashCursor::before(&self.path);
+        let start = after.filter(|after| *after > first).unwrap_or(first);
+        let entries = state
+            .trash_after(start)
+            .take_while(|at| at.path.starts_with(&self.path));
+        for (visited, at) in entries.enumerate() {
+            if self.matches(state, at) {
+                page.found.push(at.id);
+            }
+            if page.found.len() == limit || visited + 1 == ENTRIES_PER_READ {
+                page.next = Some(at.clone());
+                break;
+            }
+        }
+        page
+    }
+}
+
+fn cursor(wire: Option<v1::TrashCursor>) -> Result<Option<TrashCursor>, RpcError> {
+    let Some(v1::TrashCursor {
+        path,
+        at_ns,
+        file_id,
+    }) = wire
+    else {
+        return Ok(None);
+    };
+    if path.len() > CURSOR_PATH_MAX {
+        return Err(invalid("the cursor path is too long"));
+    }
+    Ok(Some(TrashCursor {
+        path: path[..].into(),
+        at_ns,
+        id: convert::file_id(&file_id)?,
+    }))
+}
+
+fn cursor_to_wire(cursor: TrashCursor) -> v1::TrashCursor {
+    v1::TrashCursor {
+        path: cursor.path.to_vec().into(),
+        at_ns: cursor.at_ns,
+        file_id: id_bytes(cursor.id.as_bytes()),
+    }
+}
+
+fn entry_to_wire(id: FileId, entry: &TrashEntry, size: u64, kept_ns: i64) -> v1::TrashEntry {
+    let reason = match entry.reason {
+        TrashReason::Removed => v1::TrashReason::Removed,
+        TrashReason::Replaced => v1::TrashReason::Replaced,
+    };
+    v1::TrashEntry {
+        file_id: id_bytes(id.as_bytes()),
+        path: entry.path.to_vec().into(),
+        ino: entry.ino.0,
+        parent: entry.parent.0,
+        reason: reason.into(),
+        at_ns: entry.at_ns,
+        expires_ns: entry.at_ns.saturating_add(kept_ns),
+        size,
+        mode: entry.mode,
+        uid: entry.uid,
+        gid: entry.gid,
+        mtime_ns: entry.mtime_ns,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_common::{ClusterId, FileKind, SessionId, Uuid};
+
+    use super::*;
+    use crate::fsm::{ClusterSettings, CommandBatch, FsOp};
+
+    const FIRST: FileId = FileId([1; 16]);
+
+    /// Returns a state whose trash has one version each of `/f` (hard-linked as `/g`) and `/other`.
+    fn state() -> (MetaState, InodeId) {
+        let mut state = MetaState::default();
+        let session = SessionId(1);
+        let mut seq = 0;
+        let mut mutate = |op| {
+            seq += 1;
+            Command::Mutate {
+                session,
+                seq,
+                acked: seq - 1,
+                op,
+            }
+        };
+        let file = |name: &str, file_id| FsOp::Mknod {
+            parent: InodeId::ROOT,
+            name: name.into(),
+            kind: FileKind::File,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+            file_id,
+        };
+        let unlink = |name: &str| FsOp::Unlink {
+            parent: InodeId::ROOT,
+            name: name.into(),
+        };
+        let ino = InodeId(2);
+        let commands = vec![
+            Command::InitCluster {
+                cluster_id: ClusterId([1; 16]),
+                settings: ClusterSettings::default(),
+            },
+            Command::SetTrashRetention { retention_ns: 1 },
+            Command::OpenSession {
+                client_id: Uuid([1; 16]),
+                description: String::new(),
+            },
+            mutate(file("f", FIRST)),
+            mutate(FsOp::Link {
+                ino,
+                parent: InodeId::ROOT,
+                name: "g".into(),
+            }),
+            mutate(file("other", FileId([2; 16]))),
+            mutate(unlink("other")),
+            mutate(unlink("g")),
+            mutate(unlink("f")),
+        ];
+        let outcomes = state.apply(&CommandBatch {
+            now_ns: 1,
+            entropy: 0,
+            commands,
+        });
+        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+        (state, ino)
+    }
+
+    #[test]
+    fn versions_are_found_by_their_inode() {
+        let (state, ino) = state();
+        let found = |ino: u64| {
+            let filter = TrashFilter::new(Some(v1::TrashFilter {
+                ino,
+                ..Default::default()
+            }))
+            .expect("valid");
+            filter.page(&state, None, 10).found
+        };
+        assert_eq!(found(ino.0), [FIRST]);
+        assert_eq!(found(0).len(), 2);
+        assert!(found(77).is_empty());
+    }
+}

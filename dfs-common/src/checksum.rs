@@ -5,57 +5,15 @@
 //! CRC32C of each 64 KiB block is much cheaper, so it is checked at every network hop and on every
 //! disk read.
 
+mod sha256;
+
 use crc_fast::{CrcAlgorithm, Digest as CrcDigest};
-use ring::digest;
+
+pub use self::sha256::{Sha256, sha256, sha256_is_fast};
 
 /// Bytes covered by one CRC32C: small enough that a random 4 KiB read is cheap, and large enough
 /// that the table of a 4 MiB chunk takes only 256 bytes.
 pub const BLOCK_BYTES: usize = 64 << 10;
-
-/// SHA-256 (FIPS 180-4) of `bytes`.
-#[must_use]
-pub fn sha256(bytes: &[u8]) -> [u8; 32] {
-    sha256_bytes(&digest::digest(&digest::SHA256, bytes))
-}
-
-fn sha256_bytes(digest: &digest::Digest) -> [u8; 32] {
-    digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
-}
-
-/// Whether this processor has SHA-256 instructions. Without them, hashing 1 GB takes about 4 s, a
-/// hundred times as long as CRC32C.
-#[must_use]
-pub fn sha256_is_fast() -> bool {
-    #[cfg(target_arch = "x86_64")]
-    return std::arch::is_x86_feature_detected!("sha");
-    #[cfg(target_arch = "aarch64")]
-    return std::arch::is_aarch64_feature_detected!("sha2");
-    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-    return false;
-}
-
-/// Incremental SHA-256 hasher.
-#[derive(Clone)]
-pub struct Sha256(digest::Context);
-
-impl Default for Sha256 {
-    fn default() -> Self {
-        Self(digest::Context::new(&digest::SHA256))
-    }
-}
-
-impl Sha256 {
-    /// Appends `bytes` to the input.
-    pub fn update(&mut self, bytes: impl AsRef<[u8]>) {
-        self.0.update(bytes.as_ref());
-    }
-
-    /// Returns the digest.
-    #[must_use]
-    pub fn finish(self) -> [u8; 32] {
-        sha256_bytes(&self.0.finish())
-    }
-}
 
 /// CRC32C (Castagnoli, RFC 3720 appendix B.4) of `bytes`.
 #[must_use]

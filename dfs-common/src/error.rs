@@ -5,7 +5,7 @@
 //! and to exit codes (dfsctl).
 
 /// Why a request failed. The discriminant is sent on the wire, so its meaning must never change.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error, strum::VariantArray)]
 #[repr(u32)]
 pub enum ErrorCode {
     /// No such file, directory, version or chunk.
@@ -120,48 +120,15 @@ pub enum ErrorCode {
 
 impl ErrorCode {
     /// Every code, for tests of the tables.
-    pub const ALL: [Self; 35] = [
-        Self::NotFound,
-        Self::AlreadyExists,
-        Self::NotDirectory,
-        Self::IsDirectory,
-        Self::NotEmpty,
-        Self::NameTooLong,
-        Self::InvalidArgument,
-        Self::NotPermitted,
-        Self::PermissionDenied,
-        Self::NoAttribute,
-        Self::TooManyLinks,
-        Self::TooLarge,
-        Self::NoSpace,
-        Self::ReadOnly,
-        Self::NotSupported,
-        Self::NotLeader,
-        Self::Unavailable,
-        Self::Indeterminate,
-        Self::TimedOut,
-        Self::Overloaded,
-        Self::NotEnoughNodes,
-        Self::NoSpaceYet,
-        Self::SessionExpired,
-        Self::VersionDeleted,
-        Self::Corrupt,
-        Self::ChunkMissing,
-        Self::WrongNode,
-        Self::WrongCluster,
-        Self::Incompatible,
-        Self::Io,
-        Self::Internal,
-        Self::VersionConflict,
-        Self::NoWriteLease,
-        Self::AlreadyAcknowledged,
-        Self::NodeStateConflict,
-    ];
+    pub const ALL: &'static [Self] = <Self as strum::VariantArray>::VARIANTS;
 
     /// The code with this wire number.
     #[must_use]
     pub fn from_wire(number: u32) -> Option<Self> {
-        Self::ALL.into_iter().find(|code| *code as u32 == number)
+        Self::ALL
+            .iter()
+            .copied()
+            .find(|code| *code as u32 == number)
     }
 
     /// Whether the same request may succeed later, perhaps on another node. This includes
@@ -266,7 +233,7 @@ mod tests {
 
     #[test]
     fn wire_numbers_are_distinct_and_round_trip() {
-        for code in ErrorCode::ALL {
+        for &code in ErrorCode::ALL {
             assert_eq!(ErrorCode::from_wire(code as u32), Some(code));
         }
         assert_eq!(ErrorCode::from_wire(0), None);

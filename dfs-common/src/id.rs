@@ -7,7 +7,7 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::checksum::{Sha256, sha256};
+use crate::checksum::sha256;
 
 /// The text is not a hexadecimal identifier of the expected length.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -48,10 +48,7 @@ macro_rules! bytes_id {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                for b in self.0 {
-                    write!(f, "{b:02x}")?;
-                }
-                Ok(())
+                f.write_str(&hex::encode(self.0))
             }
         }
 
@@ -65,20 +62,11 @@ macro_rules! bytes_id {
             type Err = ParseIdError;
 
             fn from_str(text: &str) -> Result<Self, ParseIdError> {
-                let error = || ParseIdError { text: text.to_owned(), expected_bytes: $len };
-                let digits = text.as_bytes();
-                if digits.len() != 2 * $len {
-                    return Err(error());
+                let mut bytes = [0; $len];
+                match hex::decode_to_slice(text, &mut bytes) {
+                    Ok(()) => Ok(Self(bytes)),
+                    Err(_) => Err(ParseIdError { text: text.to_owned(), expected_bytes: $len }),
                 }
-                let mut out = [0; $len];
-                for (byte, pair) in out.iter_mut().zip(digits.chunks_exact(2)) {
-                    let pair = std::str::from_utf8(pair).map_err(|_| error())?;
-                    if pair.starts_with('+') {
-                        return Err(error());
-                    }
-                    *byte = u8::from_str_radix(pair, 16).map_err(|_| error())?;
-                }
-                Ok(Self(out))
             }
         }
     };
@@ -161,10 +149,7 @@ impl FileId {
     /// choosing the id of another version, existing or future.
     #[must_use]
     pub fn from_nonce(nonce: [u8; Self::LEN]) -> Self {
-        let mut hash = Sha256::default();
-        hash.update(b"pending version");
-        hash.update(nonce);
-        let hash = hash.finish();
+        let hash = sha256(&[b"pending version".as_slice(), &nonce].concat());
         Self(std::array::from_fn(|i| hash[i]))
     }
 
@@ -185,11 +170,11 @@ impl ChunkId {
     /// stored under an id never change.
     #[must_use]
     pub fn derive(file_id: FileId, index: u64, attempt: u64) -> Self {
-        let mut hash = Sha256::default();
-        hash.update(file_id.0);
-        hash.update(index.to_be_bytes());
-        hash.update(attempt.to_be_bytes());
-        Self(hash.finish())
+        let mut input = [0; 32];
+        input[..16].copy_from_slice(&file_id.0);
+        input[16..24].copy_from_slice(&index.to_be_bytes());
+        input[24..].copy_from_slice(&attempt.to_be_bytes());
+        Self(sha256(&input))
     }
 }
 

@@ -1,13 +1,14 @@
 //! States of a storage node.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 /// The failure detector's view of a storage node, as committed in the metadata.
 ///
 /// The variant indexes are persisted and match those of [`NodeState`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, strum::Display,
+)]
+#[strum(serialize_all = "lowercase")]
 pub enum NodeLiveness {
     /// The node is sending heartbeats.
     Alive,
@@ -27,14 +28,11 @@ impl From<NodeLiveness> for NodeState {
     }
 }
 
-impl fmt::Display for NodeLiveness {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        NodeState::from(*self).fmt(f)
-    }
-}
-
 /// The combined health and admin state of a storage node: whichever restricts its use more.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, strum::Display,
+)]
+#[strum(serialize_all = "lowercase")]
 pub enum NodeState {
     /// The node is sending heartbeats.
     Alive,
@@ -49,17 +47,4 @@ pub enum NodeState {
     Decommissioned,
     /// Alive, but expected to go down temporarily, so it accepts no new chunks.
     Maintenance,
-}
-
-impl fmt::Display for NodeState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Alive => "alive",
-            Self::Suspect => "suspect",
-            Self::Dead => "dead",
-            Self::Draining => "draining",
-            Self::Decommissioned => "decommissioned",
-            Self::Maintenance => "maintenance",
-        })
-    }
 }

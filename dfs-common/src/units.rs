@@ -7,7 +7,8 @@ use std::{fmt, str::FromStr, time::Duration};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ByteSize(pub u64);
 
-/// A duration with a unit: `ms`, `s`, `m`, `h`, `d`. A bare number is rejected as ambiguous.
+/// A duration in the syntax of [`humantime`], such as `100ms`, `30s`, `1h 30m` or `14d`. It must be a
+/// whole number of milliseconds. A bare number other than 0 is rejected as ambiguous.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct HumanDuration(pub Duration);
 
@@ -26,26 +27,16 @@ impl FromStr for ByteSize {
     type Err = ParseUnitError;
 
     fn from_str(text: &str) -> Result<Self, ParseUnitError> {
-        let error = || ParseUnitError::Size(text.to_owned());
-        let trimmed = text.trim();
-        let split = trimmed
-            .find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(trimmed.len());
-        let (number, unit) = trimmed.split_at(split);
-        let number: u64 = number.parse().map_err(|_| error())?;
-        let factor: u64 = match unit.trim().to_ascii_lowercase().as_str() {
-            "" | "b" => 1,
-            "k" | "kib" => 1 << 10,
-            "m" | "mib" => 1 << 20,
-            "g" | "gib" => 1 << 30,
-            "t" | "tib" => 1 << 40,
-            "kb" => 1_000,
-            "mb" => 1_000_000,
-            "gb" => 1_000_000_000,
-            "tb" => 1_000_000_000_000,
-            _ => return Err(error()),
-        };
-        number.checked_mul(factor).map(Self).ok_or_else(error)
+        let mut spelling = text.trim().to_owned();
+        // bytesize reads `64M` as 64 MB; dfs follows dd(1) and reads it as 64 MiB.
+        if spelling.ends_with(|c| "kmgtpeKMGTPE".contains(c)) {
+            spelling.push_str("iB");
+        }
+        match spelling.parse() {
+            // bytesize saturates on overflow.
+            Ok(bytesize::ByteSize(bytes)) if bytes < u64::MAX => Ok(Self(bytes)),
+            _ => Err(ParseUnitError::Size(text.to_owned())),
+        }
     }
 }
 
@@ -64,29 +55,13 @@ impl FromStr for HumanDuration {
     type Err = ParseUnitError;
 
     fn from_str(text: &str) -> Result<Self, ParseUnitError> {
-        let error = || ParseUnitError::Duration(text.to_owned());
-        let trimmed = text.trim();
-        // Zero needs no unit.
-        if trimmed == "0" {
-            return Ok(Self(Duration::ZERO));
-        }
-        let split = trimmed
-            .find(|c: char| !c.is_ascii_digit())
-            .ok_or_else(error)?;
-        let (number, unit) = trimmed.split_at(split);
-        let number: u64 = number.parse().map_err(|_| error())?;
-        let ms: u64 = match unit.trim() {
-            "ms" => 1,
-            "s" => 1_000,
-            "m" | "min" => 60_000,
-            "h" => 3_600_000,
-            "d" => 86_400_000,
-            _ => return Err(error()),
-        };
-        number
-            .checked_mul(ms)
-            .map(|ms| Self(Duration::from_millis(ms)))
-            .ok_or_else(error)
+        // Durations are stored and sent as milliseconds in a u64, so reject what does not fit.
+        humantime::parse_duration(text.trim())
+            .ok()
+            .filter(|duration| duration.subsec_nanos().is_multiple_of(1_000_000))
+            .filter(|duration| u64::try_from(duration.as_millis()).is_ok())
+            .map(Self)
+            .ok_or_else(|| ParseUnitError::Duration(text.to_owned()))
     }
 }
 
@@ -108,33 +83,12 @@ impl fmt::Display for HumanDuration {
 }
 
 /// Formats a time in nanoseconds since the Unix epoch as `2026-01-31 12:34:56` UTC.
-///
-/// Source: H. Hinnant, "chrono-compatible low-level date algorithms", civil_from_days.
 #[must_use]
 pub fn format_utc(time_ns: i64) -> String {
-    let seconds = time_ns.div_euclid(1_000_000_000);
-    let days = seconds.div_euclid(86_400);
-    let second = seconds.rem_euclid(86_400);
-    let shifted = days + 719_468;
-    let era = shifted.div_euclid(146_097);
-    let day_of_era = shifted.rem_euclid(146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 {
-        month_from_march + 3
-    } else {
-        month_from_march - 9
-    };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-    format!(
-        "{year:04}-{month:02}-{day:02} {:02}:{:02}:{:02}",
-        second / 3600,
-        second / 60 % 60,
-        second % 60
-    )
+    jiff::Timestamp::from_nanosecond(time_ns.into())
+        .expect("jiff covers the range of i64 nanoseconds")
+        .strftime("%Y-%m-%d %H:%M:%S")
+        .to_string()
 }
 
 #[cfg(test)]
@@ -147,7 +101,8 @@ mod tests {
         assert_eq!("256M".parse(), Ok(ByteSize(256 << 20)));
         assert_eq!("2 GB".parse(), Ok(ByteSize(2_000_000_000)));
         assert_eq!("7".parse(), Ok(ByteSize(7)));
-        for bad in ["", "M", "-1", "1.5G", "4Q", "99999999999T"] {
+        assert_eq!("1.5g".parse(), Ok(ByteSize(3 << 29)));
+        for bad in ["", "M", "-1", "4Q", "99999999999T"] {
             assert!(bad.parse::<ByteSize>().is_err(), "{bad}");
         }
         assert_eq!(ByteSize(4 << 20).to_string(), "4M");
@@ -163,7 +118,17 @@ mod tests {
             "24h".parse(),
             Ok(HumanDuration(Duration::from_secs(86_400)))
         );
-        for bad in ["", "10", "s", "-3s", "1.5s", "3 weeks"] {
+        for (text, ms) in [
+            ("0", 0),
+            ("30s", 30_000),
+            ("1.5s", 1500),
+            ("10m", 600_000),
+            ("10 min", 600_000),
+            ("14d", 14 * 86_400_000),
+        ] {
+            assert_eq!(text.parse(), Ok(HumanDuration(Duration::from_millis(ms))));
+        }
+        for bad in ["", "10", "s", "-3s", "3 eons", "500us", "999999999999y"] {
             assert!(bad.parse::<HumanDuration>().is_err(), "{bad}");
         }
         assert_eq!(HumanDuration(Duration::from_secs(90)).to_string(), "90s");
@@ -171,6 +136,7 @@ mod tests {
 
     #[test]
     fn times_are_utc() {
+        assert_eq!(format_utc(i64::MIN), "1677-09-21 00:12:43");
         assert_eq!(format_utc(0), "1970-01-01 00:00:00");
         assert_eq!(format_utc(951_782_400_000_000_000), "2000-02-29 00:00:00");
         assert_eq!(format_utc(-1), "1969-12-31 23:59:59");

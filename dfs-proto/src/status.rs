@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn every_code_round_trips() {
-        for code in ErrorCode::ALL {
+        for &code in ErrorCode::ALL {
             let sent = RpcError {
                 code,
                 message: "m".into(),

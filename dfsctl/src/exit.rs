@@ -188,9 +188,9 @@ mod tests {
 
     #[test]
     fn every_error_code_has_nonzero_exit_and_unique_name() {
-        let names: BTreeSet<_> = ErrorCode::ALL.into_iter().map(code_name).collect();
+        let names: BTreeSet<_> = ErrorCode::ALL.iter().copied().map(code_name).collect();
         assert_eq!(names.len(), ErrorCode::ALL.len());
-        for code in ErrorCode::ALL {
+        for &code in ErrorCode::ALL {
             assert_ne!(ExitStatus::from(code), ExitStatus::Ok, "{code}");
             assert_ne!(
                 ExitStatus::from(code),
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn retryable_codes_map_to_unreachable() {
-        for code in ErrorCode::ALL {
+        for &code in ErrorCode::ALL {
             assert_eq!(
                 code.is_retryable(),
                 ExitStatus::from(code) == ExitStatus::Unreachable,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use ring::digest::{self, SHA256, digest};
+use sha2::{Digest as _, Sha256};
 
 /// Size of a chunk with default settings, in bytes.
 pub const CHUNK: usize = 4 << 20;
@@ -72,7 +72,7 @@ pub fn start_writer(path: &Path) -> Result<Child> {
 pub fn write_noise(path: &Path, seed: u64, length: u64) -> Result<String> {
     let mut file = File::create(path).with_context(|| path.display().to_string())?;
     let mut noise = Noise::new(seed);
-    let mut hash = digest::Context::new(&SHA256);
+    let mut hash = Sha256::new();
     let mut buffer = vec![0; 1 << 20];
     let mut left = length;
     while left > 0 {
@@ -83,7 +83,7 @@ pub fn write_noise(path: &Path, seed: u64, length: u64) -> Result<String> {
         left -= count as u64;
     }
     close(file)?;
-    Ok(hex(hash.finish().as_ref()))
+    Ok(hex::encode(hash.finalize()))
 }
 
 /// Closes a file and returns the error of close(2), which dropping the file would ignore.
@@ -116,12 +116,12 @@ pub fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 /// Those of the file system.
 pub fn sha256(path: &Path) -> Result<String> {
     let mut file = File::open(path).with_context(|| path.display().to_string())?;
-    let mut hash = digest::Context::new(&SHA256);
+    let mut hash = Sha256::new();
     let mut buffer = vec![0; 1 << 20];
     loop {
         let count = file.read(&mut buffer)?;
         if count == 0 {
-            return Ok(hex(hash.finish().as_ref()));
+            return Ok(hex::encode(hash.finalize()));
         }
         hash.update(&buffer[..count]);
     }
@@ -130,11 +130,7 @@ pub fn sha256(path: &Path) -> Result<String> {
 /// SHA-256 of bytes in hexadecimal.
 #[must_use]
 pub fn sha256_of(bytes: &[u8]) -> String {
-    hex(digest(&SHA256, bytes).as_ref())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(bytes))
 }
 
 /// Runs a program, which must succeed, and returns its output.

@@ -12,16 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::{ArgMatches, Command, ValueEnum};
-
-/// The value of `--log-format`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum LogFormat {
-    /// Human-readable lines.
-    Text,
-    /// One JSON object per line.
-    Json,
-}
+use clap::{ArgMatches, Command};
 
 /// An error in a configuration file.
 #[derive(Debug, thiserror::Error)]

@@ -17,185 +17,178 @@ use std::{
     sync::atomic::{AtomicU16, AtomicU64, Ordering},
 };
 
+use strum::{EnumString, IntoStaticStr, VariantArray};
+
 /// The environment variable that arms a failpoint: `NAME` or `NAME:N`.
 pub const VARIABLE: &str = "DFS_CRASH_POINT";
 
-macro_rules! failpoints {
-    ($($(#[doc = $doc:literal])+ $point:ident = $name:literal,)+) => {
-        /// A named place between two durable steps.
-        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-        pub enum Failpoint {
-            $($(#[doc = $doc])+ $point,)+
-        }
-
-        impl Failpoint {
-            /// All failpoints.
-            pub const ALL: &'static [Self] = &[$(Self::$point,)+];
-
-            /// The name used in the environment variable and in the documentation.
-            #[must_use]
-            pub const fn name(self) -> &'static str {
-                match self {
-                    $(Self::$point => $name,)+
-                }
-            }
-        }
-    };
-}
-
-failpoints! {
+/// A named place between two durable steps. Its name is the variant's name in kebab case.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, EnumString, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Failpoint {
     /// Storage: all bytes and the footer are in the temporary file, but nothing is synced.
-    ChunkWritten = "chunk-written",
+    ChunkWritten,
     /// Storage: the temporary file is synced, but not renamed.
-    ChunkSynced = "chunk-synced",
+    ChunkSynced,
     /// Storage: the file has its final name, but its directory is not synced.
-    ChunkRenamed = "chunk-renamed",
+    ChunkRenamed,
     /// Storage primary: the local replica is durable, but not acknowledged.
-    PrimaryStored = "primary-stored",
+    PrimaryStored,
     /// Storage secondary or repair target: the replica is durable, but not acknowledged to the
     /// sender.
-    ReplicaStored = "replica-stored",
+    ReplicaStored,
     /// Storage primary: a write quorum of replicas is durable, but the client has no response.
-    QuorumStored = "quorum-stored",
+    QuorumStored,
     /// Storage primary: a replica became durable after the response, but is not reported to the
     /// leader.
-    LateReplicaStored = "late-replica-stored",
+    LateReplicaStored,
     /// Storage: chunks are deleted, but the deletion is not reported to the leader.
-    ChunksDeleted = "chunks-deleted",
+    ChunksDeleted,
     /// Storage: the volume has its identity file, but was never registered.
-    IdentityWritten = "identity-written",
+    IdentityWritten,
     /// Storage: the node is registered, but its node id is not saved.
-    NodeRegistered = "node-registered",
+    NodeRegistered,
     /// Storage: the leader has processed a page of a full chunk report, but the response was not
     /// handled.
-    ChunkReportSent = "chunk-report-sent",
+    ChunkReportSent,
     /// Storage repair source: the target has its replica, but the result is not reported to the
     /// leader.
-    RepairCopied = "repair-copied",
+    RepairCopied,
     /// Metadata leader: a storage node's registration is committed, but the node has no response.
-    RegistrationApplied = "registration-applied",
+    RegistrationApplied,
     /// Metadata leader: a page of a chunk report was compared with the metadata, but the result is
     /// not committed.
-    ChunkReportCompared = "chunk-report-compared",
+    ChunkReportCompared,
     /// Metadata leader: the result for a page of a chunk report is committed, but the node has no
     /// response.
-    ChunkReportApplied = "chunk-report-applied",
+    ChunkReportApplied,
     /// Metadata leader: a storage node has reported pending deletes as done, but this is not
     /// committed.
-    DeletionReported = "deletion-reported",
+    DeletionReported,
     /// Metadata leader: the other replicas were confirmed, but the excess replica is still in the
     /// metadata.
-    TrimConfirmed = "trim-confirmed",
+    TrimConfirmed,
     /// Metadata leader: the excess replica was removed from the metadata, but its node has no
     /// delete command.
-    TrimRecorded = "trim-recorded",
+    TrimRecorded,
     /// Storage: a corrupt replica was renamed into quarantine, but its old directory is not synced.
-    QuarantineRenamed = "quarantine-renamed",
+    QuarantineRenamed,
     /// Storage: a corrupt replica was quarantined, but not reported to the leader.
-    ReplicaQuarantined = "replica-quarantined",
+    ReplicaQuarantined,
     /// Storage: a replica that became readable again was restored from quarantine, but not reported
     /// to the leader.
-    ReplicaReinstated = "replica-reinstated",
+    ReplicaReinstated,
     /// Storage: a scrub has verified chunks, but its progress is not saved.
-    ScrubVerified = "scrub-verified",
+    ScrubVerified,
     /// Storage: the node id is saved in only some of the volumes' identity files.
-    VolumeIdentityWritten = "volume-identity-written",
+    VolumeIdentityWritten,
     /// Metadata leader: a corrupt replica was removed from the metadata, but its node has no
     /// response.
-    CorruptReplicaDropped = "corrupt-replica-dropped",
+    CorruptReplicaDropped,
     /// Metadata leader: a repair source has reported finished jobs, but this is not committed.
-    RepairReported = "repair-reported",
+    RepairReported,
     /// Metadata leader: trash entries have become garbage, but no garbage is released.
-    TrashDropped = "trash-dropped",
+    TrashDropped,
     /// Metadata leader: garbage was released, but no node has a delete command.
-    GarbageReleased = "garbage-released",
+    GarbageReleased,
     /// Metadata leader: orphan chunks are scheduled for deletion, but no node has a delete command.
-    OrphanDeleteScheduled = "orphan-delete-scheduled",
+    OrphanDeleteScheduled,
     /// Metadata leader: replica acks are committed, but their sender has no response.
-    ReplicaAcksApplied = "replica-acks-applied",
+    ReplicaAcksApplied,
     /// Metadata leader: a create is committed, but the client has no response.
-    CreateApplied = "create-applied",
+    CreateApplied,
     /// Metadata leader: a file commit is applied, but the client has no response.
-    CommitApplied = "commit-applied",
+    CommitApplied,
     /// Metadata leader: a restore from the trash is committed, but the client has no response.
-    RestoreApplied = "restore-applied",
+    RestoreApplied,
     /// Metadata: entries were written to a log file that is not synced.
-    LogWritten = "log-written",
+    LogWritten,
     /// Metadata: log entries are synced, but not acknowledged.
-    LogFlushed = "log-flushed",
+    LogFlushed,
     /// Metadata: a vote is durable, but the candidate has no response.
-    VoteSaved = "vote-saved",
+    VoteSaved,
     /// Metadata: the purge position of the log is durable, but the purged files still exist.
-    LogPurged = "log-purged",
+    LogPurged,
     /// Metadata: a log file is sealed at its final length, but the next file does not exist.
-    LogSealed = "log-sealed",
+    LogSealed,
     /// Metadata: the next log file has its final name, but the directory is not synced.
-    LogRenamed = "log-renamed",
+    LogRenamed,
     /// Metadata: a purged log file was removed, but the directory is not synced.
-    LogRemoved = "log-removed",
+    LogRemoved,
     /// Metadata: one purged log file is durably removed, but others may still exist.
-    LogShortened = "log-shortened",
+    LogShortened,
     /// Metadata: a snapshot is written and synced under its temporary name.
-    SnapshotWritten = "snapshot-written",
+    SnapshotWritten,
     /// Metadata: a snapshot has its final name, but the directory is not synced.
-    SnapshotRenamed = "snapshot-renamed",
+    SnapshotRenamed,
     /// Metadata: a snapshot is durable under its final name, but older snapshots and the log
     /// entries it covers still exist.
-    SnapshotDurable = "snapshot-durable",
+    SnapshotDurable,
     /// Metadata follower: a snapshot was received completely, under its temporary name.
-    SnapshotReceived = "snapshot-received",
+    SnapshotReceived,
     /// Metadata follower: a received snapshot has its final name, but is not loaded into memory.
-    SnapshotAdopted = "snapshot-adopted",
+    SnapshotAdopted,
     /// Metadata follower: a received snapshot is loaded, but the old log is not purged.
-    SnapshotInstalled = "snapshot-installed",
+    SnapshotInstalled,
     /// Metadata: the identity file marks the node as a founding member, but the membership is not
     /// written.
-    BootstrapStarted = "bootstrap-started",
+    BootstrapStarted,
     /// Joining metadata node: the identity file marks the node as incomplete.
-    JoinStarted = "join-started",
+    JoinStarted,
     /// Joining metadata node: the leader's vote is durable, but no entry was accepted from the
     /// leader.
-    JoinVoted = "join-voted",
+    JoinVoted,
     /// Joining metadata node: the node has caught up, but its identity file does not mark it as
     /// complete.
-    JoinCaughtUp = "join-caught-up",
+    JoinCaughtUp,
     /// Metadata leader: a new node was added as a learner, but not promoted to voter.
-    MemberLearner = "member-learner",
+    MemberLearner,
     /// Metadata: a joint membership was applied, but the final membership is not written.
-    MembershipJoint = "membership-joint",
+    MembershipJoint,
     /// Metadata: the node has learned of its removal, but its identity file does not record it.
-    RemovalReceived = "removal-received",
+    RemovalReceived,
     /// Metadata: the leader has transferred leadership to this node, which has not started the
     /// election yet.
-    LeaderTransferReceived = "leader-transfer-received",
+    LeaderTransferReceived,
     /// `dfs-meta restore`, `dfs-meta rescue`: the identity file marks the directory as unfinished.
-    RecoveryStarted = "recovery-started",
+    RecoveryStarted,
     /// `dfs-meta restore`, `dfs-meta rescue`: the snapshot with the new membership is written.
-    RecoverySnapshotWritten = "recovery-snapshot-written",
+    RecoverySnapshotWritten,
     /// `dfs-meta restore`, `dfs-meta rescue`: the vote is saved.
-    RecoveryVoted = "recovery-voted",
+    RecoveryVoted,
     /// `dfs-meta restore`, `dfs-meta rescue`: the log is purged, but the final identity file is not
     /// written.
-    RecoveryPurged = "recovery-purged",
+    RecoveryPurged,
     /// Client: a file was created, but none of its content is stored.
-    CreateAcknowledged = "create-acknowledged",
+    CreateAcknowledged,
     /// Client: all chunks of a file are stored, but the file is not committed.
-    CommitChunksStored = "commit-chunks-stored",
+    CommitChunksStored,
     /// Client: a file is committed, but the writer has not received the result.
-    CommitAcknowledged = "commit-acknowledged",
+    CommitAcknowledged,
     /// Client: a lock is granted, but not checkpointed for session resume.
-    LockGranted = "lock-granted",
+    LockGranted,
     /// Mount: an open file is checkpointed for mount takeover, but the kernel has not received its
     /// handle.
-    HandleRecorded = "handle-recorded",
+    HandleRecorded,
     /// `dfsctl upload`: a chunk is stored, but not recorded in the manifest.
-    UploadStored = "upload-stored",
+    UploadStored,
     /// `dfsctl upload`: a chunk is recorded in the manifest.
-    UploadRecorded = "upload-recorded",
+    UploadRecorded,
     /// `dfsctl upload`: the file is committed, but the manifest still exists.
-    UploadCommitted = "upload-committed",
+    UploadCommitted,
     /// `dfsctl meta backup`: the backup is complete under its temporary name.
-    BackupWritten = "backup-written",
+    BackupWritten,
+}
+
+impl Failpoint {
+    /// All failpoints.
+    pub const ALL: &'static [Self] = Self::VARIANTS;
+
+    /// The name used in the environment variable and in the documentation.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
 }
 
 /// Discriminant of the armed failpoint plus one, or 0 if none is armed.
@@ -275,11 +268,7 @@ pub fn arm() -> Result<Option<ArmedFailpoint>, ArmError> {
 fn parse(text: OsString) -> Result<ArmedFailpoint, ArmError> {
     let text = text.to_string_lossy();
     let (name, count) = text.split_once(':').unwrap_or((&text, "1"));
-    let point = Failpoint::ALL
-        .iter()
-        .copied()
-        .find(|point| point.name() == name);
-    let point = point.ok_or_else(|| ArmError::Unknown {
+    let point = name.parse().map_err(|_| ArmError::Unknown {
         name: name.to_owned(),
     })?;
     let hit = count.parse().ok().filter(|hit| *hit > 0);

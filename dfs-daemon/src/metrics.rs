@@ -162,9 +162,6 @@ pub fn registry() -> Registry {
 }
 
 fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?;
-    Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
+    let status = procfs::process::Process::myself().ok()?.status().ok()?;
+    Some(status.vmrss? << 10)
 }

@@ -1,5 +1,8 @@
 //! The kernel's mount table. Reading it does not access any mount, whereas a stat on a hung mount
 //! would hang.
+//!
+//! The `procfs` crate is not used here: it rejects mount points that are not UTF-8 and does not decode
+//! octal escapes.
 
 use std::{
     collections::{HashMap, HashSet},

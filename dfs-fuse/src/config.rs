@@ -8,7 +8,10 @@ use std::{ffi::OsString, fmt, net::SocketAddr, path::PathBuf, str::FromStr, time
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use dfs_client::config::ClientArgs;
 use dfs_common::units::HumanDuration;
-use dfs_daemon::config::{self, LogFormat, ParseError};
+use dfs_daemon::{
+    config::{self, ParseError},
+    logging::LogFormat,
+};
 use tracing_subscriber::{EnvFilter, filter};
 
 /// Mount a dfs cluster.
@@ -60,11 +63,21 @@ pub(crate) struct Args {
     #[arg(long, env = "DFS_LOCAL_LOCKS")]
     pub(crate) local_locks: bool,
     /// Maximum staleness of cached names and attributes; 0 or none disables caching
-    #[arg(long, env = "DFS_ATTR_TIMEOUT", value_name = "SECONDS", default_value = "1")]
+    #[arg(
+        long,
+        env = "DFS_ATTR_TIMEOUT",
+        value_name = "SECONDS",
+        default_value = "1"
+    )]
     pub(crate) attr_timeout: DurationOrNone,
     /// Interval between background commits of O_APPEND data; 0 or none commits only on close and
     /// fsync
-    #[arg(long, env = "DFS_COMMIT_INTERVAL", value_name = "SECONDS", default_value = "30")]
+    #[arg(
+        long,
+        env = "DFS_COMMIT_INTERVAL",
+        value_name = "SECONDS",
+        default_value = "30"
+    )]
     pub(crate) commit_interval: DurationOrNone,
     /// Whether data written by a killed process is committed (keep), or discarded unless it was appended (discard, the
     /// default with --write-once)
@@ -391,7 +404,9 @@ fn translate(options: &[String], flags: &mut MountFlags) -> Result<Vec<String>, 
             (true, Some(value)) => args.push(format!("--{long}={value}")),
             (false, None) => args.push(format!("--{long}")),
             (true, None) => return Err(UsageError::BadOption(option.clone(), "needs a value")),
-            (false, Some(_)) => return Err(UsageError::BadOption(option.clone(), "takes no value")),
+            (false, Some(_)) => {
+                return Err(UsageError::BadOption(option.clone(), "takes no value"));
+            }
         }
     }
     Ok(args)
@@ -484,7 +499,11 @@ mod tests {
             assert_eq!(args.client.meta, ["a:1", "b:2"], "{line}");
             assert_eq!(args.mountpoint(), PathBuf::from("/m"), "{line}");
             assert!(args.read_only && !args.foreground, "{line}");
-            assert_eq!(args.attr_timeout, DurationOrNone(Duration::from_secs(5)), "{line}");
+            assert_eq!(
+                args.attr_timeout,
+                DurationOrNone(Duration::from_secs(5)),
+                "{line}"
+            );
         }
         assert!(
             !parse("a:1 /m -o ro,rw").expect("good").read_only,

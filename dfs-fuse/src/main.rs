@@ -25,10 +25,12 @@ use std::{
 use anyhow::Context as _;
 use clap::error::ErrorKind;
 use dfs_daemon::{
-    config::{LogFormat, ParseError},
+    config::ParseError,
     failpoint,
+    logging::{self,
+    LogOutput,
+},
 };
-use tracing_subscriber::EnvFilter;
 
 use config::{Args, UsageError};
 use daemon::{ProcessRole, StartupReport};
@@ -183,36 +185,18 @@ fn start_log(args: &Args, to_terminal: bool) -> anyhow::Result<()> {
         args.log.as_str()
     };
     // fuser logs every late reply, which is normal after a caller was killed.
-    let filter = EnvFilter::try_new(format!("fuser=off,{filter}"))
-        .with_context(|| format!("--log {filter:?}"))?;
-    // By default a failed log write (for example to a full disk) is reported with eprintln!, which
-    // can panic.
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .log_internal_errors(false);
-    match &args.log_file {
-        Some(path) => {
-            let file = OpenOptions::new()
+    let filter = logging::parse_filter(filter, &["fuser"])?;
+    let output = match &args.log_file {
+        Some(path) => LogOutput::File(
+            OpenOptions::new()
                 .create(true)
                 .append(true)
                 .open(path)
-                .with_context(|| format!("cannot write the log file {}", path.display()))?;
-            let builder = builder.with_ansi(false).with_writer(file);
-            match args.log_format {
-                LogFormat::Text => builder.init(),
-                LogFormat::Json => builder.json().init(),
-            }
-        }
-        None if to_terminal => {
-            let builder = builder
-                .with_ansi(io::stderr().is_terminal())
-                .with_writer(io::stderr);
-            match args.log_format {
-                LogFormat::Text => builder.init(),
-                LogFormat::Json => builder.json().init(),
-            }
-        }
-        None => {}
-    }
+                .with_context(|| format!("cannot write the log file {}", path.display()))?,
+        ),
+        None if to_terminal => LogOutput::Stderr,
+        None => return Ok(()),
+    };
+    logging::init(filter, args.log_format, output);
     Ok(())
 }

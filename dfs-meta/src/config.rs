@@ -1,17 +1,21 @@
 //! Configuration of `dfs-meta`. Precedence: flag, environment variable, TOML file, default.
 
-use std::{
-    collections::HashSet, ffi::OsString, net::SocketAddr, path::PathBuf, str::FromStr,
-    time::Duration,
-};
+use std::{collections::HashSet, ffi::OsString, path::PathBuf, str::FromStr, time::Duration};
 
-use clap::{CommandFactory as _, FromArgMatches as _, Parser};
-use dfs_common::{checksum::sha256, layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN}, units::{ByteSize, HumanDuration}};
-use dfs_daemon::config::{LogFormat, ParseError, parse};
-use dfs_rpc::transport::{check_address, check_listen_options};
+use clap::Parser;
+use dfs_common::{
+    checksum::sha256,
+    layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
+    units::{ByteSize, HumanDuration},
+};
+use dfs_daemon::{
+    config::ParseError,
+    daemon::{Daemon, DaemonOptions},
+};
+use dfs_rpc::transport::check_address;
 
 use crate::{
-    leader, fsm,
+    fsm, leader,
     raft::{self, Member},
 };
 
@@ -53,206 +57,106 @@ impl FromStr for Peer {
      cluster."
 )]
 pub struct Config {
-    /// TOML file with values for these options
-    #[arg(long, env = "DFS_META_CONFIG", value_name = "FILE")]
-    pub config: Option<PathBuf>,
     /// Unique name of this node; a numeric suffix (as in `meta-2`, at least 1) is its Raft id,
     /// otherwise the id is a hash of the name
-    #[arg(
-        long,
-        env = "DFS_META_NAME",
-        default_value = "meta-1",
-        value_name = "NAME"
-    )]
+    #[arg(long, default_value = "meta-1", value_name = "NAME")]
     pub name: String,
-    /// Address to listen on
-    #[arg(long, env = "DFS_META_LISTEN", default_value_t = default_listen(), value_name = "IP:PORT")]
-    pub listen: SocketAddr,
-    /// Address at which clients and other nodes reach this node [default: the listen address]
-    #[arg(long, env = "DFS_META_ADVERTISE", value_name = "HOST:PORT")]
-    pub advertise: Option<String>,
     /// Directory for the Raft log and snapshots; one per node
-    #[arg(long, env = "DFS_META_DATA_DIR", value_name = "DIR")]
+    #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
     /// All metadata nodes, including this one: 1, 3 or 5 [default: only this one]
-    #[arg(
-        long,
-        env = "DFS_META_PEERS",
-        value_delimiter = ',',
-        value_name = "NAME=HOST:PORT,..."
-    )]
+    #[arg(long, value_delimiter = ',', value_name = "NAME=HOST:PORT,...")]
     pub peers: Vec<Peer>,
     /// Addresses of an existing cluster; the node waits for `dfsctl meta add` instead of
     /// bootstrapping a cluster
     #[arg(
         long,
-        env = "DFS_META_JOIN",
         value_delimiter = ',',
         value_name = "HOST:PORT,...",
         conflicts_with = "peers"
     )]
     pub join: Vec<String>,
     /// Initial replication factor; change it later with `dfsctl replication set`
-    #[arg(long, env = "DFS_META_REPLICATION", default_value_t = 3, value_name = "N",
+    #[arg(long, default_value_t = 3, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..=16))]
     pub replication: u32,
     /// Initial number of durable replicas required to acknowledge a write [default: a majority]
-    #[arg(long, env = "DFS_META_WRITE_QUORUM", value_name = "N",
+    #[arg(long, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..=16))]
     pub write_quorum: Option<u32>,
     /// Chunk size, 64K to 64M; fixed when the cluster is created
-    #[arg(
-        long,
-        env = "DFS_META_CHUNK_SIZE",
-        default_value = "4M",
-        value_name = "SIZE"
-    )]
+    #[arg(long, default_value = "4M", value_name = "SIZE")]
     pub chunk_size: ByteSize,
     /// Interval between storage node heartbeats
-    #[arg(
-        long,
-        env = "DFS_META_HEARTBEAT_INTERVAL",
-        default_value = "3s",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "3s", value_name = "TIME")]
     pub heartbeat_interval: HumanDuration,
     /// Time without a heartbeat after which a storage node is suspect and is avoided
-    #[arg(
-        long,
-        env = "DFS_META_SUSPECT_TIMEOUT",
-        default_value = "10s",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "10s", value_name = "TIME")]
     pub suspect_timeout: HumanDuration,
     /// Time without a heartbeat after which a storage node is dead and its replicas are re-created
-    #[arg(
-        long,
-        env = "DFS_META_DEAD_TIMEOUT",
-        default_value = "30s",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "30s", value_name = "TIME")]
     pub dead_timeout: HumanDuration,
     /// Interval between Raft heartbeats
-    #[arg(
-        long,
-        env = "DFS_META_RAFT_HEARTBEAT",
-        default_value = "100ms",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "100ms", value_name = "TIME")]
     pub raft_heartbeat: HumanDuration,
     /// Minimum Raft election timeout
-    #[arg(
-        long,
-        env = "DFS_META_ELECTION_TIMEOUT_MIN",
-        default_value = "400ms",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "400ms", value_name = "TIME")]
     pub election_timeout_min: HumanDuration,
     /// Maximum Raft election timeout
-    #[arg(
-        long,
-        env = "DFS_META_ELECTION_TIMEOUT_MAX",
-        default_value = "800ms",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "800ms", value_name = "TIME")]
     pub election_timeout_max: HumanDuration,
     /// Minimum number of log entries between snapshots; scaled up beyond a million files
-    #[arg(long, env = "DFS_META_SNAPSHOT_THRESHOLD", default_value_t = 8192, value_name = "N",
+    #[arg(long, default_value_t = 8192, value_name = "N",
           value_parser = clap::value_parser!(u64).range(100..))]
     pub snapshot_threshold: u64,
     /// Log entries retained after a snapshot, so that a lagging follower can catch up without a
     /// snapshot transfer
-    #[arg(long, env = "DFS_META_LOG_RETAIN_ENTRIES", default_value_t = 100_000, value_name = "N",
+    #[arg(long, default_value_t = 100_000, value_name = "N",
           value_parser = clap::value_parser!(u64).range(10..))]
     pub log_retain_entries: u64,
     /// Size of a Raft log file, 64K to 1G; the log is purged in whole files
-    #[arg(
-        long,
-        env = "DFS_META_LOG_FILE_SIZE",
-        default_value = "16M",
-        value_name = "SIZE"
-    )]
+    #[arg(long, default_value = "16M", value_name = "SIZE")]
     pub log_file_size: ByteSize,
     /// Time without a renewal after which a client session expires
-    #[arg(
-        long,
-        env = "DFS_META_SESSION_LEASE",
-        default_value = "60s",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "60s", value_name = "TIME")]
     pub session_lease: HumanDuration,
     /// Grace period before replaced or deleted data is garbage-collected; extended while a client
     /// has it open
-    #[arg(
-        long,
-        env = "DFS_META_GC_GRACE",
-        default_value = "60s",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "60s", value_name = "TIME")]
     pub gc_grace: HumanDuration,
     /// Initial trash retention, 0 to disable the trash; change it later with `dfsctl trash
     /// retention`
-    #[arg(
-        long,
-        env = "DFS_META_TRASH_RETENTION",
-        default_value = "24h",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "24h", value_name = "TIME")]
     pub trash_retention: HumanDuration,
     /// How long storage nodes must be stable before an excess replica is deleted
-    #[arg(
-        long,
-        env = "DFS_META_TRIM_GRACE",
-        default_value = "60s",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "60s", value_name = "TIME")]
     pub trim_grace: HumanDuration,
     /// Grace period before an orphan chunk is deleted, in case its writer still commits it; at
     /// least twice --session-lease
-    #[arg(
-        long,
-        env = "DFS_META_ORPHAN_GRACE",
-        default_value = "10m",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "10m", value_name = "TIME")]
     pub orphan_grace: HumanDuration,
     /// Delay after a leader change before full chunk reports are requested; the requests are spread
     /// over an equally long period
-    #[arg(
-        long,
-        env = "DFS_META_CHUNK_REPORT_DELAY",
-        default_value = "2m",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "2m", value_name = "TIME")]
     pub chunk_report_delay: HumanDuration,
-    /// Number of network worker threads; increase it only if one thread is saturated
-    #[arg(long, env = "DFS_META_WORKER_THREADS", default_value_t = 1, value_name = "N",
-          value_parser = clap::value_parser!(u16).range(1..=1024))]
-    pub worker_threads: u16,
-    /// Serve Prometheus metrics at http://IP:PORT/metrics [default: disabled]
-    #[arg(long, env = "DFS_META_METRICS_LISTEN", value_name = "IP:PORT")]
-    pub metrics_listen: Option<SocketAddr>,
-    /// Log filter, in tracing-subscriber's EnvFilter syntax
-    #[arg(
-        long,
-        env = "DFS_META_LOG",
-        default_value = "info",
-        value_name = "FILTER"
-    )]
-    pub log: String,
-    /// Log format
-    #[arg(long, env = "DFS_META_LOG_FORMAT", default_value = "text", value_enum)]
-    pub log_format: LogFormat,
+    /// Options that every server has
+    #[command(flatten)]
+    pub daemon: DaemonOptions,
 }
 
-fn default_listen() -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], dfs_common::ports::META))
-}
+/// Name, default port and process settings of `dfs-meta`.
+pub const DAEMON: Daemon = Daemon {
+    name: "dfs-meta",
+    default_port: dfs_common::ports::META,
+    // openraft logs several warnings per second while a peer is down, which dfs-meta reports once.
+    quiet_crates: &["openraft", "h2"],
+    max_blocking_threads: Some(16),
+};
 
 /// Returns the clap definition, from which the reference documentation is generated.
 #[must_use]
 pub fn command() -> clap::Command {
-    Config::command()
+    DAEMON.command::<Config>()
 }
 
 impl Config {
@@ -261,19 +165,7 @@ impl Config {
     /// # Errors
     /// Invalid configuration, or a request for help. [`ParseError::exit`] prints either.
     pub fn load(args: impl IntoIterator<Item = OsString>) -> Result<Self, ParseError> {
-        let config = Self::from_arg_matches(&parse(command(), args)?)?;
-        config
-            .check()
-            .map_err(|message| command().error(clap::error::ErrorKind::ValueValidation, message))?;
-        Ok(config)
-    }
-
-    /// Returns the address at which clients and peers reach this node.
-    #[must_use]
-    pub fn advertised(&self) -> String {
-        self.advertise
-            .clone()
-            .unwrap_or_else(|| self.listen.to_string())
+        DAEMON.load_config(args, Self::check)
     }
 
     /// Returns the Raft settings.
@@ -284,7 +176,7 @@ impl Config {
             name: name.to_owned(),
             address,
         };
-        let me = member(&self.name, self.advertised());
+        let me = member(&self.name, self.daemon.advertised());
         let mut peers: Vec<_> = self
             .peers
             .iter()
@@ -333,7 +225,6 @@ impl Config {
 
     fn check(&self) -> Result<(), String> {
         check_name(&self.name).map_err(|error| format!("--name: {error}"))?;
-        check_listen_options(self.listen, self.advertise.as_deref())?;
         self.check_peers()?;
         for address in &self.join {
             check_address(address).map_err(|error| format!("--join: {error}"))?;
@@ -359,7 +250,9 @@ impl Config {
                 self.log_file_size
             ));
         }
-        if self.heartbeat_interval.0.is_zero() || self.suspect_timeout.0 < self.heartbeat_interval.0 * 2 {
+        if self.heartbeat_interval.0.is_zero()
+            || self.suspect_timeout.0 < self.heartbeat_interval.0 * 2
+        {
             return Err(format!(
                 "--suspect-timeout {} must be at least twice --heartbeat-interval {}",
                 self.suspect_timeout, self.heartbeat_interval
@@ -402,12 +295,12 @@ impl Config {
             return Err(format!(
                 "--peers must include this node: {}={}",
                 self.name,
-                self.advertised()
+                self.daemon.advertised()
             ));
         };
-        if me.address != self.advertised() {
+        if me.address != self.daemon.advertised() {
             let there = &me.address;
-            let here = self.advertised();
+            let here = self.daemon.advertised();
             return Err(format!(
                 "--peers lists this node at {there}, but --advertise is {here}"
             ));
@@ -517,8 +410,14 @@ mod tests {
             (&["--chunk-size", "1K"], "--chunk-size"),
             (&["--suspect-timeout", "4s"], "--suspect-timeout"),
             (&["--dead-timeout", "5s"], "--dead-timeout"),
-            (&["--election-timeout-min", "900ms"], "--election-timeout-min"),
-            (&["--election-timeout-max", "500ms"], "--election-timeout-max"),
+            (
+                &["--election-timeout-min", "900ms"],
+                "--election-timeout-min",
+            ),
+            (
+                &["--election-timeout-max", "500ms"],
+                "--election-timeout-max",
+            ),
             (&["--raft-heartbeat", "soon"], "--raft-heartbeat"),
             (&["--snapshot-threshold", "1"], "--snapshot-threshold"),
             (&["--log-file-size", "4K"], "--log-file-size"),

@@ -77,7 +77,7 @@ impl MetaServer {
         config: &Config,
         tunables: leader::LeaderSettings,
     ) -> Result<Self, ServerError> {
-        let address = config.listen;
+        let address = config.daemon.listen;
         // Bind first, so that a duplicate process fails before it touches the data directory.
         let listener = transport::listen(address)
             .await
@@ -91,7 +91,7 @@ impl MetaServer {
         let mut registry = metrics::registry();
         let calls = RpcMetricsLayer::new(&mut registry);
         crate::metrics::register(&mut registry, node.handle(), control.clone());
-        if let Some(address) = config.metrics_listen {
+        if let Some(address) = config.daemon.metrics_listen {
             tokio::spawn(metrics::serve(
                 address,
                 registry,

@@ -77,11 +77,17 @@ const BACKLOG: u32 = 1024;
 /// Boxed because the connector's error type is private.
 type ConnectError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The address is not `host:port`.
+/// An unusable network address.
 #[derive(Debug, thiserror::Error)]
-#[error("invalid address {address:?}: expected host:port")]
-pub struct AddressError {
-    address: String,
+pub enum AddressError {
+    /// The address is not `host:port`.
+    #[error("invalid address {0:?}: expected host:port")]
+    Malformed(String),
+    /// The address is to be advertised, but its host is `0.0.0.0` or `::`.
+    #[error(
+        "{0} is a wildcard address that peers cannot connect to; use an address of this machine"
+    )]
+    Wildcard(String),
 }
 
 /// A client connection that sends the current [`RequestId`] with each request. Clones share the
@@ -146,9 +152,7 @@ fn endpoint(address: &str, connect_timeout: Duration) -> Result<Endpoint, Addres
     check_address(address)?;
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     Ok(endpoint
-        .map_err(|_| AddressError {
-            address: address.to_owned(),
-        })?
+        .map_err(|_| AddressError::Malformed(address.to_owned()))?
         .connect_timeout(connect_timeout)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -235,9 +239,7 @@ impl ChannelPool {
 /// # Errors
 /// Fails if the address is malformed.
 pub fn check_address(address: &str) -> Result<(), AddressError> {
-    let error = || AddressError {
-        address: address.to_owned(),
-    };
+    let error = || AddressError::Malformed(address.to_owned());
     let (host, port) = address.rsplit_once(':').ok_or_else(error)?;
     let port: u16 = port.parse().map_err(|_| error())?;
     if host.is_empty() || port == 0 || host.contains(['/', '@', ' ']) {
@@ -250,8 +252,8 @@ pub fn check_address(address: &str) -> Result<(), AddressError> {
 ///
 /// # Errors
 /// Fails if the address is malformed or is a wildcard address.
-pub fn check_advertised(address: &str) -> Result<(), String> {
-    check_address(address).map_err(|error| error.to_string())?;
+pub fn check_advertised(address: &str) -> Result<(), AddressError> {
+    check_address(address)?;
     let host = address
         .rsplit_once(':')
         .map_or(address, |(host, _)| host)
@@ -260,33 +262,7 @@ pub fn check_advertised(address: &str) -> Result<(), String> {
         .parse::<std::net::IpAddr>()
         .is_ok_and(|ip| ip.is_unspecified())
     {
-        return Err(format!(
-            "{address} is a wildcard address that peers cannot connect to; use an address of \
-             this machine"
-        ));
-    }
-    Ok(())
-}
-
-/// Checks the `--listen` and `--advertise` options of a server.
-///
-/// # Errors
-/// Fails if peers could not connect. The message names the option to change.
-pub fn check_listen_options(listen: SocketAddr, advertise: Option<&str>) -> Result<(), String> {
-    if let Some(address) = advertise {
-        return check_advertised(address).map_err(|error| format!("--advertise: {error}"));
-    }
-    if listen.ip().is_unspecified() {
-        return Err(format!(
-            "--listen {listen} is a wildcard address that peers cannot connect to; set \
-             --advertise too"
-        ));
-    }
-    if listen.port() == 0 {
-        return Err(format!(
-            "--listen {listen} has port 0, which peers cannot connect to; choose a port, or \
-             set --advertise too"
-        ));
+        return Err(AddressError::Wildcard(address.to_owned()));
     }
     Ok(())
 }

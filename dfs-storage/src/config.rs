@@ -1,11 +1,14 @@
 //! Configuration of `dfs-storage`. Precedence: flag, environment variable, TOML file, default.
 
-use std::{ffi::OsString, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{ffi::OsString, path::PathBuf, time::Duration};
 
-use clap::{CommandFactory as _, FromArgMatches as _, Parser};
+use clap::Parser;
 use dfs_common::units::{ByteSize, HumanDuration};
-use dfs_daemon::config::{LogFormat, ParseError, parse};
-use dfs_rpc::transport::{check_address, check_listen_options};
+use dfs_daemon::{
+    config::ParseError,
+    daemon::{Daemon, DaemonOptions},
+};
+use dfs_rpc::transport::check_address;
 
 /// Maximum number of data directories per node.
 const DATA_DIRS_MAX: usize = 128;
@@ -16,170 +19,90 @@ const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Parser)]
 #[command(name = "dfs-storage", version)]
 pub struct Config {
-    /// TOML file with values for these options
-    #[arg(long, env = "DFS_STORAGE_CONFIG", value_name = "FILE")]
-    pub config: Option<PathBuf>,
     /// Name of this node, unique in the cluster
-    #[arg(
-        long,
-        env = "DFS_STORAGE_NAME",
-        default_value = "storage-1",
-        value_name = "NAME"
-    )]
+    #[arg(long, default_value = "storage-1", value_name = "NAME")]
     pub name: String,
-    /// Address to listen on
-    #[arg(long, env = "DFS_STORAGE_LISTEN", default_value_t = default_listen(), value_name = "IP:PORT")]
-    pub listen: SocketAddr,
-    /// Address at which clients and other nodes reach this node [default: the listen address]
-    #[arg(long, env = "DFS_STORAGE_ADVERTISE", value_name = "HOST:PORT")]
-    pub advertise: Option<String>,
     /// Data directory, one per disk; separate several with commas or repeat the option
-    #[arg(
-        long,
-        env = "DFS_STORAGE_DATA_DIR",
-        value_delimiter = ',',
-        required = true,
-        value_name = "DIR,..."
-    )]
+    #[arg(long, value_delimiter = ',', required = true, value_name = "DIR,...")]
     pub data_dir: Vec<PathBuf>,
     /// Metadata nodes, separated by commas
     #[arg(
         long,
-        env = "DFS_STORAGE_META",
         value_delimiter = ',',
         required = true,
         value_name = "HOST:PORT,..."
     )]
     pub meta: Vec<String>,
     /// Failure domain; the replicas of a chunk are placed in different racks
-    #[arg(
-        long,
-        env = "DFS_STORAGE_RACK",
-        default_value = "",
-        value_name = "RACK"
-    )]
+    #[arg(long, default_value = "", value_name = "RACK")]
     pub rack: String,
     /// Maximum size of the chunks in each data directory [default: the size of the file system]
-    #[arg(long, env = "DFS_STORAGE_CAPACITY", value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE")]
     pub capacity: Option<ByteSize>,
     /// Bytes to leave free in each data directory [default: 1G or 1 % of the capacity, whichever is smaller]
-    #[arg(long, env = "DFS_STORAGE_RESERVE", value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE")]
     pub reserve: Option<ByteSize>,
     /// Memory for chunk data in flight, at least 16M
-    #[arg(
-        long,
-        env = "DFS_STORAGE_MEMORY",
-        default_value = "128M",
-        value_name = "SIZE"
-    )]
+    #[arg(long, default_value = "128M", value_name = "SIZE")]
     pub memory: ByteSize,
-    /// Network threads; increase only if one thread is saturated
-    #[arg(long, env = "DFS_STORAGE_WORKER_THREADS", default_value_t = 1, value_name = "N",
-          value_parser = clap::value_parser!(u16).range(1..=1024))]
-    pub worker_threads: u16,
     /// Disk I/O threads; most of them are usually blocked in fsync
-    #[arg(long, env = "DFS_STORAGE_BLOCKING_THREADS", default_value_t = 32, value_name = "N",
+    #[arg(long, default_value_t = 32, value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub blocking_threads: u16,
     /// Maximum concurrent outgoing repairs, even if `dfsctl repair limits` allows more; chunks with
     /// one replica left have a separate allowance of the same size
-    #[arg(long, env = "DFS_STORAGE_REPAIR_STREAMS", default_value_t = 64, value_name = "N",
+    #[arg(long, default_value_t = 64, value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=256))]
     pub repair_streams: u16,
     /// Abort a transfer with a peer or client that makes no progress for this long
-    #[arg(
-        long,
-        env = "DFS_STORAGE_STALL_TIMEOUT",
-        default_value = "10s",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "10s", value_name = "TIME")]
     pub stall_timeout: HumanDuration,
     /// Timeout of one request to a metadata node
-    #[arg(
-        long,
-        env = "DFS_STORAGE_RPC_TIMEOUT",
-        default_value = "3s",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "3s", value_name = "TIME")]
     pub rpc_timeout: HumanDuration,
     /// Initial delay between retries of a metadata request
-    #[arg(
-        long,
-        env = "DFS_STORAGE_BACKOFF_INITIAL",
-        default_value = "100ms",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "100ms", value_name = "TIME")]
     pub backoff_initial: HumanDuration,
     /// Maximum delay between retries of a metadata request
-    #[arg(
-        long,
-        env = "DFS_STORAGE_BACKOFF_MAX",
-        default_value = "2s",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "2s", value_name = "TIME")]
     pub backoff_max: HumanDuration,
     /// Verify block checksums before sending data (clients always verify them)
-    #[arg(long, env = "DFS_STORAGE_VERIFY_READS")]
+    #[arg(long)]
     pub verify_reads: bool,
     /// Time between the starts of two scrub passes, each of which verifies every chunk; 0 scrubs
     /// only on request
-    #[arg(
-        long,
-        env = "DFS_STORAGE_SCRUB_INTERVAL",
-        default_value = "14d",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "14d", value_name = "TIME")]
     pub scrub_interval: HumanDuration,
     /// Scrub pause as a multiple of the average read time; shortened if the scrub would miss its interval
-    #[arg(long, env = "DFS_STORAGE_SCRUB_TRANQUILITY", default_value_t = 4, value_name = "N",
+    #[arg(long, default_value_t = 4, value_name = "N",
           value_parser = clap::value_parser!(u16).range(0..=1000))]
     pub scrub_tranquility: u16,
     /// How long corrupt replicas stay in quarantine; extended while the chunk has no intact replica
-    #[arg(
-        long,
-        env = "DFS_STORAGE_QUARANTINE_RETENTION",
-        default_value = "30d",
-        value_name = "TIME"
-    )]
+    #[arg(long, default_value = "30d", value_name = "TIME")]
     pub quarantine_retention: HumanDuration,
     /// Maximum size of the quarantine in each data directory; exceeded for chunks that have no
     /// intact replica
-    #[arg(
-        long,
-        env = "DFS_STORAGE_QUARANTINE_SIZE",
-        default_value = "4G",
-        value_name = "SIZE"
-    )]
+    #[arg(long, default_value = "4G", value_name = "SIZE")]
     pub quarantine_size: ByteSize,
-    /// Serve Prometheus metrics at http://IP:PORT/metrics [default: disabled]
-    #[arg(long, env = "DFS_STORAGE_METRICS_LISTEN", value_name = "IP:PORT")]
-    pub metrics_listen: Option<SocketAddr>,
-    /// Log filter, in the syntax of the Rust crate tracing-subscriber
-    #[arg(
-        long,
-        env = "DFS_STORAGE_LOG",
-        default_value = "info",
-        value_name = "FILTER"
-    )]
-    pub log: String,
-    /// Log format
-    #[arg(
-        long,
-        env = "DFS_STORAGE_LOG_FORMAT",
-        default_value = "text",
-        value_enum
-    )]
-    pub log_format: LogFormat,
+    /// Options that every server has
+    #[command(flatten)]
+    pub daemon: DaemonOptions,
 }
 
-fn default_listen() -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], dfs_common::ports::STORAGE))
-}
+/// Name, default port and process settings of `dfs-storage`.
+pub const DAEMON: Daemon = Daemon {
+    name: "dfs-storage",
+    default_port: dfs_common::ports::STORAGE,
+    quiet_crates: &[],
+    // The I/O pool limits the threads per disk. With a low limit here, threads that hang on a dead
+    // disk would starve the other disks.
+    max_blocking_threads: None,
+};
 
 /// Returns the clap command, for generating and testing documentation.
 #[must_use]
 pub fn command() -> clap::Command {
-    Config::command()
+    DAEMON.command::<Config>()
 }
 
 impl Config {
@@ -188,23 +111,10 @@ impl Config {
     /// # Errors
     /// An option is invalid, or help was requested. [`ParseError::exit`] prints the message.
     pub fn load(args: impl IntoIterator<Item = OsString>) -> Result<Self, ParseError> {
-        let config = Self::from_arg_matches(&parse(command(), args)?)?;
-        config
-            .check()
-            .map_err(|message| command().error(clap::error::ErrorKind::ValueValidation, message))?;
-        Ok(config)
-    }
-
-    /// Returns the address advertised to clients and other nodes.
-    #[must_use]
-    pub fn advertised(&self) -> String {
-        self.advertise
-            .clone()
-            .unwrap_or_else(|| self.listen.to_string())
+        DAEMON.load_config(args, Self::check)
     }
 
     fn check(&self) -> Result<(), String> {
-        check_listen_options(self.listen, self.advertise.as_deref())?;
         for address in &self.meta {
             check_address(address).map_err(|error| format!("--meta: {error}"))?;
         }
@@ -260,7 +170,7 @@ mod tests {
         let several = load(&["--data-dir", "/e,/f"]).expect("good").data_dir;
         assert_eq!(several, ["/d", "/e", "/f"].map(PathBuf::from));
         assert_eq!(
-            (config.advertised().as_str(), config.memory.0),
+            (config.daemon.advertised().as_str(), config.memory.0),
             ("127.0.0.1:4000", 128 << 20)
         );
     }

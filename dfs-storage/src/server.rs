@@ -9,9 +9,15 @@ use std::{
     time::Duration,
 };
 
-use dfs_daemon::{atomic_file, metrics::{self, RpcMetricsLayer}};
-use dfs_rpc::{backoff::BackoffPolicy, transport::{self, Listener}};
+use dfs_daemon::{
+    atomic_file,
+    metrics::{self, RpcMetricsLayer},
+};
 use dfs_proto::{status::RpcError, v1::DeregisterNodeRequest};
+use dfs_rpc::{
+    backoff::BackoffPolicy,
+    transport::{self, Listener},
+};
 use tokio::{
     task::JoinHandle,
     time::{Instant, timeout, timeout_at},
@@ -145,12 +151,12 @@ impl StorageServer {
         let meta = MetaClient::new(config.meta.clone(), config.rpc_timeout.0, backoff)
             .map_err(ServerError::Meta)?;
         let failed = |source| ServerError::Listen {
-            address: config.listen,
+            address: config.daemon.listen,
             source,
         };
         // Bind first, so that a second process with the same configuration fails before it touches
         // anything. Listen only after the chunk scan, so that clients do not wait for it.
-        let reserved = transport::bind(config.listen).map_err(failed)?;
+        let reserved = transport::bind(config.daemon.listen).map_err(failed)?;
         let (saved_addresses, dirs) = {
             let config = config.clone();
             let open = move || {
@@ -198,7 +204,7 @@ impl StorageServer {
         let mut registry = metrics::registry();
         let calls = RpcMetricsLayer::new(&mut registry);
         crate::metrics::register(&mut registry, &node);
-        if let Some(address) = config.metrics_listen {
+        if let Some(address) = config.daemon.metrics_listen {
             tokio::spawn(metrics::serve(
                 address,
                 registry,
@@ -406,9 +412,9 @@ fn limits(config: &Config, dirs: &NodeDirs) -> Vec<DiskLimits> {
 
 /// Returns the advertised address. With `--listen ...:0` the kernel has chosen the port.
 fn advertised(config: &Config, address: SocketAddr) -> String {
-    match (&config.advertise, config.listen.port()) {
+    match (&config.daemon.advertise, config.daemon.listen.port()) {
         (None, 0) => address.to_string(),
-        _ => config.advertised(),
+        _ => config.daemon.advertised(),
     }
 }
 

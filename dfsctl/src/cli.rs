@@ -5,18 +5,9 @@ use std::{ffi::OsString, path::PathBuf, str::FromStr};
 use clap::{Args, Parser, Subcommand};
 use dfs_client::config::ClientArgs;
 use dfs_common::{ChunkId, FileId};
-use dfs_daemon::config::LogFormat;
+use dfs_daemon::logging::LogFormat;
 
-use crate::{
-    cmd::{
-        clone, cluster, dev, events, explain, fs, fsck, meta, mount, namespace, node, rebalance,
-        repair::{self, RepairCommand},
-        replication, scrub, transfer,
-        trash::{self, TrashCommand},
-        wait,
-    },
-    help::{HelpArgs, examples},
-};
+use crate::{cmd::{clone, cluster, dev, events, explain, fs, fsck, meta, mount, namespace, node, rebalance, repair::{RepairCommand, self}, replication, scrub, transfer, trash::{TrashCommand, self}, wait}, help::{HelpArgs, examples}};
 
 /// Manage a dfs cluster and its files
 #[derive(Parser, Debug)]

@@ -11,7 +11,7 @@ use std::{
 
 use dfs_client::{Client, Options};
 use dfs_common::ErrorCode;
-use dfs_daemon::config::LogFormat;
+use dfs_daemon::logging::{self, LogOutput};
 use tokio::runtime::Runtime;
 
 use crate::{
@@ -277,19 +277,9 @@ pub(crate) fn apply_umask(mode: u32) -> u32 {
 /// # Errors
 /// The filter is malformed.
 pub(crate) fn init_logging(global: &GlobalArgs) -> Result<(), CliError> {
-    let filter = tracing_subscriber::EnvFilter::try_new(&global.log)
-        .map_err(|error| CliError::usage(format!("--log {:?}: {error}", global.log)))?;
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_ansi(io::stderr().is_terminal())
-        .with_writer(io::stderr);
-    // Errors of the logger would also go to standard error, which is what failed.
-    let builder = builder.log_internal_errors(false);
-    // Fails only if a subscriber is already installed, which happens only in tests.
-    drop(match global.log_format {
-        LogFormat::Text => builder.try_init(),
-        LogFormat::Json => builder.json().try_init(),
-    });
+    let filter = logging::parse_filter(&global.log, &[])
+        .map_err(|error| CliError::usage(error.to_string()))?;
+    logging::init(filter, global.log_format, LogOutput::Stderr);
     Ok(())
 }
 

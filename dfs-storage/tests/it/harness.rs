@@ -8,17 +8,25 @@ use std::{
 };
 
 use bytes::Bytes;
-use clap::Parser as _;
+use clap::FromArgMatches as _;
 use dfs_common::{
     ChunkId, ClusterId, FileId, NodeId,
     checksum::{block_crcs, sha256},
     disk_report::{ScrubAction, ScrubCommand},
 };
-use dfs_proto::{convert::id_bytes, status::RpcError, v1::{
+use dfs_proto::{
+    convert::id_bytes,
+    status::RpcError,
+    v1::{
         ForwardTo, GetChunkHeader, GetChunkRequest, PutChunkHeader, PutChunkResponse,
         storage_service_client::StorageServiceClient,
-    }};
-use dfs_rpc::{stall_timeout::TrafficCounter, stream::{self, ChunkStreamReader, MessageReader, StreamItem}, transport::{self, Channel}};
+    },
+};
+use dfs_rpc::{
+    stall_timeout::TrafficCounter,
+    stream::{self, ChunkStreamReader, MessageReader, StreamItem},
+    transport::{self, Channel},
+};
 use dfs_storage::{
     config::Config,
     engine::ChunkInfo,
@@ -80,7 +88,9 @@ pub(crate) fn config(dir: &Path, id: u32, meta: &str, more: &[&str]) -> Config {
         "--listen",
         "127.0.0.1:0",
     ];
-    Config::parse_from(base.iter().copied().chain(more.iter().copied()))
+    let matches = dfs_storage::config::command()
+        .get_matches_from(base.iter().copied().chain(more.iter().copied()));
+    Config::from_arg_matches(&matches).expect("valid options")
 }
 
 impl TestNode {

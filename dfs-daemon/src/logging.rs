@@ -1,0 +1,85 @@
+//! Log initialization.
+
+use std::{
+    fs::File,
+    io::{self, IsTerminal as _},
+};
+
+use clap::ValueEnum;
+use tracing_subscriber::{EnvFilter, filter::ParseError, fmt::writer::BoxMakeWriter};
+
+/// The value of `--log-format`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub enum LogFormat {
+    /// Human-readable lines.
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+/// Where log lines are written.
+#[derive(Debug)]
+pub enum LogOutput {
+    /// Standard error, in color if it is a terminal.
+    Stderr,
+    /// An open file.
+    File(File),
+}
+
+/// The value of `--log` is not a valid filter.
+#[derive(Debug, thiserror::Error)]
+#[error("--log {filter:?} is invalid: {source}")]
+pub struct LogFilterError {
+    filter: String,
+    source: ParseError,
+}
+
+/// Parses `filter`, which has the syntax of [`EnvFilter`]. The crates in `quiet_crates` log nothing
+/// unless `filter` names them.
+///
+/// # Errors
+/// Fails if `filter` is malformed.
+pub fn parse_filter(filter: &str, quiet_crates: &[&str]) -> Result<EnvFilter, LogFilterError> {
+    let mut directives = filter.to_owned();
+    for name in quiet_crates.iter().filter(|name| !filter.contains(**name)) {
+        directives.push_str(&format!(",{name}=off"));
+    }
+    EnvFilter::try_new(directives).map_err(|source| LogFilterError {
+        filter: filter.to_owned(),
+        source,
+    })
+}
+
+/// Installs the global tracing subscriber. Does nothing if one is already installed.
+pub fn init(filter: EnvFilter, format: LogFormat, output: LogOutput) {
+    let (writer, color) = match output {
+        LogOutput::Stderr => (BoxMakeWriter::new(io::stderr), io::stderr().is_terminal()),
+        LogOutput::File(file) => (BoxMakeWriter::new(file), false),
+    };
+    // By default, a failed write (for example to a full disk) is reported with `eprintln!`, which
+    // would fail too and panic.
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(writer)
+        .with_ansi(color)
+        .log_internal_errors(false);
+    drop(match format {
+        LogFormat::Text => builder.try_init(),
+        LogFormat::Json => builder.json().try_init(),
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quiet_crates_are_off_unless_named() {
+        let filter = parse_filter("info,h2=debug", &["h2", "openraft"]).expect("valid");
+        let directives = filter.to_string();
+        assert!(directives.contains("openraft=off"), "{directives}");
+        assert!(directives.contains("h2=debug"), "{directives}");
+        let error = parse_filter("h2=loud", &[]).expect_err("invalid level");
+        assert!(error.to_string().contains("--log"), "{error}");
+    }
+}

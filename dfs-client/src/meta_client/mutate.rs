@@ -12,9 +12,10 @@ use dfs_proto::{
     status::RpcError,
     v1::{MutateRequest, MutateResponse, mutate_request::Op},
 };
+use dfs_rpc::request_id;
 use tokio::time::Instant;
 
-use super::{MetaClient, Failed, Session, metadata, write_lease::requested_lease};
+use super::{Failed, MetaClient, Session, metadata, write_lease::requested_lease};
 use crate::{Error, cancellation};
 
 /// Returns whether `op` could destroy data that was written after its caller gave up.
@@ -80,7 +81,11 @@ impl MetaClient {
         let cluster = self.clone();
         let session = session.clone();
         let deadline = Instant::now() + limit;
-        let work = async move { cluster.mutate_until(deadline, &session, &operation, op).await };
+        let work = async move {
+            cluster
+                .mutate_until(deadline, &session, &operation, op)
+                .await
+        };
         self.in_background(async move { work.await.map_err(|failed| failed.error) })
             .await
     }
@@ -89,7 +94,11 @@ impl MetaClient {
         &self,
         work: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> Result<T, Error> {
-        match self.tasks.spawn(cancellation::inherit(work)).await {
+        match self
+            .tasks
+            .spawn(request_id::propagate(cancellation::inherit(work)))
+            .await
+        {
             Ok(outcome) => outcome,
             Err(error) => Err(Error::new(
                 ErrorCode::Internal,
@@ -104,8 +113,13 @@ impl MetaClient {
         operation: &str,
         op: Op,
     ) -> Result<MutateResponse, Failed> {
-        self.mutate_until(Instant::now() + self.options.deadline, session, operation, op)
-            .await
+        self.mutate_until(
+            Instant::now() + self.options.deadline,
+            session,
+            operation,
+            op,
+        )
+        .await
     }
 
     async fn mutate_until(
@@ -140,9 +154,11 @@ impl MetaClient {
         let sent_ns = boot_now_ns();
         let attempt = |channel, request: MutateRequest| async move {
             if request.op.as_ref().is_some_and(is_destructive) && cancellation::is_cancelled() {
-                return Err(
-                    RpcError::new(ErrorCode::NotPermitted, "the caller has cancelled the operation").into(),
-                );
+                return Err(RpcError::new(
+                    ErrorCode::NotPermitted,
+                    "the caller has cancelled the operation",
+                )
+                .into());
             }
             metadata(channel).mutate(request).await
         };
@@ -174,7 +190,8 @@ impl MetaClient {
                 // No lease was acquired because the file already existed.
                 if granted != Some(requested) {
                     self.checkpoint.remove_lease(requested);
-                    granted.into_iter()
+                    granted
+                        .into_iter()
                         .for_each(|file_id| self.checkpoint.add_lease(file_id));
                 }
             }

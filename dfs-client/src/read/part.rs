@@ -7,13 +7,14 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::ChunkRef;
+use dfs_rpc::request_id;
 use tokio::{
     sync::{Notify, Semaphore},
     task::AbortHandle,
     time::Instant,
 };
 
-use super::{fetch::fetch, buffer_chain::BufferChain};
+use super::{buffer_chain::BufferChain, fetch::fetch};
 use crate::{
     Error,
     budget::Grant,
@@ -70,7 +71,7 @@ impl FilePart {
         }
         let work_shared = shared.clone();
         let work_cell = cell.clone();
-        let task = shared.meta.tasks.spawn(async move {
+        let task = shared.meta.tasks.spawn(request_id::propagate(async move {
             let _permit = match permits {
                 Some(permits) => permits.acquire_owned().await.ok(),
                 None => None,
@@ -85,7 +86,7 @@ impl FilePart {
             .await;
             work_cell.outcome.get_or_init(|| outcome);
             work_cell.done.notify_waiters();
-        });
+        }));
         Arc::new(Self {
             range,
             started,

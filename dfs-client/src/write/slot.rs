@@ -7,6 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ChunkRef, FileId};
+use dfs_rpc::request_id;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
@@ -85,7 +86,7 @@ impl InflightUpload {
         });
         let this = upload.clone();
         let tasks = target.shared.meta.tasks.clone();
-        tasks.spawn(async move {
+        tasks.spawn(request_id::propagate(async move {
             let data = buffer.bytes();
             drop(buffer);
             let outcome = upload::store(
@@ -99,7 +100,7 @@ impl InflightUpload {
             drop(data);
             this.complete(&target, outcome, keep);
             drop(permit);
-        });
+        }));
         upload
     }
 

@@ -12,8 +12,14 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, checksum::BLOCK_BYTES};
-use dfs_proto::{status::RpcError, v1::{GetChunkHeader, GetChunkRequest}};
-use dfs_rpc::stream::{self, BodySender, MESSAGE_BYTES, MessageReader, StreamClosed};
+use dfs_proto::{
+    status::RpcError,
+    v1::{GetChunkHeader, GetChunkRequest},
+};
+use dfs_rpc::{
+    request_id,
+    stream::{self, BodySender, MESSAGE_BYTES, MessageReader, StreamClosed},
+};
 use http::Response;
 use tokio::time::{sleep, timeout};
 use tonic::body::Body;
@@ -84,7 +90,7 @@ async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
     };
     let header = range.header(chunk.info());
     let task_node = node.clone();
-    node.tasks.spawn(async move {
+    node.tasks.spawn(request_id::propagate(async move {
         let _guard = task_node.stream_guard();
         if let Err(error) = send_range(&task_node, chunk, range, header, &mut sender).await {
             match error {
@@ -96,7 +102,7 @@ async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
             return;
         }
         let _ = sender.finish().await;
-    });
+    }));
     Ok(body)
 }
 

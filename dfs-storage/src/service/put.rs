@@ -16,15 +16,23 @@ use std::{collections::BTreeSet, fmt::Write as _, sync::Arc, time::Duration};
 use bytes::Bytes;
 use dfs_common::{ErrorCode, NodeId};
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_proto::{status::RpcError, v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaAck, ReplicaFailure}};
-use dfs_rpc::{stall_timeout::TrafficCounter, stream::{self, ChunkStreamReader}, transport::Channel};
+use dfs_proto::{
+    status::RpcError,
+    v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaAck, ReplicaFailure},
+};
+use dfs_rpc::{
+    request_id,
+    stall_timeout::TrafficCounter,
+    stream::{self, ChunkStreamReader},
+    transport::Channel,
+};
 use http::Response;
 use parking_lot::Mutex;
 use tokio::{
     sync::mpsc,
     time::{Instant, timeout_at},
 };
-use tonic::{body::Body};
+use tonic::body::Body;
 
 use super::validate;
 use crate::{
@@ -129,7 +137,7 @@ impl PrimaryUpload {
             rx
         };
         let local = queue();
-        node.tasks.spawn({
+        node.tasks.spawn(request_id::propagate({
             let node = node.clone();
             let info = info.clone();
             let outcome = outcome.clone();
@@ -148,7 +156,7 @@ impl PrimaryUpload {
                 let _ = outcome.send(ReplicaOutcome { node: own, result }).await;
                 drop(stream);
             }
-        });
+        }));
         for (to, channel) in header.forward.iter().zip(channels) {
             pending.insert(NodeId(to.node_id));
             let header = PutChunkHeader {
@@ -163,10 +171,10 @@ impl PrimaryUpload {
             } = resources.clone();
             let replica = forward(node.clone(), to.clone(), channel, header, queue(), memory);
             let outcome = outcome.clone();
-            node.tasks.spawn(async move {
+            node.tasks.spawn(request_id::propagate(async move {
                 let _ = outcome.send(replica.await).await;
                 drop(guard);
-            });
+            }));
         }
         let stored = vec![];
         let failed = vec![];
@@ -302,7 +310,7 @@ impl PrimaryUpload {
         let response = self.response();
         if !self.pending.is_empty() {
             let node = self.node.clone();
-            node.tasks.spawn(self.report_late());
+            node.tasks.spawn(request_id::propagate(self.report_late()));
         }
         response
     }

@@ -4,8 +4,15 @@ use std::{slice, sync::Arc, time::Duration};
 
 use dfs_common::ErrorCode;
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_proto::{status::RpcError, v1::{PutChunkHeader, ReplicateChunkResponse}};
-use dfs_rpc::{stall_timeout::TrafficCounter, stream::{self, BodySender, ChunkStreamReader}};
+use dfs_proto::{
+    status::RpcError,
+    v1::{PutChunkHeader, ReplicateChunkResponse},
+};
+use dfs_rpc::{
+    request_id,
+    stall_timeout::TrafficCounter,
+    stream::{self, BodySender, ChunkStreamReader},
+};
 use http::Response;
 use tokio::{
     sync::{Notify, mpsc},
@@ -59,7 +66,7 @@ pub(super) fn replicate_chunk(
         }
     };
     // Return the response headers immediately, so that the sender receives acks while it sends.
-    node.tasks.spawn(task);
+    node.tasks.spawn(request_id::propagate(task));
     stream::response(response_body)
 }
 

@@ -13,23 +13,14 @@ mod metrics;
 mod mount;
 mod status;
 
-use std::{
-    fs::OpenOptions,
-    io::{self, IsTerminal as _},
-    os::fd::AsFd as _,
-    path::Path,
-    process::ExitCode,
-    sync::Arc,
-};
+use std::{fs::OpenOptions, io, os::fd::AsFd as _, path::Path, process::ExitCode, sync::Arc};
 
 use anyhow::Context as _;
 use clap::error::ErrorKind;
 use dfs_daemon::{
     config::ParseError,
     failpoint,
-    logging::{self,
-    LogOutput,
-},
+    logging::{self, LogOutput},
 };
 
 use config::{Args, UsageError};

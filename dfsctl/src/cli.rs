@@ -7,7 +7,16 @@ use dfs_client::config::ClientArgs;
 use dfs_common::{ChunkId, FileId};
 use dfs_daemon::logging::LogFormat;
 
-use crate::{cmd::{clone, cluster, dev, events, explain, fs, fsck, meta, mount, namespace, node, rebalance, repair::{RepairCommand, self}, replication, scrub, transfer, trash::{TrashCommand, self}, wait}, help::{HelpArgs, examples}};
+use crate::{
+    cmd::{
+        clone, cluster, dev, events, explain, fs, fsck, meta, mount, namespace, node, rebalance,
+        repair::{self, RepairCommand},
+        replication, scrub, transfer,
+        trash::{self, TrashCommand},
+        wait,
+    },
+    help::{HelpArgs, examples},
+};
 
 /// Manage a dfs cluster and its files
 #[derive(Parser, Debug)]

@@ -3,7 +3,6 @@
 
 use std::{
     ffi::{CStr, OsString},
-    io::{self, IsTerminal},
     mem::MaybeUninit,
     pin::Pin,
     time::Duration,

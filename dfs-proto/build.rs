@@ -2,13 +2,46 @@
 
 use std::path::Path;
 
+/// Messages that implement `serde::Serialize`, because `dfsctl --json` prints them as they are.
+/// The listed fields are omitted: they hold bytes or codes, which dfsctl converts to text.
+const SERIALIZED: &[(&str, &[&str])] = &[
+    ("ChunkCounts", &[]),
+    ("ChunkTotals", &[]),
+    ("FileReader", &["file_id"]),
+    ("FileWriter", &["file_id"]),
+    ("MembershipProgress", &["done"]),
+    (
+        "MetaStatusResponse",
+        &["address", "cluster_id", "leader", "members"],
+    ),
+    ("MisplacedChunks", &[]),
+    ("NodeImpact", &["lost_paths", "endangered_paths"]),
+    ("NodeUtilization", &["node_id"]),
+    ("RebalanceResponse", &[]),
+    ("RepairFailure", &["chunk_id", "node_id", "code"]),
+    ("RepairLimits", &[]),
+    ("RepairNode", &["node_id"]),
+    ("RepairProgress", &[]),
+    ("RestoreInfo", &[]),
+    ("SetReplicationResponse", &[]),
+    ("TrashEntry", &["file_id", "path", "parent", "reason"]),
+];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new("../proto");
     println!("cargo:rerun-if-changed=../proto");
     let files = ["common", "metadata", "storage", "raft", "admin"]
         .map(|name| root.join(format!("dfs/v1/{name}.proto")));
     let descriptors = protox::compile(files, [root])?;
-    tonic_prost_build::configure()
+    let mut builder = tonic_prost_build::configure();
+    for (message, omitted) in SERIALIZED {
+        let path = format!(".dfs.v1.{message}");
+        builder = builder.message_attribute(&path, "#[derive(serde::Serialize)]");
+        for field in *omitted {
+            builder = builder.field_attribute(format!("{path}.{field}"), "#[serde(skip)]");
+        }
+    }
+    builder
         .bytes(".")
         .emit_rerun_if_changed(false)
         .compile_fds(descriptors)?;

@@ -24,7 +24,10 @@ use dfs_common::{
     node::NodeState,
 };
 use dfs_proto::{convert, status::RpcError, v1, v1::storage_service_client::StorageServiceClient};
-use dfs_rpc::{with_timeout, transport::{self, Channel}};
+use dfs_rpc::{
+    transport::{self, Channel},
+    with_timeout,
+};
 use futures::{StreamExt as _, stream};
 use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng as _, seq::IndexedRandom as _};
@@ -134,9 +137,9 @@ impl NodeProbe {
 
     /// Records a failure and waits for the retry delay, unless the node is now skipped.
     async fn record_failure(&self, error: &RpcError) {
-        let again = self
-            .liveness()
-            .record_failure(error, self.state == NodeState::Dead, Instant::now());
+        let again =
+            self.liveness()
+                .record_failure(error, self.state == NodeState::Dead, Instant::now());
         if again {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -195,7 +198,9 @@ impl NodeList {
                     )
                 })?;
             let known = before.and_then(|before| before.nodes.iter().find(|probe| probe.id == id));
-            let liveness = known.map(|probe| probe.liveness.clone()).unwrap_or_default();
+            let liveness = known
+                .map(|probe| probe.liveness.clone())
+                .unwrap_or_default();
             list.nodes.push(NodeProbe {
                 id,
                 name: node.name.clone(),
@@ -280,7 +285,7 @@ pub struct FileFindings {
 }
 
 /// Progress counters of a check.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub struct FsckStats {
     /// Number of files.
     pub files: u64,
@@ -497,7 +502,9 @@ impl Fsck {
     async fn layout(&self, ino: InodeId) -> Result<Option<Layout>, Error> {
         match self.dfs.layout(ino).await {
             Ok((_, layout, _)) => Ok(Some(layout)),
-            Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::VersionDeleted) => Ok(None),
+            Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::VersionDeleted) => {
+                Ok(None)
+            }
             Err(error) => Err(error),
         }
     }
@@ -518,9 +525,12 @@ impl Fsck {
             list = self.refresh_nodes().await?;
         }
         let results = self.query_nodes(&list, &window).await;
-        let first = window.iter().map(|slot| (slot, self.evaluate(slot, &results)));
-        let (suspicious, settled): (Vec<_>, Vec<_>) = first
-            .partition(|(slot, finding)| finding.is_fault() || self.may_await_replica_ack(slot, finding));
+        let first = window
+            .iter()
+            .map(|slot| (slot, self.evaluate(slot, &results)));
+        let (suspicious, settled): (Vec<_>, Vec<_>) = first.partition(|(slot, finding)| {
+            finding.is_fault() || self.may_await_replica_ack(slot, finding)
+        });
         if suspicious
             .iter()
             .any(|(slot, finding)| self.may_await_replica_ack(slot, finding))
@@ -532,7 +542,8 @@ impl Fsck {
         let second = if again.is_empty() {
             StatResults::default()
         } else {
-            self.query_nodes(&*self.refresh_nodes().await?, &again).await
+            self.query_nodes(&*self.refresh_nodes().await?, &again)
+                .await
         };
         let mut findings: Vec<(usize, ChunkFinding)> = settled
             .into_iter()
@@ -582,7 +593,11 @@ impl Fsck {
     }
 
     /// Returns `slots` with fresh metadata, omitting chunks that are no longer part of their file.
-    async fn refresh(&self, files: &[FsckTarget], slots: &[&FileChunk]) -> Result<Vec<FileChunk>, Error> {
+    async fn refresh(
+        &self,
+        files: &[FsckTarget],
+        slots: &[&FileChunk],
+    ) -> Result<Vec<FileChunk>, Error> {
         let mut fresh = Vec::new();
         for of_file in slots.chunk_by(|a, b| a.file == b.file) {
             let Some(file) = of_file.first().map(|slot| slot.file) else {
@@ -709,7 +724,12 @@ impl Fsck {
         None
     }
 
-    async fn verify_chunk(&self, node: &NodeProbe, id: ChunkId, sha256: [u8; 32]) -> Option<VerifyOutcome> {
+    async fn verify_chunk(
+        &self,
+        node: &NodeProbe,
+        id: ChunkId,
+        sha256: [u8; 32],
+    ) -> Option<VerifyOutcome> {
         while !node.is_skipped() {
             let request = v1::VerifyChunkRequest {
                 chunk_id: convert::id_bytes(id.as_bytes()),
@@ -726,8 +746,12 @@ impl Fsck {
                         VerifyOutcome::Corrupt
                     });
                 }
-                Err(error) if error.code == ErrorCode::Corrupt => return Some(VerifyOutcome::Corrupt),
-                Err(error) if error.code == ErrorCode::ChunkMissing => return Some(VerifyOutcome::Gone),
+                Err(error) if error.code == ErrorCode::Corrupt => {
+                    return Some(VerifyOutcome::Corrupt);
+                }
+                Err(error) if error.code == ErrorCode::ChunkMissing => {
+                    return Some(VerifyOutcome::Gone);
+                }
                 Err(error) => node.record_failure(&error).await,
             }
         }
@@ -767,7 +791,11 @@ impl Fsck {
                 };
                 let operation = || "report a bad replica".to_owned();
                 let report = |c, q| async move { metadata(c).report_corruption(q).await };
-                self.dfs.inner.meta.call(&operation, request, report).await?;
+                self.dfs
+                    .inner
+                    .meta
+                    .call(&operation, request, report)
+                    .await?;
             }
         }
         Ok(())
@@ -775,7 +803,12 @@ impl Fsck {
 }
 
 /// Evaluates the responses for one chunk.
-fn evaluate(slot: &FileChunk, results: &StatResults, replication: usize, verified: bool) -> ChunkFinding {
+fn evaluate(
+    slot: &FileChunk,
+    results: &StatResults,
+    replication: usize,
+    verified: bool,
+) -> ChunkFinding {
     let chunk = &slot.chunk;
     let nodes =
         |map: &HashMap<ChunkId, Vec<NodeId>>| map.get(&chunk.id).cloned().unwrap_or_default();
@@ -795,7 +828,11 @@ fn evaluate(slot: &FileChunk, results: &StatResults, replication: usize, verifie
         .partition(|node| chunk.replicas.contains(node));
     let good = if verified { present } else { recorded };
     let health = match good.len() {
-        0 if unrecorded.is_empty() && unresponsive.iter().all(|node| results.replaced.contains(node)) => {
+        0 if unrecorded.is_empty()
+            && unresponsive
+                .iter()
+                .all(|node| results.replaced.contains(node)) =>
+        {
             ChunkHealth::Lost
         }
         0 => ChunkHealth::Unknown,
@@ -906,7 +943,10 @@ mod tests {
         now += UNRESPONSIVE_TIMEOUT;
         assert!(!liveness.record_failure(&error, false, now) && liveness.is_skipped(now));
         liveness.record_success(now);
-        assert!(liveness.is_skipped(now), "a late response does not end the skip period");
+        assert!(
+            liveness.is_skipped(now),
+            "a late response does not end the skip period"
+        );
         now += REFRESH_INTERVAL;
         assert!(!liveness.is_skipped(now));
         liveness.record_success(now);

@@ -65,7 +65,7 @@ pub struct ScrubReport {
 }
 
 /// Statistics of a completed scrub pass.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub struct ScrubPass {
     /// Start time.
     pub started_ns: i64,

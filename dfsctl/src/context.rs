@@ -116,7 +116,7 @@ impl Context {
                     self.check_mounts(&dfs).await?;
                     work(&dfs).await
                 } => result,
-                failure = interrupted() => Err(failure),
+                error = interrupted() => Err(error),
             };
             // The result is already known, so a failure to close the session does not matter.
             drop(tokio::time::timeout(CLOSE_TIMEOUT, dfs.close()).await);
@@ -205,12 +205,12 @@ fn ignores_sighup() -> bool {
 impl From<dfs_client::Error> for CliError {
     fn from(error: dfs_client::Error) -> Self {
         let is_local = error.is_local;
-        let mut failure = Self::from_code(error.code, error);
+        let mut error = Self::from_code(error.code, error);
         if is_local {
             // The hints refer to objects in the cluster and do not apply to local files.
-            failure.hint = None;
+            error.hint = None;
         }
-        failure
+        error
     }
 }
 
@@ -317,16 +317,16 @@ mod tests {
     fn errors_include_path_and_keep_code() {
         let failed =
             |code| Err::<(), _>(dfs_client::Error::new(code, "looking up \"x\" in inode 7"));
-        let failure = failed(ErrorCode::NotFound)
+        let error = failed(ErrorCode::NotFound)
             .context("cannot remove", b"a/x\n")
             .expect_err("failed");
-        assert_eq!(failure.message, "cannot remove /a/x\\n: not found");
-        assert_eq!(failure.exit, ExitStatus::NotFound);
-        let failure = failed(ErrorCode::TimedOut)
+        assert_eq!(error.message, "cannot remove /a/x\\n: not found");
+        assert_eq!(error.exit, ExitStatus::NotFound);
+        let error = failed(ErrorCode::TimedOut)
             .context("cannot remove", b"a")
             .expect_err("failed");
         assert_eq!(
-            failure.message,
+            error.message,
             "cannot remove /a: looking up \"x\" in inode 7"
         );
     }

@@ -80,9 +80,10 @@ impl CliError {
 
     /// Writing to standard output failed.
     pub fn stdout(error: &io::Error) -> Self {
-        let mut failure = Self::io("cannot write to standard output", error);
-        failure.is_broken_pipe = error.kind() == io::ErrorKind::BrokenPipe;
-        failure
+        Self {
+            is_broken_pipe: error.kind() == io::ErrorKind::BrokenPipe,
+            ..Self::io("cannot write to standard output", error)
+        }
     }
 
     fn new(exit: ExitStatus, code: &'static str, message: impl fmt::Display) -> Self {

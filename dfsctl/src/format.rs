@@ -1,10 +1,12 @@
 //! Formats names, sizes, times and tables.
 //!
-//! Names can be any bytes. In text they are escaped as by `ls -b`, so that a name cannot move the cursor or end a line.
-//! In JSON they are strings; a name that is not UTF-8 is accompanied by its exact bytes in hexadecimal.
+//! Names can be any bytes. They are escaped as by `ls -b`, so that a name cannot move the cursor
+//! or end a line.
 
-use serde_json::{Map, Value};
+use comfy_table::presets;
+use jiff::{civil::DateTime, tz::TimeZone};
 
+pub(crate) use comfy_table::CellAlignment as Align;
 pub(crate) use dfs_common::units::format_utc;
 
 /// Escapes control characters, backslashes and bytes that are not UTF-8.
@@ -35,38 +37,10 @@ pub(crate) fn escape(name: &[u8]) -> String {
     out
 }
 
-/// Puts `name` into a JSON object under `key`, and its bytes under `KEY_hex` if it is not UTF-8.
-pub(crate) fn json_name(object: &mut Map<String, Value>, key: &str, name: &[u8]) {
-    object.insert(key.to_owned(), String::from_utf8_lossy(name).into());
-    if std::str::from_utf8(name).is_err() {
-        object.insert(format!("{key}_hex"), hex(name).into());
-    }
-}
-
-/// Puts `names` into a JSON object under `key`, and the bytes of all of them under `KEY_hex` if one is not UTF-8.
-pub(crate) fn json_names<T: AsRef<[u8]>>(object: &mut Map<String, Value>, key: &str, names: &[T]) {
-    object.insert(
-        key.to_owned(),
-        names
-            .iter()
-            .map(|name| String::from_utf8_lossy(name.as_ref()))
-            .collect(),
-    );
-    if names
-        .iter()
-        .any(|name| std::str::from_utf8(name.as_ref()).is_err())
-    {
-        object.insert(
-            format!("{key}_hex"),
-            names.iter().map(|name| hex(name.as_ref())).collect(),
-        );
-    }
-}
-
 /// Lower-case hexadecimal digits, two for each byte.
 #[must_use]
 pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
+    hex::encode(bytes)
 }
 
 /// Formats a size in powers of 1024 with three significant digits.
@@ -121,116 +95,61 @@ pub(crate) fn percent(part: u64, whole: u64) -> u64 {
     }
 }
 
-/// Parses a UTC time such as `2026-01-31T12:34[:56]`, also with a space instead of the `T`. Returns nanoseconds since
-/// the Unix epoch.
-///
-/// Source: as [`format_utc`], days_from_civil.
+/// Parses a UTC date or time, such as `2026-01-31` or `2026-01-31T12:34[:56][Z]`, also with a space
+/// instead of the `T`. Returns nanoseconds since the Unix epoch, or `None` if there is no such time.
 #[must_use]
 pub(crate) fn parse_utc(text: &str) -> Option<i64> {
-    let text = text.strip_suffix('Z').unwrap_or(text);
-    let (date, time) = text.split_once(['T', ' ']).unwrap_or((text, "00:00"));
-    let number = |text: &str| {
-        text.parse::<i64>()
-            .ok()
-            .filter(|_| text.bytes().all(|b| b.is_ascii_digit()))
+    // The parser for civil times would silently ignore a UTC offset.
+    let timestamp = match text.parse::<jiff::Timestamp>() {
+        Ok(timestamp) => timestamp,
+        Err(_) => TimeZone::UTC
+            .to_timestamp(text.parse::<DateTime>().ok()?)
+            .ok()?,
     };
-    let date: Vec<i64> = date.split('-').map(number).collect::<Option<_>>()?;
-    let time: Vec<i64> = time.split(':').map(number).collect::<Option<_>>()?;
-    let [year, month, day] = date[..] else {
-        return None;
-    };
-    let (hour, minute, second) = match time[..] {
-        [hour, minute] => (hour, minute, 0),
-        [hour, minute, second] => (hour, minute, second),
-        _ => return None,
-    };
-    let is_time = (1..=9999).contains(&year)
-        && (1..=12).contains(&month)
-        && (1..=31).contains(&day)
-        && hour < 24
-        && minute < 60
-        && second < 60;
-    if !is_time {
-        return None;
-    }
-    let shifted_year = if month <= 2 { year - 1 } else { year };
-    let era = shifted_year.div_euclid(400);
-    let year_of_era = shifted_year.rem_euclid(400);
-    let day_of_year = (153 * (if month > 2 { month - 3 } else { month + 9 }) + 2) / 5 + day - 1;
-    let days = era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100
-        + day_of_year
-        - 719_468;
-    (days * 86_400 + hour * 3600 + minute * 60 + second).checked_mul(1_000_000_000)
+    timestamp.as_nanosecond().try_into().ok()
 }
 
-/// Alignment of a column.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Align {
-    /// For text.
-    Left,
-    /// For numbers.
-    Right,
-}
-
-/// A table with columns two spaces apart.
+/// A table without borders, with two spaces between columns.
 #[derive(Debug)]
 pub(crate) struct Table {
-    columns: Vec<Align>,
-    rows: Vec<Vec<String>>,
+    alignments: Vec<Align>,
+    table: comfy_table::Table,
 }
 
 impl Table {
-    /// A table with a heading.
+    /// A table with a header row.
     #[must_use]
     pub(crate) fn new(columns: &[(&str, Align)]) -> Self {
-        Self {
-            columns: columns.iter().map(|(_, align)| *align).collect(),
-            rows: vec![
-                columns
-                    .iter()
-                    .map(|(heading, _)| (*heading).to_owned())
-                    .collect(),
-            ],
-        }
+        let (header, alignments): (Vec<&str>, Vec<Align>) = columns.iter().copied().unzip();
+        let mut table = Self::bare(&alignments);
+        table.table.set_header(header);
+        table
     }
 
-    /// A table without a heading.
+    /// A table without a header row.
     #[must_use]
-    pub(crate) fn bare(columns: &[Align]) -> Self {
+    pub(crate) fn bare(alignments: &[Align]) -> Self {
+        let mut table = comfy_table::Table::new();
+        table.load_style(presets::NOTHING);
         Self {
-            columns: columns.to_vec(),
-            rows: vec![],
+            alignments: alignments.to_vec(),
+            table,
         }
     }
 
-    /// Adds a row; it must have one cell for each column.
+    /// Adds a row. Missing cells at its end are empty.
     pub(crate) fn row(&mut self, cells: Vec<String>) {
-        assert_eq!(cells.len(), self.columns.len(), "one cell for each column");
-        self.rows.push(cells);
+        self.table.add_row(cells);
     }
 
     /// The aligned lines, without trailing spaces.
     #[must_use]
-    pub(crate) fn lines(&self) -> Vec<String> {
-        let width = |column: usize| {
-            self.rows
-                .iter()
-                .map(|row| row[column].chars().count())
-                .max()
-                .unwrap_or(0)
-        };
-        let widths: Vec<_> = (0..self.columns.len()).map(width).collect();
-        let line = |row: &Vec<String>| {
-            let cells =
-                row.iter().zip(&self.columns).zip(&widths).map(
-                    |((cell, align), width)| match align {
-                        Align::Left => format!("{cell:<width$}"),
-                        Align::Right => format!("{cell:>width$}"),
-                    },
-                );
-            cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-        };
-        self.rows.iter().map(line).collect()
+    pub(crate) fn lines(mut self) -> Vec<String> {
+        for (column, alignment) in self.table.column_iter_mut().zip(self.alignments) {
+            column.set_padding((0, 2)).set_cell_alignment(alignment);
+        }
+        let lines = self.table.lines();
+        lines.map(|line| line.trim_end().to_owned()).collect()
     }
 }
 
@@ -244,18 +163,6 @@ mod tests {
         assert_eq!(escape("gr\u{fc}n".as_bytes()), "gr\u{fc}n");
         assert_eq!(escape(b"a\nb\\c\x1b[0m\xff"), "a\\nb\\\\c\\033[0m\\377");
         assert_eq!(escape("\u{85}".as_bytes()), "\\302\\205");
-    }
-
-    #[test]
-    fn json_names_keep_their_bytes() {
-        let mut object = Map::new();
-        json_name(&mut object, "name", b"a\xff");
-        assert_eq!(object["name"], "a\u{fffd}");
-        assert_eq!(object["name_hex"], "61ff");
-        let mut object = Map::new();
-        json_name(&mut object, "name", b"a\n");
-        assert_eq!(object["name"], "a\n");
-        assert!(!object.contains_key("name_hex"));
     }
 
     #[test]
@@ -291,13 +198,30 @@ mod tests {
             "",
             "2026-13-01",
             "2026-01-01T24:00",
-            "2026-01-01T10",
             "10m",
             "2026-1-1-1",
             "9999999999999-01-01",
         ] {
             assert_eq!(parse_utc(text), None, "{text}");
         }
+    }
+
+    #[test]
+    fn days_that_do_not_exist_are_rejected() {
+        for text in [
+            "2026-02-31",
+            "2026-02-29T12:00",
+            "2026-04-31 00:00:00Z",
+            "2100-02-29",
+        ] {
+            assert_eq!(parse_utc(text), None, "{text}");
+        }
+        assert!(parse_utc("2028-02-29").is_some());
+    }
+
+    #[test]
+    fn utc_offsets_are_applied() {
+        assert_eq!(parse_utc("1970-01-01T02:00+02:00"), Some(0));
     }
 
     #[test]

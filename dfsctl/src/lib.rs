@@ -1,8 +1,8 @@
 //! dfsctl as a library: the definition of the command line ([`command`]) and its execution ([`run`]).
 //!
 //! `cli` and `help` define the command line, and `cmd` has one module for each group of commands.
-//! `context` owns the connection, `path` translates path arguments, `output` and `format` print
-//! results, and `exit` and `error` report errors.
+//! `context` owns the connection, `path` translates path arguments, `output`, `format` and `json`
+//! print results, and `exit` and `error` report errors.
 //!
 //! # JSON
 //!
@@ -20,6 +20,7 @@ pub mod help;
 
 mod context;
 mod format;
+mod json;
 mod output;
 mod path;
 
@@ -54,7 +55,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
             let json = cli.global.json;
             match cmd::run(cli) {
                 Ok(()) => ExitCode::from(ExitStatus::Ok as u8),
-                Err(failure) => failure.report(json),
+                Err(error) => error.report(json),
             }
         }
         Err(error) => report_parse_error(error, json_wanted),

@@ -8,7 +8,7 @@
 use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime};
 use tokio::task::JoinSet;
 
-use crate::{Client, DirEntry, DirPage, Error, NewFile, NewNode, FileReader, FileWriter};
+use crate::{Client, DirEntry, DirPage, Error, FileReader, FileWriter, NewFile, NewNode};
 
 /// Directory entries per RPC.
 const PAGE_ENTRIES: u32 = 1024;
@@ -22,7 +22,7 @@ const ROUNDS_MAX: u32 = 10;
 const DERIVED_PREFIX: &[u8] = b"user.dfs.";
 
 /// Statistics of a clone.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub struct CloneStats {
     /// Number of regular files.
     pub files: u64,
@@ -347,7 +347,11 @@ impl CloneSource {
     }
 }
 
-async fn fill(reader: &FileReader, writer: &FileWriter, cloned: &mut CloneStats) -> Result<(), Error> {
+async fn fill(
+    reader: &FileReader,
+    writer: &FileWriter,
+    cloned: &mut CloneStats,
+) -> Result<(), Error> {
     let size = reader.size();
     cloned.shared_bytes = writer.share_from(reader, 0, 0, size).await?;
     let mut at = cloned.shared_bytes;

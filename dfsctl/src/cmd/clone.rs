@@ -8,7 +8,6 @@ use clap::Args;
 use dfs_client::transfer::{CloneStats, clone_tree};
 use dfs_common::{ErrorCode, FileKind};
 use indicatif::{ProgressBar, ProgressDrawTarget};
-use serde_json::json;
 
 use crate::{
     context::{Context, PathContext},
@@ -77,17 +76,7 @@ pub(super) fn clone(context: &Context, args: &CloneArgs) -> Result<(), CliError>
     bar.finish_and_clear();
     let sum = cloned?;
     if context.out.json {
-        let CloneStats {
-            files,
-            directories,
-            others,
-            shared_bytes,
-            copied_bytes,
-        } = sum;
-        return context.out.print_json(&json!({
-            "files": files, "directories": directories, "others": others,
-            "shared_bytes": shared_bytes, "copied_bytes": copied_bytes,
-        }));
+        return context.out.print_json(&sum);
     }
     context.out.note(format!("cloned {}", summary(sum)));
     Ok(())

@@ -39,7 +39,7 @@ pub struct DfArgs {}
 /// # Errors
 /// Also fails if the cluster is not healthy, which sets the exit code.
 pub(super) fn status(context: &Context) -> Result<(), CliError> {
-    let (status, failure) = context.with_client(async |dfs| match query_leader(dfs).await {
+    let (status, error) = context.with_client(async |dfs| match query_leader(dfs).await {
         Ok(mut status) => {
             let members = status.meta.members.iter().filter(|member| member.reachable);
             let addresses: Vec<String> = members.map(|member| member.address.clone()).collect();
@@ -56,19 +56,19 @@ pub(super) fn status(context: &Context) -> Result<(), CliError> {
             status.record_disk_usage(&answers);
             Ok((status, None))
         }
-        Err(failure) if failure.exit == ExitStatus::Unreachable => Ok((
+        Err(error) if error.exit == ExitStatus::Unreachable => Ok((
             ClusterStatus::without_leader(query_members(dfs, &context.global.client.meta).await),
-            Some(failure),
+            Some(error),
         )),
-        Err(failure) => Err(failure),
+        Err(error) => Err(error),
     })?;
     if context.out.json {
         context.out.print_json(&status)?;
     } else {
         context.out.lines(&status_lines(&status))?;
     }
-    match failure {
-        Some(failure) => Err(failure),
+    match error {
+        Some(error) => Err(error),
         None if status.healthy => Ok(()),
         None => {
             let message = format!("the cluster is not healthy: {}", status.problems.join("; "));

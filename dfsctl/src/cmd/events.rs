@@ -10,7 +10,8 @@ use clap::Args;
 use dfs_client::Client;
 use dfs_common::units::HumanDuration;
 use dfs_proto::v1::{Event, ListEventsRequest, Severity, event_field::Value as FieldValue};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
 
 use super::trash::before_now;
 use crate::{
@@ -53,16 +54,20 @@ pub enum StartTime {
     At(i64),
 }
 
-impl FromStr for StartTime {
-    type Err = String;
+/// The value of `--since` is neither a duration nor a valid time.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("expected a duration such as 10m, or a valid UTC time such as 2026-01-31T12:34")]
+pub struct ParseStartTimeError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for StartTime {
+    type Err = ParseStartTimeError;
+
+    fn from_str(text: &str) -> Result<Self, ParseStartTimeError> {
         if let Some(at) = parse_utc(text) {
             return Ok(Self::At(at));
         }
-        let span = text.parse::<HumanDuration>();
-        span.map(|span| Self::Ago(span.0))
-            .map_err(|_| "neither a span like 10m nor a time like 2026-01-31T12:34".into())
+        let duration: HumanDuration = text.parse().map_err(|_| ParseStartTimeError)?;
+        Ok(Self::Ago(duration.0))
     }
 }
 
@@ -74,9 +79,9 @@ pub(super) fn run(context: &Context, args: &EventsArgs) -> Result<(), CliError> 
         let since_ns = match args.since {
             None => 0,
             Some(StartTime::At(at_ns)) => at_ns,
-            Some(StartTime::Ago(span)) => before_now(dfs, span).await?,
+            Some(StartTime::Ago(duration)) => before_now(dfs, duration).await?,
         };
-        let ask = |after, newest, limit| ListEventsRequest {
+        let request = |after, newest, limit| ListEventsRequest {
             after,
             limit,
             wait_ms: 0,
@@ -88,7 +93,7 @@ pub(super) fn run(context: &Context, args: &EventsArgs) -> Result<(), CliError> 
         let mut next = 0;
         if limit == 0 || limit > PAGE {
             loop {
-                let page = dfs.list_events(ask(next, false, PAGE)).await?;
+                let page = dfs.list_events(request(next, false, PAGE)).await?;
                 let is_last = page.events.len() < PAGE as usize;
                 events.extend(page.events);
                 next = page.next;
@@ -103,13 +108,13 @@ pub(super) fn run(context: &Context, args: &EventsArgs) -> Result<(), CliError> 
             };
             events.drain(..excess);
         } else {
-            let page = dfs.list_events(ask(0, true, limit)).await?;
+            let page = dfs.list_events(request(0, true, limit)).await?;
             events = page.events;
             next = page.next;
         }
         print(context, args.follow, &events)?;
         if args.follow {
-            follow(context, dfs, ask(next, false, PAGE)).await
+            follow(context, dfs, request(next, false, PAGE)).await
         } else {
             Ok(())
         }
@@ -147,14 +152,14 @@ async fn follow(
                 print(context, true, &page.events)?;
             }
             // Keep retrying: events matter most during an outage.
-            Err(failure) if failure.exit == ExitStatus::Unreachable => {
+            Err(error) if error.exit == ExitStatus::Unreachable => {
                 if !is_disconnected {
-                    context.out.warn(format!("{failure}; waiting for a leader"));
+                    context.out.warn(format!("{error}; waiting for a leader"));
                     is_disconnected = true;
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            Err(failure) => return Err(failure),
+            Err(error) => return Err(error),
         }
     }
 }
@@ -168,11 +173,11 @@ fn print(context: &Context, is_stream: bool, events: &[Event]) -> Result<(), Cli
     if is_stream {
         return events
             .iter()
-            .try_for_each(|event| context.out.print_json(&event_json(event)));
+            .try_for_each(|event| context.out.print_json(&EventJson::new(event)));
     }
     context
         .out
-        .print_json(&events.iter().map(event_json).collect::<Vec<_>>())
+        .print_json(&events.iter().map(EventJson::new).collect::<Vec<_>>())
 }
 
 fn severity(event: &Event) -> &'static str {
@@ -184,39 +189,54 @@ fn severity(event: &Event) -> &'static str {
 }
 
 fn line(event: &Event) -> String {
-    let mark = match event.severity() {
+    let marker = match event.severity() {
         Severity::Info | Severity::Unspecified => ' ',
         Severity::Warning => '-',
         Severity::Error => '!',
     };
     let millis = event.time_ns.rem_euclid(1_000_000_000) / 1_000_000;
-    let words = escape(event.text.as_bytes());
+    let text = escape(event.text.as_bytes());
     format!(
-        "{:>5}  {}.{millis:03}  {mark} {:<18}  {words}",
+        "{:>5}  {}.{millis:03}  {marker} {:<18}  {text}",
         event.seq,
         format_utc(event.time_ns),
         event.kind
     )
 }
 
-fn event_json(event: &Event) -> Value {
-    let field = |field: &dfs_proto::v1::EventField| {
-        let value = match &field.value {
-            Some(FieldValue::Text(text)) => json!(text),
-            Some(FieldValue::Number(number)) => json!(number),
-            None => Value::Null,
-        };
-        (field.key.clone(), value)
-    };
-    json!({
-        "number": event.seq,
-        "time": format!("{}Z", format_utc(event.time_ns).replace(' ', "T")),
-        "time_ns": event.time_ns,
-        "kind": event.kind,
-        "severity": severity(event),
-        "text": event.text,
-        "fields": event.fields.iter().map(field).collect::<serde_json::Map<_, _>>(),
-    })
+/// An event in the `--json` output.
+#[derive(Serialize)]
+struct EventJson<'a> {
+    number: u64,
+    /// RFC 3339, in whole seconds.
+    time: String,
+    time_ns: i64,
+    kind: &'a str,
+    severity: &'static str,
+    text: &'a str,
+    fields: Map<String, Value>,
+}
+
+impl<'a> EventJson<'a> {
+    fn new(event: &'a Event) -> Self {
+        let fields = event.fields.iter().map(|field| {
+            let value = match &field.value {
+                Some(FieldValue::Text(text)) => json!(text),
+                Some(FieldValue::Number(number)) => json!(number),
+                None => Value::Null,
+            };
+            (field.key.clone(), value)
+        });
+        Self {
+            number: event.seq,
+            time: format!("{}Z", format_utc(event.time_ns).replace(' ', "T")),
+            time_ns: event.time_ns,
+            kind: &event.kind,
+            severity: severity(event),
+            text: &event.text,
+            fields: fields.collect(),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -231,5 +251,6 @@ mod tests {
             Ok(StartTime::At(60_000_000_000))
         );
         assert!("yesterday".parse::<StartTime>().is_err());
+        assert!("2026-02-31".parse::<StartTime>().is_err());
     }
 }

@@ -1,7 +1,7 @@
 //! `explain`: diagnoses why a file is slow or unavailable, and suggests what to do.
 //!
 //! JSON: `{path, ino, kind, size, nlink, file_id, verdict, reasons, advice, chunks, holes, writers:
-//! [{client, session, opened_ns, commits, chunks}], readers: [{client, session}], earlier:
+//! [{client, session_id, opened_ns, commits, chunks}], readers: [{client, session_id}], earlier:
 //! [{file_id, size, reason, at_ns, expires_ns, readers}], nodes: [{node, state, last_seen_ms,
 //! replicas, response_ms, read_ms, verified_ns}], unreachable, findings: [{index, chunk, health,
 //! good, missing, corrupt, unreachable, unrecorded}], layout: [{index, chunk, length, nodes}]}`.
@@ -17,21 +17,22 @@ use std::{collections::BTreeMap, ffi::OsString, time::Duration};
 use clap::Args;
 use dfs_client::{
     Client,
-    fsck::{ChunkFinding, ChunkHealth, Fsck as Check, FsckTarget},
+    fsck::{ChunkFinding, ChunkHealth, Fsck, FsckTarget},
 };
 use dfs_common::{Attr, ChunkId, ChunkRef, FileId, FileKind, Layout, NodeId};
 use dfs_proto::v1::{FileReader, FileWriter, TrashEntry};
-use serde_json::{Map, Value, json};
+use serde::Serialize;
 
 use super::{
-    fsck::{FsckTotals, describe_finding, finding_json, replica_noun, unreachable_json},
+    fsck::{FindingJson, FsckTotals, UnreachableJson, describe_finding, describe_replicas},
     repair, trash,
 };
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::{Align, Table, bytes, counted, counted_is, escape, format_utc, hex, json_name},
+    format::{Align, Table, bytes, counted, counted_is, escape, format_utc, hex},
     health::{ClusterStatus, StorageNodeStatus, seconds},
+    json::NameField,
     path::cluster_path,
 };
 
@@ -56,6 +57,23 @@ pub struct ExplainArgs {
     pub verify: bool,
 }
 
+/// The overall state of a file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+enum Verdict {
+    Good,
+    /// Readable and fully replicated, but a node is slow or unresponsive.
+    Slow,
+    /// Readable, but replicas are missing or corrupt.
+    AtRisk,
+    /// Some chunks have no replica that could be checked.
+    Unknown,
+    /// Some chunks have no good replica.
+    Unavailable,
+    NotAFile,
+}
+
 /// The diagnosis of a file.
 struct FileDiagnosis {
     path: Vec<u8>,
@@ -68,7 +86,7 @@ struct FileDiagnosis {
     earlier: Vec<TrashEntry>,
     nodes: Vec<ReplicaNode>,
     total: FsckTotals,
-    verdict: &'static str,
+    verdict: Verdict,
     reasons: Vec<String>,
     advice: Vec<String>,
 }
@@ -89,14 +107,14 @@ impl ReplicaNode {
     fn slowness(&self) -> String {
         let name = &self.node.name;
         match (self.response_time, self.read_time) {
-            (Some(answer), _) if answer > SLOW_THRESHOLD => {
+            (Some(response_time), _) if response_time > SLOW_THRESHOLD => {
                 format!(
                     "{name} took {} ms to respond: the node or its network is busy",
-                    answer.as_millis()
+                    response_time.as_millis()
                 )
             }
-            (_, read) => {
-                let ms = read.unwrap_or_default().as_millis();
+            (_, read_time) => {
+                let ms = read_time.unwrap_or_default().as_millis();
                 format!("{name} took {ms} ms to send one block of 64 KiB: its disk is slow or busy")
             }
         }
@@ -114,13 +132,11 @@ pub(super) fn run(context: &Context, args: &ExplainArgs) -> Result<(), CliError>
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
         let attr = dfs.resolve(&path).await.context("cannot explain", &path)?;
-        let check = Check::new(dfs, args.verify).await?;
+        let check = Fsck::new(dfs, args.verify).await?;
         let diagnosis = FileDiagnosis::gather(dfs, path.clone(), attr, &check).await?;
         if context.out.json {
             let mut json = diagnosis.json(&check);
-            if args.chunks {
-                json["layout"] = diagnosis.layout_json();
-            }
+            json.layout = args.chunks.then(|| diagnosis.layout_json());
             context.out.print_json(&json)?;
         } else {
             context.out.lines(&diagnosis.lines(&check))?;
@@ -131,7 +147,7 @@ pub(super) fn run(context: &Context, args: &ExplainArgs) -> Result<(), CliError>
         let problem = diagnosis
             .reasons
             .first()
-            .filter(|_| diagnosis.verdict == "at-risk" || diagnosis.verdict == "slow");
+            .filter(|_| matches!(diagnosis.verdict, Verdict::AtRisk | Verdict::Slow));
         diagnosis.total.verdict(&check)?;
         match problem {
             Some(reason) => Err(CliError::unhealthy(reason)),
@@ -152,7 +168,9 @@ fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), CliError> {
             .hint("it may have been deleted with its file; see `dfsctl events`"));
     };
     if context.out.json {
-        return context.out.print_json(&repair::chunk_json(known));
+        return context
+            .out
+            .print_json(&repair::ChunkJson::new(known, &names));
     }
     context
         .out
@@ -182,10 +200,10 @@ impl FileDiagnosis {
     }
 
     fn name_of(&self, id: NodeId) -> String {
-        let known = self.nodes.iter().find(|holder| holder.node.id == id.0);
+        let known = self.nodes.iter().find(|entry| entry.node.id == id.0);
         known.map_or_else(
-            || id.to_string(),
-            |holder| escape(holder.node.name.as_bytes()),
+            || "a removed node".to_owned(),
+            |entry| escape(entry.node.name.as_bytes()),
         )
     }
 
@@ -209,19 +227,21 @@ impl FileDiagnosis {
         [vec![String::new()], table.lines()].concat()
     }
 
-    fn layout_json(&self) -> Value {
-        let slot = |(index, chunk): (usize, &ChunkRef)| {
-            let nodes: Vec<String> = chunk.replicas.iter().map(|id| self.name_of(*id)).collect();
-            json!({ "index": index, "chunk": chunk.id.to_string(), "length": chunk.length, "nodes": nodes })
-        };
-        self.slots().map(slot).collect()
+    fn layout_json(&self) -> Vec<SlotJson> {
+        let slots = self.slots().map(|(index, chunk)| SlotJson {
+            index,
+            chunk: chunk.id.to_string(),
+            length: chunk.length,
+            nodes: chunk.replicas.iter().map(|id| self.name_of(*id)).collect(),
+        });
+        slots.collect()
     }
 
     async fn gather(
         dfs: &Client,
         path: Vec<u8>,
         attr: Attr,
-        check: &Check,
+        check: &Fsck,
     ) -> Result<Self, CliError> {
         let status = ClusterStatus::new(dfs.cluster_status().await?);
         let mut diagnosis = Self {
@@ -232,7 +252,7 @@ impl FileDiagnosis {
             earlier: vec![],
             nodes: vec![],
             total: FsckTotals::default(),
-            verdict: "not-a-file",
+            verdict: Verdict::NotAFile,
             reasons: vec![],
             advice: vec![],
             attr,
@@ -243,10 +263,10 @@ impl FileDiagnosis {
                 .push("only regular files have chunks".into());
             return Ok(diagnosis);
         }
-        let whole = [b"/", &diagnosis.path[..]].concat();
+        let absolute = [b"/", &diagnosis.path[..]].concat();
         // Only the content of a file with several names may be listed under another path.
         let linked = Some(diagnosis.attr.ino).filter(|_| diagnosis.attr.nlink > 1);
-        diagnosis.earlier = trash::earlier_versions(dfs, &whole, linked, EARLIER_MAX).await?;
+        diagnosis.earlier = trash::earlier_versions(dfs, &absolute, linked, EARLIER_MAX).await?;
         let earlier = diagnosis
             .earlier
             .iter()
@@ -268,45 +288,46 @@ impl FileDiagnosis {
     async fn check_chunks(
         &mut self,
         dfs: &Client,
-        check: &Check,
+        check: &Fsck,
         status: &ClusterStatus,
     ) -> Result<(), CliError> {
         let (_, layout, _) = dfs
             .layout(self.attr.ino)
             .await
             .context("cannot explain", &self.path)?;
-        let mut held: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut replica_counts: BTreeMap<NodeId, u64> = BTreeMap::new();
         let Layout::Replicated { chunks, .. } = &layout;
         chunks
             .iter()
             .flat_map(|chunk| &chunk.replicas)
-            .for_each(|node| *held.entry(*node).or_default() += 1);
-        let subject = FsckTarget {
+            .for_each(|node| *replica_counts.entry(*node).or_default() += 1);
+        let target = FsckTarget {
             path: self.path.clone(),
             ino: self.attr.ino,
         };
         let total = &mut self.total;
         let found = check
-            .check(&[subject], |looked| total.add_stats(looked))
+            .check(&[target], |stats| total.add_stats(stats))
             .await?;
         found.into_iter().for_each(|file| total.add_findings(file));
-        let answers: BTreeMap<NodeId, Duration> = check.stat_latencies().into_iter().collect();
-        let reads: BTreeMap<NodeId, Duration> =
+        let response_times: BTreeMap<NodeId, Duration> =
+            check.stat_latencies().into_iter().collect();
+        let read_times: BTreeMap<NodeId, Duration> =
             check.read_latencies(&layout).await?.into_iter().collect();
         self.layout = Some(layout);
         let verified: BTreeMap<NodeId, i64> = check.verified().into_iter().collect();
         for node in &status.nodes {
             let id = NodeId(node.id);
-            if let Some(replicas) = held.get(&id) {
+            if let Some(replicas) = replica_counts.get(&id) {
                 let node = node.clone();
-                let answer = answers.get(&id).copied();
+                let response_time = response_times.get(&id).copied();
                 let verified_ns = verified.get(&id).copied().filter(|ns| *ns > 0);
-                let read = reads.get(&id).copied();
+                let read_time = read_times.get(&id).copied();
                 self.nodes.push(ReplicaNode {
                     node,
                     replicas: *replicas,
-                    response_time: answer,
-                    read_time: read,
+                    response_time,
+                    read_time,
                     verified_ns,
                 });
             }
@@ -319,60 +340,60 @@ impl FileDiagnosis {
         let FsckTotals {
             lost,
             unknown,
-            unconfirmed: unsure,
+            unconfirmed,
             under_replicated,
             ..
         } = self.total;
         // The replicas of a dead node stay recorded in case it returns. Once they have been
         // replaced, the node is irrelevant.
-        let is_degraded = lost + unknown + unsure + under_replicated > 0;
+        let is_degraded = lost + unknown + unconfirmed + under_replicated > 0;
         self.nodes
             .iter()
-            .filter(move |holder| match holder.node.state.as_str() {
+            .filter(move |entry| match entry.node.state.as_str() {
                 // A node in maintenance is expected to be unresponsive.
-                "suspect" => holder.node.maintenance_until_ns == 0,
+                "suspect" => entry.node.maintenance_until_ns == 0,
                 "dead" => is_degraded,
                 _ => false,
             })
     }
 
     fn slow(&self) -> impl Iterator<Item = &ReplicaNode> {
-        self.nodes.iter().filter(|holder| {
-            holder
+        self.nodes.iter().filter(|entry| {
+            entry
                 .response_time
-                .max(holder.read_time)
+                .max(entry.read_time)
                 .is_some_and(|took| took > SLOW_THRESHOLD)
         })
     }
 
-    fn verdict(&self) -> &'static str {
+    fn verdict(&self) -> Verdict {
         let FsckTotals {
             lost,
             unknown,
-            unconfirmed: unsure,
+            unconfirmed,
             under_replicated,
-            missing_replicas: missing_copies,
-            corrupt_replicas: corrupt_copies,
+            missing_replicas,
+            corrupt_replicas,
             ..
         } = self.total;
         if lost > 0 {
-            "unavailable"
+            Verdict::Unavailable
         } else if unknown > 0 {
-            "unknown"
-        } else if under_replicated + missing_copies + corrupt_copies > 0 {
-            "at-risk"
-        } else if unsure > 0
+            Verdict::Unknown
+        } else if under_replicated + missing_replicas + corrupt_replicas > 0 {
+            Verdict::AtRisk
+        } else if unconfirmed > 0
             || self.unavailable_nodes().next().is_some()
             || self.slow().next().is_some()
         {
-            "slow"
+            Verdict::Slow
         } else {
-            "good"
+            Verdict::Good
         }
     }
 
     /// The problems of the file or, if there are none, its chunk and replica counts.
-    fn reasons(&self, check: &Check, status: &ClusterStatus) -> Vec<String> {
+    fn reasons(&self, check: &Fsck, status: &ClusterStatus) -> Vec<String> {
         let mut reasons = self.chunk_reasons(check);
         for ReplicaNode { node, replicas, .. } in self.unavailable_nodes() {
             let replicas = counted(*replicas, "replica");
@@ -388,14 +409,13 @@ impl FileDiagnosis {
                 "the metadata leader cannot reach a majority of the metadata nodes".to_owned(),
             );
         }
-        if self.verdict() == "good" && self.attr.file_id.is_some() {
+        if self.verdict() == Verdict::Good && self.attr.file_id.is_some() {
             reasons.push(match self.total.stats.chunks {
                 0 => "the file has no chunks".to_owned(),
                 n => format!(
-                    "{} with {} {} each",
+                    "the file has {} with {} each",
                     counted(n, "chunk"),
-                    check.replication(),
-                    replica_noun(check)
+                    describe_replicas(check, check.replication() as u64)
                 ),
             });
         }
@@ -403,14 +423,14 @@ impl FileDiagnosis {
     }
 
     /// The problems of the chunks and their replicas.
-    fn chunk_reasons(&self, check: &Check) -> Vec<String> {
+    fn chunk_reasons(&self, check: &Fsck) -> Vec<String> {
         let FsckTotals {
             lost,
             unknown,
-            unconfirmed: unsure,
+            unconfirmed,
             under_replicated,
-            missing_replicas: missing_copies,
-            corrupt_replicas: corrupt_copies,
+            missing_replicas,
+            corrupt_replicas,
             ..
         } = self.total;
         let mut reasons = Vec::new();
@@ -434,10 +454,10 @@ impl FileDiagnosis {
                 false => format!("{unknown} stored only on unreachable nodes"),
             });
         }
-        if unsure > 0 {
-            let unsure = counted(unsure, "chunk");
+        if unconfirmed > 0 {
+            let unconfirmed = counted(unconfirmed, "chunk");
             reasons.push(format!(
-                "{unsure} may be under-replicated: some nodes are unreachable"
+                "{unconfirmed} may be under-replicated: some nodes are unreachable"
             ));
         }
         if under_replicated > 0 {
@@ -446,23 +466,23 @@ impl FileDiagnosis {
                 counted_is(under_replicated, "chunk")
             ));
         }
-        if missing_copies + corrupt_copies > 0 {
+        if missing_replicas + corrupt_replicas > 0 {
             reasons.push(format!(
                 "{} missing and {} corrupt",
-                counted_is(missing_copies, "replica"),
-                counted_is(corrupt_copies, "replica")
+                counted_is(missing_replicas, "replica"),
+                counted_is(corrupt_replicas, "replica")
             ));
         }
         reasons
     }
 
     /// What the user can do about it.
-    fn advice(&self, check: &Check) -> Vec<String> {
+    fn advice(&self, check: &Fsck) -> Vec<String> {
         let FsckTotals {
             lost,
             unknown,
-            missing_replicas: missing_copies,
-            corrupt_replicas: corrupt_copies,
+            missing_replicas,
+            corrupt_replicas,
             ..
         } = self.total;
         let mut advice: Vec<String> = Vec::new();
@@ -482,17 +502,14 @@ impl FileDiagnosis {
         if unknown > 0 && check.unreachable().is_empty() {
             advice.push("use `--verify` to check whether these replicas are intact".into());
         }
-        // Repair needs a good replica as its source.
-        let has_source = |f: &ChunkFinding| {
-            f.health != ChunkHealth::Lost && !(f.missing.is_empty() && f.corrupt.is_empty())
-        };
+
         let is_repaired = lost == 0
             || self
                 .total
                 .findings
                 .iter()
-                .any(|(_, finding)| has_source(finding));
-        if missing_copies + corrupt_copies > 0 && is_repaired {
+                .any(|(_, finding)| is_repairable(finding));
+        if missing_replicas + corrupt_replicas > 0 && is_repaired {
             let these = if lost > 0 {
                 "the bad replicas of chunks that still have a good one"
             } else {
@@ -509,7 +526,7 @@ impl FileDiagnosis {
         };
         advice.extend(
             self.unavailable_nodes()
-                .map(|holder| format!("restart {}{or}", holder.node.name)),
+                .map(|entry| format!("restart {}{or}", entry.node.name)),
         );
         advice
     }
@@ -520,7 +537,7 @@ impl FileDiagnosis {
             .filter(move |reader| reader.file_id == version)
     }
 
-    fn lines(&self, check: &Check) -> Vec<String> {
+    fn lines(&self, check: &Fsck) -> Vec<String> {
         let mut lines = vec![format!("/{}: {}", escape(&self.path), self.verdict)];
         lines.extend(
             self.reasons
@@ -533,14 +550,14 @@ impl FileDiagnosis {
                 .map(|advice| format!("  > {}", escape(advice.as_bytes()))),
         );
         lines.push(String::new());
-        let mut facts = Table::bare(&[Align::Left, Align::Left]);
-        let mut row = |key: &str, value: String| facts.row(vec![key.into(), value]);
+        let mut details = Table::bare(&[Align::Left, Align::Left]);
+        let mut row = |key: &str, value: String| details.row(vec![key.into(), value]);
         row(
             "inode",
             format!(
                 "{}, {}",
                 self.attr.ino,
-                counted(u64::from(self.attr.nlink), "name")
+                counted(u64::from(self.attr.nlink), "link")
             ),
         );
         row(
@@ -607,7 +624,7 @@ impl FileDiagnosis {
                 ),
             );
         }
-        lines.extend(facts.lines());
+        lines.extend(details.lines());
         if !self.nodes.is_empty() {
             lines.push(String::new());
             lines.extend(self.node_lines());
@@ -636,29 +653,23 @@ impl FileDiagnosis {
     }
 
     fn node_lines(&self) -> Vec<String> {
-        let columns = [
+        let mut table = Table::new(&[
             ("STORAGE", Align::Left),
             ("STATE", Align::Left),
             ("LAST SEEN", Align::Right),
             ("REPLICAS", Align::Right),
-        ];
-        let more = [
             ("RESPONSE TIME", Align::Right),
             ("BLOCK READ TIME", Align::Right),
             ("LAST VERIFIED (UTC)", Align::Left),
-        ];
-        let mut table = Table::new(&[&columns[..], &more].concat());
+        ]);
         let time = |took: &Option<Duration>| {
-            took.map_or_else(
-                || "-".into(),
-                |took| format!("{:.1} ms", took.as_secs_f64() * 1000.0),
-            )
+            took.map_or_else(|| "-".into(), |took| format!("{:.1} ms", millis(took)))
         };
         for ReplicaNode {
             node,
             replicas,
-            response_time: answer,
-            read_time: read,
+            response_time,
+            read_time,
             verified_ns,
         } in &self.nodes
         {
@@ -671,75 +682,126 @@ impl FileDiagnosis {
                 },
                 seconds(node.last_seen_ms),
                 replicas.to_string(),
-                time(answer),
-                time(read),
+                time(response_time),
+                time(read_time),
                 verified_ns.map_or_else(|| "when written".into(), format_utc),
             ]);
         }
         table.lines()
     }
 
-    fn json(&self, check: &Check) -> Value {
-        let mut object = Map::new();
-        json_name(&mut object, "path", &[b"/", self.path.as_slice()].concat());
+    fn json(&self, check: &Fsck) -> DiagnosisJson<'_> {
         let holes = match &self.layout {
             Some(Layout::Replicated { chunks, .. }) => {
                 chunks.iter().filter(|chunk| chunk.is_hole()).count()
             }
             None => 0,
         };
-        let writer = |writer: &FileWriter| {
-            json!({
-                "client": writer.client, "session": writer.session_id, "opened_ns": writer.opened_ns,
-                "commits": writer.commits, "chunks": writer.chunks,
-            })
-        };
         let current = self
             .attr
             .file_id
-            .map(|id| id.as_bytes().to_vec())
-            .unwrap_or_default();
-        let reader =
-            |reader: &FileReader| json!({ "client": reader.client, "session": reader.session_id });
-        let earlier = |entry: &TrashEntry| {
-            json!({
-                "file_id": hex(&entry.file_id), "size": entry.size, "reason": trash::reason(entry), "at_ns": entry.at_ns,
-                "expires_ns": entry.expires_ns, "readers": self.readers_of(&entry.file_id).map(reader).collect::<Vec<_>>(),
-            })
-        };
-        let node = |holder: &ReplicaNode| {
-            json!({
-                "node": holder.node.name, "state": holder.node.state, "last_seen_ms": holder.node.last_seen_ms,
-                "replicas": holder.replicas, "response_ms": holder.response_time.map(|took| took.as_secs_f64() * 1000.0),
-                "read_ms": holder.read_time.map(|took| took.as_secs_f64() * 1000.0), "verified_ns": holder.verified_ns,
-            })
-        };
-        let finding = |(_, finding): &(Vec<u8>, dfs_client::fsck::ChunkFinding)| {
-            let mut object = Map::new();
-            finding_json(&mut object, check, finding);
-            Value::Object(object)
-        };
-        let facts = json!({
-            "ino": self.attr.ino.0,
-            "kind": super::namespace::kind_name(self.attr.kind),
-            "size": self.attr.size,
-            "nlink": self.attr.nlink,
-            "file_id": self.attr.file_id.map(|id| id.to_string()),
-            "verdict": self.verdict,
-            "reasons": self.reasons,
-            "advice": self.advice,
-            "chunks": self.total.stats.chunks,
-            "holes": holes,
-            "writers": self.writers.iter().map(writer).collect::<Vec<_>>(),
-            "readers": self.readers_of(&current).map(reader).collect::<Vec<_>>(),
-            "earlier": self.earlier.iter().map(earlier).collect::<Vec<_>>(),
-            "nodes": self.nodes.iter().map(node).collect::<Vec<_>>(),
-            "unreachable": unreachable_json(check),
-            "findings": self.total.findings.iter().map(finding).collect::<Vec<_>>(),
+            .as_ref()
+            .map_or(&[][..], |id| id.as_bytes());
+        let earlier = self.earlier.iter().map(|entry| EarlierVersionJson {
+            file_id: hex(&entry.file_id),
+            size: entry.size,
+            reason: trash::reason(entry),
+            at_ns: entry.at_ns,
+            expires_ns: entry.expires_ns,
+            readers: self.readers_of(&entry.file_id).collect(),
         });
-        if let Value::Object(facts) = facts {
-            object.extend(facts);
+        let nodes = self.nodes.iter().map(|entry| ReplicaNodeJson {
+            node: &entry.node.name,
+            state: entry.node.state.to_string(),
+            last_seen_ms: entry.node.last_seen_ms,
+            replicas: entry.replicas,
+            response_ms: entry.response_time.map(millis),
+            read_ms: entry.read_time.map(millis),
+            verified_ns: entry.verified_ns,
+        });
+        DiagnosisJson {
+            path: NameField::path(&self.path),
+            ino: self.attr.ino.0,
+            kind: super::namespace::kind_name(self.attr.kind),
+            size: self.attr.size,
+            nlink: self.attr.nlink,
+            file_id: self.attr.file_id.map(|id| id.to_string()),
+            verdict: self.verdict,
+            reasons: &self.reasons,
+            advice: &self.advice,
+            chunks: self.total.stats.chunks,
+            holes,
+            writers: &self.writers,
+            readers: self.readers_of(current).collect(),
+            earlier: earlier.collect(),
+            nodes: nodes.collect(),
+            unreachable: UnreachableJson::list(check),
+            findings: FindingJson::list(check, &self.total),
+            layout: None,
         }
-        Value::Object(object)
     }
+}
+
+/// Whether a chunk has bad replicas and a good one to replace them from.
+fn is_repairable(finding: &ChunkFinding) -> bool {
+    let has_bad_replicas = !finding.missing.is_empty() || !finding.corrupt.is_empty();
+    has_bad_replicas && finding.health != ChunkHealth::Lost
+}
+
+fn millis(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1000.0
+}
+
+/// The output of `explain --json`.
+#[derive(Serialize)]
+struct DiagnosisJson<'a> {
+    #[serde(flatten)]
+    path: NameField,
+    ino: u64,
+    kind: &'static str,
+    size: u64,
+    nlink: u32,
+    file_id: Option<String>,
+    verdict: Verdict,
+    reasons: &'a [String],
+    advice: &'a [String],
+    chunks: u64,
+    holes: usize,
+    writers: &'a [FileWriter],
+    readers: Vec<&'a FileReader>,
+    earlier: Vec<EarlierVersionJson<'a>>,
+    nodes: Vec<ReplicaNodeJson<'a>>,
+    unreachable: Vec<UnreachableJson>,
+    findings: Vec<FindingJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    layout: Option<Vec<SlotJson>>,
+}
+
+#[derive(Serialize)]
+struct EarlierVersionJson<'a> {
+    file_id: String,
+    size: u64,
+    reason: &'static str,
+    at_ns: i64,
+    expires_ns: i64,
+    readers: Vec<&'a FileReader>,
+}
+
+#[derive(Serialize)]
+struct ReplicaNodeJson<'a> {
+    node: &'a str,
+    state: String,
+    last_seen_ms: u64,
+    replicas: u64,
+    response_ms: Option<f64>,
+    read_ms: Option<f64>,
+    verified_ns: Option<i64>,
+}
+
+#[derive(Serialize)]
+struct SlotJson {
+    index: usize,
+    chunk: String,
+    length: u32,
+    nodes: Vec<String>,
 }

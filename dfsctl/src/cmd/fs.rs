@@ -288,11 +288,11 @@ pub(super) fn mv(context: &Context, args: &MvArgs) -> Result<(), CliError> {
             .is_err_and(|error| error.code == ErrorCode::NotEmpty);
         let outcome = renamed.context(&format!("cannot rename /{} to", escape(&source)), &to);
         // The default hint suggests `rm -r`, which would delete the destination.
-        outcome.map_err(|failure| match is_full {
+        outcome.map_err(|error| match is_full {
             true => {
-                failure.hint("a directory can replace only an empty directory; choose another name")
+                error.hint("a directory can replace only an empty directory; choose another name")
             }
-            false => failure,
+            false => error,
         })
     })
 }

@@ -11,16 +11,17 @@ use std::{ffi::OsString, time::Duration};
 use clap::Args;
 use dfs_client::{
     Client,
-    fsck::{ChunkFinding, ChunkHealth, FileFindings, Fsck as Check, FsckStats, FsckTarget},
+    fsck::{ChunkFinding, ChunkHealth, FileFindings, Fsck, FsckStats, FsckTarget},
 };
 use dfs_common::{FileKind, NodeId, node::NodeState};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use serde_json::{Map, Value, json};
+use serde::Serialize;
 
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::{bytes, counted, counted_is, escape, json_name},
+    format::{bytes, counted, counted_is, escape},
+    json::NameField,
     path::cluster_path,
 };
 
@@ -41,8 +42,9 @@ pub struct FsckArgs {
 }
 
 /// The accumulated results of a check.
-#[derive(Default)]
+#[derive(Default, Serialize)]
 pub(super) struct FsckTotals {
+    #[serde(flatten)]
     pub(super) stats: FsckStats,
     pub(super) lost: u64,
     pub(super) unknown: u64,
@@ -51,16 +53,18 @@ pub(super) struct FsckTotals {
     pub(super) missing_replicas: u64,
     pub(super) corrupt_replicas: u64,
     pub(super) unrecorded_replicas: u64,
+    #[serde(skip)]
     pub(super) findings: Vec<(Vec<u8>, ChunkFinding)>,
+    #[serde(rename = "findings_omitted")]
     pub(super) omitted: u64,
 }
 
 impl FsckTotals {
-    pub(super) fn add_stats(&mut self, looked: FsckStats) {
-        self.stats.files += looked.files;
-        self.stats.chunks += looked.chunks;
-        self.stats.replicas += looked.replicas;
-        self.stats.bytes += looked.bytes;
+    pub(super) fn add_stats(&mut self, stats: FsckStats) {
+        self.stats.files += stats.files;
+        self.stats.chunks += stats.chunks;
+        self.stats.replicas += stats.replicas;
+        self.stats.bytes += stats.bytes;
     }
 
     pub(super) fn add_findings(&mut self, file: FileFindings) {
@@ -87,7 +91,7 @@ impl FsckTotals {
     }
 
     /// Determines the exit code from the results.
-    pub(super) fn verdict(&self, check: &Check) -> Result<(), CliError> {
+    pub(super) fn verdict(&self, check: &Fsck) -> Result<(), CliError> {
         let unreachable = check.unreachable();
         let names: Vec<_> = unreachable.iter().map(|(name, ..)| name.as_str()).collect();
         if self.lost > 0 {
@@ -115,10 +119,10 @@ impl FsckTotals {
             .hint("start these nodes"));
         }
         // The replicas of a dead node are not live, so they leave nothing unconfirmed.
-        let silent = unreachable
+        let unresponsive = unreachable
             .iter()
             .filter(|(_, state, _)| *state != NodeState::Dead);
-        let names: Vec<_> = silent.map(|(name, ..)| name.as_str()).collect();
+        let names: Vec<_> = unresponsive.map(|(name, ..)| name.as_str()).collect();
         if faults == 0 && (self.unconfirmed > 0 || !names.is_empty()) {
             let unconfirmed = if self.unconfirmed > 0 {
                 format!(
@@ -155,7 +159,7 @@ pub(super) fn run(context: &Context, args: &FsckArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
         let bar = FsckProgress::new(context, dfs, path.is_empty()).await;
-        let check = Check::new(dfs, args.verify).await?;
+        let check = Fsck::new(dfs, args.verify).await?;
         let mut total = FsckTotals::default();
         let done = walk(dfs, &path, &check, &mut total, &bar).await;
         bar.0.finish_and_clear();
@@ -163,9 +167,9 @@ pub(super) fn run(context: &Context, args: &FsckArgs) -> Result<(), CliError> {
         if context.out.json {
             context
                 .out
-                .print_json(&report_json(&path, args.verify, &check, &total))?;
+                .print_json(&FsckJson::new(&path, &check, &total))?;
         } else {
-            context.out.lines(&lines(&check, &total, args.verify))?;
+            context.out.lines(&lines(&check, &total))?;
         }
         total.verdict(&check)
     })
@@ -174,22 +178,22 @@ pub(super) fn run(context: &Context, args: &FsckArgs) -> Result<(), CliError> {
 async fn walk(
     dfs: &Client,
     path: &[u8],
-    check: &Check,
+    check: &Fsck,
     total: &mut FsckTotals,
     bar: &FsckProgress,
 ) -> Result<(), CliError> {
     let attr = dfs.resolve(path).await.context("cannot check", path)?;
     if attr.kind != FileKind::Directory {
-        let subject = FsckTarget {
+        let target = FsckTarget {
             path: path.to_vec(),
             ino: attr.ino,
         };
-        let subjects = if attr.kind == FileKind::File {
-            vec![subject]
+        let targets = if attr.kind == FileKind::File {
+            vec![target]
         } else {
             vec![]
         };
-        return check_batch(&subjects, check, total, bar).await;
+        return check_batch(&targets, check, total, bar).await;
     }
     let prefix = if path.is_empty() {
         vec![]
@@ -199,18 +203,18 @@ async fn walk(
     let mut after = vec![];
     loop {
         let page = dfs.list_files(&prefix, &after, PAGE).await?;
-        let subject = |file: &dfs_client::ListedFile| FsckTarget {
-            path: file.path.strip_prefix(b"/").unwrap_or(&file.path).to_vec(),
-            ino: file.attr.ino,
-        };
+
         // Links and special files have no chunks.
-        let subjects: Vec<FsckTarget> = page
+        let targets: Vec<FsckTarget> = page
             .files
             .iter()
             .filter(|file| file.attr.kind == FileKind::File)
-            .map(subject)
+            .map(|file| FsckTarget {
+                path: file.path.strip_prefix(b"/").unwrap_or(&file.path).to_vec(),
+                ino: file.attr.ino,
+            })
             .collect();
-        check_batch(&subjects, check, total, bar).await?;
+        check_batch(&targets, check, total, bar).await?;
         match page.files.last() {
             Some(last) if !page.end => after.clone_from(&last.path),
             _ => return Ok(()),
@@ -219,14 +223,14 @@ async fn walk(
 }
 
 async fn check_batch(
-    subjects: &[FsckTarget],
-    check: &Check,
+    targets: &[FsckTarget],
+    check: &Fsck,
     total: &mut FsckTotals,
     bar: &FsckProgress,
 ) -> Result<(), CliError> {
     let found = check
-        .check(subjects, |looked| {
-            total.add_stats(looked);
+        .check(targets, |stats| {
+            total.add_stats(stats);
             bar.0.set_position(total.stats.chunks);
             bar.0.set_message(counted(total.stats.files, "file"));
         })
@@ -263,7 +267,7 @@ impl FsckProgress {
     }
 }
 
-fn names(check: &Check, nodes: &[NodeId]) -> Vec<String> {
+fn names(check: &Fsck, nodes: &[NodeId]) -> Vec<String> {
     nodes.iter().map(|node| check.name(*node)).collect()
 }
 
@@ -278,16 +282,16 @@ pub(super) fn health_name(health: ChunkHealth) -> &'static str {
 }
 
 /// Formats a replica count. Only replicas that were read are called good.
-pub(super) fn replica_noun(check: &Check) -> &'static str {
+pub(super) fn describe_replicas(check: &Fsck, count: u64) -> String {
     if check.verifies() {
-        "good replicas"
+        counted(count, "good replica")
     } else {
-        "replicas found"
+        format!("{} found", counted(count, "replica"))
     }
 }
 
 /// Describes a finding.
-pub(super) fn describe_finding(check: &Check, finding: &ChunkFinding) -> String {
+pub(super) fn describe_finding(check: &Fsck, finding: &ChunkFinding) -> String {
     let mut parts = vec![match finding.health {
         ChunkHealth::Lost => "NO GOOD REPLICA".to_owned(),
         ChunkHealth::Unknown if finding.unreachable.is_empty() => {
@@ -296,13 +300,12 @@ pub(super) fn describe_finding(check: &Check, finding: &ChunkFinding) -> String 
         ChunkHealth::Unknown => "no good replica on the reachable nodes".to_owned(),
         ChunkHealth::Unconfirmed | ChunkHealth::UnderReplicated => {
             format!(
-                "{} of {} {}",
+                "{} of {}",
                 finding.good.len(),
-                check.replication(),
-                replica_noun(check)
+                describe_replicas(check, check.replication() as u64)
             )
         }
-        ChunkHealth::Full => format!("{} {}", finding.good.len(), replica_noun(check)),
+        ChunkHealth::Full => describe_replicas(check, finding.good.len() as u64),
     }];
     let lists = [
         ("missing on", &finding.missing),
@@ -316,7 +319,7 @@ pub(super) fn describe_finding(check: &Check, finding: &ChunkFinding) -> String 
     parts.join("; ")
 }
 
-fn lines(check: &Check, total: &FsckTotals, verified: bool) -> Vec<String> {
+fn lines(check: &Fsck, total: &FsckTotals) -> Vec<String> {
     let mut lines = Vec::new();
     // Chunks whose only finding is an unrecorded replica are counted but not listed: the next full
     // chunk report records the replica.
@@ -325,9 +328,9 @@ fn lines(check: &Check, total: &FsckTotals, verified: bool) -> Vec<String> {
         .iter()
         .filter(|(_, f)| f.is_fault() || f.health != ChunkHealth::Full);
     for (path, finding) in shown {
-        let words = describe_finding(check, finding);
+        let description = describe_finding(check, finding);
         lines.push(format!(
-            "/{} chunk {} ({}): {words}",
+            "/{} chunk {} ({}): {description}",
             escape(path),
             finding.index,
             finding.chunk
@@ -346,84 +349,102 @@ fn lines(check: &Check, total: &FsckTotals, verified: bool) -> Vec<String> {
             escape(error.as_bytes())
         ));
     }
-    let how = if verified {
+    let how = if check.verifies() {
         "verified on the nodes"
     } else {
         "found on the nodes"
     };
-    let FsckStats {
-        files,
-        chunks,
-        replicas: copies,
-        bytes: size,
-    } = total.stats;
     lines.push(format!(
-        "{}, {} ({}), {} {how}: {} lost, {} unknown, {} unconfirmed, {} under-replicated; replicas: {} missing, {} corrupt, {} not recorded",
-        counted(files, "file"),
-        counted(chunks, "chunk"),
-        bytes(size),
-        counted(copies, "replica"),
-        total.lost,
-        total.unknown,
-        total.unconfirmed,
-        total.under_replicated,
-        total.missing_replicas,
-        total.corrupt_replicas,
-        total.unrecorded_replicas
+        "checked {} with {} ({}); {} {how}",
+        counted(total.stats.files, "file"),
+        counted(total.stats.chunks, "chunk"),
+        bytes(total.stats.bytes),
+        counted(total.stats.replicas, "replica"),
+    ));
+    lines.push(format!(
+        "chunks:    {} lost, {} unknown, {} unconfirmed, {} under-replicated",
+        total.lost, total.unknown, total.unconfirmed, total.under_replicated
+    ));
+    lines.push(format!(
+        "replicas:  {} missing, {} corrupt, {} not recorded",
+        total.missing_replicas, total.corrupt_replicas, total.unrecorded_replicas
     ));
     lines
 }
 
-/// Adds a finding to a JSON object, without its path.
-pub(super) fn finding_json(object: &mut Map<String, Value>, check: &Check, finding: &ChunkFinding) {
-    object.insert("index".into(), finding.index.into());
-    object.insert("chunk".into(), finding.chunk.to_string().into());
-    object.insert("health".into(), health_name(finding.health).into());
-    for (key, nodes) in [
-        ("good", &finding.good),
-        ("missing", &finding.missing),
-        ("corrupt", &finding.corrupt),
-        ("unreachable", &finding.unreachable),
-        ("unrecorded", &finding.unrecorded),
-    ] {
-        object.insert(key.into(), names(check, nodes).into());
+/// A finding in the `--json` output. The lists contain node names.
+#[derive(Serialize)]
+pub(super) struct FindingJson {
+    #[serde(flatten)]
+    path: NameField,
+    index: u64,
+    chunk: String,
+    health: &'static str,
+    good: Vec<String>,
+    missing: Vec<String>,
+    corrupt: Vec<String>,
+    unreachable: Vec<String>,
+    unrecorded: Vec<String>,
+}
+
+impl FindingJson {
+    pub(super) fn list(check: &Fsck, total: &FsckTotals) -> Vec<Self> {
+        let findings = total.findings.iter().map(|(path, finding)| Self {
+            path: NameField::path(path),
+            index: finding.index,
+            chunk: finding.chunk.to_string(),
+            health: health_name(finding.health),
+            good: names(check, &finding.good),
+            missing: names(check, &finding.missing),
+            corrupt: names(check, &finding.corrupt),
+            unreachable: names(check, &finding.unreachable),
+            unrecorded: names(check, &finding.unrecorded),
+        });
+        findings.collect()
     }
 }
 
-/// The unreachable nodes as JSON.
-pub(super) fn unreachable_json(check: &Check) -> Value {
-    let node = |(name, state, error): (String, NodeState, String)| json!({ "node": name, "state": state.to_string(), "error": error });
-    check.unreachable().into_iter().map(node).collect()
+/// An unreachable node in the `--json` output.
+#[derive(Serialize)]
+pub(super) struct UnreachableJson {
+    node: String,
+    state: String,
+    error: String,
 }
 
-fn report_json(path: &[u8], verified: bool, check: &Check, total: &FsckTotals) -> Value {
-    let finding = |(path, finding): &(Vec<u8>, ChunkFinding)| {
-        let mut object = Map::new();
-        json_name(&mut object, "path", &[b"/", path.as_slice()].concat());
-        finding_json(&mut object, check, finding);
-        Value::Object(object)
-    };
-    let mut object = Map::new();
-    json_name(&mut object, "path", &[b"/", path].concat());
-    let figures = json!({
-        "verified": verified,
-        "files": total.stats.files,
-        "chunks": total.stats.chunks,
-        "replicas": total.stats.replicas,
-        "bytes": total.stats.bytes,
-        "lost": total.lost,
-        "unknown": total.unknown,
-        "unconfirmed": total.unconfirmed,
-        "under_replicated": total.under_replicated,
-        "missing_replicas": total.missing_replicas,
-        "corrupt_replicas": total.corrupt_replicas,
-        "unrecorded_replicas": total.unrecorded_replicas,
-        "unreachable": unreachable_json(check),
-        "findings": total.findings.iter().map(finding).collect::<Vec<_>>(),
-        "findings_omitted": total.omitted,
-    });
-    if let Value::Object(figures) = figures {
-        object.extend(figures);
+impl UnreachableJson {
+    pub(super) fn list(check: &Fsck) -> Vec<Self> {
+        let nodes = check.unreachable().into_iter();
+        nodes
+            .map(|(node, state, error)| Self {
+                node,
+                state: state.to_string(),
+                error,
+            })
+            .collect()
     }
-    Value::Object(object)
+}
+
+/// The output of `fsck --json`.
+#[derive(Serialize)]
+struct FsckJson<'a> {
+    #[serde(flatten)]
+    path: NameField,
+    verified: bool,
+    #[serde(flatten)]
+    total: &'a FsckTotals,
+    unreachable: Vec<UnreachableJson>,
+    findings: Vec<FindingJson>,
+}
+
+impl<'a> FsckJson<'a> {
+    fn new(path: &[u8], check: &Fsck, total: &'a FsckTotals) -> Self {
+        Self {
+            path: NameField::path(path),
+            verified: check.verifies(),
+            total,
+            unreachable: UnreachableJson::list(check),
+            findings: FindingJson::list(check, total),
+        }
+    }
 }

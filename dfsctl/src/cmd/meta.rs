@@ -3,12 +3,12 @@
 //! JSON:
 //! - `meta status` prints an array of `{address, reachable, error, name, role, leader, raft_id,
 //!   term, last_log_index, applied_index, snapshot_index, purged_index, log_disk_bytes,
-//!   disk_free_bytes, disk_bytes, cluster_id, epoch, version, feature_version, max_feature_version,
-//!   restored: null or {as_of_ns, done_ns, rescued, orphan_replicas}, members: [{name, address,
+//!   disk_free_bytes, disk_bytes, cluster_id, epoch, version, feature_version, feature_version_max,
+//!   restored: null or {as_of_ns, done_ns, rescued, orphan_chunks}, members: [{name, address,
 //!   voter, leader, reachable, lag}]}`. A member's `reachable` and `lag` are `null` unless the
 //!   reporting node is the leader.
 //! - `meta snapshot` prints `{applied_index}`.
-//! - `meta add` prints a line for each step, `{step, current_index, target_index}`, then `{added,
+//! - `meta add` prints a line for each step, `{step, matched_index, target_index}`, then `{added,
 //!   address, replaced}`.
 //! - `meta remove` prints `{removed, voters}`.
 //! - `meta transfer-leader` prints `{leader, pause_us}`.
@@ -25,8 +25,10 @@ use std::{ffi::OsString, path::PathBuf};
 use clap::{Args, Subcommand};
 use dfs_client::Client;
 use dfs_common::units::format_utc;
-use dfs_proto::v1::{MetaMember, MetaStatusResponse, RestoreInfo};
-use serde_json::{Value, json};
+use dfs_proto::v1::MetaStatusResponse;
+use futures::future::join_all;
+use serde::Serialize;
+use serde_json::json;
 
 use crate::{
     context::Context,
@@ -54,38 +56,38 @@ pub enum MetaCommand {
     Snapshot,
     /// Add a metadata node that was started with --join
     #[command(after_help = examples!["dfsctl meta add meta-4 10.0.0.4:4001"])]
-    Add(Add),
+    Add(AddArgs),
     /// Remove a metadata node permanently
     #[command(after_help = examples!["dfsctl meta remove meta-2"])]
-    Remove(Remove),
+    Remove(RemoveArgs),
     /// Replace a dead metadata node with a new one, in one step
     #[command(after_help = examples!["dfsctl meta replace meta-2 meta-4 10.0.0.4:4001"])]
-    Replace(Replace),
+    Replace(ReplaceArgs),
     /// Transfer leadership to another metadata node
     #[command(after_help = examples!["dfsctl meta transfer-leader meta-3"])]
-    TransferLeader(TransferLeader),
+    TransferLeader(TransferLeaderArgs),
     /// Back up the metadata to a file while the cluster runs
     #[command(after_help = examples![
         "dfsctl meta backup /backups/dfs-meta.bak",
         "dfsctl meta backup --verify /backups/dfs-meta.bak",
     ])]
-    Backup(Backup),
+    Backup(BackupArgs),
     /// Create a metadata data directory from a backup (runs `dfs-meta restore`)
     #[command(after_help = examples![
         "dfsctl meta restore --from meta.bak --data-dir /var/lib/dfs --name meta-1 --advertise m1:4001",
     ])]
-    Restore(Restore),
+    Restore(RestoreArgs),
     /// Resume garbage collection after a restore
     ///
     /// After a restore, chunks that were written after the backup are kept as orphans. This command
     /// allows their deletion.
     #[command(after_help = examples!["dfsctl meta restore-finish --dry-run"])]
-    RestoreFinish(RestoreFinish),
+    RestoreFinish(RestoreFinishArgs),
 }
 
 /// `dfsctl meta add`.
 #[derive(Args, Debug)]
-pub struct Add {
+pub struct AddArgs {
     /// Name the node was started with
     #[arg(value_name = "NAME")]
     pub name: String,
@@ -96,7 +98,7 @@ pub struct Add {
 
 /// `dfsctl meta remove`.
 #[derive(Args, Debug)]
-pub struct Remove {
+pub struct RemoveArgs {
     /// Name of the node to remove
     #[arg(value_name = "NAME")]
     pub name: String,
@@ -104,7 +106,7 @@ pub struct Remove {
 
 /// `dfsctl meta replace`.
 #[derive(Args, Debug)]
-pub struct Replace {
+pub struct ReplaceArgs {
     /// Name of the node to replace
     #[arg(value_name = "OLD")]
     pub old: String,
@@ -118,7 +120,7 @@ pub struct Replace {
 
 /// `dfsctl meta transfer-leader`.
 #[derive(Args, Debug)]
-pub struct TransferLeader {
+pub struct TransferLeaderArgs {
     /// New leader [default: the node with the most up-to-date log]
     #[arg(value_name = "NAME")]
     pub to: Option<String>,
@@ -126,7 +128,7 @@ pub struct TransferLeader {
 
 /// `dfsctl meta backup`.
 #[derive(Args, Debug)]
-pub struct Backup {
+pub struct BackupArgs {
     /// File to write, or `-` for standard output; with --verify, the file to check
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
@@ -137,7 +139,7 @@ pub struct Backup {
 
 /// `dfsctl meta restore`.
 #[derive(Args, Debug)]
-pub struct Restore {
+pub struct RestoreArgs {
     /// Options of `dfs-meta restore`: --from FILE --data-dir DIR --name NAME --advertise HOST:PORT
     #[arg(
         value_name = "OPTION",
@@ -149,7 +151,7 @@ pub struct Restore {
 
 /// `dfsctl meta restore-finish`.
 #[derive(Args, Debug)]
-pub struct RestoreFinish {
+pub struct RestoreFinishArgs {
     /// Show what would be deleted without changing anything
     #[arg(long)]
     pub dry_run: bool,
@@ -178,21 +180,23 @@ pub(super) fn run(context: &Context, args: &MetaArgs) -> Result<(), CliError> {
                 "the leader's snapshot covers the log up to entry {index}"
             ))
         }
-        MetaCommand::Add(Add { name, address }) => membership::add(context, name, address, None),
-        MetaCommand::Replace(Replace { old, name, address }) => {
+        MetaCommand::Add(AddArgs { name, address }) => {
+            membership::add(context, name, address, None)
+        }
+        MetaCommand::Replace(ReplaceArgs { old, name, address }) => {
             membership::add(context, name, address, Some(old))
         }
-        MetaCommand::Remove(Remove { name }) => membership::remove(context, name),
-        MetaCommand::TransferLeader(TransferLeader { to }) => {
+        MetaCommand::Remove(RemoveArgs { name }) => membership::remove(context, name),
+        MetaCommand::TransferLeader(TransferLeaderArgs { to }) => {
             membership::transfer_leader(context, to.as_deref())
         }
-        MetaCommand::Backup(Backup { file, verify: true }) => backup::verify(context, file),
-        MetaCommand::Backup(Backup {
+        MetaCommand::Backup(BackupArgs { file, verify: true }) => backup::verify(context, file),
+        MetaCommand::Backup(BackupArgs {
             file,
             verify: false,
         }) => backup::backup(context, file),
-        MetaCommand::Restore(Restore { options }) => backup::restore(context.out, options),
-        MetaCommand::RestoreFinish(RestoreFinish { dry_run, yes }) => {
+        MetaCommand::Restore(RestoreArgs { options }) => backup::restore(context.out, options),
+        MetaCommand::RestoreFinish(RestoreFinishArgs { dry_run, yes }) => {
             backup::restore_finish(context, *dry_run, *yes)
         }
     }
@@ -202,13 +206,13 @@ fn status(context: &Context) -> Result<(), CliError> {
     let probes = context.with_client(async |dfs| {
         let mut probes = probe_all(dfs, &context.global.client.meta).await;
         // Also query the members whose addresses were not given.
-        let known = |address: &String| probes.iter().any(|answer| answer.address == *address);
+
         let mut others: Vec<String> = probes
             .iter()
-            .filter_map(|answer| answer.result.as_ref().ok())
+            .filter_map(|probe| probe.result.as_ref().ok())
             .flat_map(|node| &node.members)
             .map(|member| member.address.clone())
-            .filter(|address| !known(address))
+            .filter(|address| probes.iter().all(|probe| probe.address != *address))
             .collect();
         others.sort();
         others.dedup();
@@ -218,28 +222,20 @@ fn status(context: &Context) -> Result<(), CliError> {
     if context.out.json {
         context
             .out
-            .print_json(&probes.iter().map(probe_json).collect::<Vec<_>>())?;
+            .print_json(&probes.iter().map(ProbeJson::new).collect::<Vec<_>>())?;
     } else {
         context.out.lines(&lines(&probes))?;
     }
-    if probes.iter().all(|answer| answer.result.is_err()) {
+    if probes.iter().all(|probe| probe.result.is_err()) {
         return Err(CliError::unreachable("no metadata node responds").hint(
             "check --meta or DFS_META_ADDRS, and that dfs-meta is running at these addresses",
         ));
     }
-    let serves = |node: &MetaStatusResponse| {
-        let voters = node.members.iter().filter(|member| member.voter).count();
-        let up = node
-            .members
-            .iter()
-            .filter(|member| member.voter && (member.reachable || member.leader))
-            .count();
-        node.role == "leader" && up * 2 > voters
-    };
+
     if !probes
         .iter()
-        .filter_map(|answer| answer.result.as_ref().ok())
-        .any(serves)
+        .filter_map(|probe| probe.result.as_ref().ok())
+        .any(leads_quorum)
     {
         return Err(CliError::unhealthy(
             "the cluster is unavailable: there is no metadata leader with a quorum",
@@ -255,81 +251,87 @@ fn status(context: &Context) -> Result<(), CliError> {
 
 /// Queries all nodes concurrently, so that unreachable ones cost only one timeout in total.
 pub(super) async fn probe_all(dfs: &Client, addresses: &[String]) -> Vec<MetaProbe> {
-    let calls: Vec<_> = addresses
-        .iter()
-        .map(|address| {
-            let dfs = dfs.clone();
-            let address = address.clone();
-            tokio::spawn(async move {
-                let result = dfs.meta_status(&address).await;
-                MetaProbe { address, result }
-            })
-        })
-        .collect();
-    let mut probes = Vec::with_capacity(calls.len());
-    for call in calls {
-        probes.extend(call.await);
-    }
-    probes
+    join_all(addresses.iter().map(async |address| MetaProbe {
+        address: address.clone(),
+        result: dfs.meta_status(address).await,
+    }))
+    .await
 }
 
-fn probe_json(answer: &MetaProbe) -> Value {
-    match &answer.result {
-        Err(error) => {
-            json!({ "address": answer.address, "reachable": false, "error": error.to_string() })
+/// One element of the output of `meta status --json`.
+#[derive(Serialize)]
+struct ProbeJson<'a> {
+    address: &'a str,
+    reachable: bool,
+    error: Option<String>,
+    #[serde(flatten)]
+    status: Option<NodeJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct NodeJson<'a> {
+    #[serde(flatten)]
+    status: &'a MetaStatusResponse,
+    leader: Option<&'a str>,
+    cluster_id: String,
+    members: Vec<MemberJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct MemberJson<'a> {
+    name: &'a str,
+    address: &'a str,
+    voter: bool,
+    leader: bool,
+    /// Known only to the leader.
+    reachable: Option<bool>,
+    /// Known only to the leader.
+    lag: Option<u64>,
+}
+
+impl<'a> ProbeJson<'a> {
+    fn new(probe: &'a MetaProbe) -> Self {
+        Self {
+            address: &probe.address,
+            reachable: probe.result.is_ok(),
+            error: probe.result.as_ref().err().map(ToString::to_string),
+            status: probe.result.as_ref().ok().map(NodeJson::new),
         }
-        Ok(node) => json!({
-            "address": answer.address,
-            "reachable": true,
-            "error": null,
-            "name": node.name,
-            "role": node.role,
-            "leader": Some(&node.leader).filter(|leader| !leader.is_empty()),
-            "raft_id": node.raft_id,
-            "term": node.term,
-            "last_log_index": node.last_log_index,
-            "applied_index": node.applied_index,
-            "snapshot_index": node.snapshot_index,
-            "purged_index": node.purged_index,
-            "log_disk_bytes": node.log_disk_bytes,
-            "disk_free_bytes": node.disk_free_bytes,
-            "disk_bytes": node.disk_bytes,
-            "cluster_id": hex(&node.cluster_id),
-            "epoch": node.epoch,
-            "version": node.version,
-            "feature_version": node.feature_version,
-            "max_feature_version": node.feature_version_max,
-            "restored": node.restored.as_ref().map(restored_json),
-            "members": node.members.iter().map(|member| member_json(member, node.role == "leader")).collect::<Vec<_>>(),
-        }),
     }
 }
 
-pub(super) fn restored_json(restored: &RestoreInfo) -> Value {
-    json!({
-        "as_of_ns": restored.as_of_ns,
-        "done_ns": restored.done_ns,
-        "rescued": restored.rescued,
-        "orphan_replicas": restored.orphan_chunks,
-    })
+impl<'a> NodeJson<'a> {
+    fn new(status: &'a MetaStatusResponse) -> Self {
+        let is_leader = status.role == "leader";
+        let members = status.members.iter().map(|member| MemberJson {
+            name: &member.name,
+            address: &member.address,
+            voter: member.voter,
+            leader: member.leader,
+            reachable: is_leader.then_some(member.reachable),
+            lag: is_leader.then_some(member.lag),
+        });
+        Self {
+            status,
+            leader: Some(status.leader.as_str()).filter(|leader| !leader.is_empty()),
+            cluster_id: hex(&status.cluster_id),
+            members: members.collect(),
+        }
+    }
 }
 
-fn member_json(member: &MetaMember, by_leader: bool) -> Value {
-    json!({
-        "name": member.name,
-        "address": member.address,
-        "voter": member.voter,
-        "leader": member.leader,
-        "reachable": by_leader.then_some(member.reachable),
-        "lag": by_leader.then_some(member.lag),
-    })
+/// Whether `node` is a leader that reaches a majority of the voters.
+fn leads_quorum(node: &MetaStatusResponse) -> bool {
+    let voters = node.members.iter().filter(|member| member.voter);
+    let up = voters
+        .clone()
+        .filter(|member| member.reachable || member.leader);
+    node.role == "leader" && up.count() * 2 > voters.count()
 }
 
 /// Describes the membership as seen by the leader.
 fn membership_lines(probes: &[MetaProbe]) -> Vec<String> {
-    let nodes = probes
-        .iter()
-        .filter_map(|answer| answer.result.as_ref().ok());
+    let nodes = probes.iter().filter_map(|probe| probe.result.as_ref().ok());
     // A partitioned former leader may not know of its successor.
     let leader = nodes
         .filter(|node| node.role == "leader")
@@ -399,15 +401,11 @@ fn lines(probes: &[MetaProbe]) -> Vec<String> {
         ("FREE", Align::Right),
     ]);
     let mut errors = vec![];
-    for answer in probes {
-        let address = escape(answer.address.as_bytes());
-        match &answer.result {
+    for probe in probes {
+        let address = escape(probe.address.as_bytes());
+        match &probe.result {
             Err(error) => {
-                table.row(
-                    ["?", &address, "UNREACHABLE", "", "", "", "", "", "", "", ""]
-                        .map(String::from)
-                        .to_vec(),
-                );
+                table.row(vec!["?".into(), address.clone(), "UNREACHABLE".into()]);
                 errors.push(format!("{address}: {error}"));
             }
             Ok(node) => table.row(vec![
@@ -440,7 +438,7 @@ fn lines(probes: &[MetaProbe]) -> Vec<String> {
     lines.extend(releases::lines(
         &probes
             .iter()
-            .filter_map(|answer| answer.result.as_ref().ok())
+            .filter_map(|probe| probe.result.as_ref().ok())
             .collect::<Vec<_>>(),
     ));
     lines
@@ -448,6 +446,8 @@ fn lines(probes: &[MetaProbe]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::v1::MetaMember;
+
     use super::*;
 
     #[test]

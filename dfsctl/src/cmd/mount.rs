@@ -21,8 +21,8 @@ use dfs_client::mount_control::{
     UPGRADE_REQUEST, UpgradeResponse,
 };
 use dfs_common::units::HumanDuration;
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::UnixStream,
@@ -82,12 +82,12 @@ pub enum MountCommand {
         "dfsctl mount abort /mnt/dfs",
         "dfsctl mount abort /mnt/dfs --detach",
     ])]
-    Abort(Abort),
+    Abort(AbortArgs),
     /// Switch a mount to the installed mount.dfs without unmounting it
     ///
     /// Open files and locks are preserved.
     #[command(after_help = examples!["dfsctl mount upgrade /mnt/dfs"])]
-    Upgrade(Upgrade),
+    Upgrade(UpgradeArgs),
 }
 
 /// `dfsctl mount status`.
@@ -100,7 +100,7 @@ pub struct StatusArgs {
 
 /// `dfsctl mount upgrade`.
 #[derive(Args, Debug)]
-pub struct Upgrade {
+pub struct UpgradeArgs {
     /// Mount point
     #[arg(value_name = "PATH")]
     pub path: PathBuf,
@@ -108,7 +108,7 @@ pub struct Upgrade {
 
 /// `dfsctl mount abort`.
 #[derive(Args, Debug)]
-pub struct Abort {
+pub struct AbortArgs {
     /// Mount point
     #[arg(value_name = "PATH")]
     pub path: PathBuf,
@@ -153,6 +153,16 @@ impl MountState {
             Self::Dead => "dead",
             Self::Unknown(_) => "unknown",
         }
+    }
+
+    /// A sentence that says what the mount at `path` is doing.
+    fn describe(&self, path: &Path) -> String {
+        let state = match self.name() {
+            "unknown" => "in an unknown state",
+            "not-responding" => "not responding",
+            name => name,
+        };
+        format!("the mount at {} is {state}", path.display())
     }
 
     fn advice(&self, path: &Path) -> Option<String> {
@@ -215,7 +225,7 @@ async fn send_request<T: DeserializeOwned>(
     loop {
         match try_request(dirs, mounted, request).await {
             Err(MountState::Dead) if Instant::now() < end => sleep(POLL_INTERVAL).await,
-            answer => return answer,
+            response => return response,
         }
     }
 }
@@ -257,7 +267,7 @@ async fn try_request<T: DeserializeOwned>(
             RESPONSE_TIMEOUT
         };
         return match timeout(limit, exchange).await {
-            Ok(Ok(answer)) => Ok(answer),
+            Ok(Ok(response)) => Ok(response),
             // The process exited during the request.
             Ok(Err(error)) if PEER_EXITED.contains(&error.kind()) => Err(MountState::Dead),
             Ok(Err(error)) => Err(MountState::Unknown(format!(
@@ -294,22 +304,35 @@ fn states(
     })
 }
 
-fn to_json(mounted: &MountEntry, state: &MountState) -> Value {
-    let mut object = json!({
-        "path": mounted.path.to_string_lossy(),
-        "source": mounted.source,
-        "device": mounted.device,
-        "state": state.name(),
-    });
-    match state {
-        MountState::Responding(report) => {
-            object["pid"] = json!(report.pid);
-            object["report"] = json!(report);
+/// A mount in the output of `mount list --json` and `mount status --json`.
+#[derive(Serialize)]
+struct MountJson<'a> {
+    path: String,
+    source: &'a str,
+    device: u32,
+    state: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pid: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    report: Option<&'a MountStatus>,
+}
+
+impl<'a> MountJson<'a> {
+    fn new(mounted: &'a MountEntry, state: &'a MountState) -> Self {
+        let (pid, report) = match state {
+            MountState::Responding(report) => (Some(report.pid.into()), Some(&**report)),
+            MountState::Unresponsive(pid) => (pid.map(i64::from), None),
+            MountState::Dead | MountState::Unknown(_) => (None, None),
+        };
+        Self {
+            path: mounted.path.to_string_lossy().into_owned(),
+            source: &mounted.source,
+            device: mounted.device,
+            state: state.name(),
+            pid,
+            report,
         }
-        MountState::Unresponsive(Some(pid)) => object["pid"] = json!(pid),
-        MountState::Unresponsive(None) | MountState::Dead | MountState::Unknown(_) => {}
     }
-    object
 }
 
 fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), CliError> {
@@ -318,7 +341,7 @@ fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), CliError> {
         return context.out.print_json(
             &states
                 .iter()
-                .map(|(mounted, state)| to_json(mounted, state))
+                .map(|(mounted, state)| MountJson::new(mounted, state))
                 .collect::<Vec<_>>(),
         );
     }
@@ -358,7 +381,7 @@ fn status(context: &Context, dirs: &[PathBuf], args: &StatusArgs) -> Result<(), 
         context.out.print_json(
             &states
                 .iter()
-                .map(|(mounted, state)| to_json(mounted, state))
+                .map(|(mounted, state)| MountJson::new(mounted, state))
                 .collect::<Vec<_>>(),
         )?;
     } else {
@@ -373,11 +396,10 @@ fn status(context: &Context, dirs: &[PathBuf], args: &StatusArgs) -> Result<(), 
     match bad.as_slice() {
         [] => Ok(()),
         [(mounted, state), ..] => {
-            let failure =
-                CliError::unhealthy(format!("{} is {}", mounted.path.display(), state.name()));
+            let error = CliError::unhealthy(state.describe(&mounted.path));
             Err(match state.advice(&mounted.path) {
-                Some(advice) => failure.hint(advice),
-                None => failure,
+                Some(advice) => error.hint(advice),
+                None => error,
             })
         }
     }
@@ -393,12 +415,12 @@ fn lines(mounted: &MountEntry, state: &MountState) -> Vec<String> {
     let MountState::Responding(report) = state else {
         return lines;
     };
-    let span = |seconds: u64| HumanDuration(Duration::from_secs(seconds)).to_string();
+
     lines.push(format!(
         "  process    {} (version {}), up {}",
         report.pid,
         report.version,
-        span(report.uptime_s)
+        humantime::format_duration(Duration::from_secs(report.uptime_s))
     ));
     lines.push(format!("  supervisor {}", describe_supervisor(report)));
     if let Some(why) = &report.unreachable {
@@ -474,17 +496,17 @@ fn describe_cache(cache: CacheMode) -> String {
     }
 }
 
-fn abort(context: &Context, dirs: &[PathBuf], args: &Abort) -> Result<(), CliError> {
+fn abort(context: &Context, dirs: &[PathBuf], args: &AbortArgs) -> Result<(), CliError> {
     let mounted = find(Some(&args.path))?
         .pop()
         .expect("find fails if there is no such mount");
-    let asked = context.block_on(send_request::<AbortResponse>(dirs, &mounted, ABORT_REQUEST));
-    let operations = asked.as_ref().map_or(0, |aborted| aborted.operations);
-    if let Err(state) = &asked
+    let response = context.block_on(send_request::<AbortResponse>(dirs, &mounted, ABORT_REQUEST));
+    let operations = response.as_ref().map_or(0, |aborted| aborted.operations);
+    if let Err(state) = &response
         && !args.detach
     {
-        let failure = CliError::local(format!("{} is {}", mounted.path.display(), state.name()));
-        return Err(failure.hint(state.advice(&mounted.path).unwrap_or_default()));
+        let error = CliError::local(state.describe(&mounted.path));
+        return Err(error.hint(state.advice(&mounted.path).unwrap_or_default()));
     }
     if args.detach {
         detach(&mounted.path)?;
@@ -506,34 +528,34 @@ fn abort(context: &Context, dirs: &[PathBuf], args: &Abort) -> Result<(), CliErr
     ))
 }
 
-fn upgrade(context: &Context, dirs: &[PathBuf], args: &Upgrade) -> Result<(), CliError> {
+fn upgrade(context: &Context, dirs: &[PathBuf], args: &UpgradeArgs) -> Result<(), CliError> {
     let mounted = find(Some(&args.path))?
         .pop()
         .expect("find fails if there is no such mount");
     let state_error = |state: &MountState| {
-        let failure = CliError::local(format!("{} is {}", mounted.path.display(), state.name()));
-        failure.hint(state.advice(&mounted.path).unwrap_or_default())
+        let error = CliError::local(state.describe(&mounted.path));
+        error.hint(state.advice(&mounted.path).unwrap_or_default())
     };
     let (before, now) = context.block_on(async {
         let before = send_request::<MountStatus>(dirs, &mounted, STATUS_REQUEST).await.map_err(|state| state_error(&state))?;
         if before.is_upgrading {
             return Err(state_error(&MountState::Responding(Box::new(before))));
         }
-        let answer = send_request::<UpgradeResponse>(dirs, &mounted, UPGRADE_REQUEST).await.map_err(|state| match state {
+        let response = send_request::<UpgradeResponse>(dirs, &mounted, UPGRADE_REQUEST).await.map_err(|state| match state {
             // The process has just responded, so it is busy, not hung.
             MountState::Unresponsive(_) => {
                 let path = mounted.path.display();
 let limit = HumanDuration(UPGRADE_TIMEOUT);
-                let failure = CliError::local(format!("the upgrade of {path} is still in progress after {limit}"));
-                failure.hint(format!("{TAKEOVER_HINT}. `dfsctl mount status {path}` shows a new pid when it is done; \
+                let error = CliError::local(format!("the upgrade of {path} is still in progress after {limit}"));
+                error.hint(format!("{TAKEOVER_HINT}. `dfsctl mount status {path}` shows a new pid when it is done; \
                  otherwise see the log of the mount"))
             }
             state => state_error(&state),
         })?;
-        if let Some(why) = answer.error {
-            let failure =
+        if let Some(why) = response.error {
+            let error =
                 CliError::local(format!("cannot upgrade {} (process {}): {why}", mounted.path.display(), before.pid));
-            return Err(failure.hint("nothing was changed; try again, or unmount and mount again"));
+            return Err(error.hint("nothing was changed; try again, or unmount and mount again"));
         }
         let next = async {
             loop {
@@ -544,15 +566,15 @@ let limit = HumanDuration(UPGRADE_TIMEOUT);
             }
         };
         let now = timeout(UPGRADE_TIMEOUT, next).await.map_err(|_| {
-            let failure = CliError::local(format!("no new process has taken over {} yet", mounted.path.display()));
-            failure.hint("see `dfsctl mount status` and the log of the mount (-o log_file=FILE)")
+            let error = CliError::local(format!("no new process has taken over {} yet", mounted.path.display()));
+            error.hint("see `dfsctl mount status` and the log of the mount (-o log_file=FILE)")
         })?;
         if let Some(why) = &now.upgrade_error {
             let path = mounted.path.display();
-            let failure =
+            let error =
                 CliError::local(format!("{path} is still served by the old version, process {}: {why}", now.pid));
             return Err(
-                failure.hint("open files and locks are unaffected; to change the version, unmount and \
+                error.hint("open files and locks are unaffected; to change the version, unmount and \
                  mount again")
             );
         }
@@ -578,7 +600,7 @@ let limit = HumanDuration(UPGRADE_TIMEOUT);
 
 /// Unmounts lazily, which does not involve the process of the mount.
 fn detach(path: &Path) -> Result<(), CliError> {
-    let mut words = String::new();
+    let mut cause = String::new();
     for (program, flags) in [("umount", &["-l"][..]), ("fusermount3", &["-u", "-z"])] {
         match Command::new(program)
             .args(flags)
@@ -588,12 +610,12 @@ fn detach(path: &Path) -> Result<(), CliError> {
             .output()
         {
             Ok(output) if output.status.success() => return Ok(()),
-            Ok(output) => words = String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-            Err(error) => words = format!("{program}: {error}"),
+            Ok(output) => cause = String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+            Err(error) => cause = format!("{program}: {error}"),
         }
     }
     Err(CliError::local(format!(
-        "cannot unmount {}: {words}",
+        "cannot unmount {}: {cause}",
         path.display()
     )))
 }

@@ -15,12 +15,13 @@ use clap::Args;
 use dfs_client::{Client, DirEntry};
 use dfs_common::{Attr, FileKind, Layout, node::NodeState, units::format_utc};
 use dfs_proto::convert::NodeAddress;
-use serde_json::{Map, Value, json};
+use serde::Serialize;
 
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::{Align, Table, bytes, counted, escape, json_name},
+    format::{Align, Table, bytes, counted, escape},
+    json::{ArrayWriter, NameField},
     output::Output,
     path::cluster_path,
 };
@@ -59,24 +60,16 @@ pub struct CatArgs {
 
 pub(super) fn ls(context: &Context, args: &LsArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
-    let printer = DirPrinter {
-        out: context.out,
-        long: args.long,
-    };
     context.with_client(async |dfs| {
         let attr = dfs.resolve(&path).await.context("cannot list", &path)?;
-        let mut first = true;
-        if context.out.json {
-            context.out.line("[")?;
-        }
+        let mut printer = DirPrinter::new(context.out, args);
         if attr.kind == FileKind::Directory {
+            let with_attrs = args.long || context.out.json;
             let mut after = vec![];
             loop {
-                let page = dfs
-                    .readdir(attr.ino, &after, PAGE, args.long || context.out.json)
-                    .await;
+                let page = dfs.readdir(attr.ino, &after, PAGE, with_attrs).await;
                 let page = page.context("cannot list", &path)?;
-                printer.print(dfs, &page.entries, &mut first).await?;
+                printer.print(dfs, &page.entries).await?;
                 match page.entries.last() {
                     Some(last) if !page.end => after.clone_from(&last.name),
                     _ => break,
@@ -89,91 +82,86 @@ pub(super) fn ls(context: &Context, args: &LsArgs) -> Result<(), CliError> {
                 kind: attr.kind,
                 attr: Some(attr),
             };
-            printer.print(dfs, &[entry], &mut first).await?;
+            printer.print(dfs, &[entry]).await?;
         }
-        if context.out.json {
-            context.out.line("]")
-        } else {
-            Ok(())
-        }
+        printer.finish()
     })
 }
 
-struct DirPrinter {
-    out: Output,
-    long: bool,
+/// Prints a directory page by page, so that memory use does not depend on its size.
+enum DirPrinter {
+    Short(Output),
+    /// Each page is aligned on its own.
+    Long(Output),
+    Json(ArrayWriter),
 }
 
 impl DirPrinter {
-    /// Prints a page of a directory. Each page is aligned on its own, so that memory use does not depend on the number
-    /// of entries.
-    async fn print(
-        &self,
-        dfs: &Client,
-        entries: &[DirEntry],
-        first: &mut bool,
-    ) -> Result<(), CliError> {
-        if self.out.json {
-            return self.print_json(dfs, entries, first).await;
+    fn new(out: Output, args: &LsArgs) -> Self {
+        if out.json {
+            Self::Json(ArrayWriter::new(out))
+        } else if args.long {
+            Self::Long(out)
+        } else {
+            Self::Short(out)
         }
-        if !self.long {
-            return self
-                .out
-                .lines(&entries.iter().map(short).collect::<Vec<_>>());
+    }
+
+    async fn print(&mut self, dfs: &Client, entries: &[DirEntry]) -> Result<(), CliError> {
+        match self {
+            Self::Short(out) => out.lines(&entries.iter().map(short).collect::<Vec<_>>()),
+            Self::Long(out) => out.lines(&long_lines(dfs, entries).await?),
+            Self::Json(array) => {
+                let mut elements = Vec::with_capacity(entries.len());
+                for entry in entries {
+                    let attr = match &entry.attr {
+                        Some(attr) => Some(AttrJson::new(attr, link_target(dfs, attr).await?)),
+                        None => None,
+                    };
+                    let name = NameField::new("name", &entry.name);
+                    elements.push(EntryJson { name, attr });
+                }
+                array.extend(elements)
+            }
         }
-        let mut table = Table::bare(&[
-            Align::Left,
-            Align::Right,
-            Align::Right,
-            Align::Right,
-            Align::Right,
-            Align::Left,
-            Align::Left,
+    }
+
+    fn finish(self) -> Result<(), CliError> {
+        match self {
+            Self::Short(_) | Self::Long(_) => Ok(()),
+            Self::Json(array) => array.finish(),
+        }
+    }
+}
+
+/// Formats entries like `ls -l`.
+async fn long_lines(dfs: &Client, entries: &[DirEntry]) -> Result<Vec<String>, CliError> {
+    let mut table = Table::bare(&[
+        Align::Left,
+        Align::Right,
+        Align::Right,
+        Align::Right,
+        Align::Right,
+        Align::Left,
+        Align::Left,
+    ]);
+    for entry in entries {
+        let Some(attr) = &entry.attr else { continue };
+        let name = match link_target(dfs, attr).await? {
+            Some(target) => format!("{} -> {}", escape(&entry.name), escape(&target)),
+            None => escape(&entry.name),
+        };
+        table.row(vec![
+            mode_text(attr),
+            attr.nlink.to_string(),
+            attr.uid.to_string(),
+            attr.gid.to_string(),
+            attr.size.to_string(),
+            format_utc(attr.mtime_ns),
+            name,
         ]);
-        for entry in entries {
-            let Some(attr) = &entry.attr else { continue };
-            let mut name = escape(&entry.name);
-            if attr.kind == FileKind::Symlink {
-                name.push_str(" -> ");
-                name.push_str(&escape(&dfs.readlink(attr.ino).await?));
-            }
-            table.row(vec![
-                mode_text(attr),
-                attr.nlink.to_string(),
-                attr.uid.to_string(),
-                attr.gid.to_string(),
-                attr.size.to_string(),
-                format_utc(attr.mtime_ns),
-                name,
-            ]);
-        }
-        self.out.lines(&table.lines())
     }
-}
-
-impl DirPrinter {
-    async fn print_json(
-        &self,
-        dfs: &Client,
-        entries: &[DirEntry],
-        first: &mut bool,
-    ) -> Result<(), CliError> {
-        let mut lines = Vec::with_capacity(entries.len());
-        for entry in entries {
-            let mut object = Map::new();
-            json_name(&mut object, "name", &entry.name);
-            if let Some(attr) = &entry.attr {
-                attr_json(&mut object, attr);
-                add_target(dfs, &mut object, attr).await?;
-            }
-            lines.push(format!(
-                "{}{}",
-                if std::mem::take(first) { "" } else { "," },
-                Value::Object(object)
-            ));
-        }
-        self.out.lines(&lines)
-    }
+    Ok(table.lines())
 }
 
 fn short(entry: &DirEntry) -> String {
@@ -185,26 +173,19 @@ fn short(entry: &DirEntry) -> String {
     format!("{}{slash}", escape(&entry.name))
 }
 
-async fn add_target(
-    dfs: &Client,
-    object: &mut Map<String, Value>,
-    attr: &Attr,
-) -> Result<(), CliError> {
-    if attr.kind == FileKind::Symlink {
-        let target = dfs.readlink(attr.ino).await?;
-        json_name(object, "target", &target);
+/// The target of a symbolic link; `None` for other kinds of inode.
+async fn link_target(dfs: &Client, attr: &Attr) -> Result<Option<Vec<u8>>, CliError> {
+    if attr.kind != FileKind::Symlink {
+        return Ok(None);
     }
-    Ok(())
+    Ok(Some(dfs.readlink(attr.ino).await?))
 }
 
 pub(super) fn stat(context: &Context, args: &StatArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
         let attr = dfs.resolve(&path).await.context("cannot stat", &path)?;
-        let mut object = Map::new();
-        json_name(&mut object, "path", &[b"/", path.as_slice()].concat());
-        attr_json(&mut object, &attr);
-        add_target(dfs, &mut object, &attr).await?;
+        let target = link_target(dfs, &attr).await?;
         let layout = match attr.file_id {
             Some(_) => {
                 let (_, layout, nodes) =
@@ -214,16 +195,16 @@ pub(super) fn stat(context: &Context, args: &StatArgs) -> Result<(), CliError> {
             None => None,
         };
         if context.out.json {
-            object.insert(
-                "layout".into(),
-                layout.as_ref().map_or(Value::Null, LayoutSummary::json),
-            );
-            return context.out.print_json(&object);
+            return context.out.print_json(&StatJson {
+                path: NameField::path(&path),
+                attr: AttrJson::new(&attr, target),
+                layout,
+            });
         }
         context.out.lines(&stat_lines(
             &path,
             &attr,
-            object.get("target"),
+            target.as_deref(),
             layout.as_ref(),
         ))
     })
@@ -232,7 +213,7 @@ pub(super) fn stat(context: &Context, args: &StatArgs) -> Result<(), CliError> {
 fn stat_lines(
     path: &[u8],
     attr: &Attr,
-    target: Option<&Value>,
+    target: Option<&[u8]>,
     layout: Option<&LayoutSummary>,
 ) -> Vec<String> {
     let mut table = Table::bare(&[Align::Left, Align::Left]);
@@ -247,8 +228,8 @@ fn stat_lines(
     row("modified", format!("{} UTC", format_utc(attr.mtime_ns)));
     row("changed", format!("{} UTC", format_utc(attr.ctime_ns)));
     row("accessed", format!("{} UTC", format_utc(attr.atime_ns)));
-    if let Some(target) = target.and_then(Value::as_str) {
-        row("target", escape(target.as_bytes()));
+    if let Some(target) = target {
+        row("target", escape(target));
     }
     if let Some(id) = attr.file_id {
         row("file id", id.to_string());
@@ -260,6 +241,7 @@ fn stat_lines(
 }
 
 /// How the chunks of a file are distributed.
+#[derive(Serialize)]
 struct LayoutSummary {
     chunk_size: u32,
     chunks: u64,
@@ -274,42 +256,31 @@ impl LayoutSummary {
             chunk_size, chunks, ..
         } = layout;
         // The replicas of a dead node stay recorded in case it returns, but are not live.
-        let living: Vec<&NodeAddress> = nodes
+        let live_nodes: Vec<&NodeAddress> = nodes
             .iter()
             .filter(|node| node.state != NodeState::Dead)
             .collect();
-        let mut spread = Self {
+        let mut summary = Self {
             chunk_size: *chunk_size,
             chunks: 0,
             holes: 0,
             replicas: BTreeMap::new(),
-            nodes: living.iter().map(|node| node.name.clone()).collect(),
+            nodes: live_nodes.iter().map(|node| node.name.clone()).collect(),
         };
         for chunk in chunks {
             if chunk.is_hole() {
-                spread.holes += 1;
+                summary.holes += 1;
             } else {
-                spread.chunks += 1;
+                summary.chunks += 1;
                 let replicas = chunk
                     .replicas
                     .iter()
-                    .filter(|id| living.iter().any(|node| node.id == **id))
+                    .filter(|id| live_nodes.iter().any(|node| node.id == **id))
                     .count();
-                *spread.replicas.entry(replicas).or_default() += 1;
+                *summary.replicas.entry(replicas).or_default() += 1;
             }
         }
-        spread
-    }
-
-    fn json(&self) -> Value {
-        let replicas: Map<String, Value> = self
-            .replicas
-            .iter()
-            .map(|(n, count)| (n.to_string(), (*count).into()))
-            .collect();
-        json!({
-            "chunk_size": self.chunk_size, "chunks": self.chunks, "holes": self.holes, "replicas": replicas, "nodes": self.nodes,
-        })
+        summary
     }
 
     fn describe(&self) -> String {
@@ -389,23 +360,63 @@ pub(super) fn cat(context: &Context, args: &CatArgs) -> Result<(), CliError> {
     })
 }
 
-fn attr_json(object: &mut Map<String, Value>, attr: &Attr) {
-    let fields = [
-        ("ino", json!(attr.ino.0)),
-        ("kind", json!(kind_name(attr.kind))),
-        ("mode", json!(attr.mode)),
-        ("mode_octal", json!(format!("{:04o}", attr.mode))),
-        ("uid", json!(attr.uid)),
-        ("gid", json!(attr.gid)),
-        ("size", json!(attr.size)),
-        ("nlink", json!(attr.nlink)),
-        ("atime_ns", json!(attr.atime_ns)),
-        ("mtime_ns", json!(attr.mtime_ns)),
-        ("ctime_ns", json!(attr.ctime_ns)),
-        ("file_id", json!(attr.file_id.map(|id| id.to_string()))),
-        ("generation", json!(attr.generation)),
-    ];
-    object.extend(fields.map(|(key, value)| (key.to_owned(), value)));
+/// An element of the output of `ls --json`.
+#[derive(Serialize)]
+struct EntryJson {
+    #[serde(flatten)]
+    name: NameField,
+    #[serde(flatten)]
+    attr: Option<AttrJson>,
+}
+
+/// The output of `stat --json`.
+#[derive(Serialize)]
+struct StatJson {
+    #[serde(flatten)]
+    path: NameField,
+    #[serde(flatten)]
+    attr: AttrJson,
+    layout: Option<LayoutSummary>,
+}
+
+#[derive(Serialize)]
+struct AttrJson {
+    ino: u64,
+    kind: &'static str,
+    mode: u32,
+    mode_octal: String,
+    uid: u32,
+    gid: u32,
+    size: u64,
+    nlink: u32,
+    atime_ns: i64,
+    mtime_ns: i64,
+    ctime_ns: i64,
+    file_id: Option<String>,
+    generation: u64,
+    #[serde(flatten)]
+    target: Option<NameField>,
+}
+
+impl AttrJson {
+    fn new(attr: &Attr, target: Option<Vec<u8>>) -> Self {
+        Self {
+            ino: attr.ino.0,
+            kind: kind_name(attr.kind),
+            mode: attr.mode,
+            mode_octal: format!("{:04o}", attr.mode),
+            uid: attr.uid,
+            gid: attr.gid,
+            size: attr.size,
+            nlink: attr.nlink,
+            atime_ns: attr.atime_ns,
+            mtime_ns: attr.mtime_ns,
+            ctime_ns: attr.ctime_ns,
+            file_id: attr.file_id.map(|id| id.to_string()),
+            generation: attr.generation,
+            target: target.map(|target| NameField::new("target", &target)),
+        }
+    }
 }
 
 pub(super) fn kind_name(kind: FileKind) -> &'static str {
@@ -453,6 +464,8 @@ fn mode_text(attr: &Attr) -> String {
 #[cfg(test)]
 mod tests {
     use dfs_common::{ChunkId, ChunkRef, FileId, InodeId, NodeId};
+
+    use serde_json::json;
 
     use super::*;
 
@@ -518,19 +531,18 @@ mod tests {
             node(3, NodeState::Draining),
             node(4, NodeState::Dead),
         ];
-        let spread = LayoutSummary::new(&layout, &nodes);
+        let summary = LayoutSummary::new(&layout, &nodes);
         assert_eq!(
-            spread.describe(),
+            summary.describe(),
             "3 of at most 4.00 MiB: 1 with 2 replicas, 2 with 3 replicas, 1 hole; on n1, n2, \
              n3"
         );
-        assert_eq!(spread.json()["replicas"]["3"], 2);
+        assert_eq!(json!(summary)["replicas"]["3"], 2);
     }
 
     #[test]
     fn entry_json_has_documented_fields() {
-        let mut object = Map::new();
-        attr_json(&mut object, &attr(FileKind::File, 0o644));
+        let object = json!(AttrJson::new(&attr(FileKind::File, 0o644), None));
         assert_eq!(object["kind"], "file");
         assert_eq!(object["mode_octal"], "0644");
         assert!(object["file_id"].is_null());

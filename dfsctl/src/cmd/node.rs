@@ -4,21 +4,22 @@
 //! JSON: `{node, action, dry_run, done, impact, blockers, warnings}`. `node` is as in `dfsctl node
 //! list --json`. `impact` is the effect that losing the node would have had before the change:
 //! `{stored, under_replicated, endangered, lost, to_copy, free_bytes, targets, lost_paths,
-//! lost_files, endangered_paths, endangered_files, more_files, partial}`, where each of the first
+//! lost_files, endangered_paths, endangered_files, files_incomplete, partial}`, where each of the first
 //! five is `{chunks, bytes}`. If a path is not UTF-8, `lost_paths_hex` or `endangered_paths_hex`
 //! has the bytes of all paths. With `--dry-run` the exit code is that of the real command.
 
 use clap::{Args, Subcommand};
 use dfs_common::{ErrorCode, units::HumanDuration};
-use dfs_proto::v1::{self, NodeAction as Wire};
-use serde_json::{Map, Value, json};
+use dfs_proto::v1::{self, NodeAction};
+use serde::Serialize;
 
 use crate::{
     context::Context,
     error::CliError,
-    format::{bytes, counted, escape, format_utc, json_names},
+    format::{bytes, counted, escape, format_utc},
     health,
     help::examples,
+    json::NameListField,
 };
 
 /// `dfsctl node`.
@@ -40,10 +41,10 @@ pub enum NodeCommand {
         "dfsctl node drain storage-2 --dry-run",
         "dfsctl node drain storage-2",
     ])]
-    Drain(Drain),
+    Drain(NodeSelector),
     /// Cancel a drain and return the node to service
     #[command(after_help = examples!["dfsctl node undrain storage-2"])]
-    Undrain(Drain),
+    Undrain(NodeSelector),
     /// Allow a node to be offline temporarily without triggering repair
     ///
     /// The node receives no new chunks. While it is offline, its replicas still count, except that
@@ -53,14 +54,14 @@ pub enum NodeCommand {
         "dfsctl node maintenance storage-2 --for 1h",
         "dfsctl node maintenance storage-2 --end",
     ])]
-    Maintenance(Maintenance),
+    Maintenance(MaintenanceArgs),
     /// Remove a node from the cluster permanently
     ///
     /// Succeeds if the node is drained, or if it is dead and fully repaired. Otherwise it fails and
     /// shows what would be endangered or lost. The data directory of a removed node cannot be used
     /// again.
     #[command(after_help = examples!["dfsctl node remove storage-2"])]
-    Remove(Remove),
+    Remove(RemoveArgs),
 }
 
 /// Selects a storage node.
@@ -74,20 +75,23 @@ pub struct NodeSelector {
     pub dry_run: bool,
 }
 
-/// `dfsctl node drain`, `dfsctl node undrain`.
-#[derive(Args, Debug)]
-pub struct Drain {
-    /// The node.
-    #[command(flatten)]
-    pub which: NodeSelector,
+impl NodeSelector {
+    fn request(&self, action: NodeAction) -> v1::ChangeNodeRequest {
+        v1::ChangeNodeRequest {
+            node: self.node.clone(),
+            action: action.into(),
+            dry_run: self.dry_run,
+            ..Default::default()
+        }
+    }
 }
 
 /// `dfsctl node maintenance`.
 #[derive(Args, Debug)]
-pub struct Maintenance {
+pub struct MaintenanceArgs {
     /// The node.
     #[command(flatten)]
-    pub which: NodeSelector,
+    pub selector: NodeSelector,
     /// Duration, at most 24h; repeating the command restarts it
     #[arg(long = "for", value_name = "TIME", default_value = "30m")]
     pub time: HumanDuration,
@@ -98,49 +102,42 @@ pub struct Maintenance {
 
 /// `dfsctl node remove`.
 #[derive(Args, Debug)]
-pub struct Remove {
+pub struct RemoveArgs {
     /// The node.
     #[command(flatten)]
-    pub which: NodeSelector,
+    pub selector: NodeSelector,
     /// Remove the node even if chunks become under-replicated or are LOST
     #[arg(long)]
     pub force: bool,
 }
 
 pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
-    let ask = |which: &NodeSelector, verb: Wire| v1::ChangeNodeRequest {
-        node: which.node.clone(),
-        action: verb.into(),
-        dry_run: which.dry_run,
-        ..Default::default()
-    };
     let request = match &args.command {
         NodeCommand::List => return super::cluster::nodes(context),
-        NodeCommand::Drain(Drain { which }) => ask(which, Wire::Drain),
-        NodeCommand::Undrain(Drain { which }) => ask(which, Wire::Undrain),
-        NodeCommand::Maintenance(Maintenance {
-            which, end: true, ..
-        }) => ask(which, Wire::EndMaintenance),
-        NodeCommand::Maintenance(Maintenance { which, time, .. }) => {
-            let for_ms = u64::try_from(time.0.as_millis()).unwrap_or(u64::MAX);
-            v1::ChangeNodeRequest {
-                duration_ms: for_ms,
-                ..ask(which, Wire::Maintenance)
-            }
+        NodeCommand::Drain(selector) => selector.request(NodeAction::Drain),
+        NodeCommand::Undrain(selector) => selector.request(NodeAction::Undrain),
+        NodeCommand::Maintenance(args) if args.end => {
+            args.selector.request(NodeAction::EndMaintenance)
         }
-        NodeCommand::Remove(Remove { which, force }) => v1::ChangeNodeRequest {
-            force: *force,
-            ..ask(which, Wire::Remove)
+        NodeCommand::Maintenance(args) => v1::ChangeNodeRequest {
+            duration_ms: u64::try_from(args.time.0.as_millis()).unwrap_or(u64::MAX),
+            ..args.selector.request(NodeAction::Maintenance)
+        },
+        NodeCommand::Remove(args) => v1::ChangeNodeRequest {
+            force: args.force,
+            ..args.selector.request(NodeAction::Remove)
         },
     };
     let response = context.with_client(async |dfs| Ok(dfs.change_node(request.clone()).await?))?;
     if context.out.json {
-        context.out.print_json(&to_json(&request, &response))?;
+        context
+            .out
+            .print_json(&NodeChangeJson::new(&request, &response))?;
     } else {
         context.out.lines(&lines(&request, &response))?;
     }
     let is_rejected =
-        request.action() == Wire::Remove && !request.force && !response.blockers.is_empty();
+        request.action() == NodeAction::Remove && !request.force && !response.blockers.is_empty();
     if response.applied || !is_rejected {
         return Ok(());
     }
@@ -163,7 +160,7 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
         _ => format!("run `dfsctl node drain {name}` first"),
     };
     // A replacement node may have the same name, so the hint repeats the user's argument.
-    let asked = escape(request.node.as_bytes());
+    let argument = escape(request.node.as_bytes());
     let is_unresponsive = matches!(node.state(), v1::NodeState::Suspect | v1::NodeState::Dead);
     let loses = response
         .impact
@@ -180,7 +177,7 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
         format!("{name} {what}: it {}", response.blockers.join("; it ")),
     )
     .hint(format!(
-        "{first}; {when}`dfsctl node remove {asked} --force` removes it anyway, even if data \
+        "{first}; {when}`dfsctl node remove {argument} --force` removes it anyway, even if data \
          is lost"
     )))
 }
@@ -194,51 +191,55 @@ fn name_of(response: &v1::ChangeNodeResponse) -> String {
     )
 }
 
-fn action_name(verb: Wire) -> &'static str {
-    match verb {
-        Wire::Unspecified => "unknown",
-        Wire::Drain => "drain",
-        Wire::Undrain => "undrain",
-        Wire::Maintenance => "maintenance",
-        Wire::EndMaintenance => "end-maintenance",
-        Wire::Remove => "remove",
+fn action_name(action: NodeAction) -> &'static str {
+    match action {
+        NodeAction::Unspecified => "unknown",
+        NodeAction::Drain => "drain",
+        NodeAction::Undrain => "undrain",
+        NodeAction::Maintenance => "maintenance",
+        NodeAction::EndMaintenance => "end-maintenance",
+        NodeAction::Remove => "remove",
     }
 }
 
-fn to_json(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> Value {
-    let impact = response.impact.clone().unwrap_or_default();
-    let class = |class: Option<v1::ChunkTotals>| {
-        let v1::ChunkTotals { chunks, bytes } = class.unwrap_or_default();
-        json!({ "chunks": chunks, "bytes": bytes })
-    };
-    let mut paths = Map::new();
-    json_names(&mut paths, "lost_paths", &impact.lost_paths);
-    json_names(&mut paths, "endangered_paths", &impact.endangered_paths);
-    let mut document = json!({
-        "node": response.node.clone().map(health::StorageNodeStatus::new),
-        "action": action_name(request.action()),
-        "dry_run": request.dry_run,
-        "done": response.applied,
-        "impact": {
-            "stored": class(impact.stored),
-            "under_replicated": class(impact.under_replicated),
-            "endangered": class(impact.endangered),
-            "lost": class(impact.lost),
-            "to_copy": class(impact.to_copy),
-            "free_bytes": impact.free_bytes,
-            "targets": impact.targets,
-            "lost_files": impact.lost_files,
-            "endangered_files": impact.endangered_files,
-            "more_files": impact.files_incomplete,
-            "partial": impact.partial,
-        },
-        "blockers": response.blockers,
-        "warnings": response.warnings,
-    });
-    if let Some(impact) = document["impact"].as_object_mut() {
-        impact.extend(paths);
+/// The output of the commands that change a node, with `--json`.
+#[derive(Serialize)]
+struct NodeChangeJson<'a> {
+    node: Option<health::StorageNodeStatus>,
+    action: &'static str,
+    dry_run: bool,
+    done: bool,
+    impact: Option<ImpactJson<'a>>,
+    blockers: &'a [String],
+    warnings: &'a [String],
+}
+
+#[derive(Serialize)]
+struct ImpactJson<'a> {
+    #[serde(flatten)]
+    totals: &'a v1::NodeImpact,
+    #[serde(flatten)]
+    lost_paths: NameListField<'a>,
+    #[serde(flatten)]
+    endangered_paths: NameListField<'a>,
+}
+
+impl<'a> NodeChangeJson<'a> {
+    fn new(request: &v1::ChangeNodeRequest, response: &'a v1::ChangeNodeResponse) -> Self {
+        Self {
+            node: response.node.clone().map(health::StorageNodeStatus::new),
+            action: action_name(request.action()),
+            dry_run: request.dry_run,
+            done: response.applied,
+            impact: response.impact.as_ref().map(|impact| ImpactJson {
+                totals: impact,
+                lost_paths: NameListField::new("lost_paths", &impact.lost_paths),
+                endangered_paths: NameListField::new("endangered_paths", &impact.endangered_paths),
+            }),
+            blockers: &response.blockers,
+            warnings: &response.warnings,
+        }
     }
-    document
 }
 
 fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> Vec<String> {
@@ -249,11 +250,11 @@ fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> 
     let endangers = [impact.lost, impact.endangered]
         .into_iter()
         .flatten()
-        .any(|class| class.chunks > 0);
+        .any(|totals| totals.chunks > 0);
     let shows_impact = match request.action() {
-        Wire::Undrain => false,
-        Wire::Remove => true,
-        Wire::Maintenance => request.dry_run || endangers,
+        NodeAction::Undrain => false,
+        NodeAction::Remove => true,
+        NodeAction::Maintenance => request.dry_run || endangers,
         _ => request.dry_run,
     };
     if shows_impact {
@@ -266,7 +267,7 @@ fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> 
             lines.extend(unrepaired_line(&impact));
         }
     }
-    if matches!(request.action(), Wire::Drain) {
+    if matches!(request.action(), NodeAction::Drain) {
         lines.extend(copy_lines(&impact, request.dry_run));
         lines.extend(
             response
@@ -277,7 +278,7 @@ fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> 
     }
     lines.extend(response.warnings.iter().map(|what| format!("  ! {what}")));
     // With --force, the blockers describe what was lost.
-    if request.action() == Wire::Remove && (request.dry_run || response.applied) {
+    if request.action() == NodeAction::Remove && (request.dry_run || response.applied) {
         let although = if response.applied {
             "removed although it"
         } else {
@@ -298,34 +299,37 @@ fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> 
     lines
 }
 
+/// Formats a number of chunks with their size.
+fn describe_totals(totals: Option<v1::ChunkTotals>) -> String {
+    let totals = totals.unwrap_or_default();
+    format!(
+        "{} ({})",
+        counted(totals.chunks, "chunk"),
+        bytes(totals.bytes)
+    )
+}
+
 /// Describes the effect of losing the node.
 fn impact_lines(name: &str, impact: &v1::NodeImpact) -> Vec<String> {
-    let words = |class: Option<v1::ChunkTotals>| {
-        let v1::ChunkTotals {
-            chunks,
-            bytes: length,
-        } = class.unwrap_or_default();
-        format!("{} ({})", counted(chunks, "chunk"), bytes(length))
-    };
     let mut lines = vec![
         format!(
             "{name} stores {}, including the trash; losing it now would leave:",
-            words(impact.stored)
+            describe_totals(impact.stored)
         ),
         format!(
             "  under-replicated  {}{}",
             lower_bound_prefix(impact.partial),
-            words(impact.under_replicated)
+            describe_totals(impact.under_replicated)
         ),
         format!(
             "  endangered        {}{}",
             lower_bound_prefix(impact.partial),
-            words(impact.endangered)
+            describe_totals(impact.endangered)
         ),
         format!(
             "  lost              {}{}",
             lower_bound_prefix(impact.partial),
-            words(impact.lost)
+            describe_totals(impact.lost)
         ),
     ];
     let kinds = [
@@ -337,8 +341,8 @@ fn impact_lines(name: &str, impact: &v1::NodeImpact) -> Vec<String> {
             &impact.endangered_paths,
         ),
     ];
-    for (what, class, _, paths) in kinds {
-        if class.unwrap_or_default().chunks > 0 {
+    for (what, totals, _, paths) in kinds {
+        if totals.unwrap_or_default().chunks > 0 {
             lines.extend(
                 paths
                     .iter()
@@ -361,15 +365,11 @@ fn impact_lines(name: &str, impact: &v1::NodeImpact) -> Vec<String> {
 /// Describes the unrepaired chunks of which a dead node may store a replica. Removing the node does
 /// not change their current state.
 fn unrepaired_line(impact: &v1::NodeImpact) -> Option<String> {
-    let v1::ChunkTotals {
-        chunks,
-        bytes: length,
-    } = impact.to_copy.filter(|class| class.chunks > 0)?;
+    let unrepaired = impact.to_copy.filter(|totals| totals.chunks > 0)?;
     let chunks = format!(
-        "{}{} ({})",
+        "{}{}",
         lower_bound_prefix(impact.partial),
-        counted(chunks, "chunk"),
-        bytes(length)
+        describe_totals(Some(unrepaired))
     );
     Some(format!(
         "  not repaired yet  {chunks}, of which the node may store another replica"
@@ -383,35 +383,30 @@ fn lower_bound_prefix(is_partial: bool) -> &'static str {
 
 /// Describes how much a drain has to copy, and whether there is enough space.
 fn copy_lines(impact: &v1::NodeImpact, is_future: bool) -> Vec<String> {
-    let v1::ChunkTotals {
-        chunks,
-        bytes: length,
-    } = impact.to_copy.unwrap_or_default();
-    let verb = if is_future {
+    let action = if is_future {
         "would be copied"
     } else {
         "will be copied"
     };
     vec![format!(
-        "{}{} ({}) {verb} to {} with {} free",
+        "{}{} {action} to {} with {} free",
         lower_bound_prefix(impact.partial),
-        counted(chunks, "chunk"),
-        bytes(length),
+        describe_totals(impact.to_copy),
         counted(impact.targets.into(), "other node"),
         bytes(impact.free_bytes)
     )]
 }
 
-fn done_line(verb: Wire, name: &str, node: Option<&v1::NodeStatus>) -> String {
+fn done_line(action: NodeAction, name: &str, node: Option<&v1::NodeStatus>) -> String {
     // Ending a drain does not end a maintenance, and vice versa.
-    match (verb, node.map(v1::NodeStatus::admin)) {
-        (Wire::Undrain, Some(v1::AdminState::Maintenance)) => {
+    match (action, node.map(v1::NodeStatus::admin)) {
+        (NodeAction::Undrain, Some(v1::AdminState::Maintenance)) => {
             return format!(
                 "{name} is not being drained; run `dfsctl node maintenance {name} --end` to \
                  end its maintenance"
             );
         }
-        (Wire::EndMaintenance, Some(v1::AdminState::Draining | v1::AdminState::Drained)) => {
+        (NodeAction::EndMaintenance, Some(v1::AdminState::Draining | v1::AdminState::Drained)) => {
             return format!(
                 "{name} is not in maintenance; run `dfsctl node undrain {name}` to return it \
                  to service"
@@ -419,40 +414,42 @@ fn done_line(verb: Wire, name: &str, node: Option<&v1::NodeStatus>) -> String {
         }
         _ => {}
     }
-    match verb {
-        Wire::Drain => {
+    match action {
+        NodeAction::Drain => {
             format!(
                 "{name} is being drained; when `dfsctl status` shows it as drained, run \
                  `dfsctl node remove {name}`"
             )
         }
-        Wire::Undrain => format!("{name} is in service"),
-        Wire::Maintenance => {
+        NodeAction::Undrain => format!("{name} is in service"),
+        NodeAction::Maintenance => {
             let until_ns = node.map_or(0, |node| node.maintenance_until_ns);
             format!(
                 "{name} is in maintenance until {} UTC",
                 format_utc(until_ns)
             )
         }
-        Wire::EndMaintenance => format!("{name} is in service"),
-        Wire::Remove => format!(
+        NodeAction::EndMaintenance => format!("{name} is in service"),
+        NodeAction::Remove => format!(
             "{name} was removed; its data directory cannot be used again and may be deleted"
         ),
-        Wire::Unspecified => String::new(),
+        NodeAction::Unspecified => String::new(),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn partial_impact_is_shown_as_lower_bound() {
-        let class = |chunks| Some(v1::ChunkTotals { chunks, bytes: 0 });
+        let totals = |chunks| Some(v1::ChunkTotals { chunks, bytes: 0 });
         let mut impact = v1::NodeImpact {
-            stored: class(9),
-            under_replicated: class(2),
-            to_copy: class(5),
+            stored: totals(9),
+            under_replicated: totals(2),
+            to_copy: totals(5),
             ..Default::default()
         };
         let text = |impact: &v1::NodeImpact| {
@@ -473,7 +470,7 @@ mod tests {
     #[test]
     fn maintenance_reports_endangered_chunks() {
         let request = v1::ChangeNodeRequest {
-            action: Wire::Maintenance.into(),
+            action: NodeAction::Maintenance.into(),
             ..Default::default()
         };
         let text = |chunks| {
@@ -501,7 +498,7 @@ mod tests {
     #[test]
     fn removing_dead_node_reports_unrepaired_chunks() {
         let request = v1::ChangeNodeRequest {
-            action: Wire::Remove.into(),
+            action: NodeAction::Remove.into(),
             dry_run: true,
             ..Default::default()
         };
@@ -550,7 +547,10 @@ mod tests {
             impact: Some(impact),
             ..Default::default()
         };
-        let json = to_json(&v1::ChangeNodeRequest::default(), &response);
+        let json = json!(NodeChangeJson::new(
+            &v1::ChangeNodeRequest::default(),
+            &response
+        ));
         assert_eq!(
             json["impact"]["lost_paths"],
             json!(["/gr\u{fc}n", "/a\\\u{fffd}"])

@@ -2,13 +2,13 @@
 //! and replicas are spread across failure domains.
 //!
 //! All subcommands print the same JSON: `{running, started_ns, ended_ns, chunks, bytes, active,
-//! bytes_per_s, balanced, nodes: [{id, name, bytes, capacity_bytes, balanced}], misplaced: {chunks,
+//! bytes_per_s, balanced, nodes: [{name, bytes, capacity_bytes, balanced}], misplaced: {chunks,
 //! at_ns}}`. Times are in nanoseconds since the Unix epoch, or 0 if unset. `misplaced` is `null`
 //! until the first placement audit ends.
 
 use clap::{Args, Subcommand};
-use dfs_proto::v1::{self, RebalanceAction as Wire};
-use serde_json::json;
+use dfs_proto::v1::{self, RebalanceAction};
+use serde::Serialize;
 
 use crate::{
     context::Context,
@@ -41,32 +41,28 @@ pub enum RebalanceCommand {
 }
 
 pub(super) fn run(context: &Context, args: &RebalanceArgs) -> Result<(), CliError> {
-    let verb = match args.command {
-        RebalanceCommand::Start => Wire::Start,
-        RebalanceCommand::Stop => Wire::Stop,
-        RebalanceCommand::Status => Wire::Status,
+    let action = match args.command {
+        RebalanceCommand::Start => RebalanceAction::Start,
+        RebalanceCommand::Stop => RebalanceAction::Stop,
+        RebalanceCommand::Status => RebalanceAction::Status,
     };
-    let response = context.with_client(async |dfs| Ok(dfs.rebalance(verb).await?))?;
+    let response = context.with_client(async |dfs| Ok(dfs.rebalance(action).await?))?;
     if !context.out.json {
         return context.out.lines(&lines(&response));
     }
-    let node = |node: &v1::NodeUtilization| {
-        json!({
-            "id": node.node_id, "name": node.name, "bytes": node.bytes, "capacity_bytes": node.capacity_bytes, "balanced": node.balanced,
-        })
-    };
-    context.out.print_json(&json!({
-        "running": response.running,
-        "started_ns": response.started_ns,
-        "ended_ns": response.ended_ns,
-        "chunks": response.chunks,
-        "bytes": response.bytes,
-        "active": response.active,
-        "bytes_per_s": response.bytes_per_s,
-        "balanced": response.nodes.iter().all(|node| node.balanced),
-        "nodes": response.nodes.iter().map(node).collect::<Vec<_>>(),
-        "misplaced": response.misplaced.map(MisplacedChunks::from),
-    }))
+    context.out.print_json(&RebalanceJson {
+        balanced: response.nodes.iter().all(|node| node.balanced),
+        status: &response,
+    })
+}
+
+/// The output of all subcommands with `--json`.
+#[derive(Serialize)]
+struct RebalanceJson<'a> {
+    /// Whether every node is balanced.
+    balanced: bool,
+    #[serde(flatten)]
+    status: &'a v1::RebalanceResponse,
 }
 
 fn lines(response: &v1::RebalanceResponse) -> Vec<String> {
@@ -89,15 +85,15 @@ fn lines(response: &v1::RebalanceResponse) -> Vec<String> {
             format_utc(response.ended_ns)
         ),
     }];
-    if let Some(words) = response
+    if let Some(warning) = response
         .misplaced
         .map(MisplacedChunks::from)
         .and_then(MisplacedChunks::describe)
     {
         lines.push(if response.running {
-            words
+            warning
         } else {
-            format!("{words}; run `dfsctl rebalance start` to move them apart")
+            format!("{warning}; run `dfsctl rebalance start` to move them apart")
         });
     }
     let mut table = Table::new(&[

@@ -1,9 +1,9 @@
 //! Re-replication of lost replicas: `repair status`, `repair queue`, `repair now` and `repair
 //! limits`.
 //!
-//! JSON: `status` prints `{limits, active, remaining, endangered, missing, under_replicated, rate,
-//! eta_ms, out_of_space, over_replicated, trimming, nodes, failures}`; `queue` prints `{total, end,
-//! more_paths, chunks}`; `now` prints `{backoffs_cleared, active_replicas, missing_replicas,
+//! JSON: `status` prints the fields of `RepairProgress` and `ChunkCounts` (see admin.proto) and
+//! `{limits, nodes, failures}`; `queue` prints `{total, end,
+//! paths_incomplete, chunks}`; `now` prints `{backoffs_cleared, active_replicas, missing_replicas,
 //! chunks}`; `limits` prints `{streams_per_node, streams_total, bytes_per_s}`, where 0 bytes per
 //! second means no limit.
 //!
@@ -18,14 +18,16 @@ use clap::{Args, Subcommand};
 use dfs_client::Client;
 use dfs_common::{ChunkId, ErrorCode, Layout, units::ByteSize};
 use dfs_proto::v1::{self, RepairWait};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::{Align, Table, bytes, counted, counted_is, escape, hex, json_name},
+    format::{Align, Table, bytes, counted, counted_is, escape, hex},
     health::seconds,
     help::examples,
+    json::NameField,
     path::cluster_path,
 };
 
@@ -53,13 +55,13 @@ pub enum RepairCommand {
     Status,
     /// List under-replicated chunks, most endangered first, and why each one is waiting
     #[command(after_help = examples!["dfsctl repair queue --limit 100"])]
-    Queue(Queue),
+    Queue(QueueArgs),
     /// Retry failed repairs now, for one file or chunk or for all
     #[command(after_help = examples![
         "dfsctl repair now",
         "dfsctl repair now /datasets/train.parquet",
     ])]
-    Now(Now),
+    Now(NowArgs),
     /// Show or change the repair limits
     ///
     /// Chunks with one replica left get the same number of additional streams and are exempt from
@@ -68,12 +70,12 @@ pub enum RepairCommand {
         "dfsctl repair limits",
         "dfsctl repair limits --streams 4 --rate 200M",
     ])]
-    Limits(Limits),
+    Limits(LimitsArgs),
 }
 
 /// `dfsctl repair queue`.
 #[derive(Args, Debug)]
-pub struct Queue {
+pub struct QueueArgs {
     /// Maximum number of chunks to show
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub limit: u32,
@@ -81,7 +83,7 @@ pub struct Queue {
 
 /// `dfsctl repair now`.
 #[derive(Args, Debug)]
-pub struct Now {
+pub struct NowArgs {
     /// File path or chunk id [default: all chunks]
     #[arg(value_name = "PATH|CHUNK")]
     pub what: Option<OsString>,
@@ -89,7 +91,7 @@ pub struct Now {
 
 /// `dfsctl repair limits`.
 #[derive(Args, Debug)]
-pub struct Limits {
+pub struct LimitsArgs {
     /// Concurrent transfers per storage node; small chunks share a stream
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub streams: Option<u32>,
@@ -118,40 +120,39 @@ fn status(context: &Context) -> Result<(), CliError> {
         ))
     })?;
     if context.out.json {
-        return context.out.print_json(&status_json(&status));
+        return context
+            .out
+            .print_json(&RepairStatusJson::new(&status, &names));
     }
     context.out.lines(&status_lines(&status, &names))
 }
 
-fn status_json(status: &v1::RepairStatusResponse) -> Value {
-    let progress = status.progress.unwrap_or_default();
-    let chunks = status.chunks.unwrap_or_default();
-    let nodes: Vec<Value> = status
-        .nodes
-        .iter()
-        .map(|node| {
-            json!({
-                "node_id": node.node_id, "name": node.name,
-                "sending": node.sending, "sending_bytes": node.sending_bytes,
-                "receiving": node.receiving, "receiving_bytes": node.receiving_bytes,
-            })
-        })
-        .collect();
-    json!({
-        "limits": limits_json(status.limits.unwrap_or_default()),
-        "active": { "replicas": progress.active_replicas, "urgent": progress.active_urgent, "bytes": progress.active_bytes },
-        "remaining": { "replicas": progress.missing_replicas, "bytes": progress.missing_bytes },
-        "endangered": chunks.endangered,
-        "missing": chunks.missing,
-        "under_replicated": chunks.under_replicated,
-        "rate": { "replicas_per_s": progress.chunks_per_s, "bytes_per_s": progress.bytes_per_s },
-        "eta_ms": progress.eta_ms,
-        "out_of_space": progress.out_of_space,
-        "over_replicated": progress.over_replicated,
-        "trimming": progress.trimming,
-        "nodes": nodes,
-        "failures": status.failures.iter().map(failure_json).collect::<Vec<_>>(),
-    })
+/// The output of `repair status --json`.
+#[derive(Serialize)]
+struct RepairStatusJson<'a> {
+    #[serde(flatten)]
+    progress: v1::RepairProgress,
+    #[serde(flatten)]
+    chunks: v1::ChunkCounts,
+    limits: v1::RepairLimits,
+    nodes: &'a [v1::RepairNode],
+    failures: Vec<FailureJson<'a>>,
+}
+
+impl<'a> RepairStatusJson<'a> {
+    fn new(status: &'a v1::RepairStatusResponse, names: &NodeNames) -> Self {
+        Self {
+            progress: status.progress.unwrap_or_default(),
+            chunks: status.chunks.unwrap_or_default(),
+            limits: status.limits.unwrap_or_default(),
+            nodes: &status.nodes,
+            failures: status
+                .failures
+                .iter()
+                .map(|failure| FailureJson::new(failure, names))
+                .collect(),
+        }
+    }
 }
 
 fn status_lines(status: &v1::RepairStatusResponse, names: &NodeNames) -> Vec<String> {
@@ -159,8 +160,8 @@ fn status_lines(status: &v1::RepairStatusResponse, names: &NodeNames) -> Vec<Str
     let chunks = status.chunks.unwrap_or_default();
     let limits = status.limits.unwrap_or_default();
     let mut lines = vec![headline(&progress), String::new()];
-    let mut facts = Table::bare(&[Align::Left, Align::Left]);
-    let mut row = |subject: &str, words: String| facts.row(vec![subject.into(), words]);
+    let mut details = Table::bare(&[Align::Left, Align::Left]);
+    let mut row = |label: &str, value: String| details.row(vec![label.into(), value]);
     row("missing", counted(chunks.missing, "chunk"));
     row("endangered", counted(chunks.endangered, "chunk"));
     row(
@@ -188,7 +189,7 @@ fn status_lines(status: &v1::RepairStatusResponse, names: &NodeNames) -> Vec<Str
         ),
     );
     row("limits", describe_limits(limits));
-    lines.extend(facts.lines());
+    lines.extend(details.lines());
     if !status.nodes.is_empty() {
         let mut table = Table::new(&[
             ("STORAGE", Align::Left),
@@ -275,11 +276,11 @@ impl NodeNames {
         self.0
             .get(&id)
             .cloned()
-            .unwrap_or_else(|| format!("a removed node (id {id})"))
+            .unwrap_or_else(|| "a removed node".to_owned())
     }
 }
 
-fn queue(context: &Context, args: &Queue) -> Result<(), CliError> {
+fn queue(context: &Context, args: &QueueArgs) -> Result<(), CliError> {
     let (page, names) = context.with_client(async |dfs| {
         Ok((
             dfs.repair_queue(args.limit, None).await?,
@@ -288,8 +289,8 @@ fn queue(context: &Context, args: &Queue) -> Result<(), CliError> {
     })?;
     if context.out.json {
         return context.out.print_json(&json!({
-            "total": page.total, "end": page.end, "more_paths": page.paths_incomplete,
-            "chunks": page.chunks.iter().map(chunk_json).collect::<Vec<_>>(),
+            "total": page.total, "end": page.end, "paths_incomplete": page.paths_incomplete,
+            "chunks": page.chunks.iter().map(|chunk| ChunkJson::new(chunk, &names)).collect::<Vec<_>>(),
         }));
     }
     if page.chunks.is_empty() {
@@ -310,7 +311,7 @@ fn queue(context: &Context, args: &Queue) -> Result<(), CliError> {
     Ok(())
 }
 
-fn now(context: &Context, args: &Now) -> Result<(), CliError> {
+fn now(context: &Context, args: &NowArgs) -> Result<(), CliError> {
     let (mut response, names) = context.with_client(async |dfs| {
         let names = NodeNames::fetch(dfs).await?;
         let Some(what) = &args.what else {
@@ -334,7 +335,7 @@ fn now(context: &Context, args: &Now) -> Result<(), CliError> {
     if context.out.json {
         return context.out.print_json(&json!({
             "backoffs_cleared": response.backoffs_cleared, "active_replicas": response.active_replicas, "missing_replicas": response.missing_replicas,
-            "chunks": response.chunks.iter().map(chunk_json).collect::<Vec<_>>(),
+            "chunks": response.chunks.iter().map(|chunk| ChunkJson::new(chunk, &names)).collect::<Vec<_>>(),
         }));
     }
     let mut lines = vec![format!(
@@ -380,7 +381,7 @@ async fn selected_chunks(dfs: &Client, what: &OsString) -> Result<Vec<ChunkId>, 
         .collect())
 }
 
-fn limits(context: &Context, args: &Limits) -> Result<(), CliError> {
+fn limits(context: &Context, args: &LimitsArgs) -> Result<(), CliError> {
     let request = v1::SetRepairLimitsRequest {
         streams_per_node: args.streams,
         streams_total: args.total,
@@ -388,17 +389,9 @@ fn limits(context: &Context, args: &Limits) -> Result<(), CliError> {
     };
     let limits = context.with_client(async |dfs| Ok(dfs.set_repair_limits(request).await?))?;
     if context.out.json {
-        return context.out.print_json(&limits_json(limits));
+        return context.out.print_json(&limits);
     }
     context.out.line(describe_limits(limits))
-}
-
-fn limits_json(limits: v1::RepairLimits) -> Value {
-    json!({
-        "streams_per_node": limits.streams_per_node,
-        "streams_total": limits.streams_total,
-        "bytes_per_s": limits.bytes_per_s,
-    })
 }
 
 fn describe_limits(limits: v1::RepairLimits) -> String {
@@ -414,23 +407,40 @@ fn describe_limits(limits: v1::RepairLimits) -> String {
     )
 }
 
-pub(super) fn chunk_json(chunk: &v1::QueuedChunk) -> Value {
-    let mut document = json!({
-        "chunk_id": hex(&chunk.chunk_id),
-        "length": chunk.length,
-        "live": chunk.live,
-        "replication": chunk.target_replication,
-        "nodes": chunk.replicas,
-        "state": wait_name(chunk.wait()),
-        "source": Some(chunk.source).filter(|id| *id != 0),
-        "target": Some(chunk.target).filter(|id| *id != 0),
-        "failure": chunk.failure.as_ref().map(failure_json),
-        "path": null,
-    });
-    if let Some(document) = document.as_object_mut().filter(|_| !chunk.path.is_empty()) {
-        json_name(document, "path", &chunk.path);
+/// A chunk of the repair queue in the `--json` output.
+#[derive(Serialize)]
+pub(super) struct ChunkJson<'a> {
+    chunk_id: String,
+    length: u32,
+    live: u32,
+    replication: u32,
+    nodes: Vec<String>,
+    state: &'static str,
+    source: Option<String>,
+    target: Option<String>,
+    failure: Option<FailureJson<'a>>,
+    #[serde(flatten)]
+    path: NameField,
+}
+
+impl<'a> ChunkJson<'a> {
+    pub(super) fn new(chunk: &'a v1::QueuedChunk, names: &NodeNames) -> Self {
+        Self {
+            chunk_id: hex(&chunk.chunk_id),
+            length: chunk.length,
+            live: chunk.live,
+            replication: chunk.target_replication,
+            nodes: chunk.replicas.iter().map(|id| names.of(*id)).collect(),
+            state: wait_name(chunk.wait()),
+            source: (chunk.source != 0).then(|| names.of(chunk.source)),
+            target: (chunk.target != 0).then(|| names.of(chunk.target)),
+            failure: chunk
+                .failure
+                .as_ref()
+                .map(|failure| FailureJson::new(failure, names)),
+            path: NameField::nullable("path", &chunk.path),
+        }
     }
-    document
 }
 
 pub(super) fn chunk_lines(chunks: &[v1::QueuedChunk], names: &NodeNames) -> Vec<String> {
@@ -443,12 +453,12 @@ pub(super) fn chunk_lines(chunks: &[v1::QueuedChunk], names: &NodeNames) -> Vec<
         ("FILE", Align::Left),
     ]);
     for chunk in chunks {
-        let holders: Vec<String> = chunk.replicas.iter().map(|id| names.of(*id)).collect();
+        let nodes: Vec<String> = chunk.replicas.iter().map(|id| names.of(*id)).collect();
         table.row(vec![
             hex(&chunk.chunk_id),
             bytes(chunk.length.into()),
             format!("{}/{}", chunk.live, chunk.target_replication),
-            holders.join(", "),
+            nodes.join(", "),
             describe_wait(chunk, names),
             escape(&chunk.path),
         ]);
@@ -496,17 +506,25 @@ fn wait_name(wait: RepairWait) -> &'static str {
     }
 }
 
-fn failure_json(failure: &v1::RepairFailure) -> Value {
-    json!({
-        "chunk_id": hex(&failure.chunk_id),
-        "node_id": failure.node_id,
-        "is_source": failure.is_source,
-        "failures": failure.failures,
-        "ago_ms": failure.ago_ms,
-        "retry_in_ms": failure.retry_in_ms,
-        "code": code_name(failure.code),
-        "message": failure.message,
-    })
+/// A failed repair in the `--json` output.
+#[derive(Serialize)]
+struct FailureJson<'a> {
+    chunk_id: String,
+    node: String,
+    code: &'static str,
+    #[serde(flatten)]
+    details: &'a v1::RepairFailure,
+}
+
+impl<'a> FailureJson<'a> {
+    fn new(failure: &'a v1::RepairFailure, names: &NodeNames) -> Self {
+        Self {
+            chunk_id: hex(&failure.chunk_id),
+            node: names.of(failure.node_id),
+            code: ErrorCode::from_wire(failure.code).map_or("unknown", crate::exit::code_name),
+            details: failure,
+        }
+    }
 }
 
 fn describe_failure(failure: &v1::RepairFailure, names: &NodeNames) -> String {
@@ -522,10 +540,6 @@ fn describe_failure(failure: &v1::RepairFailure, names: &NodeNames) -> String {
     )
 }
 
-fn code_name(code: u32) -> String {
-    ErrorCode::from_wire(code).map_or_else(|| code.to_string(), |code| code.to_string())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -533,10 +547,11 @@ mod tests {
     #[test]
     fn a_path_keeps_its_bytes_in_json() {
         let json = |path: &[u8]| {
-            chunk_json(&v1::QueuedChunk {
+            let chunk = v1::QueuedChunk {
                 path: path.to_vec().into(),
                 ..Default::default()
-            })
+            };
+            json!(ChunkJson::new(&chunk, &NodeNames(BTreeMap::new())))
         };
         assert_eq!(json(b"a\\b\n")["path"], "a\\b\n");
         assert_eq!(json(b"\xff")["path_hex"], "ff");

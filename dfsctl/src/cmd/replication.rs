@@ -35,12 +35,12 @@ pub enum ReplicationCommand {
         "dfsctl replication set 3 --dry-run",
         "dfsctl replication set 2 --write-quorum 2 --yes",
     ])]
-    Set(Set),
+    Set(SetArgs),
 }
 
 /// `dfsctl replication set`.
 #[derive(Args, Debug)]
-pub struct Set {
+pub struct SetArgs {
     /// Number of replicas of each chunk
     #[arg(value_name = "REPLICAS", value_parser = clap::value_parser!(u32).range(1..=16))]
     pub replicas: u32,
@@ -75,8 +75,8 @@ fn show(context: &Context) -> Result<(), CliError> {
     context.out.line(describe(replication, write_quorum))
 }
 
-fn set(context: &Context, args: &Set) -> Result<(), CliError> {
-    let Set {
+fn set(context: &Context, args: &SetArgs) -> Result<(), CliError> {
+    let SetArgs {
         replicas,
         write_quorum,
         dry_run,
@@ -105,31 +105,18 @@ fn set(context: &Context, args: &Set) -> Result<(), CliError> {
         }
         Ok((before, dfs.set_replication(request(false)).await?))
     })?;
-    let v1::SetReplicationResponse {
-        replication,
-        write_quorum,
-        copy_bytes,
-        free_bytes: room_bytes,
-        warnings,
-    } = response;
     if context.out.json {
-        return context.out.print_json(&json!({
-            "replication": replication,
-            "write_quorum": write_quorum,
-            "copy_bytes": copy_bytes,
-            "free_bytes": room_bytes,
-            "warnings": warnings,
-        }));
+        return context.out.print_json(&response);
     }
-    let mut lines = vec![describe(replication, write_quorum)];
+    let mut lines = vec![describe(response.replication, response.write_quorum)];
     if replicas > before {
         lines.push(format!(
             "{} must be copied, and {} is free",
-            bytes(copy_bytes),
-            bytes(room_bytes)
+            bytes(response.copy_bytes),
+            bytes(response.free_bytes)
         ));
     }
-    lines.extend(warnings.iter().map(|what| format!("  ! {what}")));
+    lines.extend(response.warnings.iter().map(|what| format!("  ! {what}")));
     if dry_run {
         lines.push("nothing was changed".to_owned());
     } else if replicas > before {

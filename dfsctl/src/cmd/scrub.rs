@@ -1,6 +1,6 @@
 //! Background verification of stored data: `scrub status`, `start`, `pause` and `resume`.
 //!
-//! JSON: `status` prints `{nodes: [{node_id, node, state, reported, disks: [{disk_id, path, failed,
+//! JSON: `status` prints `{nodes: [{node, state, reported, disks: [{disk_id, path, failed,
 //! reason, scrub, started_ns, chunks, bytes, bad, done, bytes_per_s, eta_ms, next_ns, last,
 //! quarantined_replicas, quarantined_bytes}]}]}`. `scrub` is `off`, `waiting`, `running` or
 //! `paused`; `reported` is the number of replicas that were reported as corrupt and await
@@ -14,9 +14,11 @@ use dfs_client::Client;
 use dfs_common::{
     ErrorCode,
     disk_report::{DiskReport, ScrubAction, ScrubPass, ScrubState},
+    node::NodeState,
 };
 use dfs_proto::{convert, v1};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -79,7 +81,7 @@ pub(super) fn run(context: &Context, args: &ScrubArgs) -> Result<(), CliError> {
 struct ScrubNode {
     id: u32,
     name: String,
-    state: String,
+    state: NodeState,
     reported: u64,
     accepted_command: u64,
     pending_command: u64,
@@ -95,8 +97,7 @@ impl TryFrom<v1::ScrubNode> for ScrubNode {
         Ok(Self {
             id: wire.node_id,
             name: wire.name,
-            state: convert::state(wire.state)
-                .map_or_else(|_| "unknown".into(), |state| state.to_string()),
+            state: convert::state(wire.state).map_err(malformed)?,
             reported: wire.pending_verifications,
             accepted_command: wire.applied_command,
             pending_command: wire.pending_command,
@@ -111,7 +112,7 @@ impl TryFrom<v1::ScrubNode> for ScrubNode {
 }
 
 /// The current state of the selected nodes.
-async fn fetch_nodes(dfs: &Client, wanted: &NodeList) -> Result<Vec<ScrubNode>, CliError> {
+async fn fetch_nodes(dfs: &Client, selection: &NodeList) -> Result<Vec<ScrubNode>, CliError> {
     let all = dfs
         .scrub_status()
         .await?
@@ -119,12 +120,11 @@ async fn fetch_nodes(dfs: &Client, wanted: &NodeList) -> Result<Vec<ScrubNode>, 
         .into_iter()
         .map(ScrubNode::try_from)
         .collect::<Result<Vec<_>, _>>()?;
-    let is_named =
-        |node: &ScrubNode, word: &String| node.name == *word || node.id.to_string() == *word;
-    if let Some(unknown) = wanted
+
+    if let Some(unknown) = selection
         .nodes
         .iter()
-        .find(|word| !all.iter().any(|node| is_named(node, word)))
+        .find(|word| !all.iter().any(|node| node.name == **word))
     {
         return Err(
             CliError::not_found(format!("there is no storage node {unknown}"))
@@ -132,21 +132,21 @@ async fn fetch_nodes(dfs: &Client, wanted: &NodeList) -> Result<Vec<ScrubNode>, 
         );
     }
     let is_selected = |node: &ScrubNode| {
-        if wanted.nodes.is_empty() {
-            node.state != "decommissioned"
+        if selection.nodes.is_empty() {
+            node.state != NodeState::Decommissioned
         } else {
-            wanted.nodes.iter().any(|word| is_named(node, word))
+            selection.nodes.contains(&node.name)
         }
     };
     Ok(all.into_iter().filter(is_selected).collect())
 }
 
-fn status(context: &Context, wanted: &NodeList) -> Result<(), CliError> {
-    let nodes = context.with_client(async |dfs| fetch_nodes(dfs, wanted).await)?;
+fn status(context: &Context, selection: &NodeList) -> Result<(), CliError> {
+    let nodes = context.with_client(async |dfs| fetch_nodes(dfs, selection).await)?;
     if context.out.json {
         return context
             .out
-            .print_json(&json!({ "nodes": nodes.iter().map(node_json).collect::<Vec<_>>() }));
+            .print_json(&json!({ "nodes": nodes.iter().map(NodeJson::new).collect::<Vec<_>>() }));
     }
     context.out.lines(&lines(&nodes))
 }
@@ -178,9 +178,9 @@ fn lines(nodes: &[ScrubNode]) -> Vec<String> {
             ));
         }
         if node.reported > 0 {
-            let copies = counted_is(node.reported, "replica");
+            let replicas = counted_is(node.reported, "replica");
             lines.push(format!(
-                "{name}: {copies} reported as corrupt and awaiting verification"
+                "{name}: {replicas} reported as corrupt and awaiting verification"
             ));
         }
     }
@@ -229,47 +229,77 @@ fn state_name(state: ScrubState) -> &'static str {
     }
 }
 
-fn node_json(node: &ScrubNode) -> Value {
-    json!({
-        "node_id": node.id,
-        "node": node.name,
-        "state": node.state,
-        "reported": node.reported,
-        "disks": node.disks.iter().map(disk_json).collect::<Vec<_>>(),
-    })
+/// A node in the output of `scrub status --json`.
+#[derive(Serialize)]
+struct NodeJson<'a> {
+    node: &'a str,
+    state: String,
+    reported: u64,
+    disks: Vec<DiskJson<'a>>,
 }
 
-fn disk_json(disk: &DiskReport) -> Value {
-    let scrub = &disk.scrub;
-    let pass = |pass: ScrubPass| {
-        json!({
-            "started_ns": pass.started_ns, "ended_ns": pass.ended_ns, "chunks": pass.chunks, "bytes": pass.bytes,
-            "bad": pass.bad,
-        })
-    };
-    json!({
-        "disk_id": disk.id.to_string(),
-        "path": disk.path,
-        "failed": disk.failure.is_some(),
-        "reason": disk.failure,
-        "scrub": state_name(scrub.state),
-        "started_ns": scrub.started_ns,
-        "chunks": scrub.chunks,
-        "bytes": scrub.bytes,
-        "bad": scrub.bad,
-        "done": scrub.done,
-        "bytes_per_s": scrub.bytes_per_s as u64,
-        "eta_ms": scrub.eta_ms,
-        "next_ns": scrub.next_ns,
-        "last": scrub.last.map(pass),
-        "quarantined_replicas": disk.quarantined.0,
-        "quarantined_bytes": disk.quarantined.1,
-    })
+impl<'a> NodeJson<'a> {
+    fn new(node: &'a ScrubNode) -> Self {
+        Self {
+            node: &node.name,
+            state: node.state.to_string(),
+            reported: node.reported,
+            disks: node.disks.iter().map(DiskJson::new).collect(),
+        }
+    }
 }
 
-fn run_command(context: &Context, verb: ScrubAction, wanted: &NodeList) -> Result<(), CliError> {
-    let (number, accepted, left) =
-        context.with_client(async |dfs| send_command(dfs, verb, wanted).await)?;
+#[derive(Serialize)]
+struct DiskJson<'a> {
+    disk_id: String,
+    path: &'a str,
+    failed: bool,
+    reason: Option<&'a str>,
+    scrub: &'static str,
+    started_ns: i64,
+    chunks: u64,
+    bytes: u64,
+    bad: u64,
+    done: f64,
+    bytes_per_s: u64,
+    eta_ms: Option<u64>,
+    next_ns: i64,
+    last: Option<ScrubPass>,
+    quarantined_replicas: u64,
+    quarantined_bytes: u64,
+}
+
+impl<'a> DiskJson<'a> {
+    fn new(disk: &'a DiskReport) -> Self {
+        let scrub = &disk.scrub;
+        Self {
+            disk_id: disk.id.to_string(),
+            path: &disk.path,
+            failed: disk.failure.is_some(),
+            reason: disk.failure.as_deref(),
+            scrub: state_name(scrub.state),
+            started_ns: scrub.started_ns,
+            chunks: scrub.chunks,
+            bytes: scrub.bytes,
+            bad: scrub.bad,
+            done: scrub.done,
+            bytes_per_s: scrub.bytes_per_s as u64,
+            eta_ms: scrub.eta_ms,
+            next_ns: scrub.next_ns,
+            last: scrub.last,
+            quarantined_replicas: disk.quarantined.0,
+            quarantined_bytes: disk.quarantined.1,
+        }
+    }
+}
+
+fn run_command(
+    context: &Context,
+    action: ScrubAction,
+    selection: &NodeList,
+) -> Result<(), CliError> {
+    let (command_id, accepted, remaining) =
+        context.with_client(async |dfs| send_command(dfs, action, selection).await)?;
     let names = |nodes: &[ScrubNode]| {
         nodes
             .iter()
@@ -278,38 +308,40 @@ fn run_command(context: &Context, verb: ScrubAction, wanted: &NodeList) -> Resul
     };
     if context.out.json {
         context.out.print_json(
-            &json!({ "command_id": number, "accepted": names(&accepted), "not_accepted": names(&left) }),
+            &json!({ "command_id": command_id, "accepted": names(&accepted), "not_accepted": names(&remaining) }),
         )?;
     } else {
-        let what = match verb {
+        let what = match action {
             ScrubAction::Start => "started scrubbing",
             ScrubAction::Pause => "paused scrubbing",
             ScrubAction::Resume => "resumed scrubbing",
         };
-        let told: Vec<String> = accepted
+        let accepted_names: Vec<String> = accepted
             .iter()
             .map(|node| escape(node.name.as_bytes()))
             .collect();
-        if !told.is_empty() {
-            context.out.line(format!("{what} on {}", told.join(", ")))?;
+        if !accepted_names.is_empty() {
+            context
+                .out
+                .line(format!("{what} on {}", accepted_names.join(", ")))?;
         }
     }
-    if left.is_empty() {
+    if remaining.is_empty() {
         return Ok(());
     }
     // Dead nodes were not waited for.
-    let within = if left.iter().all(|node| node.state == "dead") {
+    let within = if remaining.iter().all(|node| node.state == NodeState::Dead) {
         String::new()
     } else {
         format!(" within {} s", COMMAND_TIMEOUT.as_secs())
     };
-    let left: Vec<String> = left
+    let remaining: Vec<String> = remaining
         .iter()
         .map(|n| format!("{} ({})", escape(n.name.as_bytes()), n.state))
         .collect();
     Err(CliError::incomplete(format!(
         "the command was not accepted{within} by {}",
-        left.join(", ")
+        remaining.join(", ")
     ))
     .hint(
         "a node accepts the command with its next heartbeat, unless the metadata leader \
@@ -321,13 +353,13 @@ fn run_command(context: &Context, verb: ScrubAction, wanted: &NodeList) -> Resul
 /// accepted it, and those that did not.
 async fn send_command(
     dfs: &Client,
-    verb: ScrubAction,
-    wanted: &NodeList,
+    action: ScrubAction,
+    selection: &NodeList,
 ) -> Result<(u64, Vec<ScrubNode>, Vec<ScrubNode>), CliError> {
-    let ids: Vec<u32> = fetch_nodes(dfs, wanted)
+    let ids: Vec<u32> = fetch_nodes(dfs, selection)
         .await?
         .iter()
-        .filter(|node| node.state != "decommissioned")
+        .filter(|node| node.state != NodeState::Decommissioned)
         .map(|n| n.id)
         .collect();
     // An empty list would address all nodes.
@@ -338,27 +370,28 @@ async fn send_command(
         )
         .hint("the selected nodes have been removed from the cluster"));
     }
-    let number = dfs.control_scrub(verb, &ids).await?;
-    let mut pending = number;
+    let command_id = dfs.control_scrub(action, &ids).await?;
+    let mut pending = command_id;
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     loop {
-        let nodes: Vec<ScrubNode> = fetch_nodes(dfs, wanted)
+        let nodes: Vec<ScrubNode> = fetch_nodes(dfs, selection)
             .await?
             .into_iter()
             .filter(|node| ids.contains(&node.id))
             .collect();
-        let (accepted, left): (Vec<_>, Vec<_>) = nodes
+        let (accepted, remaining): (Vec<_>, Vec<_>) = nodes
             .into_iter()
-            .partition(|node| node.accepted_command >= number);
+            .partition(|node| node.accepted_command >= command_id);
         // A dead node accepts nothing, so waiting for it is pointless.
-        if left.iter().all(|node| node.state == "dead") || Instant::now() >= deadline {
-            return Ok((number, accepted, left));
+        if remaining.iter().all(|node| node.state == NodeState::Dead) || Instant::now() >= deadline
+        {
+            return Ok((command_id, accepted, remaining));
         }
         // A new leader does not know the command, so it is resent to the remaining nodes. A new
         // leader assigns larger ids.
-        if left.iter().all(|node| node.pending_command != pending) {
-            let waiting: Vec<u32> = left.iter().map(|node| node.id).collect();
-            pending = dfs.control_scrub(verb, &waiting).await?;
+        if remaining.iter().all(|node| node.pending_command != pending) {
+            let waiting: Vec<u32> = remaining.iter().map(|node| node.id).collect();
+            pending = dfs.control_scrub(action, &waiting).await?;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -389,7 +422,7 @@ mod tests {
         let node = |disks| ScrubNode {
             id,
             name: "s".into(),
-            state: "alive".into(),
+            state: NodeState::Alive,
             reported,
             accepted_command,
             pending_command,
@@ -420,7 +453,7 @@ mod tests {
         ] {
             assert!(text.contains(word), "{word}: {text}");
         }
-        let json = disk_json(&disk(Some("EIO"), running));
+        let json = json!(DiskJson::new(&disk(Some("EIO"), running)));
         assert_eq!(
             (&json["failed"], &json["reason"], &json["scrub"]),
             (&json!(true), &json!("EIO"), &json!("running"))

@@ -17,13 +17,15 @@ use clap::{ArgGroup, Args};
 use dfs_client::{Client, ListedFile};
 use dfs_common::{Attr, FileId, FileKind, units::format_utc};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 use crate::{
     context::{Context, PathContext},
     error::CliError,
     exit::ExitStatus,
-    format::{bytes, escape, json_name},
+    format::{bytes, escape},
+    json::{ArrayWriter, NameField},
     output::Output,
     path::{cluster_path, from_root, parent_and_name},
 };
@@ -94,41 +96,26 @@ pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliErro
         .await?)
     });
     bar.clear();
-    // Nothing may have been stored yet, or the manifest could not be written.
-    let has_stored = || {
-        let local = args.file.canonicalize();
-        let manifest =
-            |local: PathBuf| dfs_client::transfer::manifest_path(&manifests, &local, &remote);
-        local.is_ok_and(|local| dfs_client::transfer::lists_chunks(&manifest(local)))
-    };
-    let uploaded = uploaded.map_err(|failure| match &failure.hint {
-        hint if !args.resume
-            && !matches!(
-                failure.exit,
-                ExitStatus::Usage | ExitStatus::NotFound | ExitStatus::AlreadyExists
-            )
-            && has_stored() =>
-        {
-            let resume = "add `--resume` to continue this upload";
-            // The default hint, to run the command again, would upload everything again.
-            let hint = hint.as_ref().filter(|_| failure.code != "session_expired");
-            let all = hint.map_or_else(|| resume.to_owned(), |hint| format!("{hint}; {resume}"));
-            failure.hint(all)
+    let uploaded = uploaded.map_err(|error| {
+        if !args.resume && is_resumable(&error, &args.file, &remote, &manifests) {
+            with_resume_hint(error)
+        } else {
+            error
         }
-        _ => failure,
     })?;
     uploaded
         .notices
         .iter()
-        .for_each(|remark| context.out.warn(remark));
+        .for_each(|notice| context.out.warn(notice));
     if context.out.json {
-        let mut object = file_json(&remote, &uploaded.attr);
-        object.insert("reused_chunks".into(), uploaded.reused_chunks.into());
-        object.insert("reused_bytes".into(), uploaded.reused_bytes.into());
-        object.insert("sent_chunks".into(), uploaded.sent_chunks.into());
-        object.insert("sent_bytes".into(), uploaded.sent_bytes.into());
-        object.insert("warnings".into(), uploaded.notices.into());
-        return context.out.print_json(&object);
+        return context.out.print_json(&UploadJson {
+            file: FileJson::new(&remote, &uploaded.attr),
+            reused_chunks: uploaded.reused_chunks,
+            reused_bytes: uploaded.reused_bytes,
+            sent_chunks: uploaded.sent_chunks,
+            sent_bytes: uploaded.sent_bytes,
+            warnings: uploaded.notices,
+        });
     }
     if args.resume && uploaded.reused_chunks > 0 {
         let kept = bytes(uploaded.reused_bytes);
@@ -140,11 +127,37 @@ pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliErro
     transferred(context.out, "uploaded", &remote, &uploaded.attr)
 }
 
+/// Whether a failed upload stored chunks that `--resume` can reuse.
+fn is_resumable(error: &CliError, local: &Path, remote: &[u8], manifests: &Path) -> bool {
+    let is_permanent = matches!(
+        error.exit,
+        ExitStatus::Usage | ExitStatus::NotFound | ExitStatus::AlreadyExists
+    );
+    !is_permanent
+        && local.canonicalize().is_ok_and(|local| {
+            let manifest = dfs_client::transfer::manifest_path(manifests, &local, remote);
+            dfs_client::transfer::lists_chunks(&manifest)
+        })
+}
+
+fn with_resume_hint(error: CliError) -> CliError {
+    let resume = "add `--resume` to continue this upload";
+    // The hint for an expired session, to run the command again, would upload everything again.
+    let hint = match &error.hint {
+        Some(hint) if error.code != "session_expired" => format!("{hint}; {resume}"),
+        _ => resume.to_owned(),
+    };
+    error.hint(hint)
+}
+
 pub(super) fn download(context: &Context, args: &DownloadArgs) -> Result<(), CliError> {
     let remote = cluster_path(&args.name)?;
     let (_, name) = parent_and_name(&args.name)?;
-    let default = || context.global.output_dir.join(OsStr::from_bytes(&name));
-    let out = args.out.clone().unwrap_or_else(default);
+
+    let out = args
+        .out
+        .clone()
+        .unwrap_or_else(|| context.global.output_dir.join(OsStr::from_bytes(&name)));
     let bar = TransferProgress::new(context.out, &args.name);
     let attr = context.with_client(async |dfs| {
         let progress = |done, total| bar.set(done, total);
@@ -181,7 +194,7 @@ fn manifest_dir(context: &Context) -> Result<PathBuf, CliError> {
 
 fn transferred(out: Output, done: &str, path: &[u8], attr: &Attr) -> Result<(), CliError> {
     if out.json {
-        return out.print_json(&file_json(path, attr));
+        return out.print_json(&FileJson::new(path, attr));
     }
     if out.quiet {
         return Ok(());
@@ -189,17 +202,39 @@ fn transferred(out: Output, done: &str, path: &[u8], attr: &Attr) -> Result<(), 
     out.line(format!("{done} /{} ({})", escape(path), bytes(attr.size)))
 }
 
-fn file_json(path: &[u8], attr: &Attr) -> Map<String, Value> {
-    let mut object = Map::new();
-    json_name(&mut object, "path", &from_root(path));
-    object.insert("size".into(), attr.size.into());
-    object.insert(
-        "file_id".into(),
-        attr.file_id.map(|id| id.to_string()).into(),
-    );
-    object.insert("ino".into(), attr.ino.0.into());
-    object.insert("mtime_ns".into(), attr.mtime_ns.into());
-    object
+/// A file in the `--json` output.
+#[derive(Serialize)]
+struct FileJson {
+    #[serde(flatten)]
+    path: NameField,
+    size: u64,
+    file_id: Option<String>,
+    ino: u64,
+    mtime_ns: i64,
+}
+
+impl FileJson {
+    fn new(path: &[u8], attr: &Attr) -> Self {
+        Self {
+            path: NameField::path(path),
+            size: attr.size,
+            file_id: attr.file_id.map(|id| id.to_string()),
+            ino: attr.ino.0,
+            mtime_ns: attr.mtime_ns,
+        }
+    }
+}
+
+/// The output of `upload --json`.
+#[derive(Serialize)]
+struct UploadJson {
+    #[serde(flatten)]
+    file: FileJson,
+    reused_chunks: u64,
+    reused_bytes: u64,
+    sent_chunks: u64,
+    sent_bytes: u64,
+    warnings: Vec<String>,
 }
 
 pub(super) fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
@@ -207,33 +242,24 @@ pub(super) fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
     let prefix = &prefix[prefix.iter().take_while(|b| **b == b'/').count()..];
     let out = context.out;
     context.with_client(async |dfs| {
-        let mut first = true;
-        let mut has_started = false;
+        let mut array = out.json.then(|| ArrayWriter::new(out));
         each_page(dfs, prefix, |files| {
-            // Printed only after the first response, so that an error leaves no partial output.
-            if out.json && !std::mem::replace(&mut has_started, true) {
-                out.line("[")?;
-            }
             // Links and special files are skipped: they have no content and no file id.
             let files = files.iter().filter(|file| file.attr.kind == FileKind::File);
-            let lines: Vec<String> = files
-                .map(|file| listed(out, file, std::mem::take(&mut first)))
-                .collect();
-            out.lines(&lines)
+            match &mut array {
+                Some(array) => {
+                    array.extend(files.map(|file| FileJson::new(&file.path, &file.attr)))
+                }
+                None => out.lines(&files.map(file_line).collect::<Vec<_>>()),
+            }
         })
         .await?;
-        if out.json { out.line("]") } else { Ok(()) }
+        array.map_or(Ok(()), ArrayWriter::finish)
     })
 }
 
-fn listed(out: Output, file: &ListedFile, first: bool) -> String {
-    if out.json {
-        return format!(
-            "{}{}",
-            if first { "" } else { "," },
-            Value::Object(file_json(&file.path, &file.attr))
-        );
-    }
+/// The columns have fixed widths, so that they line up across pages.
+fn file_line(file: &ListedFile) -> String {
     let id = file
         .attr
         .file_id
@@ -293,11 +319,7 @@ pub(super) fn delete(context: &Context, args: &DeleteArgs) -> Result<(), CliErro
         Ok(paths)
     })?;
     if context.out.json {
-        let deleted = paths.iter().map(|path| {
-            let mut object = Map::new();
-            json_name(&mut object, "path", &from_root(path.as_bytes()));
-            Value::Object(object)
-        });
+        let deleted = paths.iter().map(|path| NameField::path(path.as_bytes()));
         return context
             .out
             .print_json(&json!({ "deleted": deleted.collect::<Vec<_>>() }));

@@ -2,7 +2,7 @@
 //! retention`.
 //!
 //! JSON: `list` prints an array of `{id, path, path_hex?, reason, at_ns, expires_ns, size, mode,
-//! uid, gid, mtime_ns, inode}`, sorted by path and then oldest first. `restore` prints `{restored:
+//! uid, gid, mtime_ns, ino}`, sorted by path and then oldest first. `restore` prints `{restored:
 //! [{id, path, path_hex?}], skipped: [{path, path_hex?, code, message}]}`. `empty` prints
 //! `{versions, bytes}`; `retention` prints `{retention_ms, versions, evicted: {versions, bytes}}`.
 
@@ -27,15 +27,17 @@ use dfs_proto::{
 };
 use futures::{StreamExt as _, stream};
 use indicatif::{ProgressBar, ProgressFinish};
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 use super::fs::create_dir_all;
 use crate::{
     context::{Context, PathContext, apply_umask, owner},
     error::CliError,
     exit::ExitStatus,
-    format::{bytes, counted, counted_is, escape, hex, json_name},
+    format::{bytes, counted, counted_is, escape, hex},
     help::examples,
+    json::{ArrayWriter, NameField},
     output::Output,
     path::{cluster_path, parent_and_name},
 };
@@ -59,25 +61,25 @@ pub struct TrashArgs {
 pub enum TrashCommand {
     /// List the contents of the trash
     #[command(after_help = examples!["dfsctl trash list --prefix /reports/ --since 2h"])]
-    List(List),
+    List(ListArgs),
     /// Restore removed or replaced content; never overwrites a file
     #[command(after_help = examples![
         "dfsctl trash restore /reports/q3.pdf",
         "dfsctl trash restore 5f2b8c1e9a0d4c3b8e7f6a5d4c3b2a19 --to /reports/q3-old.pdf",
         "dfsctl trash restore -r /reports",
     ])]
-    Restore(Restore),
+    Restore(RestoreArgs),
     /// Permanently delete entries before they expire
     #[command(after_help = examples!["dfsctl trash empty --older-than 12h /scratch"])]
-    Empty(Empty),
+    Empty(EmptyArgs),
     /// Show or change how long entries are kept
     #[command(after_help = examples!["dfsctl trash retention", "dfsctl trash retention 7d"])]
-    Retention(Retention),
+    Retention(RetentionArgs),
 }
 
 /// `dfsctl trash list`.
 #[derive(Args, Debug)]
-pub struct List {
+pub struct ListArgs {
     /// List only entries whose path starts with PREFIX
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
@@ -88,7 +90,7 @@ pub struct List {
 
 /// `dfsctl trash restore`.
 #[derive(Args, Debug)]
-pub struct Restore {
+pub struct RestoreArgs {
     /// Original path (restores its newest version), or an id from `trash list`
     #[arg(value_name = "WHAT")]
     pub what: OsString,
@@ -105,7 +107,7 @@ pub struct Restore {
 
 /// `dfsctl trash empty`.
 #[derive(Args, Debug)]
-pub struct Empty {
+pub struct EmptyArgs {
     /// Delete only entries older than TIME
     #[arg(long, value_name = "TIME")]
     pub older_than: Option<HumanDuration>,
@@ -119,7 +121,7 @@ pub struct Empty {
 
 /// `dfsctl trash retention`.
 #[derive(Args, Debug)]
-pub struct Retention {
+pub struct RetentionArgs {
     /// New retention, such as 12h or 7d; older entries are deleted; 0 disables the trash
     #[arg(value_name = "TIME")]
     pub time: Option<HumanDuration>,
@@ -150,7 +152,7 @@ fn before(now_ns: i64, ago: Duration) -> i64 {
         .max(1)
 }
 
-fn list(context: &Context, args: &List) -> Result<(), CliError> {
+fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
     let out = context.out;
     let path = args
         .prefix
@@ -168,21 +170,24 @@ fn list(context: &Context, args: &List) -> Result<(), CliError> {
             since_ns,
             ..TrashFilter::default()
         };
-        let mut first = true;
-        let mut has_started = false;
+        if out.json {
+            let mut array = ArrayWriter::new(out);
+            each_page(dfs, filter, |entries| {
+                array.extend(entries.iter().map(EntryJson::new))
+            })
+            .await?;
+            return array.finish();
+        }
+        // Printed only after the first response, so that an error leaves no partial output.
+        let mut heading = Some(HEADING.to_owned());
         each_page(dfs, filter, |entries| {
-            // Printed only after the first response, so that an error leaves no partial output.
-            if !std::mem::replace(&mut has_started, true) {
-                out.line(if out.json { "[" } else { HEADING })?;
-            }
-            let lines: Vec<String> = entries
-                .iter()
-                .map(|entry| listed(out, entry, std::mem::take(&mut first)))
-                .collect();
-            out.lines(&lines)
+            let lines = heading
+                .take()
+                .into_iter()
+                .chain(entries.iter().map(entry_line));
+            out.lines(&lines.collect::<Vec<_>>())
         })
-        .await?;
-        if out.json { out.line("]") } else { Ok(()) }
+        .await
     })
 }
 
@@ -226,14 +231,8 @@ pub(super) async fn earlier_versions(
 const HEADING: &str =
     "TIME (UTC)           REASON            SIZE  ID                                PATH";
 
-fn listed(out: Output, entry: &TrashEntry, first: bool) -> String {
-    if out.json {
-        return format!(
-            "{}{}",
-            if first { "" } else { "," },
-            Value::Object(entry_json(entry))
-        );
-    }
+/// The columns have fixed widths, so that they line up across pages.
+fn entry_line(entry: &TrashEntry) -> String {
     let at = format_utc(entry.at_ns);
     let id = hex(&entry.file_id);
     let path = escape(&entry.path);
@@ -252,20 +251,43 @@ pub(super) fn reason(entry: &TrashEntry) -> &'static str {
     }
 }
 
-fn entry_json(entry: &TrashEntry) -> Map<String, Value> {
-    let mut object = Map::new();
-    object.insert("id".into(), hex(&entry.file_id).into());
-    json_name(&mut object, "path", &entry.path);
-    object.insert("reason".into(), reason(entry).into());
-    object.insert("at_ns".into(), entry.at_ns.into());
-    object.insert("expires_ns".into(), entry.expires_ns.into());
-    object.insert("size".into(), entry.size.into());
-    object.insert("mode".into(), entry.mode.into());
-    object.insert("uid".into(), entry.uid.into());
-    object.insert("gid".into(), entry.gid.into());
-    object.insert("mtime_ns".into(), entry.mtime_ns.into());
-    object.insert("inode".into(), entry.ino.into());
-    object
+/// An element of the output of `trash list --json`.
+#[derive(Serialize)]
+struct EntryJson<'a> {
+    id: String,
+    #[serde(flatten)]
+    path: NameField,
+    reason: &'static str,
+    #[serde(flatten)]
+    details: &'a TrashEntry,
+}
+
+impl<'a> EntryJson<'a> {
+    fn new(entry: &'a TrashEntry) -> Self {
+        Self {
+            id: hex(&entry.file_id),
+            path: NameField::new("path", &entry.path),
+            reason: reason(entry),
+            details: entry,
+        }
+    }
+}
+
+/// A restored file in the output of `trash restore --json`.
+#[derive(Serialize)]
+struct RestoredJson {
+    id: String,
+    #[serde(flatten)]
+    path: NameField,
+}
+
+/// A file that `trash restore --json` left in the trash.
+#[derive(Serialize)]
+struct SkippedJson<'a> {
+    #[serde(flatten)]
+    path: NameField,
+    code: &'static str,
+    message: &'a str,
 }
 
 /// Fetches all pages and calls `each` with the entries of each page.
@@ -285,7 +307,7 @@ async fn each_page(
     }
 }
 
-fn restore(context: &Context, args: &Restore) -> Result<(), CliError> {
+fn restore(context: &Context, args: &RestoreArgs) -> Result<(), CliError> {
     let (done, skipped) = context.with_client(async |dfs| {
         if args.recursive {
             return restore_below(context, dfs, args).await;
@@ -295,8 +317,8 @@ fn restore(context: &Context, args: &Restore) -> Result<(), CliError> {
             .to
             .clone()
             .unwrap_or_else(|| OsString::from_vec(entry.path.to_vec()));
-        let access = DirOwnership::of_parent(&cluster_path(&to)?, &entry);
-        restore_one(dfs, &entry, &to, args.parents.then_some(&access)).await?;
+        let ownership = DirOwnership::of_parent(&cluster_path(&to)?, &entry);
+        restore_one(dfs, &entry, &to, args.parents.then_some(&ownership)).await?;
         Ok((vec![(entry, to)], vec![]))
     })?;
     report_restored(context, args, &done, &skipped)?;
@@ -308,7 +330,7 @@ fn restore(context: &Context, args: &Restore) -> Result<(), CliError> {
     }
     match skipped
         .iter()
-        .filter(|(_, failure)| failure.exit != ExitStatus::AlreadyExists)
+        .filter(|(_, error)| error.exit != ExitStatus::AlreadyExists)
         .count() as u64
     {
         0 => Ok(()),
@@ -321,23 +343,19 @@ fn restore(context: &Context, args: &Restore) -> Result<(), CliError> {
 
 fn report_restored(
     context: &Context,
-    args: &Restore,
+    args: &RestoreArgs,
     done: &[(TrashEntry, OsString)],
     skipped: &[(OsString, CliError)],
 ) -> Result<(), CliError> {
     if context.out.json {
-        let restored = done.iter().map(|(entry, to)| {
-            let mut object = Map::new();
-            object.insert("id".into(), hex(&entry.file_id).into());
-            json_name(&mut object, "path", to.as_bytes());
-            Value::Object(object)
+        let restored = done.iter().map(|(entry, to)| RestoredJson {
+            id: hex(&entry.file_id),
+            path: NameField::path(to.as_bytes()),
         });
-        let skipped = skipped.iter().map(|(path, failure)| {
-            let mut object = Map::new();
-            json_name(&mut object, "path", path.as_bytes());
-            object.insert("code".into(), failure.code.into());
-            object.insert("message".into(), failure.message.clone().into());
-            Value::Object(object)
+        let skipped = skipped.iter().map(|(path, error)| SkippedJson {
+            path: NameField::path(path.as_bytes()),
+            code: error.code,
+            message: &error.message,
         });
         return context.out.print_json(
             &json!({ "restored": restored.collect::<Vec<_>>(), "skipped": skipped.collect::<Vec<_>>() }),
@@ -367,7 +385,7 @@ fn report_restored(
 fn warn_skipped(context: &Context, skipped: &[(OsString, CliError)]) {
     skipped
         .iter()
-        .for_each(|(_, failure)| context.out.warn(&failure.message));
+        .for_each(|(_, error)| context.out.warn(&error.message));
 }
 
 /// Finds an entry by id, or the newest one of the file at a path.
@@ -394,16 +412,16 @@ async fn find(dfs: &Client, what: &OsStr) -> Result<TrashEntry, CliError> {
             });
     }
     let path = cluster_path(what)?;
-    let whole = [b"/", &path[..]].concat();
+    let absolute = [b"/", &path[..]].concat();
     let file = match dfs.resolve(&path).await {
         // Only the content of a file with several names may be listed under another path.
         Ok(attr) => Some(attr.ino).filter(|_| attr.kind == FileKind::File && attr.nlink > 1),
         // A path that does not exist is the usual case.
         Err(_) => None,
     };
-    if let Some(entry) = earlier_versions(dfs, &whole, file, 1).await?.pop() {
+    if let Some(entry) = earlier_versions(dfs, &absolute, file, 1).await?.pop() {
         return Ok(TrashEntry {
-            path: whole.into(),
+            path: absolute.into(),
             ..entry
         });
     }
@@ -507,9 +525,9 @@ async fn restore_one(
     let dir = match dfs.resolve(&parent).await {
         Err(error)
             if error.code == ErrorCode::NotFound
-                && let Some(access) = parents =>
+                && let Some(ownership) = parents =>
         {
-            create_dir_all(dfs, OsStr::from_bytes(&parent), |dir| access.of(dir)).await?;
+            create_dir_all(dfs, OsStr::from_bytes(&parent), |dir| ownership.of(dir)).await?;
             dfs.resolve(&parent).await.context("cannot find", &parent)?
         }
         Err(error) if error.code == ErrorCode::NotFound => {
@@ -556,7 +574,7 @@ fn is_above(entry: &TrashEntry, all: &[TrashEntry]) -> bool {
 async fn restore_below(
     context: &Context,
     dfs: &Client,
-    args: &Restore,
+    args: &RestoreArgs,
 ) -> Result<RestoredBelow, CliError> {
     let path = cluster_path(&args.what)?;
     let filter = TrashFilter {
@@ -589,7 +607,7 @@ async fn restore_below(
         true => ProgressBar::new(newest.len() as u64).with_finish(ProgressFinish::AndClear),
         false => ProgressBar::hidden(),
     };
-    let access = DirOwnership::new(&newest);
+    let ownership = DirOwnership::new(&newest);
     let is_above: Vec<bool> = newest
         .iter()
         .map(|entry| is_above(entry, &newest))
@@ -601,7 +619,7 @@ async fn restore_below(
     for (entries, in_flight) in [(above, 1), (others, RESTORES_IN_FLIGHT_MAX)] {
         let restored = stream::iter(entries).map(async |(entry, _)| {
             let to = OsString::from_vec(entry.path.to_vec());
-            let restored = restore_one(dfs, &entry, &to, Some(&access)).await;
+            let restored = restore_one(dfs, &entry, &to, Some(&ownership)).await;
             (entry, to, restored)
         });
         let mut restored = pin!(restored.buffered(in_flight));
@@ -610,12 +628,12 @@ async fn restore_below(
             match restored {
                 Ok(()) => done.push((entry, to)),
                 // If the cluster is unreachable, the remaining files would fail too.
-                Err(failure) if failure.exit == ExitStatus::Unreachable => {
+                Err(error) if error.exit == ExitStatus::Unreachable => {
                     bar.finish_and_clear();
                     warn_skipped(context, &skipped);
-                    return Err(failure);
+                    return Err(error);
                 }
-                Err(failure) => skipped.push((to, failure)),
+                Err(error) => skipped.push((to, error)),
             }
         }
     }
@@ -623,7 +641,7 @@ async fn restore_below(
     if done.is_empty()
         && skipped
             .iter()
-            .all(|(_, failure)| failure.exit == ExitStatus::AlreadyExists)
+            .all(|(_, error)| error.exit == ExitStatus::AlreadyExists)
     {
         warn_skipped(context, &skipped);
         return Err(CliError::from_code(
@@ -649,7 +667,7 @@ fn removed_before(now_ns: i64, ago: Option<HumanDuration>) -> TrashFilter {
     }
 }
 
-fn empty(context: &Context, args: &Empty) -> Result<(), CliError> {
+fn empty(context: &Context, args: &EmptyArgs) -> Result<(), CliError> {
     let path = args
         .path
         .as_deref()
@@ -719,9 +737,9 @@ pub(super) async fn confirm(out: Output, what: &str) -> Result<(), CliError> {
                 .hint("add --yes to confirm"),
         );
     }
-    let asked = write!(io::stderr(), "permanently delete {what}? [y/N] ")
+    let prompted = write!(io::stderr(), "permanently delete {what}? [y/N] ")
         .and_then(|()| io::stderr().flush());
-    asked.map_err(|error| CliError::io("cannot prompt for confirmation", &error))?;
+    prompted.map_err(|error| CliError::io("cannot prompt for confirmation", &error))?;
     // Read in a separate thread, so that Ctrl-C can interrupt the prompt.
     let read = || -> io::Result<String> {
         let mut answer = String::new();
@@ -741,7 +759,7 @@ pub(super) async fn confirm(out: Output, what: &str) -> Result<(), CliError> {
     }
 }
 
-fn retention(context: &Context, args: &Retention) -> Result<(), CliError> {
+fn retention(context: &Context, args: &RetentionArgs) -> Result<(), CliError> {
     let (older, (retention, versions)) = context.with_client(async |dfs| {
         let mut older = (0, 0);
         if let Some(time) = args.time {
@@ -811,12 +829,12 @@ mod tests {
             }],
         ]
         .concat();
-        let access = DirOwnership {
+        let ownership = DirOwnership {
             own,
             mode,
             ..DirOwnership::new(&entries)
         };
-        let of = |dir: &str| access.of(dir.as_bytes());
+        let of = |dir: &str| ownership.of(dir.as_bytes());
         assert_eq!([of("home"), of("home/own")], [(mode, own); 2]);
         assert_eq!(
             [of("home/ann"), of("home/ann/x"), of("home/bob")],

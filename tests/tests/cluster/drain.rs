@@ -363,7 +363,7 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
             .ok()
             .and_then(|text| serde_json::from_str::<Value>(&text).ok())
             .unwrap_or_default();
-        status["over_replicated"] == 0 && status["remaining"]["replicas"] == 0
+        status["over_replicated"] == 0 && status["missing_replicas"] == 0
     })?;
     ensure!(events(&cluster, "drain-cancelled")?.len() == 1);
 
@@ -610,7 +610,7 @@ fn maintenance_defers_repair_until_it_expires() -> Result<()> {
     ensure!(repairs(&cluster)? == before, "nothing was to be copied");
     let status: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "status", "--json"])?)?;
     ensure!(
-        status["over_replicated"] == 0 && status["remaining"]["replicas"] == 0,
+        status["over_replicated"] == 0 && status["missing_replicas"] == 0,
         "{status}"
     );
 

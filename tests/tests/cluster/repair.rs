@@ -195,7 +195,7 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
     let mut fresh = cluster.mount()?;
     cluster.kill("storage-3")?;
     until_state(&cluster, "storage-3", "dead")?;
-    let lacking = |status: &Value| status["remaining"]["bytes"].as_u64().unwrap_or(0);
+    let lacking = |status: &Value| status["missing_bytes"].as_u64().unwrap_or(0);
     let begun = Instant::now();
     let before = lacking(&repair(&cluster)?);
     ensure!(
@@ -204,7 +204,7 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
     );
     wait::until("it has a rate", || {
         repair(&cluster).is_ok_and(|status| {
-            status["eta_ms"].is_u64() && status["rate"]["bytes_per_s"].as_f64() > Some(1.0)
+            status["eta_ms"].is_u64() && status["bytes_per_s"].as_f64() > Some(1.0)
         })
     })?;
     wait::until(

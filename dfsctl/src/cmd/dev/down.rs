@@ -25,18 +25,18 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn run(context: &Context, place: &ClusterDirArgs) -> Result<(), CliError> {
-    let home = ClusterDir::open(&place.dir)?;
-    let _lock = home.lock(context.out)?;
-    let (home, plan) = ClusterDir::open_existing(home.dir())?;
+    let layout = ClusterDir::open(&place.dir)?;
+    let _lock = layout.lock(context.out)?;
+    let (layout, spec) = ClusterDir::open_existing(layout.dir())?;
     let mut ended = 0;
-    for group in [vec![ProcessName::Mount], plan.storages(), plan.metas()] {
-        let group: Vec<_> = group.into_iter().filter(|name| plan.has(*name)).collect();
-        ended += stop_all(&home, &plan, &group, context.out)?;
+    for group in [vec![ProcessName::Mount], spec.storages(), spec.metas()] {
+        let group: Vec<_> = group.into_iter().filter(|name| spec.has(*name)).collect();
+        ended += stop_all(&layout, &spec, &group, context.out)?;
     }
     if context.out.json {
         return context
             .out
-            .print_json(&DevStatus::new(context, &home, &plan)?);
+            .print_json(&DevStatus::new(context, &layout, &spec)?);
     }
     match ended {
         _ if context.out.quiet => Ok(()),
@@ -44,19 +44,22 @@ pub(super) fn run(context: &Context, place: &ClusterDirArgs) -> Result<(), CliEr
         n => context.out.line(format!(
             "stopped {}; the data is kept in {}",
             counted(n, "process"),
-            home.dir().display()
+            layout.dir().display()
         )),
     }
 }
 
 /// Terminates the processes concurrently and kills those that do not exit in time. Returns how many were running.
 pub(super) fn stop_all(
-    home: &ClusterDir,
-    plan: &ClusterSpec,
+    layout: &ClusterDir,
+    spec: &ClusterSpec,
     names: &[ProcessName],
     out: Output,
 ) -> Result<u64, CliError> {
-    let all = |name: &ProcessName| plan.matcher(*name, home).find_all(&home.pid_file(*name));
+    let all = |name: &ProcessName| {
+        spec.matcher(*name, layout)
+            .find_all(&layout.pid_file(*name))
+    };
     let found: Vec<(ProcessName, Vec<RunningProcess>)> =
         names.iter().map(|name| (*name, all(name))).collect();
     for (name, running) in &found {
@@ -84,10 +87,10 @@ pub(super) fn stop_all(
         }
     }
     for name in names {
-        drop(fs::remove_file(home.pid_file(*name)));
+        drop(fs::remove_file(layout.pid_file(*name)));
     }
     if names.contains(&ProcessName::Mount) {
-        unmount(plan)?;
+        unmount(spec)?;
     }
     Ok(found
         .iter()
@@ -123,8 +126,8 @@ pub(super) fn send(
 }
 
 /// Removes a mount that its process left behind.
-fn unmount(plan: &ClusterSpec) -> Result<(), CliError> {
-    let Some(point) = &plan.mount else {
+fn unmount(spec: &ClusterSpec) -> Result<(), CliError> {
+    let Some(point) = &spec.mount else {
         return Ok(());
     };
     let point = Path::new(point);

@@ -12,12 +12,12 @@ use dfs_daemon::mount_table::Mount;
 use super::{
     layout::{ClusterDir, Executables},
     mounts,
-    spec::{ProcessName, ClusterSpec},
     ports::{self, ReservedPort},
     probe::{Probe, is_alive},
-    process::{self, Signal, ChildProcess},
+    process::{self, ChildProcess, Signal},
+    spec::{ClusterSpec, ProcessName},
 };
-use crate::{context::Context, exit::ExitStatus, error::CliError, output::Output};
+use crate::{context::Context, error::CliError, exit::ExitStatus, output::Output};
 
 /// Interval between checks whether the processes are ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -33,7 +33,7 @@ const LEADERLESS_TIME: Duration = Duration::from_secs(3);
 /// Tracks the processes started by one command.
 pub(super) struct Launcher<'a> {
     context: &'a Context,
-    home: &'a ClusterDir,
+    layout: &'a ClusterDir,
     programs: Executables,
     started: Vec<(ProcessName, ChildProcess)>,
     deadline: Instant,
@@ -43,13 +43,13 @@ impl<'a> Launcher<'a> {
     /// Creates a launcher whose processes must be ready within `timeout`.
     pub(super) fn new(
         context: &'a Context,
-        home: &'a ClusterDir,
+        layout: &'a ClusterDir,
         programs: Executables,
         timeout: Duration,
     ) -> Self {
         Self {
             context,
-            home,
+            layout,
             programs,
             started: vec![],
             deadline: Instant::now() + timeout,
@@ -66,10 +66,10 @@ impl<'a> Launcher<'a> {
     }
 
     /// Starts the process if it is not running, and resumes it if it is paused.
-    pub(super) fn ensure(&mut self, plan: &ClusterSpec, name: ProcessName) -> Result<(), CliError> {
-        let running = plan
-            .matcher(name, self.home)
-            .find_all(&self.home.pid_file(name));
+    pub(super) fn ensure(&mut self, spec: &ClusterSpec, name: ProcessName) -> Result<(), CliError> {
+        let running = spec
+            .matcher(name, self.layout)
+            .find_all(&self.layout.pid_file(name));
         if !running.is_empty() {
             if running.iter().any(|running| running.paused) {
                 self.out()
@@ -82,12 +82,12 @@ impl<'a> Launcher<'a> {
             return Ok(());
         }
         if name == ProcessName::Mount {
-            clear_mount_point(plan, self.out())?;
+            clear_mount_point(spec, self.out())?;
         }
-        let program = plan.program(name, self.home, self.programs.executable(name)?);
-        let log = self.home.log(name);
-        let pid_file = self.home.pid_file(name);
-        let started = process::start(&program, self.home.dir(), &log, &pid_file);
+        let program = spec.program(name, self.layout, self.programs.executable(name)?);
+        let log = self.layout.log(name);
+        let pid_file = self.layout.pid_file(name);
+        let started = process::start(&program, self.layout.dir(), &log, &pid_file);
         let message = || format!("cannot start {name} ({})", program.executable.display());
         self.started.push((
             name,
@@ -104,7 +104,7 @@ impl<'a> Launcher<'a> {
         let deadline = Instant::now() + ROLLBACK_TIMEOUT;
         for (name, mut started) in self.started.drain(..) {
             started.reap(deadline);
-            drop(fs::remove_file(self.home.pid_file(name)));
+            drop(fs::remove_file(self.layout.pid_file(name)));
         }
     }
 
@@ -153,12 +153,12 @@ impl<'a> Launcher<'a> {
     /// Waits until every metadata node in `names` responds and knows a leader.
     pub(super) fn wait_for_leader(
         &mut self,
-        plan: &ClusterSpec,
+        spec: &ClusterSpec,
         probe: &Probe<'_>,
         names: &[ProcessName],
     ) -> Result<(), CliError> {
         for name in names {
-            let address = plan.address(*name).unwrap_or_default();
+            let address = spec.address(*name).unwrap_or_default();
             self.wait_until(&format!("{name} did not find a leader"), |_| {
                 probe
                     .meta(&address)
@@ -171,11 +171,11 @@ impl<'a> Launcher<'a> {
     /// Waits until the metadata node responds, with or without a leader.
     pub(super) fn wait_for_meta_node(
         &mut self,
-        plan: &ClusterSpec,
+        spec: &ClusterSpec,
         probe: &Probe<'_>,
         name: ProcessName,
     ) -> Result<(), CliError> {
-        let address = plan.address(name).unwrap_or_default();
+        let address = spec.address(name).unwrap_or_default();
         self.wait_until(&format!("{name} did not respond"), |_| {
             probe.meta(&address).is_some()
         })
@@ -184,37 +184,41 @@ impl<'a> Launcher<'a> {
     /// Waits until the storage nodes respond and the leader considers them alive.
     pub(super) fn wait_for_storage_nodes(
         &mut self,
-        plan: &ClusterSpec,
+        spec: &ClusterSpec,
         probe: &Probe<'_>,
         names: &[ProcessName],
         leader_needed: bool,
     ) -> Result<(), CliError> {
         for name in names {
-            let address = plan.address(*name).unwrap_or_default();
+            let address = spec.address(*name).unwrap_or_default();
             let mut leaderless = false;
-            self.wait_until(&format!("{name} did not register with the leader"), |elapsed| {
-                if probe.storage(&address).is_none() {
-                    return false;
-                }
-                match probe.cluster() {
-                    Some(status) => is_alive(&status, &name.to_string(), &address),
-                    None => {
-                        leaderless = !leader_needed && elapsed >= LEADERLESS_TIME;
-                        leaderless
+            self.wait_until(
+                &format!("{name} did not register with the leader"),
+                |elapsed| {
+                    if probe.storage(&address).is_none() {
+                        return false;
                     }
-                }
-            })?;
+                    match probe.cluster() {
+                        Some(status) => is_alive(&status, &name.to_string(), &address),
+                        None => {
+                            leaderless = !leader_needed && elapsed >= LEADERLESS_TIME;
+                            leaderless
+                        }
+                    }
+                },
+            )?;
             if leaderless {
-                self.out()
-                    .note(format!("{name} is running, but there is no metadata leader"));
+                self.out().note(format!(
+                    "{name} is running, but there is no metadata leader"
+                ));
             }
         }
         Ok(())
     }
 
     /// Waits until the mount is in the kernel's mount table and responds.
-    pub(super) fn wait_for_mount(&mut self, plan: &ClusterSpec) -> Result<(), CliError> {
-        let Some(point) = plan.mount.clone() else {
+    pub(super) fn wait_for_mount(&mut self, spec: &ClusterSpec) -> Result<(), CliError> {
+        let Some(point) = spec.mount.clone() else {
             return Ok(());
         };
         let point = Path::new(&point);
@@ -245,19 +249,19 @@ fn failed(message: String, name: ProcessName, started: &ChildProcess) -> CliErro
 ///
 /// Returns the ports of all processes that will be started, reserved against other dfsctl processes.
 pub(super) fn check_ports(
-    plan: &mut ClusterSpec,
-    home: &ClusterDir,
+    spec: &mut ClusterSpec,
+    layout: &ClusterDir,
     names: &[ProcessName],
     out: Output,
 ) -> Result<Vec<ReservedPort>, CliError> {
     let mut reserved = vec![];
     for name in names {
-        let Some(port) = plan.port(*name) else {
+        let Some(port) = spec.port(*name) else {
             continue;
         };
-        if plan
-            .matcher(*name, home)
-            .find(&home.pid_file(*name))
+        if spec
+            .matcher(*name, layout)
+            .find(&layout.pid_file(*name))
             .is_some()
         {
             continue;
@@ -272,10 +276,10 @@ pub(super) fn check_ports(
                  -ltnp 'sport = :{port}'`, stop it, and try again"
             )));
         };
-        let taken: Vec<u16> = plan
+        let taken: Vec<u16> = spec
             .meta_ports
             .iter()
-            .chain(&plan.storage_ports)
+            .chain(&spec.storage_ports)
             .copied()
             .collect();
         let fresh = ports::choose(1, &taken)
@@ -285,7 +289,7 @@ pub(super) fn check_ports(
                 "port {port} is in use, so {name} moves to port {}",
                 fresh.port()
             ));
-            if let Some(slot) = plan.storage_ports.get_mut((n - 1) as usize) {
+            if let Some(slot) = spec.storage_ports.get_mut((n - 1) as usize) {
                 *slot = fresh.port();
             }
             reserved.push(fresh);
@@ -295,8 +299,8 @@ pub(super) fn check_ports(
 }
 
 /// Creates the mount point and removes dead mounts from it.
-fn clear_mount_point(plan: &ClusterSpec, out: Output) -> Result<(), CliError> {
-    let Some(point) = &plan.mount else {
+fn clear_mount_point(spec: &ClusterSpec, out: Output) -> Result<(), CliError> {
+    let Some(point) = &spec.mount else {
         return Ok(());
     };
     let point = Path::new(point);
@@ -313,9 +317,8 @@ fn clear_mount_point(plan: &ClusterSpec, out: Output) -> Result<(), CliError> {
         }
         if !mounts::is_dead(point, MOUNT_TIMEOUT) {
             return Err(
-                CliError::local(format!("another cluster is mounted at {shown}")).hint(format!(
-                    "run `umount {shown}`, or choose another --mount"
-                )),
+                CliError::local(format!("another cluster is mounted at {shown}"))
+                    .hint(format!("run `umount {shown}`, or choose another --mount")),
             );
         }
         out.note(format!("unmounting {shown}, whose process has died"));

@@ -11,8 +11,8 @@ use std::{
 use dfs_daemon::atomic_file::{self, DirLock};
 
 use super::{
-    spec::{ProcessName, ClusterSpec},
     process::{find_program, shell_quote},
+    spec::{ClusterSpec, ProcessName},
 };
 use crate::{error::CliError, output::Output};
 
@@ -40,9 +40,10 @@ impl Executables {
     pub(super) fn find(mount_needed: bool) -> Result<Self, CliError> {
         let find = |names: &[&str]| {
             find_program(names).ok_or_else(|| {
-                CliError::not_found(format!("cannot find the program {}", names[0]))
-                    .hint("put it in the directory of dfsctl or in PATH; `cargo build --release \
-                     --bins` builds all programs")
+                CliError::not_found(format!("cannot find the program {}", names[0])).hint(
+                    "put it in the directory of dfsctl or in PATH; `cargo build --release \
+                     --bins` builds all programs",
+                )
             })
         };
         // Cargo cannot build a program with a dot in its name, which mount(8) requires.
@@ -84,13 +85,15 @@ impl ClusterDir {
         let shown = dir.display();
         atomic_file::create_dir_all(dir)
             .map_err(|error| CliError::io(format!("cannot create {shown}"), &error))?;
-        let home = Self::open(dir)?;
+        let layout = Self::open(dir)?;
         for sub in ["data", "log", "run"] {
-            let path = home.dir.join(sub);
+            let path = layout.dir.join(sub);
             let made = atomic_file::create_dir_all(&path);
-            made.map_err(|error| CliError::io(format!("cannot create {}", path.display()), &error))?;
+            made.map_err(|error| {
+                CliError::io(format!("cannot create {}", path.display()), &error)
+            })?;
         }
-        Ok(home)
+        Ok(layout)
     }
 
     /// Opens the directory, which must exist.
@@ -111,9 +114,10 @@ impl ClusterDir {
 
     /// Opens the directory of an existing cluster and loads its plan.
     pub(super) fn open_existing(dir: &Path) -> Result<(Self, ClusterSpec), CliError> {
-        let home = Self::open(dir)?;
-        let plan = ClusterSpec::load(&home.spec_file())?.ok_or_else(|| no_cluster(&home.dir))?;
-        Ok((home, plan))
+        let layout = Self::open(dir)?;
+        let spec =
+            ClusterSpec::load(&layout.spec_file())?.ok_or_else(|| no_cluster(&layout.dir))?;
+        Ok((layout, spec))
     }
 
     /// Excludes other dfsctl processes as long as the returned value lives.
@@ -170,12 +174,12 @@ impl ClusterDir {
     }
 
     /// Writes the environment that a shell needs to use the cluster.
-    pub(super) fn write_env(&self, plan: &ClusterSpec) -> Result<(), CliError> {
+    pub(super) fn write_env(&self, spec: &ClusterSpec) -> Result<(), CliError> {
         let programs = std::env::current_exe()
             .ok()
             .and_then(|exe| exe.parent().map(Path::to_owned));
         let path = self.env_file();
-        let written = atomic_file::write_file(&path, &env_text(plan, programs.as_deref()));
+        let written = atomic_file::write_file(&path, &env_text(spec, programs.as_deref()));
         written.map_err(|error| CliError::io(format!("cannot write {}", path.display()), &error))
     }
 
@@ -198,12 +202,12 @@ fn no_cluster(dir: &Path) -> CliError {
 }
 
 /// Content of the environment file, in POSIX shell syntax. Sourcing it twice does not extend `PATH` twice.
-fn env_text(plan: &ClusterSpec, programs: Option<&Path>) -> Vec<u8> {
+fn env_text(spec: &ClusterSpec, programs: Option<&Path>) -> Vec<u8> {
     let quoted = |word: &str| shell_quote(word.as_ref());
     let mut text =
         OsString::from("# Written by dfsctl dev up. Use: . ./env\nexport DFS_META_ADDRS=");
-    text.push(quoted(&plan.meta_addresses().join(",")));
-    match &plan.mount {
+    text.push(quoted(&spec.meta_addresses().join(",")));
+    match &spec.mount {
         Some(mount) => {
             text.push("\nexport DFS_MOUNT=");
             text.push(quoted(mount));
@@ -227,13 +231,13 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::cmd::dev::spec::tests::plan;
+    use crate::cmd::dev::spec::tests::spec;
 
     /// Sources the file in a real shell and returns the output of `script`.
-    fn sourced(plan: &ClusterSpec, programs: &Path, script: &str) -> String {
+    fn sourced(spec: &ClusterSpec, programs: &Path, script: &str) -> String {
         let dir = tempfile::tempdir().expect("tmp");
         let file = dir.path().join("env");
-        fs::write(&file, env_text(plan, Some(programs))).expect("write");
+        fs::write(&file, env_text(spec, Some(programs))).expect("write");
         let output = Command::new("/bin/sh")
             .args(["-c", &format!(". \"$1\"; . \"$1\"; {script}"), "sh"])
             .arg(&file)
@@ -247,19 +251,19 @@ mod tests {
 
     #[test]
     fn env_file_sets_addresses_mount_and_path_once() {
-        let mut plan = plan();
-        plan.mount = Some("/mnt/it's here".into());
+        let mut spec = spec();
+        spec.mount = Some("/mnt/it's here".into());
         let programs = Path::new("/opt/my dfs");
         assert_eq!(
-            sourced(&plan, programs, "printf %s \"$DFS_META_ADDRS\""),
+            sourced(&spec, programs, "printf %s \"$DFS_META_ADDRS\""),
             "127.0.0.1:11001,127.0.0.1:11002"
         );
         assert_eq!(
-            sourced(&plan, programs, "printf %s \"$DFS_MOUNT\""),
+            sourced(&spec, programs, "printf %s \"$DFS_MOUNT\""),
             "/mnt/it's here"
         );
         assert_eq!(
-            sourced(&plan, programs, "printf %s \"$PATH\""),
+            sourced(&spec, programs, "printf %s \"$PATH\""),
             "/opt/my dfs:/bin:/usr/bin"
         );
     }
@@ -267,7 +271,7 @@ mod tests {
     #[test]
     fn env_file_unsets_stale_mount() {
         assert_eq!(
-            sourced(&plan(), Path::new("/x"), "printf %s \"${DFS_MOUNT-unset}\""),
+            sourced(&spec(), Path::new("/x"), "printf %s \"${DFS_MOUNT-unset}\""),
             "unset"
         );
     }
@@ -276,12 +280,16 @@ mod tests {
     fn a_missing_cluster_is_not_found() {
         let dir = tempfile::tempdir().expect("tmp");
         assert_eq!(
-            ClusterDir::open_existing(dir.path()).expect_err("empty").exit,
+            ClusterDir::open_existing(dir.path())
+                .expect_err("empty")
+                .exit,
             crate::exit::ExitStatus::NotFound
         );
         let missing = dir.path().join("no");
         assert_eq!(
-            ClusterDir::open_existing(&missing).expect_err("missing").exit,
+            ClusterDir::open_existing(&missing)
+                .expect_err("missing")
+                .exit,
             crate::exit::ExitStatus::NotFound
         );
     }

@@ -21,13 +21,13 @@ pub(super) struct Probe<'a> {
 impl<'a> Probe<'a> {
     /// # Errors
     /// The addresses are invalid.
-    pub(super) fn new(context: &'a Context, plan: &ClusterSpec) -> Result<Self, CliError> {
+    pub(super) fn new(context: &'a Context, spec: &ClusterSpec) -> Result<Self, CliError> {
         let options = Options {
             deadline: PROBE_TIMEOUT,
             rpc_timeout: PROBE_TIMEOUT,
             connect_timeout: Duration::from_millis(300),
             description: "dfsctl dev".into(),
-            ..Options::new(plan.meta_addresses())
+            ..Options::new(spec.meta_addresses())
         };
         let dfs = context.block_on(Client::connect_lazy(options))?;
         Ok(Self { context, dfs })
@@ -35,7 +35,8 @@ impl<'a> Probe<'a> {
 
     /// The status of the cluster; `None` if there is no leader.
     pub(super) fn cluster(&self) -> Option<ClusterStatus> {
-        self.run_with_timeout(self.dfs.cluster_status()).map(ClusterStatus::new)
+        self.run_with_timeout(self.dfs.cluster_status())
+            .map(ClusterStatus::new)
     }
 
     /// The status of the metadata node at `address`.
@@ -49,7 +50,10 @@ impl<'a> Probe<'a> {
     }
 
     /// Returns `None` if the request fails or takes too long.
-    fn run_with_timeout<T>(&self, request: impl Future<Output = Result<T, dfs_client::Error>>) -> Option<T> {
+    fn run_with_timeout<T>(
+        &self,
+        request: impl Future<Output = Result<T, dfs_client::Error>>,
+    ) -> Option<T> {
         self.context.block_on(async {
             tokio::time::timeout(PROBE_TIMEOUT, request)
                 .await

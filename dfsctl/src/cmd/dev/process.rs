@@ -19,6 +19,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use procfs::process::Process;
+
 use super::layout::CommandLine;
 
 /// Interval between checks whether a process has ended.
@@ -122,8 +124,11 @@ impl ProcessMatcher {
 }
 
 fn pids() -> impl Iterator<Item = i32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+    let processes = procfs::process::all_processes()
+        .into_iter()
+        .flatten()
+        .flatten();
+    processes.map(|process| process.pid())
 }
 
 impl RunningProcess {
@@ -185,25 +190,15 @@ fn open_pidfd(pid: i32) -> Option<OwnedFd> {
     }
 }
 
-/// State letter in `/proc/PID/stat`. It follows the last `)`, because the process name before it may contain any
-/// character.
+/// The state letter of a process, as in proc_pid_stat(5).
 fn state(pid: i32) -> Option<char> {
-    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-    let end = stat.iter().rposition(|b| *b == b')')?;
-    stat.get(end + 2).map(|b| char::from(*b))
+    Some(Process::new(pid).ok()?.stat().ok()?.state)
 }
 
 /// Resident memory of a process, in bytes.
 pub(super) fn resident_bytes(pid: i32) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?;
-    line.split_whitespace()
-        .next()?
-        .parse::<u64>()
-        .ok()
-        .map(|kib| kib * 1024)
+    let resident_kib = Process::new(pid).ok()?.status().ok()?.vmrss?;
+    Some(resident_kib * 1024)
 }
 
 /// A process that was just started by this dfsctl.
@@ -439,7 +434,10 @@ mod tests {
                 .find(&pid_file)
                 .is_none_or(|running| running.paused != paused)
             {
-                assert!(Instant::now() < deadline, "timed out waiting for paused = {paused}");
+                assert!(
+                    Instant::now() < deadline,
+                    "timed out waiting for paused = {paused}"
+                );
                 thread::sleep(POLL_INTERVAL);
             }
             identity.find(&pid_file).expect("runs")

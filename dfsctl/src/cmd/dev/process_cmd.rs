@@ -6,12 +6,12 @@ use dfs_daemon::atomic_file::DirLock;
 
 use super::{
     ProcessArgs,
-    down::{stop_all, kill as kill_running, send},
-    layout::{ClusterDir, Executables},
+    down::{kill as kill_running, send, stop_all},
     launch::{Launcher, check_ports},
-    spec::{ProcessName, ClusterSpec},
+    layout::{ClusterDir, Executables},
     probe::Probe,
     process::{RunningProcess, Signal},
+    spec::{ClusterSpec, ProcessName},
     status::ProcessStatus,
 };
 use crate::{context::Context, error::CliError};
@@ -21,50 +21,50 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The selected process. Holds the lock of its cluster.
 struct LockedProcess {
-    home: ClusterDir,
-    plan: ClusterSpec,
+    layout: ClusterDir,
+    spec: ClusterSpec,
     name: ProcessName,
     _lock: DirLock,
 }
 
 impl LockedProcess {
     fn new(context: &Context, one: &ProcessArgs) -> Result<Self, CliError> {
-        let home = ClusterDir::open(&one.cluster.dir)?;
-        let lock = home.lock(context.out)?;
-        let (home, plan) = ClusterDir::open_existing(home.dir())?;
-        if !plan.has(one.name) {
-            let names: Vec<_> = plan.names().iter().map(ToString::to_string).collect();
-            let failure = CliError::not_found(format!("the cluster has no process {}", one.name));
+        let layout = ClusterDir::open(&one.cluster.dir)?;
+        let lock = layout.lock(context.out)?;
+        let (layout, spec) = ClusterDir::open_existing(layout.dir())?;
+        if !spec.has(one.name) {
+            let names: Vec<_> = spec.names().iter().map(ToString::to_string).collect();
+            let error = CliError::not_found(format!("the cluster has no process {}", one.name));
             return Err(match one.name {
-                ProcessName::Mount => failure.hint("run `dfsctl dev up --mount PATH` to add a mount"),
-                _ => failure.hint(format!("its processes are {}", names.join(", "))),
+                ProcessName::Mount => error.hint("run `dfsctl dev up --mount PATH` to add a mount"),
+                _ => error.hint(format!("its processes are {}", names.join(", "))),
             });
         }
         Ok(Self {
-            home,
-            plan,
+            layout,
+            spec,
             name: one.name,
             _lock: lock,
         })
     }
 
     fn running(&self) -> Option<RunningProcess> {
-        self.plan
-            .matcher(self.name, &self.home)
-            .find(&self.home.pid_file(self.name))
+        self.spec
+            .matcher(self.name, &self.layout)
+            .find(&self.layout.pid_file(self.name))
     }
 
     fn all_running(&self) -> Vec<RunningProcess> {
-        self.plan
-            .matcher(self.name, &self.home)
-            .find_all(&self.home.pid_file(self.name))
+        self.spec
+            .matcher(self.name, &self.layout)
+            .find_all(&self.layout.pid_file(self.name))
     }
 
     fn require_running(&self) -> Result<RunningProcess, CliError> {
         let hint = format!(
             "run `dfsctl dev start {} --dir {}` to start it",
             self.name,
-            self.home.dir().display()
+            self.layout.dir().display()
         );
         self.running()
             .ok_or_else(|| CliError::local(format!("{} is not running", self.name)).hint(hint))
@@ -75,9 +75,11 @@ impl LockedProcess {
     /// Prints the result: `text`, or the process as in `dev status --json`.
     fn report(&self, context: &Context, text: String) -> Result<(), CliError> {
         if context.out.json {
-            return context
-                .out
-                .print_json(&ProcessStatus::new(&self.home, &self.plan, self.name));
+            return context.out.print_json(&ProcessStatus::new(
+                &self.layout,
+                &self.spec,
+                self.name,
+            ));
         }
         if context.out.quiet {
             Ok(())
@@ -96,18 +98,18 @@ pub(super) fn start(context: &Context, one: &ProcessArgs) -> Result<(), CliError
             format!("{name} is already running (pid {})", running.pid),
         );
     }
-    let reserved = check_ports(&mut target.plan, &target.home, &[name], context.out)?;
-    target.plan.served = true;
-    target.plan.save(&target.home.spec_file())?;
+    let reserved = check_ports(&mut target.spec, &target.layout, &[name], context.out)?;
+    target.spec.served = true;
+    target.spec.save(&target.layout.spec_file())?;
     let programs = Executables::find(name == ProcessName::Mount)?;
-    let mut launch = Launcher::new(context, &target.home, programs, START_TIMEOUT);
-    let started = start_and_wait(context, &mut launch, &target.plan, &target.home, name);
+    let mut launch = Launcher::new(context, &target.layout, programs, START_TIMEOUT);
+    let started = start_and_wait(context, &mut launch, &target.spec, &target.layout, name);
     drop(reserved);
-    if let Err(failure) = started {
+    if let Err(error) = started {
         if launch.has_started(name) {
             launch.roll_back();
         }
-        return Err(failure);
+        return Err(error);
     }
     let pid = target
         .running()
@@ -119,37 +121,41 @@ pub(super) fn start(context: &Context, one: &ProcessArgs) -> Result<(), CliError
 fn start_and_wait(
     context: &Context,
     launch: &mut Launcher<'_>,
-    plan: &ClusterSpec,
-    home: &ClusterDir,
+    spec: &ClusterSpec,
+    layout: &ClusterDir,
     name: ProcessName,
 ) -> Result<(), CliError> {
-    launch.ensure(plan, name)?;
-    let probe = Probe::new(context, plan)?;
+    launch.ensure(spec, name)?;
+    let probe = Probe::new(context, spec)?;
     match name {
         ProcessName::Meta(_) => {
-            let up = plan
+            let up = spec
                 .metas()
                 .iter()
-                .filter(|n| plan.matcher(**n, home).find(&home.pid_file(**n)).is_some())
+                .filter(|n| {
+                    spec.matcher(**n, layout)
+                        .find(&layout.pid_file(**n))
+                        .is_some()
+                })
                 .count();
-            if up * 2 > plan.meta_ports.len() {
-                launch.wait_for_leader(plan, &probe, &[name])
+            if up * 2 > spec.meta_ports.len() {
+                launch.wait_for_leader(spec, &probe, &[name])
             } else {
                 context.out.note(
                     "there is no leader yet, because a majority of the metadata nodes is not \
                      running",
                 );
-                launch.wait_for_meta_node(plan, &probe, name)
+                launch.wait_for_meta_node(spec, &probe, name)
             }
         }
-        ProcessName::Storage(_) => launch.wait_for_storage_nodes(plan, &probe, &[name], false),
-        ProcessName::Mount => launch.wait_for_mount(plan),
+        ProcessName::Storage(_) => launch.wait_for_storage_nodes(spec, &probe, &[name], false),
+        ProcessName::Mount => launch.wait_for_mount(spec),
     }
 }
 
 pub(super) fn stop(context: &Context, one: &ProcessArgs) -> Result<(), CliError> {
     let target = LockedProcess::new(context, one)?;
-    match stop_all(&target.home, &target.plan, &[target.name], context.out)? {
+    match stop_all(&target.layout, &target.spec, &[target.name], context.out)? {
         0 => target.report(context, format!("{} was not running", target.name)),
         _ => target.report(context, format!("{} has stopped", target.name)),
     }
@@ -162,7 +168,7 @@ pub(super) fn kill(context: &Context, one: &ProcessArgs) -> Result<(), CliError>
     for running in target.all_running() {
         kill_running(target.name, &running)?;
     }
-    drop(fs::remove_file(target.home.pid_file(target.name)));
+    drop(fs::remove_file(target.layout.pid_file(target.name)));
     target.report(context, format!("{} was killed", target.name))
 }
 

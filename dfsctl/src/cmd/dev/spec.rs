@@ -18,9 +18,9 @@ use super::{
     ports::{self, ReservedPort},
     process::ProcessMatcher,
 };
-use crate::{error::CliError, output::Output, format::counted};
+use crate::{error::CliError, format::counted, output::Output};
 
-/// Version of the file format. Newer versions are rejected.
+/// Version of the file format. Other versions are rejected.
 const VERSION: u32 = 1;
 
 /// A process of the cluster.
@@ -83,16 +83,11 @@ pub(super) struct ClusterSpec {
     /// Port of each storage node.
     pub(super) storage_ports: Vec<u16>,
     /// Number of data directories of each storage node.
-    #[serde(default = "one_disk")]
     pub(super) disks: u32,
     /// Mount point, absolute.
     pub(super) mount: Option<String>,
     /// Options of the processes.
     pub(super) options: ProcessOptions,
-}
-
-fn one_disk() -> u32 {
-    1
 }
 
 /// Options of the processes. `None` means the default of the program.
@@ -125,8 +120,14 @@ impl ProcessOptions {
             &mut self.heartbeat,
             args.heartbeat_interval.map(|time| time.to_string()),
         );
-        set(&mut self.suspect, args.suspect_timeout.map(|time| time.to_string()));
-        set(&mut self.dead, args.dead_timeout.map(|time| time.to_string()));
+        set(
+            &mut self.suspect,
+            args.suspect_timeout.map(|time| time.to_string()),
+        );
+        set(
+            &mut self.dead,
+            args.dead_timeout.map(|time| time.to_string()),
+        );
         set(
             &mut self.capacity,
             args.capacity.map(|size| size.to_string()),
@@ -141,20 +142,25 @@ impl ProcessOptions {
     /// stored.
     fn check(&self) -> Result<(), CliError> {
         let time = |given: &Option<String>, default| {
-            given.as_deref().map_or(Ok(default), str::parse::<HumanDuration>)
+            given
+                .as_deref()
+                .map_or(Ok(default), str::parse::<HumanDuration>)
         };
         let bad = |error| CliError::local(format!("cluster.json has an invalid time: {error}"));
         // These are the defaults of dfs-meta.
-        let heartbeat = time(&self.heartbeat, HumanDuration(Duration::from_secs(3))).map_err(bad)?;
+        let heartbeat =
+            time(&self.heartbeat, HumanDuration(Duration::from_secs(3))).map_err(bad)?;
         let suspect = time(&self.suspect, HumanDuration(Duration::from_secs(10))).map_err(bad)?;
         let dead = time(&self.dead, HumanDuration(Duration::from_secs(30))).map_err(bad)?;
         if heartbeat.0.is_zero() || suspect.0 < heartbeat.0 * 2 {
-            let message =
-                format!("--suspect-timeout {suspect} must be at least twice --heartbeat-interval {heartbeat}");
+            let message = format!(
+                "--suspect-timeout {suspect} must be at least twice --heartbeat-interval {heartbeat}"
+            );
             return Err(CliError::usage(message).hint("specify both options"));
         }
         if dead.0 <= suspect.0 {
-            let message = format!("--dead-timeout {dead} must be longer than --suspect-timeout {suspect}");
+            let message =
+                format!("--dead-timeout {dead} must be longer than --suspect-timeout {suspect}");
             return Err(CliError::usage(message).hint("specify both options"));
         }
         Ok(())
@@ -169,15 +175,16 @@ impl ClusterSpec {
             other => other
                 .map_err(|error| CliError::io(format!("cannot read {}", file.display()), &error))?,
         };
-        let plan: Self = serde_json::from_slice(&text)
-            .map_err(|error| CliError::local(format!("cannot parse {}: {error}", file.display())))?;
-        if plan.version > VERSION || plan.meta_ports.is_empty() || plan.storage_ports.is_empty() {
+        let spec: Self = serde_json::from_slice(&text).map_err(|error| {
+            CliError::local(format!("cannot parse {}: {error}", file.display()))
+        })?;
+        if spec.version != VERSION || spec.meta_ports.is_empty() || spec.storage_ports.is_empty() {
             return Err(CliError::local(format!(
                 "{} was written by another version of dfsctl",
                 file.display()
             )));
         }
-        Ok(Some(plan))
+        Ok(Some(spec))
     }
 
     pub(super) fn save(&self, file: &Path) -> Result<(), CliError> {
@@ -188,16 +195,19 @@ impl ClusterSpec {
     }
 
     /// Records that the cluster may hold data from now on.
-    pub(super) fn mark_served(&mut self, home: &ClusterDir) -> Result<(), CliError> {
+    pub(super) fn mark_served(&mut self, layout: &ClusterDir) -> Result<(), CliError> {
         if self.served {
             return Ok(());
         }
         self.served = true;
-        self.save(&home.spec_file())
+        self.save(&layout.spec_file())
     }
 
     /// Creates the specification of a new cluster, with free ports.
-    pub(super) fn create(args: &UpArgs, out: Output) -> Result<(Self, Vec<ReservedPort>), CliError> {
+    pub(super) fn create(
+        args: &UpArgs,
+        out: Output,
+    ) -> Result<(Self, Vec<ReservedPort>), CliError> {
         let metas = args.meta_nodes.unwrap_or(1) as usize;
         let storages = args.storage_nodes.unwrap_or(3);
         let wanted = args.replication.unwrap_or(3);
@@ -225,7 +235,7 @@ impl ClusterSpec {
         let reserved = ports::choose(metas + storages as usize, &[]);
         let reserved = reserved.map_err(|error| CliError::io("cannot choose ports", &error))?;
         let all: Vec<u16> = reserved.iter().map(ReservedPort::port).collect();
-        let plan = Self {
+        let spec = Self {
             version: VERSION,
             served: false,
             replication: wanted.min(storages),
@@ -235,7 +245,7 @@ impl ClusterSpec {
             mount: mount_point(args)?,
             options,
         };
-        Ok((plan, reserved))
+        Ok((spec, reserved))
     }
 
     /// Applies the options of a later `up`. Returns whether running processes would need a restart to use them.
@@ -285,7 +295,10 @@ impl ClusterSpec {
     }
 
     pub(super) fn metas(&self) -> Vec<ProcessName> {
-        (1..).take(self.meta_ports.len()).map(ProcessName::Meta).collect()
+        (1..)
+            .take(self.meta_ports.len())
+            .map(ProcessName::Meta)
+            .collect()
     }
 
     pub(super) fn storages(&self) -> Vec<ProcessName> {
@@ -324,10 +337,10 @@ impl ClusterSpec {
     }
 
     /// The arguments that uniquely identify the process.
-    pub(super) fn matcher(&self, name: ProcessName, home: &ClusterDir) -> ProcessMatcher {
+    pub(super) fn matcher(&self, name: ProcessName, layout: &ClusterDir) -> ProcessMatcher {
         let arguments = match name {
             ProcessName::Meta(_) | ProcessName::Storage(_) => {
-                vec!["--data-dir".into(), self.data_dirs(name, home)]
+                vec!["--data-dir".into(), self.data_dirs(name, layout)]
             }
             ProcessName::Mount => self.mount_arguments(),
         };
@@ -335,8 +348,8 @@ impl ClusterSpec {
     }
 
     /// The data directories of a node in the format of its command line option.
-    fn data_dirs(&self, name: ProcessName, home: &ClusterDir) -> OsString {
-        let dir = home.data(name);
+    fn data_dirs(&self, name: ProcessName, layout: &ClusterDir) -> OsString {
+        let dir = layout.data(name);
         if self.disks == 1 || !matches!(name, ProcessName::Storage(_)) {
             return dir.into_os_string();
         }
@@ -354,13 +367,18 @@ impl ClusterSpec {
     }
 
     /// The command line of a process.
-    pub(super) fn program(&self, name: ProcessName, home: &ClusterDir, executable: PathBuf) -> CommandLine {
+    pub(super) fn program(
+        &self,
+        name: ProcessName,
+        layout: &ClusterDir,
+        executable: PathBuf,
+    ) -> CommandLine {
         let mut words: Vec<OsString> = vec![];
         let mut pair = |key: &str, value: OsString| words.extend([key.into(), value]);
         let options = &self.options;
         match name {
             ProcessName::Meta(_) => {
-                self.node_arguments(name, home, &mut pair);
+                self.node_arguments(name, layout, &mut pair);
                 let peers = self.metas().into_iter().zip(self.meta_addresses());
                 let peers: Vec<_> = peers
                     .map(|(peer, address)| format!("{peer}={address}"))
@@ -384,7 +402,7 @@ impl ClusterSpec {
                 words.extend(options.meta_args.iter().map(Into::into));
             }
             ProcessName::Storage(_) => {
-                self.node_arguments(name, home, &mut pair);
+                self.node_arguments(name, layout, &mut pair);
                 pair("--meta", self.meta_addresses().join(",").into());
                 if let Some(capacity) = &options.capacity {
                     pair("--capacity", capacity.into());
@@ -405,12 +423,17 @@ impl ClusterSpec {
         }
     }
 
-    fn node_arguments(&self, name: ProcessName, home: &ClusterDir, pair: &mut impl FnMut(&str, OsString)) {
+    fn node_arguments(
+        &self,
+        name: ProcessName,
+        layout: &ClusterDir,
+        pair: &mut impl FnMut(&str, OsString),
+    ) {
         let address = self.address(name).unwrap_or_default();
         pair("--name", name.to_string().into());
         pair("--listen", address.clone().into());
         pair("--advertise", address.into());
-        pair("--data-dir", self.data_dirs(name, home));
+        pair("--data-dir", self.data_dirs(name, layout));
     }
 }
 
@@ -421,7 +444,8 @@ fn mount_point(args: &UpArgs) -> Result<Option<String>, CliError> {
         return Ok(None);
     };
     let shown = path.display();
-    let fail = |error: &io::Error| CliError::io(format!("cannot use {shown} as mount point"), error);
+    let fail =
+        |error: &io::Error| CliError::io(format!("cannot use {shown} as mount point"), error);
     let absolute = std::path::absolute(path).map_err(|error| fail(&error))?;
     // readlink(2) on a mount point does not involve the mounted file system.
     let absolute = match fs::read_link(&absolute) {

@@ -6,12 +6,12 @@ use serde::Serialize;
 
 use super::{
     ClusterDirArgs,
-    layout::ClusterDir,
     launch::is_mounted,
+    layout::ClusterDir,
     mounts,
-    spec::{ProcessName, ClusterSpec},
     probe::Probe,
     process::resident_bytes,
+    spec::{ClusterSpec, ProcessName},
 };
 use crate::{
     context::Context,
@@ -49,28 +49,39 @@ struct MountStatus {
 #[derive(Debug, Serialize)]
 pub(super) struct ProcessStatus {
     name: String,
-    /// `running`, `paused` or `dead`.
-    state: &'static str,
+    state: ProcessState,
     pid: Option<i32>,
     address: Option<String>,
     resident_bytes: Option<u64>,
     log: String,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum ProcessState {
+    Running,
+    Paused,
+    Dead,
+}
+
 impl DevStatus {
     /// Checks every process and queries the leader.
-    pub(super) fn new(context: &Context, home: &ClusterDir, plan: &ClusterSpec) -> Result<Self, CliError> {
-        let processes: Vec<_> = plan
+    pub(super) fn new(
+        context: &Context,
+        layout: &ClusterDir,
+        spec: &ClusterSpec,
+    ) -> Result<Self, CliError> {
+        let processes: Vec<_> = spec
             .names()
             .into_iter()
-            .map(|name| ProcessStatus::new(home, plan, name))
+            .map(|name| ProcessStatus::new(layout, spec, name))
             .collect();
         let runs = |name: &str| {
             processes
                 .iter()
-                .any(|process| process.name == name && process.state == "running")
+                .any(|process| process.name == name && process.state == ProcessState::Running)
         };
-        let mount = plan.mount.clone().map(|path| {
+        let mount = spec.mount.clone().map(|path| {
             let mounted = is_mounted(Path::new(&path));
             // Without a running process, the probe would only time out.
             let responds = mounted
@@ -82,20 +93,22 @@ impl DevStatus {
                 responding: responds,
             }
         });
-        let any_meta = plan.metas().iter().any(|name| runs(&name.to_string()));
+        let any_meta = spec.metas().iter().any(|name| runs(&name.to_string()));
         let leader = if any_meta {
-            Probe::new(context, plan)?
+            Probe::new(context, spec)?
                 .cluster()
                 .and_then(|status| status.meta.leader)
         } else {
             None
         };
         Ok(Self {
-            dir: home.dir().display().to_string(),
-            running: processes.iter().all(|process| process.state == "running")
+            dir: layout.dir().display().to_string(),
+            running: processes
+                .iter()
+                .all(|process| process.state == ProcessState::Running)
                 && mount.as_ref().is_none_or(|mount| mount.responding),
-            replication: plan.replication,
-            meta_addrs: plan.meta_addresses(),
+            replication: spec.replication,
+            meta_addrs: spec.meta_addresses(),
             leader,
             mount,
             processes,
@@ -116,9 +129,10 @@ impl DevStatus {
             table.row(vec![
                 process.name.clone(),
                 match process.state {
-                    "running" if leads => "running, leader".into(),
-                    "running" => "running".into(),
-                    state => state.to_uppercase(),
+                    ProcessState::Running if leads => "running, leader".into(),
+                    ProcessState::Running => "running".into(),
+                    ProcessState::Paused => "PAUSED".into(),
+                    ProcessState::Dead => "DEAD".into(),
                 },
                 process.pid.map(|pid| pid.to_string()).unwrap_or_default(),
                 process.address.clone().unwrap_or_default(),
@@ -140,16 +154,16 @@ impl DevStatus {
 }
 
 impl ProcessStatus {
-    pub(super) fn new(home: &ClusterDir, plan: &ClusterSpec, name: ProcessName) -> Self {
-        let running = plan.matcher(name, home).find(&home.pid_file(name));
+    pub(super) fn new(layout: &ClusterDir, spec: &ClusterSpec, name: ProcessName) -> Self {
+        let running = spec.matcher(name, layout).find(&layout.pid_file(name));
         let state = match &running {
-            None => "dead",
-            Some(running) if running.paused => "paused",
-            Some(_) => "running",
+            None => ProcessState::Dead,
+            Some(running) if running.paused => ProcessState::Paused,
+            Some(_) => ProcessState::Running,
         };
         let address = match name {
-            ProcessName::Mount => plan.mount.clone(),
-            ProcessName::Meta(_) | ProcessName::Storage(_) => plan.address(name),
+            ProcessName::Mount => spec.mount.clone(),
+            ProcessName::Meta(_) | ProcessName::Storage(_) => spec.address(name),
         };
         Self {
             name: name.to_string(),
@@ -159,7 +173,7 @@ impl ProcessStatus {
             resident_bytes: running
                 .as_ref()
                 .and_then(|running| resident_bytes(running.pid)),
-            log: home.log(name).display().to_string(),
+            log: layout.log(name).display().to_string(),
         }
     }
 }
@@ -167,8 +181,8 @@ impl ProcessStatus {
 /// # Errors
 /// Also fails if a process is not running, which sets the exit code.
 pub(super) fn run(context: &Context, place: &ClusterDirArgs) -> Result<(), CliError> {
-    let (home, plan) = ClusterDir::open_existing(&place.dir)?;
-    let report = DevStatus::new(context, &home, &plan)?;
+    let (layout, spec) = ClusterDir::open_existing(&place.dir)?;
+    let report = DevStatus::new(context, &layout, &spec)?;
     if context.out.json {
         context.out.print_json(&report)?;
     } else {
@@ -180,7 +194,7 @@ pub(super) fn run(context: &Context, place: &ClusterDirArgs) -> Result<(), CliEr
     let down: Vec<_> = report
         .processes
         .iter()
-        .filter(|p| p.state != "running")
+        .filter(|p| p.state != ProcessState::Running)
         .map(|p| p.name.as_str())
         .collect();
     let message = match down.as_slice() {
@@ -196,14 +210,18 @@ pub(super) fn run(context: &Context, place: &ClusterDirArgs) -> Result<(), CliEr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::dev::spec::tests::plan;
+    use crate::cmd::dev::spec::tests::spec;
 
     #[test]
     fn dead_process_json_has_documented_fields() {
         let dir = tempfile::tempdir().expect("tmp");
-        let home = ClusterDir::create(dir.path()).expect("home");
-        let process = serde_json::to_value(ProcessStatus::new(&home, &plan(), ProcessName::Storage(2)))
-            .expect("serializes");
+        let layout = ClusterDir::create(dir.path()).expect("home");
+        let process = serde_json::to_value(ProcessStatus::new(
+            &layout,
+            &spec(),
+            ProcessName::Storage(2),
+        ))
+        .expect("serializes");
         assert_eq!(process["name"], "storage-2");
         assert_eq!(process["state"], "dead");
         assert_eq!(process["address"], "127.0.0.1:12002");

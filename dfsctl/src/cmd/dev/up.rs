@@ -5,83 +5,91 @@ use std::{path::Path, time::Instant};
 
 use super::{
     UpArgs,
-    layout::{ClusterDir, Executables},
     launch::{Launcher, check_ports},
-    spec::{ProcessName, ClusterSpec},
+    layout::{ClusterDir, Executables},
     ports::ReservedPort,
     probe::Probe,
     process::shell_quote,
+    spec::{ClusterSpec, ProcessName},
     status::DevStatus,
 };
-use crate::{context::Context, error::CliError, health::ClusterStatus, format::counted};
+use crate::{context::Context, error::CliError, format::counted, health::ClusterStatus};
 
 /// # Errors
 /// The cluster did not start. All processes started by this call are stopped again.
 pub(super) fn run(context: &Context, args: &UpArgs) -> Result<(), CliError> {
     let begin = Instant::now();
-    let home = ClusterDir::create(&args.cluster.dir)?;
-    let _lock = home.lock(context.out)?;
-    let (mut plan, reserved) = plan(context, &home, args)?;
-    if let Some(mount) = &plan.mount {
-        check_mount_point(Path::new(mount), &home)?;
+    let layout = ClusterDir::create(&args.cluster.dir)?;
+    let _lock = layout.lock(context.out)?;
+    let (mut spec, reserved) = spec(context, &layout, args)?;
+    if let Some(mount) = &spec.mount {
+        check_mount_point(Path::new(mount), &layout)?;
     }
-    let programs = Executables::find(plan.mount.is_some())?;
-    plan.save(&home.spec_file())?;
-    home.write_env(&plan)?;
-    let mut launch = Launcher::new(context, &home, programs, args.ready_timeout.0);
-    let brought_up = bring_up(context, &home, &mut plan, &mut launch);
+    let programs = Executables::find(spec.mount.is_some())?;
+    spec.save(&layout.spec_file())?;
+    layout.write_env(&spec)?;
+    let mut launch = Launcher::new(context, &layout, programs, args.ready_timeout.0);
+    let brought_up = bring_up(context, &layout, &mut spec, &mut launch);
     drop(reserved);
     let status = match brought_up {
         Ok(status) => status,
-        Err(failure) => {
+        Err(error) => {
             launch.roll_back();
-            let logs = home.dir().join("log");
+            let logs = layout.dir().join("log");
             let stopped = format!(
                 "the started processes were stopped again; their logs are in {}",
                 logs.display()
             );
-            return Err(if failure.hint.is_none() {
-                failure.hint(stopped)
+            return Err(if error.hint.is_none() {
+                error.hint(stopped)
             } else {
-                failure
+                error
             });
         }
     };
     if context.out.json {
-        return context.out.print_json(&DevStatus::new(context, &home, &plan)?);
+        return context
+            .out
+            .print_json(&DevStatus::new(context, &layout, &spec)?);
     }
     if context.out.quiet {
         return Ok(());
     }
-    context.out.lines(&summary_lines(&home, &plan, &status, begin))
+    context
+        .out
+        .lines(&summary_lines(&layout, &spec, &status, begin))
 }
 
 /// Loads or creates the specification, and reserves the ports of the processes to start.
-fn plan(context: &Context, home: &ClusterDir, args: &UpArgs) -> Result<(ClusterSpec, Vec<ReservedPort>), CliError> {
-    let Some(mut plan) = ClusterSpec::load(&home.spec_file())? else {
-        if home.has_data() {
+fn spec(
+    context: &Context,
+    layout: &ClusterDir,
+    args: &UpArgs,
+) -> Result<(ClusterSpec, Vec<ReservedPort>), CliError> {
+    let Some(mut spec) = ClusterSpec::load(&layout.spec_file())? else {
+        if layout.has_data() {
             return Err(CliError::local(format!(
                 "{} holds data, but cluster.json is missing",
-                home.dir().display()
+                layout.dir().display()
             ))
             .hint("choose another --dir, or remove its `data` subdirectory"));
         }
         return ClusterSpec::create(args, context.out);
     };
     let runs = |name: &ProcessName| {
-        plan.matcher(*name, home)
-            .find(&home.pid_file(*name))
+        spec.matcher(*name, layout)
+            .find(&layout.pid_file(*name))
             .is_some()
     };
-    let any_runs = plan.names().iter().any(runs);
-    if !plan.served && !any_runs {
-        home.clear_data()?;
+    let any_runs = spec.names().iter().any(runs);
+    if !spec.served && !any_runs {
+        layout.clear_data()?;
         return ClusterSpec::create(args, context.out);
     }
-    let mount = plan.mount.clone();
+    let mount = spec.mount.clone();
     let mount_runs = mount.is_some() && runs(&ProcessName::Mount);
-    let changed = plan.merge_args(args, home.dir())?;
-    if mount_runs && plan.mount != mount {
+    let changed = spec.merge_args(args, layout.dir())?;
+    if mount_runs && spec.mount != mount {
         let mounted = mount.unwrap_or_default();
         return Err(
             CliError::local(format!("the cluster is mounted at {mounted}"))
@@ -89,24 +97,24 @@ fn plan(context: &Context, home: &ClusterDir, args: &UpArgs) -> Result<(ClusterS
         );
     }
     if changed && any_runs {
-        context
-            .out
-            .note("the new options apply only to processes started from now on; run `dev down` and \
-             `dev up` to apply them to all");
+        context.out.note(
+            "the new options apply only to processes started from now on; run `dev down` and \
+             `dev up` to apply them to all",
+        );
     }
-    let names = plan.names();
-    let reserved = check_ports(&mut plan, home, &names, context.out)?;
-    Ok((plan, reserved))
+    let names = spec.names();
+    let reserved = check_ports(&mut spec, layout, &names, context.out)?;
+    Ok((spec, reserved))
 }
 
 /// Rejects a mount point that would hide the cluster's own files.
-fn check_mount_point(point: &Path, home: &ClusterDir) -> Result<(), CliError> {
+fn check_mount_point(point: &Path, layout: &ClusterDir) -> Result<(), CliError> {
     let own = [
-        home.dir().join("data"),
-        home.dir().join("run"),
-        home.dir().join("log"),
+        layout.dir().join("data"),
+        layout.dir().join("run"),
+        layout.dir().join("log"),
     ];
-    if home.dir().starts_with(point) || own.iter().any(|dir| point.starts_with(dir)) {
+    if layout.dir().starts_with(point) || own.iter().any(|dir| point.starts_with(dir)) {
         return Err(CliError::usage(format!(
             "a mount at {} would hide the cluster's own files",
             point.display()
@@ -117,54 +125,59 @@ fn check_mount_point(point: &Path, home: &ClusterDir) -> Result<(), CliError> {
 
 fn bring_up(
     context: &Context,
-    home: &ClusterDir,
-    plan: &mut ClusterSpec,
+    layout: &ClusterDir,
+    spec: &mut ClusterSpec,
     launch: &mut Launcher<'_>,
 ) -> Result<ClusterStatus, CliError> {
-    let metas = plan.metas();
-    let storages = plan.storages();
+    let metas = spec.metas();
+    let storages = spec.storages();
     for name in &metas {
-        launch.ensure(plan, *name)?;
+        launch.ensure(spec, *name)?;
     }
-    let probe = Probe::new(context, plan)?;
-    launch.wait_for_leader(plan, &probe, &metas)?;
+    let probe = Probe::new(context, spec)?;
+    launch.wait_for_leader(spec, &probe, &metas)?;
     // Record this before the nodes can store anything. They keep running if this process is killed, and their data must
     // then be preserved.
-    plan.mark_served(home)?;
+    spec.mark_served(layout)?;
     for name in &storages {
-        launch.ensure(plan, *name)?;
+        launch.ensure(spec, *name)?;
     }
-    launch.wait_for_storage_nodes(plan, &probe, &storages, true)?;
-    if plan.mount.is_some() {
-        launch.ensure(plan, ProcessName::Mount)?;
-        launch.wait_for_mount(plan)?;
+    launch.wait_for_storage_nodes(spec, &probe, &storages, true)?;
+    if spec.mount.is_some() {
+        launch.ensure(spec, ProcessName::Mount)?;
+        launch.wait_for_mount(spec)?;
     }
     probe
         .cluster()
         .ok_or_else(|| CliError::unreachable("the metadata leader stopped responding"))
 }
 
-fn summary_lines(home: &ClusterDir, plan: &ClusterSpec, status: &ClusterStatus, begin: Instant) -> Vec<String> {
+fn summary_lines(
+    layout: &ClusterDir,
+    spec: &ClusterSpec,
+    status: &ClusterStatus,
+    begin: Instant,
+) -> Vec<String> {
     let show = |path: &Path| shell_quote(path.as_os_str()).to_string_lossy().into_owned();
     let leader = status.meta.leader.as_deref().unwrap_or("unknown");
     let mut lines = vec![format!(
         "the cluster in {} is ready: {} (leader {leader}), {}, {} [{:.1} s]",
-        show(home.dir()),
-        counted(plan.meta_ports.len() as u64, "metadata node"),
-        counted(plan.storage_ports.len() as u64, "storage node"),
-        counted(plan.replication.into(), "replica"),
+        show(layout.dir()),
+        counted(spec.meta_ports.len() as u64, "metadata node"),
+        counted(spec.storage_ports.len() as u64, "storage node"),
+        counted(spec.replication.into(), "replica"),
         begin.elapsed().as_secs_f64()
     )];
-    if let Some(mount) = &plan.mount {
+    if let Some(mount) = &spec.mount {
         lines.push(format!("it is mounted at {}", show(Path::new(mount))));
     }
     lines.push("next steps:".into());
-    let dir = show(home.dir());
+    let dir = show(layout.dir());
     lines.push(format!(
         "  . {}    # addresses, mount point and programs for this shell",
-        show(&home.env_file())
+        show(&layout.env_file())
     ));
-    match &plan.mount {
+    match &spec.mount {
         Some(mount) => lines.push(format!("  cp FILE {}/", show(Path::new(mount)))),
         None => {
             lines.push("  dfsctl upload --file FILE --name NAME".into());
@@ -185,11 +198,11 @@ mod tests {
     #[test]
     fn a_mount_may_not_hide_the_cluster() {
         let dir = tempfile::tempdir().expect("tmp");
-        let home = ClusterDir::create(dir.path()).expect("home");
-        let inside = home.dir().to_owned();
-        assert!(check_mount_point(&inside, &home).is_err());
-        assert!(check_mount_point(inside.parent().expect("has one"), &home).is_err());
-        assert!(check_mount_point(&inside.join("data/x"), &home).is_err());
-        assert!(check_mount_point(&inside.join("mnt"), &home).is_ok());
+        let layout = ClusterDir::create(dir.path()).expect("home");
+        let inside = layout.dir().to_owned();
+        assert!(check_mount_point(&inside, &layout).is_err());
+        assert!(check_mount_point(inside.parent().expect("has one"), &layout).is_err());
+        assert!(check_mount_point(&inside.join("data/x"), &layout).is_err());
+        assert!(check_mount_point(&inside.join("mnt"), &layout).is_ok());
     }
 }

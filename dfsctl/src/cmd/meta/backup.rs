@@ -11,15 +11,19 @@ use std::{
 
 use dfs_client::transfer::is_stdout;
 use dfs_common::units::format_utc;
-use dfs_daemon::{backup::{self, BackupHeader}, failpoint::{self, Failpoint}, atomic_file};
-use serde_json::{Value, json};
+use dfs_daemon::{
+    atomic_file,
+    backup::{self, BackupHeader},
+    failpoint::{self, Failpoint},
+};
+use serde_json::json;
 
 use crate::{
     cmd::{dev::find_program, trash::confirm},
     context::Context,
     error::CliError,
-    output::Output,
     format::{Align, Table, bytes, counted},
+    output::Output,
 };
 
 const BUFFER_BYTES: usize = 1 << 20;
@@ -31,8 +35,8 @@ pub(super) fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
             CliError::stdout(&error)
         });
     }
-    let there = fs::metadata(file);
-    let file = match &there {
+    let existing = fs::metadata(file);
+    let file = match &existing {
         // Write to pipes and devices such as /dev/null directly. They must not be replaced by a file.
         Ok(meta) if !meta.is_file() => {
             return stream(
@@ -46,18 +50,18 @@ pub(super) fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
         Err(_) => file,
     };
     let tmp = atomic_file::tmp_sibling(file);
-    let made = write(context, &tmp).and_then(|()| read(&tmp));
-    let (head, length) = match made {
-        Ok(made) => made,
-        Err(failure) => {
+    let written = write(context, &tmp).and_then(|()| read(&tmp));
+    let (header, length) = match written {
+        Ok(written) => written,
+        Err(error) => {
             // The partial file is not a backup. A failure to remove it matters less than the original error.
             drop(fs::remove_file(&tmp));
-            return Err(failure);
+            return Err(error);
         }
     };
     failpoint::hit(Failpoint::BackupWritten);
     atomic_file::rename(&tmp, file).map_err(named)?;
-    print(context.out, file, &head, length)
+    print(context.out, file, &header, length)
 }
 
 fn stream(
@@ -95,58 +99,63 @@ fn read(path: &Path) -> Result<(BackupHeader, u64), CliError> {
 }
 
 pub(super) fn verify(context: &Context, file: &Path) -> Result<(), CliError> {
-    let (head, length) = read(file)?;
-    print(context.out, file, &head, length)
+    let (header, length) = read(file)?;
+    print(context.out, file, &header, length)
 }
 
-fn print(out: Output, file: &Path, head: &BackupHeader, length: u64) -> Result<(), CliError> {
+fn print(out: Output, file: &Path, header: &BackupHeader, length: u64) -> Result<(), CliError> {
     if out.json {
         let file = file.display().to_string();
-        return out.print_json(&json!({ "file": file, "bytes": length, "backup": head_json(head) }));
+        return out.print_json(&json!({ "file": file, "bytes": length, "backup": header }));
     }
-    let mut facts = Table::bare(&[Align::Left, Align::Left]);
-    let mut row = |subject: &str, words: String| facts.row(vec![subject.to_owned(), words]);
+    let mut details = Table::bare(&[Align::Left, Align::Left]);
+    let mut row = |label: &str, value: String| details.row(vec![label.to_owned(), value]);
     row(
         "backup",
         format!("{}, {}, intact", file.display(), bytes(length)),
     );
     row(
         "cluster",
-        format!("{}, epoch {}", head.cluster_id, head.epoch),
+        format!("{}, epoch {}", header.cluster_id, header.epoch),
     );
     row(
         "as of",
         format!(
             "{} UTC, entry {} of term {}",
-            format_utc(head.created_ns),
-            head.last_index,
-            head.last_term
+            format_utc(header.created_ns),
+            header.last_index,
+            header.last_term
         ),
     );
-    row("created by", format!("{}, dfs {}", head.created_by, head.version));
     row(
-        "contents", format!("{}, {}, {}", counted(head.inodes, "inode"), counted(head.chunks, "chunk"), counted(head.nodes, "storage node")),
+        "created by",
+        format!("{}, dfs {}", header.created_by, header.version),
+    );
+    row(
+        "contents",
+        format!(
+            "{}, {}, {}",
+            counted(header.inodes, "inode"),
+            counted(header.chunks, "chunk"),
+            counted(header.nodes, "storage node")
+        ),
     );
     row(
         "settings",
         format!(
             "replication factor {}, write quorum {}, chunk size {}",
-            head.replication,
-            head.write_quorum,
-            bytes(u64::from(head.chunk_size))
+            header.replication,
+            header.write_quorum,
+            bytes(u64::from(header.chunk_size))
         ),
     );
-    if head.pending > 0 {
+    if header.pending > 0 {
         row(
             "excluded",
-            format!("{} open for writing", counted(head.pending, "file")),
+            format!("{} open for writing", counted(header.pending, "file")),
         );
     }
-    out.lines(&facts.lines())
-}
-
-fn head_json(head: &BackupHeader) -> Value {
-    serde_json::to_value(head).expect("the header is serializable")
+    out.lines(&details.lines())
 }
 
 /// Runs `dfs-meta`, because only that program knows the format of its data directory.
@@ -176,18 +185,16 @@ pub(super) fn restore_finish(context: &Context, dry_run: bool, yes: bool) -> Res
             && !yes
             && let Some(restored) = dfs.finish_restore(true).await?
         {
-            let copies = counted(restored.orphan_chunks, "orphan replica");
-            let what =
-                format!("at least {copies} written after the backup");
+            let replicas = counted(restored.orphan_chunks, "orphan replica");
+            let what = format!("at least {replicas} written after the backup");
             confirm(context.out, &what).await?;
         }
         Ok(dfs.finish_restore(dry_run).await?)
     })?;
     if context.out.json {
-        let of = restored.as_ref().map(super::restored_json);
         return context
             .out
-            .print_json(&json!({ "was_restored": of.is_some(), "dry_run": dry_run, "restored": of }));
+            .print_json(&json!({ "was_restored": restored.is_some(), "dry_run": dry_run, "restored": restored }));
     }
     let Some(restored) = restored else {
         return context
@@ -195,17 +202,21 @@ pub(super) fn restore_finish(context: &Context, dry_run: bool, yes: bool) -> Res
             .line("no restore is in progress; nothing was changed");
     };
     let as_of = format_utc(restored.as_of_ns);
-    let copies = counted(restored.orphan_chunks, "orphan replica");
+    let replicas = counted(restored.orphan_chunks, "orphan replica");
     context.out.lines(&[
-        format!("the metadata reflects the state of {as_of} UTC; data written later exists only as \
-         orphan chunks"),
-        format!("the storage nodes have reported {copies} so far and may report more"),
+        format!(
+            "the metadata reflects the state of {as_of} UTC; data written later exists only as \
+         orphan chunks"
+        ),
+        format!("the storage nodes have reported {replicas} so far and may report more"),
         if dry_run {
             "orphan chunks would be DELETED after the grace period, as would expired trash \
-             and garbage; nothing was changed".to_owned()
+             and garbage; nothing was changed"
+                .to_owned()
         } else {
             "orphan chunks will be deleted after the grace period, as will expired trash and \
-             garbage".to_owned()
+             garbage"
+                .to_owned()
         },
     ])
 }

@@ -25,22 +25,20 @@ pub(super) fn add(
             return;
         }
         if out.json {
-            let line = json!({ "step": change.step, "current_index": change.matched_index, "target_index": change.target_index });
             // A failure to print progress must not abort the change.
-            drop(out.print_json(&line));
+            drop(out.print_json(change));
         } else if !out.shows_progress() {
             out.note(&change.step);
         }
     };
     let replaced = replaces.map(String::as_str);
-    let done =
-        context.with_client(async |dfs| Ok(dfs.add_meta_node(name, address, replaced, step).await?));
+    let done = context
+        .with_client(async |dfs| Ok(dfs.add_meta_node(name, address, replaced, step).await?));
     bar.finish_and_clear();
-    done.map_err(|failure| match failure.hint {
-        Some(_) => {
-            failure.hint("`dfsctl meta status` shows the progress; run the same command again to resume")
-        }
-        None => failure,
+    done.map_err(|error| match error.hint {
+        Some(_) => error
+            .hint("`dfsctl meta status` shows the progress; run the same command again to resume"),
+        None => error,
     })?;
     if out.json {
         return out.print_json(&json!({ "added": name, "address": address, "replaced": replaced }));

@@ -52,10 +52,10 @@ pub(super) fn lines(nodes: &[&MetaStatusResponse]) -> Vec<String> {
         .map(|node| node.name.as_str());
     let waiting: BTreeSet<&str> = old.chain(unresponsive).collect();
     if view.feature_version < newest && !waiting.is_empty() {
-        let rules = view.feature_version;
+        let feature_version = view.feature_version;
         let names = list(&waiting);
         lines.push(format!(
-            "the upgrade is not complete: the cluster uses feature version {rules} instead of \
+            "the upgrade is not complete: the cluster uses feature version {feature_version} instead of \
              {newest} until these nodes are running the new release: {names}"
         ));
     }
@@ -68,7 +68,12 @@ mod tests {
 
     use super::*;
 
-    fn node(name: &str, version: &str, rules: u32, rules_max: u32) -> MetaStatusResponse {
+    fn node(
+        name: &str,
+        version: &str,
+        feature_version: u32,
+        feature_version_max: u32,
+    ) -> MetaStatusResponse {
         let members = ["a", "b", "c"]
             .map(|name| MetaMember {
                 name: name.into(),
@@ -80,8 +85,8 @@ mod tests {
         MetaStatusResponse {
             name,
             version,
-            feature_version: rules,
-            feature_version_max: rules_max,
+            feature_version,
+            feature_version_max,
             members,
             ..MetaStatusResponse::default()
         }

@@ -5,7 +5,7 @@ use clap::{FromArgMatches, Parser};
 use super::*;
 
 /// A plan with two metadata and three storage nodes.
-pub(in crate::cmd::dev) fn plan() -> ClusterSpec {
+pub(in crate::cmd::dev) fn spec() -> ClusterSpec {
     ClusterSpec {
         version: VERSION,
         served: true,
@@ -48,7 +48,11 @@ fn words(program: &CommandLine) -> String {
 
 #[test]
 fn names_round_trip_and_nothing_else_parses() {
-    for name in [ProcessName::Meta(1), ProcessName::Storage(12), ProcessName::Mount] {
+    for name in [
+        ProcessName::Meta(1),
+        ProcessName::Storage(12),
+        ProcessName::Mount,
+    ] {
         assert_eq!(name.to_string().parse(), Ok(name));
     }
     for bad in [
@@ -89,26 +93,29 @@ fn replication_is_lowered_to_the_storage_nodes() {
 #[test]
 fn later_options_must_match_the_cluster() {
     let dir = Path::new("/d");
-    assert_eq!(plan().merge_args(&up(""), dir), Ok(false));
+    assert_eq!(spec().merge_args(&up(""), dir), Ok(false));
     assert_eq!(
-        plan().merge_args(&up("-m 2 -s 3 --replication 3"), dir),
+        spec().merge_args(&up("-m 2 -s 3 --replication 3"), dir),
         Ok(false)
     );
     assert_eq!(
-        plan().merge_args(&up("-m 2 -s 3 --replication 9"), dir),
+        spec().merge_args(&up("-m 2 -s 3 --replication 9"), dir),
         Ok(false),
         "lowered as at creation"
     );
     for other in ["-m 1", "-s 4", "--replication 2", "--disks 2"] {
-        let failure = plan().merge_args(&up(other), dir).expect_err(other);
+        let error = spec().merge_args(&up(other), dir).expect_err(other);
         assert!(
-            failure.message.contains("-m 2 -s 3 --replication 3"),
-            "{failure}"
+            error.message.contains("-m 2 -s 3 --replication 3"),
+            "{error}"
         );
     }
-    let mut changed = plan();
+    let mut changed = spec();
     assert_eq!(changed.merge_args(&up("--dead-timeout 50s"), dir), Ok(true));
-    assert_eq!(changed.merge_args(&up("--dead-timeout 50s"), dir), Ok(false));
+    assert_eq!(
+        changed.merge_args(&up("--dead-timeout 50s"), dir),
+        Ok(false)
+    );
     assert_eq!(changed.merge_args(&up(""), dir), Ok(false));
     assert_eq!(
         changed.options.dead.as_deref(),
@@ -125,18 +132,20 @@ fn invalid_timeouts_are_rejected() {
         ("--heartbeat-interval 6s", "--suspect-timeout"),
         ("--heartbeat-interval 0s", "--heartbeat-interval"),
     ] {
-        for failure in [
+        for error in [
             ClusterSpec::create(&up(words), QUIET).expect_err(words),
-            plan().merge_args(&up(words), Path::new("/d")).expect_err(words),
+            spec()
+                .merge_args(&up(words), Path::new("/d"))
+                .expect_err(words),
         ] {
-            assert_eq!(failure.exit, crate::exit::ExitStatus::Usage, "{words}");
-            assert!(failure.message.contains(named), "{words}: {failure}");
+            assert_eq!(error.exit, crate::exit::ExitStatus::Usage, "{words}");
+            assert!(error.message.contains(named), "{words}: {error}");
         }
     }
     for metas in ["-m 2", "-m 4", "-m 7", "-m 9"] {
-        let failure = ClusterSpec::create(&up(metas), QUIET).expect_err(metas);
+        let error = ClusterSpec::create(&up(metas), QUIET).expect_err(metas);
         assert!(
-            failure.hint.is_some_and(|hint| hint.contains("1, 3 or 5")),
+            error.hint.is_some_and(|hint| hint.contains("1, 3 or 5")),
             "{metas}"
         );
     }
@@ -147,8 +156,8 @@ fn spec_round_trips_and_corruption_is_reported() {
     let dir = tempfile::tempdir().expect("tmp");
     let file = dir.path().join("cluster.json");
     assert_eq!(ClusterSpec::load(&file), Ok(None));
-    plan().save(&file).expect("saved");
-    assert_eq!(ClusterSpec::load(&file), Ok(Some(plan())));
+    spec().save(&file).expect("saved");
+    assert_eq!(ClusterSpec::load(&file), Ok(Some(spec())));
     fs::write(&file, "{").expect("write");
     assert!(
         ClusterSpec::load(&file)
@@ -161,15 +170,15 @@ fn spec_round_trips_and_corruption_is_reported() {
 #[test]
 fn command_lines() {
     let dir = tempfile::tempdir().expect("tmp");
-    let home = ClusterDir::create(dir.path()).expect("home");
-    let mut plan = plan();
-    plan.mount = Some("/mnt/x".into());
-    plan.merge_args(
+    let layout = ClusterDir::create(dir.path()).expect("home");
+    let mut spec = spec();
+    spec.mount = Some("/mnt/x".into());
+    spec.merge_args(
         &up("--heartbeat-interval 1s --capacity 1G --meta-arg --raft-heartbeat=50ms --mount-opt ro --mount-opt attr_timeout=1"),
-        home.dir(),
+        layout.dir(),
     )
     .expect("agrees");
-    let line = |name| words(&plan.program(name, &home, "/bin/x".into()));
+    let line = |name| words(&spec.program(name, &layout, "/bin/x".into()));
     let meta = line(ProcessName::Meta(2));
     assert!(
         meta.starts_with(
@@ -182,7 +191,9 @@ fn command_lines() {
         "{meta}"
     );
     assert!(
-        meta.ends_with("--replication 3 --write-quorum 2 --heartbeat-interval 1s --raft-heartbeat=50ms"),
+        meta.ends_with(
+            "--replication 3 --write-quorum 2 --heartbeat-interval 1s --raft-heartbeat=50ms"
+        ),
         "{meta}"
     );
     let storage = line(ProcessName::Storage(3));
@@ -190,13 +201,13 @@ fn command_lines() {
         storage.contains("--meta 127.0.0.1:11001,127.0.0.1:11002 --capacity 1G"),
         "{storage}"
     );
-    plan.disks = 2;
-    let storage = words(&plan.program(ProcessName::Storage(3), &home, "/bin/x".into()));
+    spec.disks = 2;
+    let storage = words(&spec.program(ProcessName::Storage(3), &layout, "/bin/x".into()));
     assert!(
         storage.contains("/storage-3/disk-1,/") && storage.contains("/storage-3/disk-2 --meta"),
         "{storage}"
     );
-    let line = |name| words(&plan.program(name, &home, "/bin/x".into()));
+    let line = |name| words(&spec.program(name, &layout, "/bin/x".into()));
     assert_eq!(
         line(ProcessName::Mount),
         "127.0.0.1:11001,127.0.0.1:11002 /mnt/x -o ro,attr_timeout=1 -f --supervise"
@@ -206,12 +217,12 @@ fn command_lines() {
 #[test]
 fn the_identity_is_part_of_the_command_line() {
     let dir = tempfile::tempdir().expect("tmp");
-    let home = ClusterDir::create(dir.path()).expect("home");
-    let mut plan = plan();
-    plan.mount = Some("/mnt/x".into());
-    for name in plan.names() {
-        let line = plan.program(name, &home, "/bin/x".into()).arguments;
-        let identity = plan.matcher(name, &home).arguments;
+    let layout = ClusterDir::create(dir.path()).expect("home");
+    let mut spec = spec();
+    spec.mount = Some("/mnt/x".into());
+    for name in spec.names() {
+        let line = spec.program(name, &layout, "/bin/x".into()).arguments;
+        let identity = spec.matcher(name, &layout).arguments;
         assert!(
             line.windows(identity.len())
                 .any(|window| *window == *identity),

@@ -163,7 +163,7 @@ fn spec_round_trips_and_corruption_is_reported() {
         ClusterSpec::load(&file)
             .expect_err("damaged")
             .message
-            .contains("damaged")
+            .contains("cannot parse")
     );
 }
 

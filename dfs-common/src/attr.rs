@@ -83,7 +83,8 @@ impl SetTime {
     }
 }
 
-/// Attributes to change; `None` leaves one unchanged. The size is not included, because a new size is a new version.
+/// Attributes to change; `None` leaves one unchanged. The size is not included, because a new size
+/// is a new version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SetAttr {
     /// Permission bits.

@@ -87,7 +87,8 @@ macro_rules! number_id {
 }
 
 bytes_id!(
-    /// A random 128-bit identifier without a more specific type, for example of a client or of a data directory.
+    /// A random 128-bit identifier without a more specific type, for example of a client or of a
+    /// data directory.
     Uuid, 16
 );
 bytes_id!(
@@ -95,7 +96,8 @@ bytes_id!(
     ClusterId, 16
 );
 bytes_id!(
-    /// One version of a file's content; never reused. The upper bytes leave room for a metadata group.
+    /// One version of a file's content; never reused. The upper bytes leave room for a metadata
+    /// group.
     FileId, 16
 );
 bytes_id!(
@@ -103,8 +105,8 @@ bytes_id!(
     ChunkId, 32
 );
 number_id!(
-    /// Inode number, stable for the life of the file and never reused. The upper 16 bits are the metadata group,
-    /// currently 0.
+    /// Inode number, stable for the life of the file and never reused. The upper 16 bits are the
+    /// metadata group, currently 0.
     InodeId, u64
 );
 number_id!(
@@ -166,8 +168,8 @@ impl FileId {
 }
 
 impl ChunkId {
-    /// The id of chunk `index` of version `file_id` in attempt `attempt`. Each attempt has a new id, because the bytes
-    /// stored under an id never change.
+    /// The id of chunk `index` of version `file_id` in attempt `attempt`. Each attempt has a new
+    /// id, because the bytes stored under an id never change.
     #[must_use]
     pub fn derive(file_id: FileId, index: u64, attempt: u64) -> Self {
         let mut input = [0; 32];

@@ -5,7 +5,8 @@ use smallvec::SmallVec;
 
 use crate::id::{ChunkId, FileId, NodeId};
 
-/// Default chunk size in bytes: 4 MiB amortizes one metadata entry and one RPC over about 2 ms of disk time.
+/// Default chunk size in bytes: 4 MiB amortizes one metadata entry and one RPC over about 2 ms of
+/// disk time.
 pub const CHUNK_SIZE_DEFAULT: u32 = 4 << 20;
 /// Smallest configurable chunk size in bytes.
 pub const CHUNK_SIZE_MIN: u32 = 64 << 10;
@@ -29,7 +30,8 @@ pub struct ChunkRef {
 }
 
 impl ChunkRef {
-    /// A slot of a sparse file that was never written: it is not stored anywhere and reads as zeros.
+    /// A slot of a sparse file that was never written: it is not stored anywhere and reads as
+    /// zeros.
     pub const HOLE: Self = Self {
         id: ChunkId([0; 32]),
         length: 0,
@@ -44,7 +46,8 @@ impl ChunkRef {
     }
 }
 
-/// Immutable layout of a version. There is one variant today; erasure-coded versions could be a second one.
+/// Immutable layout of a version. There is one variant today; erasure-coded versions could be a
+/// second one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Layout {
     /// Whole chunks, replicated on several nodes.
@@ -55,8 +58,8 @@ pub enum Layout {
         size: u64,
         /// Chunk `i` holds the bytes from `i * chunk_size`.
         chunk_size: u32,
-        /// The chunks in order, one per slot. Bytes of a slot that its chunk does not cover read as zeros, as does a
-        /// hole.
+        /// The chunks in order, one per slot. Bytes of a slot that its chunk does not cover read as
+        /// zeros, as does a hole.
         chunks: Vec<ChunkRef>,
     },
 }

@@ -10,8 +10,8 @@ pub const PATH_MAX: usize = 4096;
 /// Checks the name of a new entry.
 ///
 /// # Errors
-/// [`ErrorCode::NameTooLong`] over 255 bytes; [`ErrorCode::InvalidArgument`] if the name is empty, `.` or `..`, or
-/// contains NUL or `/`.
+/// [`ErrorCode::NameTooLong`] over 255 bytes; [`ErrorCode::InvalidArgument`] if the name is empty,
+/// `.` or `..`, or contains NUL or `/`.
 pub fn check(name: &[u8]) -> Result<(), ErrorCode> {
     if name.len() > NAME_MAX {
         return Err(ErrorCode::NameTooLong);

@@ -1,12 +1,13 @@
 //! States of a storage node.
 
 use serde::{Deserialize, Serialize};
+use strum::Display;
 
 /// The failure detector's view of a storage node, as committed in the metadata.
 ///
 /// The variant indexes are persisted and match those of [`NodeState`].
 #[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, strum::Display,
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, Display,
 )]
 #[strum(serialize_all = "lowercase")]
 pub enum NodeLiveness {
@@ -30,7 +31,7 @@ impl From<NodeLiveness> for NodeState {
 
 /// The combined health and admin state of a storage node: whichever restricts its use more.
 #[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, strum::Display,
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, Display,
 )]
 #[strum(serialize_all = "lowercase")]
 pub enum NodeState {

@@ -2,13 +2,13 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
-/// A number of bytes. `K`, `M`, `G`, `T` (with or without `iB`) are powers of 1024; `KB`, `MB`, `GB`, `TB` are powers
-/// of 1000.
+/// A number of bytes. `K`, `M`, `G`, `T` (with or without `iB`) are powers of 1024; `KB`, `MB`,
+/// `GB`, `TB` are powers of 1000.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ByteSize(pub u64);
 
-/// A duration in the syntax of [`humantime`], such as `100ms`, `30s`, `1h 30m` or `14d`. It must be a
-/// whole number of milliseconds. A bare number other than 0 is rejected as ambiguous.
+/// A duration in the syntax of [`humantime`], such as `100ms`, `30s`, `1h 30m` or `14d`. It must be
+/// a whole number of milliseconds. A bare number other than 0 is rejected as ambiguous.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct HumanDuration(pub Duration);
 

@@ -148,10 +148,12 @@ pub fn create_dir_all(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Restricts a data directory to its owner (mode 0700), so that local users cannot bypass file permissions.
+/// Restricts a data directory to its owner (mode 0700), so that local users cannot bypass file
+/// permissions.
 ///
 /// # Errors
-/// Other users have access and the mode cannot be changed, for example because another user owns `dir`.
+/// Other users have access and the mode cannot be changed, for example because another user owns
+/// `dir`.
 pub fn make_private(dir: &Path) -> io::Result<()> {
     if fs::metadata(dir)?.permissions().mode() & 0o077 == 0 {
         return Ok(());

@@ -1,10 +1,11 @@
 //! The file format of metadata backups, and its verification.
 //!
 //! ```text
-//! "DFSBKUP1"  header length (u32)  header (TOML)  state  |  length of all before (u64)  CRC32C of all before (u32)
+//! "DFSBKUP1" | header length (u32) | header (TOML) | state | length (u64) | CRC32C (u32)
 //! ```
-//! Numbers are little-endian. The state has the format of a Raft snapshot; the header can be read
-//! without parsing it. A truncated or modified file is rejected.
+//! Numbers are little-endian. The trailing length and CRC32C cover everything before them. The
+//! state has the format of a Raft snapshot; the header can be read without parsing it. A truncated
+//! or modified file is rejected.
 
 use std::io::{self, Read, Write};
 
@@ -64,8 +65,8 @@ pub enum BackupError {
     #[error("the backup is corrupt: {0}; use another backup")]
     Corrupt(&'static str),
     /// The header cannot be parsed.
-    #[error("cannot parse the backup header: {0}")]
-    BackupHeader(String),
+    #[error("cannot parse the backup header: {}", .0.message())]
+    InvalidHeader(#[source] Box<toml::de::Error>),
 }
 
 /// Counts and checksums the bytes written through it, for the trailer of a backup or a snapshot.
@@ -212,8 +213,7 @@ fn read_header(
     [&magic[..], &length, &text]
         .into_iter()
         .for_each(|bytes| checksum.record(bytes));
-    let text = String::from_utf8(text).map_err(|e| BackupError::BackupHeader(e.to_string()))?;
-    toml::from_str(&text).map_err(|e| BackupError::BackupHeader(e.message().to_owned()))
+    toml::from_slice(&text).map_err(|error| BackupError::InvalidHeader(Box::new(error)))
 }
 
 #[cfg(test)]

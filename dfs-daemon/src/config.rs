@@ -45,7 +45,8 @@ pub enum ConfigFileError {
     },
     /// A value has a type that no option accepts.
     #[error(
-        "configuration file {path}: option {key:?} must be a string, a number, true or false, or a list of strings"
+        "configuration file {path}: option {key:?} must be a string, a number, a boolean or a \
+         list of strings"
     )]
     BadType {
         /// The configuration file.
@@ -78,7 +79,8 @@ pub enum ParseError {
     /// The configuration file cannot be used.
     #[error(transparent)]
     File(#[from] ConfigFileError),
-    /// An error in the command line, the environment, or a value of the file. Also `--help` and `--version`.
+    /// An error in the command line, the environment, or a value of the file. Also `--help` and
+    /// `--version`.
     #[error(transparent)]
     Clap(#[from] clap::Error),
 }
@@ -96,7 +98,8 @@ impl ParseError {
     }
 }
 
-/// Finds `--config PATH` before the actual parse, because the values of the file become the defaults of that parse.
+/// Finds `--config PATH` before the actual parse, because the values of the file become the
+/// defaults of that parse.
 fn config_path(command: &Command, args: &[OsString]) -> Option<PathBuf> {
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
@@ -230,7 +233,7 @@ mod tests {
         assert_eq!(m.get_many::<String>("peers").map(|p| p.count()), Some(2));
         let m = run(
             "node_name = \"a\"\nheartbeat = \"5s\"",
-            &["--heartbeat-interval", "7s"],
+            &["--heartbeat", "7s"],
         )
         .expect("good");
         assert_eq!(

@@ -91,13 +91,13 @@ async fn serve_on(
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
     let registry = Arc::new(Mutex::new(registry));
-    let scrape = axum::routing::get(move || scrape(Arc::clone(&registry)));
+    let route = axum::routing::get(move || scrape(Arc::clone(&registry)));
     transport::server()
         .accept_http1(true)
         .max_concurrent_streams(STREAMS_MAX)
         .max_connection_age(CONNECTION_AGE_MAX)
         .max_connection_age_grace(Duration::ZERO)
-        .add_routes(Routes::from(axum::Router::new().route("/metrics", scrape)))
+        .add_routes(Routes::from(axum::Router::new().route("/metrics", route)))
         .serve_with_incoming_shutdown(transport::incoming(listener), stop)
         .await
 }
@@ -107,7 +107,7 @@ async fn serve_on(
 async fn scrape(registry: Arc<Mutex<Registry>>) -> Response {
     let registry = registry.lock_owned().await;
     match sim_hooks::spawn_blocking(move || encode_text(&registry)).await {
-        Ok(Ok(encode_text)) => ([(CONTENT_TYPE, TEXT_FORMAT)], encode_text).into_response(),
+        Ok(Ok(text)) => ([(CONTENT_TYPE, TEXT_FORMAT)], text).into_response(),
         failed => {
             tracing::error!(?failed, "cannot encode metrics");
             StatusCode::INTERNAL_SERVER_ERROR.into_response()
@@ -120,8 +120,8 @@ async fn scrape(registry: Arc<Mutex<Registry>>) -> Response {
 /// # Errors
 /// Fails if a metric cannot be encoded.
 pub fn encode_text(registry: &Registry) -> Result<String, fmt::Error> {
-    let mut encode_text = String::new();
-    prometheus_client::encoding::text::encode(&mut encode_text, registry).map(|()| encode_text)
+    let mut text = String::new();
+    prometheus_client::encoding::text::encode(&mut text, registry).map(|()| text)
 }
 
 /// An empty histogram of latencies in seconds.

@@ -1,8 +1,8 @@
 //! The kernel's mount table. Reading it does not access any mount, whereas a stat on a hung mount
 //! would hang.
 //!
-//! The `procfs` crate is not used here: it rejects mount points that are not UTF-8 and does not decode
-//! octal escapes.
+//! The `procfs` crate is not used here: it rejects mount points that are not UTF-8 and does not
+//! decode octal escapes.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -94,19 +94,20 @@ pub fn fstab_mount_points() -> Vec<PathBuf> {
 }
 
 fn parse_fstab(fstab: &[u8]) -> Vec<PathBuf> {
-    let place = |line: &[u8]| {
-        let mut words = line
-            .split(u8::is_ascii_whitespace)
-            .filter(|word| !word.is_empty());
-        words.next().filter(|source| !source.starts_with(b"#"))?;
-        Some(PathBuf::from(OsString::from_vec(unescape(words.next()?))))
-    };
     // Swap entries have no mount point.
     fstab
         .split(|b| *b == b'\n')
-        .filter_map(place)
-        .filter(|place| place.is_absolute())
+        .filter_map(parse_fstab_line)
+        .filter(|path| path.is_absolute())
         .collect()
+}
+
+fn parse_fstab_line(line: &[u8]) -> Option<PathBuf> {
+    let mut words = line
+        .split(u8::is_ascii_whitespace)
+        .filter(|word| !word.is_empty());
+    words.next().filter(|source| !source.starts_with(b"#"))?;
+    Some(PathBuf::from(OsString::from_vec(unescape(words.next()?))))
 }
 
 /// Space, tab, newline and backslash are written as `\` and three octal digits.
@@ -152,35 +153,39 @@ pub fn has_submounts(mounts: &[Mount], device: (u32, u32), path: &Path) -> bool 
         .filter(|mount| mount.device == device)
         .map(|mount| (mount.id, mount))
         .collect();
-    // A mount that covers the whole dfs mount does not depend on any dentry. systemd creates such
-    // mounts, for example to hide `/home` from a service.
-    let is_inside = |mount: &Mount| {
-        let below = ours.get(&mount.parent);
-        below.is_some_and(|below| below.path != mount.path || below.root != Path::new("/"))
-    };
-    // An overlay's options may reach the same files by another path, such as a bind mount. Among
-    // the mounts that existed `before`, a path resolves to the last one with the longest matching
-    // mount point.
-    let leads_to_us = |part: &Path, before: &[Mount]| {
-        let above = || before.iter().filter(|mount| part.starts_with(&mount.path));
-        ours.values().any(|mount| part.starts_with(&mount.path))
-            && above()
-                .max_by_key(|mount| mount.path.as_os_str().len())
-                .is_some_and(|mount| mount.device == device)
-    };
-    let is_overlay = |at: usize, mount: &Mount| {
-        // A container's table may lack the mount that its overlay was created from.
-        let is_part = |part: &Path| part.starts_with(path) || leads_to_us(part, &mounts[..at]);
-        mount.kind == "overlay"
-            && mount
-                .options
-                .split([',', '=', ':'])
-                .any(|part| is_part(Path::new(part)))
-    };
+    for (index, mount) in mounts.iter().enumerate() {
+        // A mount that covers the whole dfs mount does not depend on any dentry. systemd creates
+        // such mounts, for example to hide `/home` from a service.
+        if let Some(parent) = ours.get(&mount.parent)
+            && (parent.path != mount.path || parent.root != Path::new("/"))
+        {
+            return true;
+        }
+        if mount.kind != "overlay" {
+            continue;
+        }
+        for layer in mount.options.split([',', '=', ':']).map(Path::new) {
+            // A container's table may lack the mount that its overlay was created from.
+            if layer.starts_with(path) {
+                return true;
+            }
+            // The options may reach the same files by another path, such as a bind mount.
+            if ours.values().any(|mount| layer.starts_with(&mount.path))
+                && resolve(&mounts[..index], layer).is_some_and(|mount| mount.device == device)
+            {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Returns the mount that `path` resolves to: the last one with the longest matching mount point.
+fn resolve<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     mounts
         .iter()
-        .enumerate()
-        .any(|(at, mount)| is_inside(mount) || is_overlay(at, mount))
+        .filter(|mount| path.starts_with(&mount.path))
+        .max_by_key(|mount| mount.path.as_os_str().len())
 }
 
 #[cfg(test)]

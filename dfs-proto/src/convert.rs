@@ -1,4 +1,5 @@
-//! Conversion between wire messages and domain types. Data from the wire is validated here and nowhere else.
+//! Conversion between wire messages and domain types. Data from the wire is validated here and
+//! nowhere else.
 
 pub mod disk;
 

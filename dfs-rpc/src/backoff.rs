@@ -1,8 +1,8 @@
 //! Exponential backoff with full jitter.
 //!
-//! Source: M. Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog, 2015: drawing uniformly from the whole
-//! interval spreads the retries of many clients best. A tenth of the interval is kept as a minimum, so that a single
-//! client does not spin.
+//! Source: M. Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog, 2015: drawing
+//! uniformly from the whole interval spreads the retries of many clients best. A tenth of the
+//! interval is kept as a minimum, so that a single client does not spin.
 
 use std::time::Duration;
 

@@ -68,7 +68,8 @@ impl RequestId {
         let mut digits = [0; 16];
         hex::encode_to_slice(self.0.to_be_bytes(), &mut digits).expect("8 bytes have 16 digits");
         let mut value = HeaderValue::from_bytes(&digits).expect("hex digits are a valid header");
-        // Keeps the ever-changing value out of the HPACK table, where it would evict useful entries.
+        // Keeps the ever-changing value out of the HPACK table, where it would evict useful
+        // entries.
         value.set_sensitive(true);
         headers.insert(HEADER, value);
     }

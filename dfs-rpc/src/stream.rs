@@ -38,7 +38,8 @@ pub const MESSAGE_BYTES: usize = 1 << 20;
 const HEADER_BYTES_MAX: usize = 64 << 10;
 /// Largest accepted message in bytes, so that a hostile length cannot make a receiver wait forever.
 const MESSAGE_BYTES_MAX: usize = 128 << 20;
-/// Payloads up to this many bytes are copied into the frame with their prefix, because one frame is cheaper than two.
+/// Payloads up to this many bytes are copied into the frame with their prefix, because one frame is
+/// cheaper than two.
 const INLINE_BYTES: usize = 16 << 10;
 
 /// Encodes a message as two frames, of which the second may be empty.
@@ -156,8 +157,8 @@ impl BodySender {
 impl Drop for BodySender {
     fn drop(&mut self) {
         if !self.finished {
-            // Best effort: if the queue is full, the receiver sees the stream end without trailers, which is an error
-            // too.
+            // Best effort: if the queue is full, the receiver sees the stream end without trailers,
+            // which is an error too.
             let _ = self
                 .frames
                 .try_send(Err(Status::aborted("the sender aborted the stream")));
@@ -348,7 +349,8 @@ enum ParseState {
     Prefix,
     /// Inside a message and between fields, with this many bytes of the message left.
     Field(usize),
-    /// Inside field 2, with this many bytes of it left, and this many bytes of the message after it.
+    /// Inside field 2, with this many bytes of it left, and this many bytes of the message after
+    /// it.
     Data { left: usize, after: usize },
 }
 

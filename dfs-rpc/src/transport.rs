@@ -1,4 +1,5 @@
-//! Channels and listeners. They are created only here, so that encryption and authentication can be added in one place.
+//! Channels and listeners. They are created only here, so that encryption and authentication can be
+//! added in one place.
 
 use std::{
     io,
@@ -394,11 +395,17 @@ fn throttle_on_exhaustion<T>(
 ) -> impl tokio_stream::Stream<Item = io::Result<T>> {
     let mut warned = None::<Instant>;
     accepted.then(move |accepted| {
-        let reached = accepted.as_ref().err().filter(|error| is_resource_exhausted(error));
+        let reached = accepted
+            .as_ref()
+            .err()
+            .filter(|error| is_resource_exhausted(error));
         if let Some(error) = reached
             && warned.is_none_or(|at| at.elapsed() >= ACCEPT_WARNING_INTERVAL)
         {
-            tracing::warn!(%error, "cannot accept connections; raise the open file limit (LimitNOFILE= in systemd)");
+            tracing::warn!(
+                %error,
+                "cannot accept connections; raise the open file limit (LimitNOFILE= in systemd)"
+            );
             warned = Some(Instant::now());
         }
         let pause = reached.map(|_| tokio::time::sleep(ACCEPT_PAUSE));

@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    ClusterClock, Error, Options, SavedSession, ClusterSettings,
-    budget::Budget,
-    meta_client::MetaClient,
+    ClusterClock, ClusterSettings, Error, Options, SavedSession,
+    budget::ClientMemory,
     hash::HashPool,
-    storage_pool::StoragePool,
+    meta_client::MetaClient,
     placement::PlacementCache,
     read::{BlockCache, HedgePolicy, LocationCache, ReadPipeline},
+    storage_pool::StoragePool,
     write::{BufferPool, TailCache, WriterRegistry},
 };
 
@@ -39,7 +39,7 @@ pub(crate) struct ClientInner {
     pub(crate) meta: Arc<MetaClient>,
     pub(crate) storage: Arc<StoragePool>,
     pub(crate) placements: Arc<PlacementCache>,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) budget: Arc<ClientMemory>,
     pub(crate) hashing: HashPool,
     pub(crate) buffers: Arc<BufferPool>,
     pub(crate) tails: TailCache,
@@ -127,7 +127,7 @@ impl Client {
         let split = split_memory(options.memory_bytes);
         let shared = Arc::new(ClientInner {
             placements: Arc::new(PlacementCache::new(cluster.clone(), nodes.clone())),
-            budget: Budget::new(split.budget),
+            budget: ClientMemory::new(split.budget),
             hashing: HashPool::new(),
             buffers: BufferPool::new(split.idle_buffers),
             tails: TailCache::new(split.tails),

@@ -7,7 +7,6 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
-    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::{Arc, Weak},
 };
@@ -146,19 +145,6 @@ pub fn create_dir_all(dir: &Path) -> io::Result<()> {
         Err(e) => Err(e),
         Ok(()) => sync_parent(dir),
     }
-}
-
-/// Restricts a data directory to its owner (mode 0700), so that local users cannot bypass file
-/// permissions.
-///
-/// # Errors
-/// Other users have access and the mode cannot be changed, for example because another user owns
-/// `dir`.
-pub fn make_private(dir: &Path) -> io::Result<()> {
-    if fs::metadata(dir)?.permissions().mode() & 0o077 == 0 {
-        return Ok(());
-    }
-    fs::set_permissions(dir, fs::Permissions::from_mode(0o700))
 }
 
 /// The temporary path for `path`, in the same directory.

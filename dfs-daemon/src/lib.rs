@@ -6,6 +6,7 @@ pub mod backup;
 pub mod clock;
 pub mod config;
 pub mod daemon;
+pub mod data_dir;
 pub mod failpoint;
 pub mod logging;
 pub mod metrics;

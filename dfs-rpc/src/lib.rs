@@ -2,6 +2,7 @@
 //! request ids.
 
 pub mod backoff;
+pub mod memory_budget;
 pub mod request_id;
 pub mod sim_hooks;
 pub mod stall_timeout;

@@ -6,10 +6,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dfs_rpc::memory_budget::MemoryPermit;
 use dfs_rpc::stream::MESSAGE_BYTES;
 use parking_lot::Mutex;
-
-use crate::budget::MemoryPermit;
 
 /// A pool of read buffers that retains at most `free_max` idle ones.
 #[derive(Debug)]

@@ -193,7 +193,7 @@ mod tests {
             (&["--meta", "nonsense"], "--meta"),
             (&["--metrics-listen", "4010"], "--metrics-listen"),
         ] {
-            let error = load(args).expect_err("refused");
+            let error = load(args).expect_err("rejected");
             assert!(error.contains(expected), "{args:?}: {error}");
         }
     }

@@ -22,6 +22,9 @@ use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, FileId, checksum::{self, BLOCK_BYTES, BlockMismatch}, error::is_resource_exhausted};
 use dfs_daemon::atomic_file;
 
+use dfs_proto::status::RpcError;
+
+use crate::io_pool::IoPoolError;
 pub use listing::scan_progress;
 pub use space::SpaceUsage;
 pub(crate) use space::statvfs;
@@ -144,6 +147,35 @@ pub enum WriteOutcome {
     AlreadyExists,
 }
 
+/// What verification does with a replica that cannot be read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OnUnreadable {
+    /// Return the I/O error, which may be transient.
+    Fail,
+    /// Treat the replica as corrupt.
+    Quarantine,
+}
+
+/// The way in which a stored replica is corrupt.
+#[derive(Debug, thiserror::Error)]
+pub enum Corruption {
+    /// The footer is invalid.
+    #[error(transparent)]
+    Footer(#[from] footer::FooterError),
+    /// A block does not match its checksum.
+    #[error(transparent)]
+    Block(#[from] BlockMismatch),
+    /// All blocks match their checksums, but the SHA-256 does not.
+    #[error("SHA-256 does not match")]
+    Sha256,
+    /// The file ends before the data does.
+    #[error("the file is truncated")]
+    Truncated,
+    /// The file cannot be read, for example because of a bad sector.
+    #[error(transparent)]
+    Unreadable(Box<EngineError>),
+}
+
 /// An error of the storage engine.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
@@ -151,13 +183,12 @@ pub enum EngineError {
     #[error("chunk {0} is not stored on this node")]
     Missing(ChunkId),
     /// The stored data differs from what was written.
-    #[error("chunk {id} on disk is corrupt: {reason}")]
-    Corrupt {
-        /// Chunk id.
-        id: ChunkId,
-        /// Description of the corruption.
-        reason: String,
-    },
+    #[error("chunk {id} on disk is corrupt: {source}")]
+ Corrupt {
+ /// Chunk id.
+ id: ChunkId,
+ /// The kind of corruption.
+ source: Corruption, },
     /// Received data does not match its checksums.
     #[error("chunk {id} was corrupted in transit: {mismatch}")]
     CorruptInTransit {
@@ -200,7 +231,10 @@ pub enum EngineError {
     /// All volumes are offline.
     #[error("every disk of this node has failed")]
     AllVolumesOffline,
-    /// An I/O error.
+ /// The I/O job produced no result.
+ #[error(transparent)]
+ Pool(#[from] IoPoolError),
+ /// An I/O error.
     #[error("cannot {action} {path}: {source}")]
     Io {
         /// The action that failed.
@@ -212,7 +246,13 @@ pub enum EngineError {
     },
 }
 
+impl From<EngineError> for RpcError {
+    fn from(error: EngineError) -> Self { Self::new(error.code(), error.to_string()) }
+}
+
 impl EngineError {
+ pub(crate) fn corrupt(id: ChunkId, source: impl Into<Corruption>) -> Self { Self::Corrupt { id, source: source.into(), } }
+
     /// Wraps an I/O error, mapping a full disk to [`EngineError::NoSpace`].
     pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         if atomic_file::is_full(&source) {
@@ -256,7 +296,7 @@ impl EngineError {
             Self::Conflict(_) => ErrorCode::AlreadyExists,
             Self::NoSpace { .. } => ErrorCode::NoSpace,
             Self::VolumeOffline { .. } | Self::AllVolumesOffline => ErrorCode::Unavailable,
-            Self::Io { .. } => ErrorCode::Io,
+            Self::Pool(error) => error.code(), Self::Io { .. } => ErrorCode::Io,
         }
     }
 }

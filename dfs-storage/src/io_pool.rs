@@ -15,6 +15,39 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use crate::engine::EngineError;
+
+/// The reason that a job produced no result.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum IoPoolError {
+    /// The job's volume went offline. The outcome of the job is unknown.
+    #[error("the disk stopped responding and was taken offline")]
+    Abandoned,
+    /// The job panicked.
+    #[error("a disk I/O job panicked")]
+    Panicked,
+    /// The runtime is shutting down.
+    #[error("the storage node is shutting down")]
+    ShuttingDown,
+}
+
+impl IoPoolError {
+    /// Returns the error code for the RPC response.
+    #[must_use]
+    pub fn code(self) -> ErrorCode {
+        match self {
+            Self::Abandoned | Self::ShuttingDown => ErrorCode::Unavailable,
+            Self::Panicked => ErrorCode::Internal,
+        }
+    }
+}
+
+impl From<IoPoolError> for RpcError {
+    fn from(error: IoPoolError) -> Self {
+        Self::new(error.code(), error.to_string())
+    }
+}
+
 /// Runs blocking jobs on tokio's blocking threads with bounded concurrency, in FIFO order. Clones
 /// share the pool.
 #[derive(Clone, Debug)]
@@ -110,18 +143,17 @@ impl IoPool {
     /// Runs `work`. A job that has started runs to completion even if the caller is cancelled.
     ///
     /// # Errors
-    /// [`ErrorCode::Internal`] if the job panicked. [`ErrorCode::Unavailable`] if the process is
-    /// shutting down or the job's volume went offline, in which case its outcome is unknown.
+    /// See [`IoPoolError`].
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, RpcError> {
+    ) -> Result<T, IoPoolError> {
         let permit = self
             .permits
             .clone()
             .acquire_owned()
             .await
-            .map_err(|_| shutting_down())?;
+            .map_err(|_| IoPoolError::ShuttingDown)?;
         let abandoned = CancellationToken::new();
         let permit = Mutex::new(Some(permit));
         let last_progress = Mutex::new(Instant::now());
@@ -137,25 +169,23 @@ impl IoPool {
         let done = tokio::select! {
             // Checked first: a simultaneous result comes from a volume that is now offline.
             biased;
-            () = abandoned.cancelled() => {
-                return Err(RpcError::new(ErrorCode::Unavailable, "the disk stopped responding and was taken offline"));
-            }
+            () = abandoned.cancelled() => return Err(IoPoolError::Abandoned),
             done = task => done,
         };
         done.map_err(|error| {
             if error.is_panic() {
                 tracing::error!("a disk I/O job panicked; this is a bug in dfs");
-                RpcError::new(ErrorCode::Internal, "a disk I/O job panicked")
+                IoPoolError::Panicked
             } else {
-                shutting_down()
+                IoPoolError::ShuttingDown
             }
-        })
-    }
-}
+        })}
 
-fn shutting_down() -> RpcError {
-    RpcError::new(ErrorCode::Unavailable, "the storage node is shutting down")
-}
+/// Like [`IoPool::run`], for a job that can fail with an [`EngineError`].
+///
+/// # Errors
+/// The error of the job, or [`EngineError::Pool`].
+pub async fn try_run<T: Send + 'static>(&self, work: impl FnOnce() -> Result<T, EngineError> + Send + 'static) -> Result<T, EngineError> { self.run(work).await? } }
 
 #[cfg(test)]
 mod tests {
@@ -171,7 +201,7 @@ mod tests {
             .await
             .map(|(): ()| ())
             .expect_err("panicked");
-        assert_eq!(error.code, ErrorCode::Internal);
+        assert_eq!(error.code(), ErrorCode::Internal);
         assert_eq!(pool.run(|| 7).await, Ok(7));
     }
 
@@ -201,7 +231,7 @@ mod tests {
             .await
             .expect("no panic")
             .expect_err("the job was abandoned");
-        assert_eq!(error.code, ErrorCode::Unavailable);
+        assert_eq!(error.code(), ErrorCode::Unavailable);
         assert_eq!(
             pool.run(|| 7).await,
             Ok(7),

@@ -22,6 +22,8 @@ mod parallel;
 pub mod report;
 pub mod server;
 pub mod service;
+pub mod stats;
+pub mod task_group;
 pub mod tasks;
 pub mod volume;
 mod zombie_probe;

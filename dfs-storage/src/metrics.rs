@@ -1,10 +1,7 @@
 //! Prometheus metrics of a storage node. Volume stats come from the last heartbeat, so a hung disk
 //! cannot block a scrape.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
-};
+use std::sync::Arc;
 
 use dfs_common::disk_report::{DiskReport, ScrubPass};
 use dfs_daemon::metrics::{Registry, MetricWriter, register_collector};
@@ -23,27 +20,26 @@ pub(crate) fn register(registry: &mut Registry, node: &Arc<StorageNode>) {
                 last_response.elapsed().as_secs_f64(),
             );
         }
-        disks(collector, &reports);
-        scrubbers(collector, &reports);
-        syncs(collector, &node);
-        let counter = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let counters = &node.counters;
+        write_disk_metrics(collector, &reports);
+        write_scrub_metrics(collector, &reports);
+        write_sync_metrics(collector, &node);
+        let stats = node.stats();
         collector.counter(
             "dfs_storage_written_bytes",
             "Bytes of chunks stored",
-            counter(&counters.bytes_written),
+            stats.bytes_written(),
         );
         let help = "Bytes of chunks sent to readers and to other nodes";
         collector.counter(
             "dfs_storage_read_bytes",
             help,
-            counter(&counters.bytes_read),
+            stats.bytes_read(),
         );
         let help = "Bytes sent to other nodes to repair or move replicas";
         collector.counter(
             "dfs_storage_repair_sent_bytes",
             help,
-            counter(&counters.repair_bytes),
+            stats.repair_bytes(),
         );
     });
 }
@@ -52,7 +48,7 @@ fn label(report: &DiskReport) -> [(&'static str, &str); 1] {
     [("disk", &report.path)]
 }
 
-fn disks(collector: &mut MetricWriter<'_>, reports: &[DiskReport]) {
+fn write_disk_metrics(collector: &mut MetricWriter<'_>, reports: &[DiskReport]) {
     collector.gauges(
         "dfs_disk_serving",
         "1 if the data directory is in service, 0 if it has failed",
@@ -91,18 +87,18 @@ fn disks(collector: &mut MetricWriter<'_>, reports: &[DiskReport]) {
 
 /// Returns the pass in progress, or the last one.
 fn pass(report: &DiskReport) -> ScrubPass {
-    let scrubber = &report.scrub;
-    match scrubber.last {
-        Some(last) if scrubber.started_ns == 0 => last,
+    let scrub = &report.scrub;
+    match scrub.last {
+        Some(last) if scrub.started_ns == 0 => last,
         _ => ScrubPass {
-            chunks: scrubber.chunks,
-            bad: scrubber.bad,
+            chunks: scrub.chunks,
+            bad: scrub.bad,
             ..ScrubPass::default()
         },
     }
 }
 
-fn scrubbers(collector: &mut MetricWriter<'_>, reports: &[DiskReport]) {
+fn write_scrub_metrics(collector: &mut MetricWriter<'_>, reports: &[DiskReport]) {
     collector.gauges(
         "dfs_disk_scrub_chunks",
         "Chunks verified by the current scrub, or by the last one if none is running",
@@ -126,9 +122,9 @@ fn scrubbers(collector: &mut MetricWriter<'_>, reports: &[DiskReport]) {
     );
 }
 
-fn syncs(collector: &mut MetricWriter<'_>, node: &StorageNode) {
+fn write_sync_metrics(collector: &mut MetricWriter<'_>, node: &StorageNode) {
     let disks: Vec<_> = node
-        .volumes
+        .volumes()
         .iter()
         .map(|disk| (disk.path().display().to_string(), disk.sync_latency()))
         .collect();

@@ -4,7 +4,7 @@ use std::{
     num::NonZeroUsize,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{ AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -15,13 +15,13 @@ use dfs_proto::status::RpcError;
 use dfs_rpc::transport::ChannelPool;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
 
 use crate::{
     budget::NodeBudgets,
     buffers::BufferPool,
     engine::{ChunkEngine, EngineError},
-    io_pool::IoPool,
+    io_pool::IoPool, stats::TransferStats, task_group::TaskGroup,
     report::{
         chunk_report::{ChangeTracker, CorruptReplica},
         outbox::Outbox,
@@ -62,72 +62,28 @@ impl Default for TransferLimits {
     }
 }
 
-/// Transfer counters since process start.
-#[derive(Debug, Default)]
-pub struct TransferCounters {
-    /// Bytes of chunks stored.
-    pub bytes_written: AtomicU64,
-    /// Bytes of chunks sent to readers and to other nodes.
-    pub bytes_read: AtomicU64,
-    /// Bytes sent to other nodes to repair or move replicas; included in `bytes_read`.
-    pub repair_bytes: AtomicU64,
-    /// Chunk streams in progress.
-    pub streams: AtomicU32,
-    /// Bytes that the targets of running repairs have received so far.
-    pub arrived_bytes: AtomicU64,
-}
-
-/// Counts a stream as active until dropped.
-#[derive(Debug)]
-pub struct StreamGuard(Arc<StorageNode>);
-
-impl Drop for StreamGuard {
-    fn drop(&mut self) {
-        self.0.counters.streams.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// A running storage node.
+/// The components of a running storage node.
 #[derive(Debug)]
 pub struct StorageNode {
-    /// Name of the node.
-    pub name: String,
-    /// Set at the first registration, or at start from the data directory.
-    pub membership: OnceLock<NodeMembership>,
-    /// Incarnation of the current registration; 0 before the first.
-    pub incarnation: AtomicU64,
-    /// The volumes, which store all chunks of the node.
-    pub volumes: Arc<VolumeSet>,
-    /// The scrubber of each volume, in the order of `volumes`.
-    pub scrubbers: Vec<Arc<Scrubber>>,
-    /// Replicas waiting for verification.
-    pub verify_queue: VerifyQueue,
-    /// Notified when a replica is quarantined.
-    pub quarantined: Notify,
-    /// Runs disk I/O.
-    pub pool: IoPool,
-    /// Memory budgets.
-    pub budgets: NodeBudgets,
-    /// Buffers for reads.
-    pub buffers: Arc<BufferPool>,
-    /// Connections to other storage nodes.
-    pub peers: ChannelPool,
-    /// Changes to report in heartbeats.
-    pub changes: ChangeTracker,
-    /// The volume reports of the last heartbeat, and the time of the last heartbeat response.
+    name: String,
+    /// Set at startup from the identity files, or at the first registration.
+    membership: OnceLock<NodeMembership>,
+    incarnation: AtomicU64,
+    volumes: Arc<VolumeSet>,
+    scrubbers: Vec<Arc<Scrubber>>,
+    verify_queue: VerifyQueue,
+    quarantined: Notify,
+    pool: IoPool,
+    budgets: NodeBudgets,
+    buffers: Arc<BufferPool>,
+    peers: ChannelPool,
+    changes: ChangeTracker,
     last_heartbeat: Mutex<(Vec<DiskReport>, Option<Instant>)>,
-    /// Queued reports to the metadata leader.
-    pub outbox: Outbox,
-    /// Transfer counters since process start.
-    pub counters: TransferCounters,
-    /// Timeouts and options for chunk transfers.
-    pub limits: TransferLimits,
-    /// Tracks every task that outlives its request.
-    pub tasks: TaskTracker,
-    /// Cancelled at shutdown.
-    pub stop: CancellationToken,
-    /// Writes in progress.
-    pub writes: InflightWrites,
+    outbox: Outbox,
+    stats: TransferStats,
+    limits: TransferLimits,
+    tasks: TaskGroup,
+    writes: InflightWrites,
 }
 
 impl StorageNode {
@@ -137,7 +93,7 @@ impl StorageNode {
         name: String,
         scrubbers: Vec<Arc<Scrubber>>,
         pool: IoPool,
-        memory: usize,
+        memory: u64,
         limits: TransferLimits,
         outbox: Outbox,
     ) -> Self {
@@ -162,19 +118,109 @@ impl StorageNode {
             changes: ChangeTracker::new(),
             last_heartbeat: Mutex::default(),
             outbox,
-            counters: TransferCounters::default(),
+            stats: TransferStats::default(),
             limits,
-            tasks: TaskTracker::new(),
-            stop: CancellationToken::new(),
+            tasks: TaskGroup::default(),
             writes: InflightWrites::default(),
         }
     }
 
-    /// Runs `task` in the background until the node stops.
-    pub fn spawn_until_stop(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let stop = self.stop.clone();
-        self.tasks
-            .spawn(async move { stop.run_until_cancelled(task).await });
+    /// Returns the name of the node.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the volumes, which store all chunks of the node.
+    #[must_use]
+    pub fn volumes(&self) -> &Arc<VolumeSet> {
+        &self.volumes
+    }
+
+    /// Returns the scrubber of each volume, in the order of [`StorageNode::volumes`].
+    #[must_use]
+    pub fn scrubbers(&self) -> &[Arc<Scrubber>] {
+        &self.scrubbers
+    }
+
+    /// Returns the connections to other storage nodes.
+    #[must_use]
+    pub fn peers(&self) -> &ChannelPool {
+        &self.peers
+    }
+
+    /// Returns the changes to report in heartbeats.
+    #[must_use]
+    pub fn changes(&self) -> &ChangeTracker {
+        &self.changes
+    }
+
+    /// Returns the transfer counters.
+    #[must_use]
+    pub fn stats(&self) -> &TransferStats {
+        &self.stats
+    }
+
+    pub(crate) fn verify_queue(&self) -> &VerifyQueue {
+        &self.verify_queue
+    }
+
+    pub(crate) fn pool(&self) -> &IoPool {
+        &self.pool
+    }
+
+    pub(crate) fn budgets(&self) -> &NodeBudgets {
+        &self.budgets
+    }
+
+    pub(crate) fn buffers(&self) -> &Arc<BufferPool> {
+        &self.buffers
+    }
+
+    pub(crate) fn outbox(&self) -> &Outbox {
+        &self.outbox
+    }
+
+    pub(crate) fn limits(&self) -> &TransferLimits {
+        &self.limits
+    }
+
+    pub(crate) fn tasks(&self) -> &TaskGroup {
+        &self.tasks
+    }
+
+    pub(crate) fn writes(&self) -> &InflightWrites {
+        &self.writes
+    }
+
+    /// Returns the membership, or `None` before the first registration.
+    pub(crate) fn membership(&self) -> Option<NodeMembership> {
+        self.membership.get().copied()
+    }
+
+    /// Sets the membership unless it is already set, and returns the one in effect. A running node
+    /// never changes its id.
+    pub(crate) fn init_membership(&self, membership: NodeMembership) -> NodeMembership {
+        *self.membership.get_or_init(|| membership)
+    }
+
+    /// Returns the incarnation of the current registration; 0 before the first.
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.incarnation.load(Ordering::Relaxed)
+    }
+
+    /// Picks the incarnation for a new registration.
+    pub(crate) fn renew_incarnation(&self) {
+        self.incarnation.store(rand::random(), Ordering::Relaxed);
+    }
+
+    /// Waits until a replica is quarantined.
+    pub(crate) async fn wait_for_quarantine(&self) {
+        self.quarantined.notified().await;
+    }
+
+    fn scrubber_of(&self, volume: &Volume) -> Option<&Arc<Scrubber>> {
+        self.scrubbers.iter().find(|scrubber| scrubber.volume().id() == volume.id())
     }
 
     /// Returns the volume reports of the last heartbeat, and the time of the last heartbeat
@@ -199,7 +245,7 @@ impl StorageNode {
     /// # Errors
     /// [`ErrorCode::Unavailable`] before the first registration.
     pub fn member(&self) -> Result<NodeMembership, RpcError> {
-        self.membership.get().copied().ok_or_else(|| {
+        self.membership().ok_or_else(|| {
             RpcError::new(
                 ErrorCode::Unavailable,
                 format!(
@@ -219,10 +265,7 @@ impl StorageNode {
         work: impl FnOnce(&dyn ChunkEngine) -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, RpcError> {
         let volumes = self.volumes.clone();
-        self.pool
-            .run(move || work(&*volumes))
-            .await?
-            .map_err(|error| self.to_rpc_error(error))
+        self.pool.try_run(move || work(&*volumes)).await.map_err(|error| self.to_rpc_error(error))
     }
 
     /// Converts an engine error to an RPC error, and logs I/O errors locally.
@@ -246,10 +289,7 @@ impl StorageNode {
         let Some(volume) = self.volumes.locate(id)? else {
             return Ok(None);
         };
-        let scrubber = self
-            .scrubbers
-            .iter()
-            .find(|scrubber| scrubber.volume().id() == volume.id());
+        let scrubber = self.scrubber_of(volume);
         let verified_ns = scrubber.map_or(0, |scrubber| scrubber.verified_ns(id));
         // A pass that started before the chunk was stored may not have verified it.
         let stored_ns = volume.with_engine(|engine| engine.stored_ns(id))?;
@@ -280,10 +320,7 @@ impl StorageNode {
         failpoint::hit(Failpoint::ReplicaQuarantined);
         let path = volume.path().display().to_string();
         tracing::warn!(chunk = %id, disk = path, reason, "quarantined a corrupt replica and reported it for repair");
-        if let Some(scrubber) = self
-            .scrubbers
-            .iter()
-            .find(|scrubber| scrubber.volume().id() == volume.id())
+        if let Some(scrubber) = self.scrubber_of(volume)
         {
             scrubber.record_corrupt();
         }
@@ -301,12 +338,6 @@ impl StorageNode {
         self.quarantined.notify_one();
     }
 
-    /// Counts a stream as active until the guard is dropped.
-    #[must_use]
-    pub fn stream_guard(self: &Arc<Self>) -> StreamGuard {
-        self.counters.streams.fetch_add(1, Ordering::Relaxed);
-        StreamGuard(self.clone())
-    }
 }
 
 #[cfg(test)]

@@ -5,12 +5,13 @@ use std::{
     net::SocketAddr,
     os::unix::fs::MetadataExt as _,
     path::PathBuf,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
 use dfs_daemon::{
     atomic_file,
+    data_dir::DataDirError,
     metrics::{self, RpcMetricsLayer},
 };
 use dfs_proto::{status::RpcError, v1::DeregisterNodeRequest};
@@ -44,7 +45,7 @@ use crate::{
         volume_monitor,
     },
     volume::{
-        Volume, VolumeLimits as DiskLimits,
+        Volume, VolumeLimits,
         dir::VolumeDirError,
         identity::NodeIdentity,
         node_dirs::{NodeDirs, hung_error},
@@ -112,7 +113,7 @@ impl ServerError {
             Self::Listen { address, source } if source.kind() == io::ErrorKind::AddrInUse => {
                 address.to_string()
             }
-            Self::DataDir(VolumeDirError::Locked { path }) => {
+            Self::DataDir(VolumeDirError::Dir(DataDirError::Locked { path })) => {
                 format!("data directory {}", path.display())
             }
             _ => return self,
@@ -172,7 +173,7 @@ impl StorageServer {
         meta.learn(&saved_addresses);
         let count = {
             let config = config.clone();
-            dfs_rpc::sim_hooks::spawn_blocking(move || open(&config, dirs))
+            dfs_rpc::sim_hooks::spawn_blocking(move || open_volumes(&config, dirs))
         };
         let known = membership.map(|_| uuid);
         let scrubbers = startup_ping::ping_during(&meta, known, engine::scan_progress, count)
@@ -188,18 +189,18 @@ impl StorageServer {
             ..TransferLimits::default()
         };
         let pool = IoPool::new(config.blocking_threads.into());
-        let memory = usize::try_from(config.memory.0).expect("64-bit machines only");
+
         let node = Arc::new(StorageNode::new(
             config.name.clone(),
             scrubbers,
             pool,
-            memory,
+            config.memory.0,
             limits,
             outbox,
         ));
-        let identity = NodeIdentity::new(uuid, membership, node.volumes.clone());
+        let identity = NodeIdentity::new(uuid, membership, node.volumes().clone());
         if let Some(membership) = membership {
-            let _ = node.membership.set(membership);
+            node.init_membership(membership);
         }
         let mut registry = metrics::registry();
         let calls = RpcMetricsLayer::new(&mut registry);
@@ -208,7 +209,7 @@ impl StorageServer {
             tokio::spawn(metrics::serve(
                 address,
                 registry,
-                node.stop.clone().cancelled_owned(),
+                node.tasks().stop_token().cancelled_owned(),
             ));
         }
         let meta = Arc::new(meta);
@@ -219,8 +220,8 @@ impl StorageServer {
         };
         let deletes = DeleteQueue::start(&node);
         let repairs = RepairRunner::new(node.clone(), config.repair_streams.into());
-        node.verify_queue.start(&node);
-        for scrubber in &node.scrubbers {
+        node.verify_queue().start(&node);
+        for scrubber in node.scrubbers() {
             scrubber.start(&node);
         }
         volume_monitor::start(&node, uuid);
@@ -279,8 +280,7 @@ impl StorageServer {
     /// Shuts down gracefully: rejects new requests and gives those in progress a few seconds.
     pub async fn stop(self) {
         let deadline = Instant::now() + SHUTDOWN_GRACE;
-        self.node.stop.cancel();
-        self.node.tasks.close();
+        self.node.tasks().stop();
         self.deregister().await;
         let mut serving = self.serving;
         // `failed` may have polled the handle to completion, after which it must not be polled
@@ -289,17 +289,39 @@ impl StorageServer {
             tracing::info!("aborting requests that did not finish within the grace period");
             serving.abort();
         }
-        let _ = timeout_at(deadline, self.node.tasks.wait()).await;
+        let _ = timeout_at(deadline, self.node.tasks().join()).await;
         // The heartbeat task is cancelled and does not block, so a short wait is enough.
         if !self.heartbeat.is_finished() {
             let _ = timeout(Duration::from_millis(200), self.heartbeat).await;
         }
         // Stop all I/O before the next process can lock the directories.
         self.node
-            .volumes
+            .volumes()
             .iter()
-            .for_each(|disk| disk.take_offline("the node has stopped"));
-        release(self.node.volumes.iter().map(|disk| disk.path().to_owned())).await;
+            .for_each(|volume| volume.take_offline("the node has stopped"));
+        release(self.node.volumes().iter().map(|volume| volume.path().to_owned())).await;
+    }
+
+    /// Deregisters the node, so that clients switch to other nodes immediately. Best effort:
+    /// otherwise the leader detects the missing heartbeats.
+    async fn deregister(&self) {
+        let incarnation = self.node.incarnation();
+        let Some(member) = self.node.membership().filter(|_| incarnation != 0) else {
+            return;
+        };
+        let request = DeregisterNodeRequest {
+            node_id: member.node.0,
+            incarnation,
+        };
+        let result = self
+            .meta
+            .call(DEREGISTER_TIMEOUT, |mut client| async move {
+                client.deregister_node(request).await
+            })
+            .await;
+        if let Err(error) = result {
+            tracing::debug!(%error, "cannot deregister from the metadata leader");
+        }
     }
 }
 
@@ -323,40 +345,16 @@ pub async fn release(dirs: impl IntoIterator<Item = PathBuf>) {
     }
 }
 
-impl StorageServer {
-    /// Deregisters the node, so that clients switch to other nodes immediately. Best effort:
-    /// otherwise the leader detects the missing heartbeats.
-    async fn deregister(&self) {
-        let incarnation = self.node.incarnation.load(Ordering::Relaxed);
-        let Some(member) = self.node.membership.get().filter(|_| incarnation != 0) else {
-            return;
-        };
-        let request = DeregisterNodeRequest {
-            node_id: member.node.0,
-            incarnation,
-        };
-        let result = self
-            .meta
-            .call(DEREGISTER_TIMEOUT, |mut client| async move {
-                client.deregister_node(request).await
-            })
-            .await;
-        if let Err(error) = result {
-            tracing::debug!(%error, "cannot deregister from the metadata leader");
-        }
-    }
-}
-
 /// Opens the volumes, which counts their chunks, and creates their scrubbers.
-fn open(config: &Config, dirs: NodeDirs) -> Result<Vec<Arc<Scrubber>>, ServerError> {
+fn open_volumes(config: &Config, dirs: NodeDirs) -> Result<Vec<Arc<Scrubber>>, ServerError> {
     let interval = config.scrub_interval.0;
     let settings = scrub::ScrubSettings {
         interval: (!interval.is_zero()).then_some(interval),
         tranquility: f64::from(config.scrub_tranquility),
     };
-    let limits = limits(config, &dirs);
+    let limits = volume_limits(config, &dirs);
     let (paths, dirs): (Vec<_>, Vec<_>) = dirs.dirs.into_iter().unzip();
-    let places: Vec<(PathBuf, DiskLimits)> = paths.into_iter().zip(limits).collect();
+    let specs: Vec<(PathBuf, VolumeLimits)> = paths.into_iter().zip(limits).collect();
     let open = move |(path, limits), dir| {
         Arc::new(Scrubber::open(
             Arc::new(Volume::open(path, dir, limits)),
@@ -365,18 +363,15 @@ fn open(config: &Config, dirs: NodeDirs) -> Result<Vec<Arc<Scrubber>>, ServerErr
     };
     let is_online = |scrubber: &Arc<Scrubber>| scrubber.volume().offline_reason().is_none();
     // Scan in parallel, because a full disk takes minutes.
-    let disks = places.iter().cloned().zip(dirs).collect();
+    let disks = specs.iter().cloned().zip(dirs).collect();
     let opened = parallel::map_with_timeout(
         disks,
-        move |(place, dir)| open(place, dir),
+        move |(spec, dir)| open(spec, dir),
         is_online,
         engine::scan_progress,
     );
-    let or_hung = |(scrubber, place): (Option<_>, (PathBuf, _))| {
-        let error = hung_error(&place.0);
-        scrubber.unwrap_or_else(|| open(place, Err(error)))
-    };
-    let scrubbers: Vec<_> = opened.into_iter().zip(places).map(or_hung).collect();
+    
+    let scrubbers: Vec<_> = opened.into_iter().zip(specs).map(|(scrubber, spec)| scrubber.unwrap_or_else(|| { let error = hung_error(&spec.0); open(spec, Err(error)) })).collect();
     match scrubbers
         .iter()
         .find_map(|scrubber| scrubber.volume().offline_reason())
@@ -390,7 +385,7 @@ fn open(config: &Config, dirs: NodeDirs) -> Result<Vec<Arc<Scrubber>>, ServerErr
 }
 
 /// Returns the space limits of each volume. Volumes on the same file system share its free space.
-fn limits(config: &Config, dirs: &NodeDirs) -> Vec<DiskLimits> {
+fn volume_limits(config: &Config, dirs: &NodeDirs) -> Vec<VolumeLimits> {
     // Skip unusable directories, because their disks may hang.
     let usable = dirs
         .dirs
@@ -399,15 +394,8 @@ fn limits(config: &Config, dirs: &NodeDirs) -> Vec<DiskLimits> {
     let devices: Vec<Option<u64>> = usable
         .map(|path| Some(std::fs::metadata(path?).ok()?.dev()))
         .collect();
-    let limits = |device: &Option<u64>| DiskLimits {
-        capacity: config.capacity.map(|size| size.0),
-        reserve: config.reserve.map(|size| size.0),
-        share: devices
-            .iter()
-            .filter(|other| other.is_some() && *other == device)
-            .count() as u64,
-    };
-    devices.iter().map(limits).collect()
+    
+    devices.iter().map(|device| VolumeLimits { capacity: config.capacity.map(|size| size.0), reserve: config.reserve.map(|size| size.0), share: devices.iter().filter(|other| other.is_some() && *other == device).count() as u64, }).collect()
 }
 
 /// Returns the advertised address. With `--listen ...:0` the kernel has chosen the port.
@@ -423,7 +411,7 @@ fn serve(
     listener: Listener,
     calls: RpcMetricsLayer,
 ) -> JoinHandle<Result<(), tonic::transport::Error>> {
-    let stop = node.stop.clone();
+    let stop = node.tasks().stop_token();
     let server = transport::server()
         .layer(calls)
         .add_service(service::StorageRouter::new(node.clone()))
@@ -437,7 +425,7 @@ fn spawn_heartbeat(
     node: &Arc<StorageNode>,
     heartbeat: HeartbeatTask,
 ) -> JoinHandle<Option<FatalError>> {
-    let stop = node.stop.clone();
+    let stop = node.tasks().stop_token();
     tokio::spawn(async move {
         match stop.run_until_cancelled(heartbeat.run()).await {
             Some(Err(fatal)) => Some(fatal),

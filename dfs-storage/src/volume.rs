@@ -8,6 +8,7 @@ pub mod dir;
 mod health;
 pub mod identity;
 pub mod node_dirs;
+mod probe;
 mod set;
 
 use std::{
@@ -18,29 +19,50 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::Uuid;
-use dfs_daemon::metrics::{self, Histogram};
+use dfs_daemon::{
+    data_dir::{self, DataDirError},
+    metrics::{self, Histogram},
+};
 use dfs_rpc::sim_hooks;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::{runtime::Handle, sync::Notify, time::Instant};
 
-use self::health::VolumeHealth;
 pub use self::{
     health::HealthAction,
+    probe::{ProbeError, ProbeKind, Severity},
     set::{SharedPlacement, VolumeSet},
 };
+use self::{health::VolumeHealth, probe::probe_dir};
 use crate::{
     engine::{
         ChunkEngine as _, ChunkInfo, ChunkWriter, EngineError, StoredChunk, WriteOutcome,
         file_per_chunk::FileEngine,
     },
     io_pool::IoSlot,
-    volume::dir::{LockedDir, NodeMembership, ProbeError, VolumeDir, VolumeDirError},
+    volume::dir::{LockedDir, NodeMembership, VolumeDir, VolumeDirError, VolumeIdentity},
 };
 
 /// A call that makes no progress for this long is considered hung even if probes succeed, because
 /// part of a disk (such as one device of a logical volume) can stop responding. A busy disk takes
 /// seconds per file.
 const HUNG_CALL_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The reason that a volume cannot be brought online.
+#[derive(Debug, thiserror::Error)]
+pub enum VolumeError {
+    /// The directory no longer contains the volume.
+    #[error(transparent)]
+    Probe(#[from] ProbeError),
+    /// The directory is still locked.
+    #[error("an earlier call has not returned, or another process is using it")]
+    Busy,
+    /// The directory cannot be used.
+    #[error(transparent)]
+    Dir(#[from] VolumeDirError),
+    /// The chunks cannot be counted.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+}
 
 /// Space limits of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -103,7 +125,7 @@ impl Volume {
     ///
     /// # Errors
     /// An I/O error.
-    fn start(dir: VolumeDir, limits: VolumeLimits) -> Result<OnlineVolume, EngineError> {
+    fn start(dir: VolumeDir, limits: VolumeLimits) -> Result<OnlineVolume, VolumeError> {
         let engine = FileEngine::open(dir.path(), limits.capacity, limits.reserve, limits.share)?;
         Ok(OnlineVolume {
             dir: Mutex::new(dir),
@@ -123,8 +145,9 @@ impl Volume {
             .as_ref()
             .map_or_else(|_| (Uuid::random(), false), |dir| (dir.volume_id(), true));
         let opened = dir
-            .map_err(|error| error.to_string())
-            .and_then(|dir| Self::start(dir, limits).map_err(|error| error.to_string()));
+            .map_err(VolumeError::from)
+            .and_then(|dir| Self::start(dir, limits))
+            .map_err(|error| error.to_string());
         if let Err(reason) = &opened {
             tracing::error!(disk = %path.display(), reason, "cannot use a data directory; continuing with the others");
         }
@@ -135,15 +158,14 @@ impl Volume {
             lost_chunks: 0,
         };
         let health = Mutex::new(VolumeHealth::new(state.online.is_ok(), Instant::now()));
-        let trouble = Notify::new();
-        let calls = Mutex::default();
+
         Self {
             path,
             limits,
             state: RwLock::new(state),
             health,
-            io_error: trouble,
-            calls,
+            io_error: Notify::new(),
+            calls: Mutex::default(),
             sync_latency: metrics::latency_histogram(),
         }
     }
@@ -295,57 +317,44 @@ impl Volume {
         Ok(Arc::new(MonitoredHandle::new(inner, self, online)))
     }
 
-    /// Probes the health of the volume, whether online or offline. If `write` is set, includes a
-    /// write test. Blocks.
+    /// Probes the health of the volume, whether online or offline. Blocks.
     ///
     /// # Errors
     /// See [`ProbeError`].
-    pub fn probe(&self, node: Uuid, write: bool) -> Result<(), ProbeError> {
+    pub fn probe(&self, node: Uuid, kind: ProbeKind) -> Result<(), ProbeError> {
         match self.online() {
             Ok(online) => {
                 // Checked first, because a full disk passes the other tests. Taking this volume
                 // offline lets the node list the chunks of the others.
-                if let Some(reason) = online.engine.unreadable() {
-                    return Err(ProbeError::Permanent(reason.to_owned()));
+                if let Some(cause) = online.engine.unreadable() {
+                    return Err(ProbeError::UnreadableDirs {
+                        cause: cause.to_owned(),
+                    });
                 }
                 // Avoid the `dir` mutex: a probe of a hung disk would hold it indefinitely.
-                dir::probe(&self.path, self.id(), write)?;
-                match online.engine.is_root_unchanged() {
-                    Ok(true) => Ok(()),
-                    Ok(false) => Err(ProbeError::Permanent(
-                        "its chunk directory was removed or replaced".into(),
-                    )),
-                    Err(error) => Err(ProbeError::classify(&error)),
+                probe_dir(&self.path, self.id(), kind)?;
+                if !online.engine.is_root_unchanged()? {
+                    return Err(ProbeError::ChunkDirReplaced);
                 }
+                Ok(())
             }
             // Verify the identity of an offline volume before writing to it. The write test must
             // pass too, because bringing the volume online writes, and each failed attempt delays
             // the next.
-            Err(_) => match self.check_identity(node)? {
-                Some(volume) => dir::probe(&self.path, volume, write),
-                None => Ok(()),
-            },
+            Err(_) => probe_dir(&self.path, self.check_identity(node)?, kind),
         }
     }
 
-    /// Checks that the directory still contains this volume. Returns its uuid, if it has one.
-    fn check_identity(&self, node: Uuid) -> Result<Option<Uuid>, ProbeError> {
-        let identity =
-            dir::identify(&self.path).map_err(|error| ProbeError::Transient(error.to_string()))?;
-        let Some(identity) = identity else {
-            let text = "it is empty: restart the node to use it as a new disk";
-            return Err(ProbeError::Permanent(text.into()));
-        };
+    /// Checks that the directory still contains this volume. Returns its uuid.
+    fn check_identity(&self, node: Uuid) -> Result<Uuid, ProbeError> {
+        let identity = data_dir::identify::<VolumeIdentity>(&self.path)
+            .map_err(ProbeError::InvalidIdentity)?
+            .ok_or(ProbeError::Empty)?;
         let state = self.state();
-        let is_same =
-            identity.uuid == node && (!state.id_known || identity.volume_id == Some(state.id));
-        if is_same {
-            Ok(identity.volume_id)
-        } else {
-            Err(ProbeError::Permanent(
-                "a different disk is mounted in its place".into(),
-            ))
+        if identity.node_uuid() != node || (state.id_known && identity.volume_id() != state.id) {
+            return Err(ProbeError::Replaced);
         }
+        Ok(identity.volume_id())
     }
 
     /// Returns whether chunk directories were found externally removed since the last call.
@@ -364,11 +373,9 @@ impl Volume {
     pub fn check_mounted(&self) -> Result<(), EngineError> {
         let _call = self.enter();
         self.online()?;
-        match dir::probe(&self.path, self.id(), false) {
-            Ok(()) | Err(ProbeError::Full | ProbeError::Inconclusive) => Ok(()),
-            Err(ProbeError::Permanent(reason) | ProbeError::Transient(reason)) => {
-                Err(self.offline_error(&reason))
-            }
+        match probe_dir(&self.path, self.id(), ProbeKind::Read) {
+            Err(error) if error.is_disk_failure() => Err(self.offline_error(&error.to_string())),
+            Ok(()) | Err(_) => Ok(()),
         }
     }
 
@@ -385,18 +392,12 @@ impl Volume {
     ) -> Option<HealthAction> {
         // A job may have waited for another volume before this one. While it uses several volumes
         // at once, progress on any of them counts, but it soon waits only for the hung one.
-        let idle = |slot: &IoSlot, since: Instant| {
-            now.saturating_duration_since(slot.last_progress().max(since))
-        };
-        let hangs = self
-            .calls()
-            .iter()
-            .any(|(slot, since)| idle(slot, *since) >= HUNG_CALL_TIMEOUT);
+        let is_hung = self.calls().iter().any(|(slot, since)| {
+            let last_progress = slot.last_progress().max(*since);
+            now.saturating_duration_since(last_progress) >= HUNG_CALL_TIMEOUT
+        });
         let probed = match probed {
-            Ok(()) if hangs => Err(ProbeError::Permanent(format!(
-                "part of it has not responded for {} s",
-                HUNG_CALL_TIMEOUT.as_secs()
-            ))),
+            Ok(()) if is_hung => Err(ProbeError::CallHung(HUNG_CALL_TIMEOUT)),
             probed => probed,
         };
         self.health().evaluate_probe(probed, now)
@@ -428,21 +429,17 @@ impl Volume {
         node: Uuid,
         name: &str,
         membership: Option<NodeMembership>,
-    ) -> Result<(), String> {
-        self.check_identity(node)
-            .map_err(|trouble| format!("{trouble:?}"))?;
-        let dir =
-            LockedDir::open(&self.path).and_then(|locked| locked.into_dir(node, name, membership));
-        let dir = dir.map_err(|error| match error {
+    ) -> Result<(), VolumeError> {
+        self.check_identity(node)?;
+        let locked = LockedDir::open(&self.path).map_err(|error| match error {
             // A hung call keeps the directory locked, which prevents a partially hung disk from
             // flapping.
-            VolumeDirError::Locked { .. } => {
-                "an earlier call has not returned, or another process is using it".into()
-            }
-            error => error.to_string(),
+            DataDirError::Locked { .. } => VolumeError::Busy,
+            error => VolumeError::Dir(error.into()),
         })?;
+        let dir = locked.into_dir(node, name, membership)?;
         let id = dir.volume_id();
-        let online = Self::start(dir, self.limits).map_err(|error| error.to_string())?;
+        let online = Self::start(dir, self.limits)?;
         let mut state = self.state_mut();
         state.id = id;
         state.id_known = true;
@@ -459,18 +456,18 @@ impl Volume {
         let Ok(online) = self.online() else {
             return Ok(());
         };
-        let joined = online.dir.lock().save_membership(membership);
-        if let Err(VolumeDirError::Io { .. }) = joined {
+        let saved = online.dir.lock().save_membership(membership);
+        if let Err(VolumeDirError::Dir(DataDirError::Io { .. })) = saved {
             self.io_error.notify_one();
         }
-        joined
+        saved
     }
 
     /// Saves the addresses of the metadata nodes, if the volume is online. Blocks.
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn save_meta_addresses(&self, addresses: &[String]) -> Result<(), VolumeDirError> {
+    pub fn save_meta_addresses(&self, addresses: &[String]) -> Result<(), DataDirError> {
         let _call = self.enter();
         // The addresses are only a hint, and the volume monitor handles missing disks.
         if self.check_mounted().is_err() {
@@ -535,10 +532,10 @@ impl ChunkWriter for MonitoredHandle<Box<dyn ChunkWriter>> {
         } = &mut *self;
         // `inner` is taken only if the volume is online. Otherwise it is cleaned up like an aborted
         // write.
-        let began = Instant::now();
-        let finished = volume.call(online, || inner.take().expect(PRESENT).finish())?;
-        volume.sync_latency.observe(began.elapsed().as_secs_f64());
-        Ok(finished)
+        let started = Instant::now();
+        let outcome = volume.call(online, || inner.take().expect(PRESENT).finish())?;
+        volume.sync_latency.observe(started.elapsed().as_secs_f64());
+        Ok(outcome)
     }
 }
 
@@ -625,21 +622,21 @@ mod tests {
                 ..VolumeLimits::default()
             },
         ));
-        let (begun, begins) = tokio::sync::oneshot::channel();
+        let (started_tx, started_rx) = tokio::sync::oneshot::channel();
         let (release, hangs) = std::sync::mpsc::channel::<()>();
         let pool = IoPool::new(1);
         let called = volume.clone();
         let call = tokio::spawn(async move {
             let hang = move || {
                 called.with_engine(|_| {
-                    begun.send(()).expect("the receiver is alive");
+                    started_tx.send(()).expect("the receiver is alive");
                     hangs.recv().expect_err("released by the end of the test");
                     Ok(())
                 })
             };
             pool.run(hang).await
         });
-        begins.await.expect("the call started");
+        started_rx.await.expect("the call started");
         let later = Instant::now() + HUNG_CALL_TIMEOUT;
         assert_eq!(
             (volume.evaluate_probe(Ok(())), volume.evaluate_probe(Ok(()))),
@@ -655,10 +652,10 @@ mod tests {
         call.await
             .expect("no panic")
             .expect_err("the call was abandoned");
-        let refused = volume
+        let error = volume
             .bring_online(uuid, "storage-1", None)
             .expect_err("the call is still hung");
-        assert!(refused.contains("has not returned"), "{refused}");
+        assert!(matches!(error, VolumeError::Busy), "{error}");
         drop(release);
     }
 
@@ -729,11 +726,11 @@ mod tests {
             },
         );
         volume.take_offline("read-only");
-        assert_eq!(volume.probe(uuid, true), Ok(()));
+        volume.probe(uuid, ProbeKind::Write).expect("healthy");
         // A directory at the path of the probe file makes the write test fail.
         let probe = dir.path().join("PROBE");
         fs::remove_file(&probe).expect("the probe file exists");
         fs::create_dir(&probe).expect("mkdir");
-        assert!(volume.probe(uuid, true).is_err());
+        assert!(volume.probe(uuid, ProbeKind::Write).is_err());
     }
 }

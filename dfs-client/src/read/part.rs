@@ -1,25 +1,14 @@
 //! A byte range of a file that is being fetched or has been fetched.
 
-use std::{
-    ops::Range,
-    sync::{Arc, OnceLock},
-};
+use std::{ops::Range, sync::{Arc, OnceLock}};
 
 use bytes::Bytes;
 use dfs_common::ChunkRef;
-use dfs_rpc::request_id;
-use tokio::{
-    sync::{Notify, Semaphore},
-    task::AbortHandle,
-    time::Instant,
-};
+use dfs_rpc::{memory_budget::MemoryPermit, request_id};
+use tokio::{sync::{Notify, Semaphore}, task::AbortHandle, time::Instant};
 
+use crate::{Error, client::{ClientInner, zeros}};
 use super::{buffer_chain::BufferChain, fetch::fetch};
-use crate::{
-    Error,
-    budget::Grant,
-    client::{ClientInner, zeros},
-};
 
 /// A fetch of the file's bytes in `range`. Dropping the last reference cancels the fetch and frees
 /// its memory.
@@ -29,7 +18,7 @@ pub(crate) struct FilePart {
     started: Instant,
     cell: Arc<FetchResult>,
     task: Option<AbortHandle>,
-    _grant: Option<Grant>,
+    _grant: Option<MemoryPermit>,
 }
 
 #[derive(Debug, Default)]
@@ -54,7 +43,7 @@ impl FilePart {
         shared: &Arc<ClientInner>,
         range: Range<u64>,
         source: PartSource,
-        grant: Option<Grant>,
+        grant: Option<MemoryPermit>,
         permits: Option<Arc<Semaphore>>,
     ) -> Arc<Self> {
         let started = Instant::now();

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{ChunkRef, ErrorCode, Layout, checksum::BLOCK_BYTES};
+use dfs_rpc::memory_budget::MemoryPermit;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Semaphore, time::Instant};
@@ -185,7 +186,13 @@ impl ReadPipeline {
     }
 
     /// Starts a demand fetch, for which a read is waiting.
-    fn fetch_on_demand(&self, state: &mut PipelineState, at: u64, end: u64, pattern: AccessPattern) -> Arc<FilePart> {
+    fn fetch_on_demand(
+        &self,
+        state: &mut PipelineState,
+        at: u64,
+        end: u64,
+        pattern: AccessPattern,
+    ) -> Arc<FilePart> {
         let (chunk, index, slot) = self.slot(at);
         let within = at - slot.start;
         let free = slot.end.min(state.next_start(at));
@@ -262,7 +269,7 @@ impl ReadPipeline {
         range: Range<u64>,
         chunk: &ChunkRef,
         index: u64,
-        grant: Option<crate::budget::Grant>,
+        grant: Option<MemoryPermit>,
         permits: Option<Arc<Semaphore>>,
     ) -> Arc<FilePart> {
         let at = usize::try_from(range.start % self.chunk_size()).expect("chunks are small");
@@ -293,7 +300,8 @@ impl ReadPipeline {
         let Layout::Replicated { size, chunks, .. } = &*self.layout;
         let index = at / self.chunk_size();
         let start = index * self.chunk_size();
-        let chunk = &chunks[usize::try_from(index).expect("validated when the layout was received")];
+        let chunk =
+            &chunks[usize::try_from(index).expect("validated when the layout was received")];
         (
             chunk,
             index,

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_common::ChunkId;
+use dfs_rpc::memory_budget::MemoryPermit;
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::budget::{Budget, Grant};
+use crate::budget::ClientMemory;
 
 /// Sizes to which a buffer grows, bytes. Above the last one it gets the size of a whole chunk.
 const STEPS: [usize; 4] = [4 << 10, 64 << 10, 256 << 10, 1 << 20];
@@ -65,7 +66,7 @@ pub(crate) struct ChunkBuffer {
 #[derive(Debug)]
 struct BufferInner {
     bytes: Vec<u8>,
-    grant: Grant,
+    grant: MemoryPermit,
     pool: Arc<BufferPool>,
 }
 
@@ -80,7 +81,7 @@ pub(crate) fn step(len: usize, chunk_size: usize) -> usize {
 
 impl ChunkBuffer {
     /// An empty buffer for at least `capacity` bytes; `grant` covers them.
-    pub(crate) fn new(pool: &Arc<BufferPool>, capacity: usize, grant: Grant) -> Self {
+    pub(crate) fn new(pool: &Arc<BufferPool>, capacity: usize, grant: MemoryPermit) -> Self {
         Self {
             inner: Arc::new(BufferInner {
                 bytes: pool.take(capacity),
@@ -113,7 +114,7 @@ impl ChunkBuffer {
     }
 
     /// Grows to at least `capacity` bytes; `grant` covers the additional ones.
-    pub(crate) fn grow(&mut self, capacity: usize, grant: Option<Grant>) {
+    pub(crate) fn grow(&mut self, capacity: usize, grant: Option<MemoryPermit>) {
         let Some(inner) = Arc::get_mut(&mut self.inner) else {
             return;
         };
@@ -199,7 +200,7 @@ impl TailCache {
     }
 
     /// Adds the bytes of a stored chunk. From now on their memory counts against this cache and not against the budget.
-    pub(crate) fn put(&self, budget: &Arc<Budget>, id: ChunkId, mut buffer: ChunkBuffer) {
+    pub(crate) fn put(&self, budget: &Arc<ClientMemory>, id: ChunkId, mut buffer: ChunkBuffer) {
         let Some(inner) = Arc::get_mut(&mut buffer.inner) else {
             return;
         };
@@ -223,7 +224,7 @@ impl TailCache {
     pub(crate) fn take(
         &self,
         id: ChunkId,
-        grant: impl FnOnce(u64) -> Option<Grant>,
+        grant: impl FnOnce(u64) -> Option<MemoryPermit>,
     ) -> Option<ChunkBuffer> {
         let mut tails = self.lock();
         let size = tails.map.peek(&id)?.capacity() as u64;
@@ -249,7 +250,7 @@ mod tests {
 
     #[test]
     fn writes_fill_gaps_and_fail_while_shared() {
-        let budget = Budget::new(1 << 20);
+        let budget = ClientMemory::new(1 << 20);
         let pool = BufferPool::new(8 << 20);
         let mut buffer = ChunkBuffer::new(&pool, 4096, budget.forced(4096));
         assert!(buffer.write(2, b"abc"));
@@ -274,7 +275,7 @@ mod tests {
 
     #[test]
     fn tails_are_bounded_and_leave_the_budget() {
-        let budget = Budget::new(1 << 20);
+        let budget = ClientMemory::new(1 << 20);
         let pool = BufferPool::new(0);
         let tails = TailCache::new(8192);
         let id = |n| ChunkId([n; 32]);

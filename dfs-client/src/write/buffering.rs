@@ -4,13 +4,14 @@ use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 use dfs_common::{ChunkRef, ErrorCode, layout::chunk_count};
+use dfs_rpc::memory_budget::MemoryPermit;
 
 use super::{
     WriterInner, WriterState,
     buffer::{self, ChunkBuffer},
-    slot::{OpenChunk, Slot, StoredChunk, UploadTarget, InflightUpload},
+    slot::{InflightUpload, OpenChunk, Slot, StoredChunk, UploadTarget},
 };
-use crate::{Error, budget::Grant, read};
+use crate::{Error, read};
 
 /// Most open chunks of one writer. If random writes need more, the chunk that was written longest ago is sent, and sent
 /// again when it is continued. Downloads in parts write to ten to sixteen places at once.
@@ -164,7 +165,12 @@ impl WriterInner {
 
     /// Gets memory for slot `index`. While the budget is used up, it sends other open chunks of this file, or those of
     /// idle files, and waits for their memory. If there are none, it takes memory beyond the budget.
-    async fn memory(&self, state: &mut WriterState, index: u64, bytes: u64) -> Result<Grant, Error> {
+    async fn memory(
+        &self,
+        state: &mut WriterState,
+        index: u64,
+        bytes: u64,
+    ) -> Result<MemoryPermit, Error> {
         if state.slots.open_count() >= OPEN_MAX
             && let Some(oldest) = state.slots.oldest_open(Some(index))
         {

@@ -7,69 +7,23 @@
 //! ```
 
 use std::{
-    fs, io,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use dfs_common::ClusterId;
-use dfs_daemon::atomic_file;
+use dfs_daemon::data_dir::{self, AsText};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::Member;
 
-const IDENTITY: &str = "IDENTITY";
-const KIND: &str = "metadata";
-const FORMAT: u32 = 2;
-/// Files allowed in a new directory: those created during initialization, and the one that mkfs
-/// creates.
-const ALLOWED_FILES: [&str; 4] = ["LOCK", "IDENTITY", "IDENTITY.tmp", "lost+found"];
-
 /// The directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another process holds the lock.
-    #[error(
-        "data directory {path} is in use by another process: stop that process, or give this one its own --data-dir"
-    )]
-    Locked {
-        /// The data directory of this process.
-        path: PathBuf,
-    },
-    /// The directory holds unrelated files.
-    #[error(
-        "data directory {path} is not empty and not a dfs data directory (it holds {found:?}): give an empty or new \
-         directory with --data-dir"
-    )]
-    Foreign {
-        /// The data directory of this process.
-        path: PathBuf,
-        /// One of the files in it.
-        found: String,
-    },
-    /// The directory belongs to another kind of node.
-    #[error(
-        "data directory {path} belongs to a {kind} node of dfs: give the metadata node its own --data-dir"
-    )]
-    OtherKind {
-        /// The data directory of this process.
-        path: PathBuf,
-        /// The node kind in the identity file.
-        kind: String,
-    },
-    /// The directory was written by another version of dfs.
-    #[error(
-        "data directory {path} has format {format}, but this dfs-meta supports format \
-         {FORMAT}: it was written by another version of dfs; use that version, or an empty \
-         directory"
-    )]
-    Format {
-        /// The data directory of this process.
-        path: PathBuf,
-        /// The format in the identity file.
-        format: u32,
-    },
+    /// The directory cannot be locked, or its identity file cannot be read or written.
+    #[error(transparent)]
+    Dir(#[from] data_dir::DataDirError),
     /// The directory belongs to another node.
     #[error(
         "data directory {path} belongs to metadata node {ours:?} (raft id {ours_id}), but \
@@ -142,64 +96,43 @@ pub enum DataDirError {
         /// Name and address of the peer.
         witness: String,
     },
-    /// The identity file cannot be parsed.
-    #[error(
-        "{path} is damaged: {reason}. Restore it, or move the data directory away so that \
-         this node resynchronizes from the others"
-    )]
-    Damaged {
-        /// The file `IDENTITY`.
-        path: PathBuf,
-        /// Why it cannot be read.
-        reason: String,
-    },
-    /// An I/O error.
-    #[error("data directory {path}: {source}")]
-    Io {
-        /// The file or directory that was accessed.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
 }
 
 /// Contents of the identity file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Identity {
-    kind: String,
-    format: u32,
     name: String,
     raft_id: u64,
-    /// Hexadecimal; empty until the cluster is known.
-    #[serde(default)]
-    cluster: String,
+    /// `None` until the cluster is known.
+    cluster: Option<AsText<ClusterId>>,
     /// Whether the node is a full member, that is, the directory holds every vote and entry that it
     /// ever acknowledged.
-    #[serde(default)]
     complete: bool,
     /// Increases when the metadata is restored or rescued. Nodes reject messages from another
     /// epoch.
-    #[serde(default)]
     epoch: u64,
     /// The node was removed from the cluster.
-    #[serde(default)]
     removed: bool,
     /// `restore` or `rescue` while one of them is in progress in this directory; otherwise empty.
-    #[serde(default)]
     unfinished: String,
     /// The longest leader lease that this node may have granted: how long it refuses to vote after
     /// contact with a leader. Raised before granting longer leases, and lowered only after they
     /// have expired.
-    #[serde(default)]
     leader_lease_ms: u64,
+}
+
+impl data_dir::Identity for Identity {
+    const KIND: &'static str = "metadata";
+    const FORMAT: u32 = 2;
+    const RECOVERY_HINT: &'static str = "restore it, or move the data directory away so that this \
+                                         node resynchronizes from the others";
 }
 
 /// The locked directory.
 #[derive(Debug)]
 pub(crate) struct DataDir {
-    path: PathBuf,
+    dir: data_dir::DataDir<Identity>,
     identity: Mutex<Identity>,
-    _lock: atomic_file::DirLock,
 }
 
 impl DataDir {
@@ -225,49 +158,18 @@ impl DataDir {
 
     /// Returns the name and Raft id of the directory's owner, or `None` if it has no identity file.
     pub(crate) fn owner(path: &Path) -> Result<Option<(String, u64)>, DataDirError> {
-        let identity_path = path.join(IDENTITY);
-        match fs::read_to_string(&identity_path) {
-            Ok(text) => {
-                parse(path, &identity_path, &text).map(|identity| Some((identity.name, identity.raft_id)))
-            }
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(DataDirError::Io {
-                path: identity_path,
-                source,
-            }),
-        }
+        let identity = data_dir::read_identity::<Identity>(path)?;
+        Ok(identity.map(|identity| (identity.name, identity.raft_id)))
     }
 
     /// Like [`DataDir::open`], but also accepts the directory of a removed node or of an
     /// interrupted restore or rescue.
     pub(crate) fn lock(path: &Path, me: &Member) -> Result<Self, DataDirError> {
-        let io = |source| DataDirError::Io {
-            path: path.to_owned(),
-            source,
-        };
-        atomic_file::create_dir_all(path).map_err(io)?;
-        // Check the identity file first, to avoid creating a lock file in a foreign directory.
-        let identity_path = path.join(IDENTITY);
-        let found = match fs::read_to_string(&identity_path) {
-            Ok(text) => Some(parse(path, &identity_path, &text)?),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                check_empty(path)?;
-                None
-            }
-            Err(e) => return Err(io(e)),
-        };
-        let Some(lock) = atomic_file::lock_dir(path).map_err(io)? else {
-            return Err(DataDirError::Locked {
-                path: path.to_owned(),
-            });
-        };
-        atomic_file::make_private(path).map_err(io)?;
+        let (dir, found) = data_dir::DataDir::create(path)?;
         let fresh = Identity {
-            kind: KIND.into(),
-            format: FORMAT,
             name: me.name.clone(),
             raft_id: me.raft_id,
-            cluster: String::new(),
+            cluster: None,
             complete: false,
             epoch: 0,
             removed: false,
@@ -286,9 +188,8 @@ impl DataDir {
             });
         }
         let dir = Self {
-            path: path.to_owned(),
+            dir,
             identity: Mutex::new(identity),
-            _lock: lock,
         };
         if is_new {
             dir.update(|_| {})?;
@@ -297,12 +198,12 @@ impl DataDir {
     }
 
     pub(crate) fn path(&self) -> &Path {
-        &self.path
+        self.dir.path()
     }
 
     /// The cluster id in the identity file.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        self.identity.lock().cluster.parse().ok()
+        self.identity.lock().cluster.map(|cluster| cluster.0)
     }
 
     /// Whether the node is a full member.
@@ -317,7 +218,7 @@ impl DataDir {
 
     /// Records the cluster id and epoch. Blocks on the disk.
     pub(crate) fn set_cluster(&self, cluster: ClusterId, epoch: u64) -> Result<(), DataDirError> {
-        self.update(|identity| (identity.cluster, identity.epoch) = (cluster.to_string(), epoch))
+        self.update(|identity| (identity.cluster, identity.epoch) = (Some(AsText(cluster)), epoch))
     }
 
     /// Marks the node as removed, so that no process uses the directory again. Blocks on the disk.
@@ -350,9 +251,13 @@ impl DataDir {
 
     /// Last step of a restore or rescue: makes the node a full member of `cluster` in its new epoch. Blocks on the
     /// disk.
-    pub(crate) fn finish_recovery(&self, cluster: ClusterId, epoch: u64) -> Result<(), DataDirError> {
+    pub(crate) fn finish_recovery(
+        &self,
+        cluster: ClusterId,
+        epoch: u64,
+    ) -> Result<(), DataDirError> {
         self.update(|identity| {
-            identity.cluster = cluster.to_string();
+            identity.cluster = Some(AsText(cluster));
             identity.epoch = epoch;
             identity.complete = true;
             identity.removed = false;
@@ -363,7 +268,7 @@ impl DataDir {
     /// Builds the error for a peer that is in a later epoch.
     pub(crate) fn stale_epoch(&self, theirs: u64, witness: String) -> DataDirError {
         DataDirError::StaleEpoch {
-            path: self.path.clone(),
+            path: self.path().to_owned(),
             ours: self.epoch(),
             theirs,
             witness,
@@ -374,7 +279,7 @@ impl DataDir {
     pub(crate) fn removed(&self) -> DataDirError {
         let name = self.identity.lock().name.clone();
         DataDirError::Removed {
-            path: self.path.clone(),
+            path: self.path().to_owned(),
             name,
         }
     }
@@ -392,7 +297,7 @@ impl DataDir {
         witness: String,
     ) -> DataDirError {
         DataDirError::OtherCluster {
-            path: self.path.clone(),
+            path: self.path().to_owned(),
             ours,
             theirs,
             witness,
@@ -400,79 +305,16 @@ impl DataDir {
     }
 
     fn update(&self, f: impl FnOnce(&mut Identity)) -> Result<(), DataDirError> {
-        let identity_path = self.path.join(IDENTITY);
         let mut identity = self.identity.lock();
         f(&mut identity);
-        let text = toml::to_string(&*identity).map_err(|e| DataDirError::Damaged {
-            path: identity_path.clone(),
-            reason: e.to_string(),
-        })?;
-        atomic_file::write_file(&identity_path, text.as_bytes()).map_err(|source| DataDirError::Io {
-            path: identity_path,
-            source,
-        })
+        Ok(self.dir.write_identity(&identity)?)
     }
-}
-
-fn parse(path: &Path, identity_path: &Path, text: &str) -> Result<Identity, DataDirError> {
-    /// The fields common to identity files of every kind and format.
-    #[derive(Deserialize)]
-    struct Kind {
-        kind: String,
-        format: u32,
-    }
-    let damaged = |e: toml::de::Error| DataDirError::Damaged {
-        path: identity_path.to_owned(),
-        reason: e.message().to_owned(),
-    };
-    let Kind { kind, format } = toml::from_str(text).map_err(damaged)?;
-    if kind != KIND {
-        return Err(DataDirError::OtherKind {
-            path: path.to_owned(),
-            kind,
-        });
-    }
-    if format != FORMAT {
-        return Err(DataDirError::Format {
-            path: path.to_owned(),
-            format,
-        });
-    }
-    let identity: Identity = toml::from_str(text).map_err(damaged)?;
-    if !identity.cluster.is_empty()
-        && let Err(e) = identity.cluster.parse::<ClusterId>()
-    {
-        return Err(DataDirError::Damaged {
-            path: identity_path.to_owned(),
-            reason: e.to_string(),
-        });
-    }
-    Ok(identity)
-}
-
-fn check_empty(path: &Path) -> Result<(), DataDirError> {
-    let io = |source| DataDirError::Io {
-        path: path.to_owned(),
-        source,
-    };
-    for entry in fs::read_dir(path).map_err(io)? {
-        let found = entry
-            .map_err(io)?
-            .file_name()
-            .to_string_lossy()
-            .into_owned();
-        if !ALLOWED_FILES.contains(&found.as_str()) {
-            return Err(DataDirError::Foreign {
-                path: path.to_owned(),
-                found,
-            });
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn me(name: &str) -> Member {
@@ -490,7 +332,7 @@ mod tests {
         let dir = DataDir::open(&path, &me("meta-1")).unwrap();
         assert!(matches!(
             DataDir::open(&path, &me("meta-1")),
-            Err(DataDirError::Locked { .. })
+            Err(DataDirError::Dir(data_dir::DataDirError::Locked { .. }))
         ));
         let cluster = ClusterId::random();
         dir.set_cluster(cluster, 7).unwrap();
@@ -540,7 +382,7 @@ mod tests {
         fs::write(tmp.path().join("thesis.tex"), "x").unwrap();
         assert!(matches!(
             DataDir::open(tmp.path(), &me("meta-1")),
-            Err(DataDirError::Foreign { .. })
+            Err(DataDirError::Dir(data_dir::DataDirError::Foreign { .. }))
         ));
         assert_eq!(
             fs::read_dir(tmp.path()).unwrap().count(),
@@ -559,7 +401,7 @@ mod tests {
                 "damaged",
             ),
         ] {
-            fs::write(tmp.path().join(IDENTITY), text).unwrap();
+            fs::write(tmp.path().join(data_dir::IDENTITY_FILE), text).unwrap();
             let error = DataDir::open(tmp.path(), &me("meta-1"))
                 .unwrap_err()
                 .to_string();

@@ -78,8 +78,8 @@ impl AlignedBufferPool {
     /// Takes a buffer, blocking while all are in use. A buffer is held for a single write.
     fn take(&self) -> io::Result<PooledBuffer<'_>> {
         let mut state = self.state.lock();
-        let none = |state: &mut PoolState| state.free.is_empty() && state.allocated == BUFFERS_MAX;
-        self.returned.wait_while(&mut state, none);
+        
+        self.returned.wait_while(&mut state, |state| state.free.is_empty() && state.allocated == BUFFERS_MAX);
         if state.free.is_empty() {
             state.free.push(AlignedBuffer::new()?);
             state.allocated += 1;
@@ -177,10 +177,10 @@ impl DirectWriter {
                 }
             }
         }
-        let whole = filled / ALIGN * ALIGN;
-        self.write_blocks(file, &buffer[..whole])?;
+        let aligned = filled / ALIGN * ALIGN;
+        self.write_blocks(file, &buffer[..aligned])?;
         self.bytes.clear();
-        self.bytes.extend_from_slice(&buffer[whole..filled]);
+        self.bytes.extend_from_slice(&buffer[aligned..filled]);
         Ok(())
     }
 

@@ -24,12 +24,15 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use dfs_common::{ChunkId, checksum::{BLOCK_BYTES, Sha256}};
+use dfs_common::{
+    ChunkId,
+    checksum::{BLOCK_BYTES, Sha256},
+};
 use dfs_daemon::atomic_file;
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{
+use super::{Corruption, OnUnreadable, 
     ChunkEngine, ChunkInfo, ChunkPage, ChunkWriter, EngineError, SpaceUsage, StoredChunk,
     VerifyOutcome, WriteOutcome,
     direct::AlignedBufferPool,
@@ -108,8 +111,8 @@ impl FileEngine {
             atomic_file::create_dir_all(dir).map_err(|e| EngineError::io("create", dir, e))?;
         }
         remove_files(&tmp).map_err(|e| EngineError::io("list", &tmp, e))?;
-        let failed = |e| EngineError::io("list", &quarantine, e);
-        let quarantine = Quarantine::open(quarantine.clone()).map_err(failed)?;
+        
+        let quarantine = Quarantine::open(quarantine.clone()).map_err(|e| EngineError::io("list", &quarantine, e))?;
         let root_inode =
             fs::symlink_metadata(&chunks).map_err(|e| EngineError::io("stat", &chunks, e))?;
         let root_inode = (root_inode.dev(), root_inode.ino());
@@ -177,7 +180,7 @@ impl FileEngine {
         self.record_unreadable(listing::ids(self.shared.shards.root(), after, limit))
     }
 
-    /// Returns the reason that the chunks can no longer be listed, if any. It persists until the
+    /// Returns the error that prevents listing the chunks, if any. It persists until the
     /// engine is reopened, which fails while the directories are unreadable.
     pub fn unreadable(&self) -> Option<&str> {
         self.unreadable.get().map(String::as_str)
@@ -190,9 +193,7 @@ impl FileEngine {
             && error.is_file_error()
             && path != self.shared.shards.root()
         {
-            self.unreadable.get_or_init(|| {
-                format!("several of its chunk directories are unreadable: {error}")
-            });
+            self.unreadable.get_or_init(|| error.to_string());
         }
         listed
     }
@@ -271,14 +272,15 @@ impl FileEngine {
     }
 
     /// Verifies a chunk like [`ChunkEngine::verify`] and quarantines it if two reads find it
-    /// corrupt. An unreadable replica is quarantined only if `last_attempt` is set.
+    /// corrupt. 
+    /// `on_unreadable` decides what happens to a replica that cannot be read.
     ///
     /// # Errors
     /// An I/O error.
     pub fn verify_or_quarantine(
         &self,
         id: ChunkId,
-        last_attempt: bool,
+        on_unreadable: OnUnreadable,
     ) -> Result<VerifyOutcome, EngineError> {
         let path = self.shared.shards.file(id);
         for _ in 0..VERIFY_ATTEMPTS {
@@ -291,9 +293,9 @@ impl FileEngine {
             let reason = match self.verify(id).or_else(|_| self.verify(id)) {
                 Ok(info) => return Ok(VerifyOutcome::Intact(info)),
                 Err(EngineError::Missing(_)) => return Ok(VerifyOutcome::Missing),
-                Err(EngineError::Corrupt { reason, .. }) => reason,
+                Err(EngineError::Corrupt { source, .. }) => source.to_string(),
                 Err(EngineError::Io { source, .. })
-                    if last_attempt && listing::is_file_error(&source) =>
+                    if on_unreadable == OnUnreadable::Quarantine && listing::is_file_error(&source) =>
                 {
                     format!("read failed: {source}")
                 }
@@ -312,7 +314,7 @@ impl FileEngine {
         }
         let error = io::Error::other("the file was replaced during every attempt");
         Err(EngineError::Io {
-            action: "judge",
+            action: "verify",
             path,
             source: error,
         })
@@ -339,7 +341,7 @@ impl EngineInner {
     /// known to be corrupt.
     pub(super) fn commit(&self, tmp: &Path, info: &ChunkInfo) -> Result<WriteOutcome, EngineError> {
         let path = self.shards.file(info.id);
-        let failed = |e| EngineError::io("publish", &path, e);
+        let failed = |e| EngineError::io("commit", &path, e);
         let _stripe = self.stripe(info.id);
         let is_known_corrupt = self.unquarantined.lock().contains(&info.id);
         let mut overwritten = None;
@@ -352,8 +354,8 @@ impl EngineInner {
                 return Ok(WriteOutcome::AlreadyExists);
             }
             Ok(_) => return Err(EngineError::Conflict(info.id)),
-            Err(EngineError::Corrupt { reason, .. }) => {
-                tracing::warn!(chunk = %info.id, reason, "quarantining a corrupt replica to store a new one");
+            Err(EngineError::Corrupt { source, .. }) => {
+ tracing::warn!(chunk = %info.id, reason = %source, "quarantining a corrupt replica to store a new one");
                 overwritten = self.displace(info.id, &path)?;
             }
             Err(error) => return Err(error),
@@ -479,17 +481,14 @@ fn drop_pages(file: &File) {
 
 /// Opens a chunk file and verifies its footer.
 pub(super) fn open_file(path: &Path, id: ChunkId) -> Result<(File, ChunkInfo), EngineError> {
-    let failed = |e| EngineError::io("open", path, e);
+    
     let file = match File::open(path) {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(EngineError::Missing(id)),
-        Err(e) => return Err(failed(e)),
+        Err(e) => return Err(EngineError::io("open", path, e)),
     };
     let info = read_footer(&file, id).map_err(|error| match error {
-        ReadFooterError::Bad(reason) => EngineError::Corrupt {
-            id,
-            reason: reason.to_string(),
-        },
+        ReadFooterError::Invalid(error) => EngineError::corrupt(id, error),
         ReadFooterError::Io(error) => EngineError::io("read the footer of", path, error),
     })?;
     Ok((file, info))
@@ -513,18 +512,12 @@ fn verify_file(path: &Path, id: ChunkId) -> Result<ChunkInfo, EngineError> {
         let part = &mut buffer[..VERIFY_BYTES.min((info.length - offset) as usize)];
         chunk.read_at(part, offset)?;
         info.verify_blocks(offset, part)
-            .map_err(|mismatch| EngineError::Corrupt {
-                id,
-                reason: mismatch.to_string(),
-            })?;
+            .map_err(|mismatch| EngineError::corrupt(id, mismatch))?;
         sha256.update(&*part);
         offset += u32::try_from(part.len()).expect("at most 1 MiB");
     }
     if sha256.finish() != info.sha256 {
-        return Err(EngineError::Corrupt {
-            id,
-            reason: "SHA-256 does not match".into(),
-        });
+        return Err(EngineError::corrupt(id, Corruption::Sha256));
     }
     // Data read only for verification must not evict data that clients need.
     drop_pages(&chunk.file);
@@ -534,7 +527,7 @@ fn verify_file(path: &Path, id: ChunkId) -> Result<ChunkInfo, EngineError> {
 #[derive(Debug, thiserror::Error)]
 enum ReadFooterError {
     #[error(transparent)]
-    Bad(#[from] FooterError),
+    Invalid(#[from] FooterError),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -569,10 +562,7 @@ impl StoredChunk for ChunkFile {
         self.file
             .read_exact_at(buffer, offset.into())
             .map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => EngineError::Corrupt {
-                    id,
-                    reason: "the file is truncated".into(),
-                },
+                io::ErrorKind::UnexpectedEof => EngineError::corrupt(id, Corruption::Truncated),
                 _ => EngineError::Io {
                     action: "read chunk",
                     path: id.to_string().into(),

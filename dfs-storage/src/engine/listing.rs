@@ -23,11 +23,7 @@ const OPEN_EACH_MIN: usize = 16;
 
 /// Attempts before a directory counts as unreadable, and the delay between them.
 const LIST_ATTEMPTS: u32 = 15;
-const LIST_RETRY_DELAY: Duration = if cfg!(test) {
-    Duration::from_millis(1)
-} else {
-    Duration::from_secs(1)
-};
+const LIST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time limit for those attempts. A bad sector can take seconds per read, and a call that takes
 /// minutes is considered hung.
 const LIST_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -61,7 +57,7 @@ pub(super) fn count(shards: &ShardTree) -> Result<ScanTotals, EngineError> {
     shard::sync_file_system(root).map_err(|e| EngineError::io("sync", root, e))?;
     let tops = shard::subdirs(root).map_err(|e| EngineError::io("list", root, e))?;
     let next = AtomicUsize::new(0);
-    let lister = DirLister::default();
+    let lister = DirLister::new(LIST_RETRY_DELAY);
     let worker = || {
         let mut count = ScanTotals::default();
         while let Some(top) = tops.get(next.fetch_add(1, Ordering::Relaxed)) {
@@ -95,7 +91,7 @@ fn count_top(
     let dir = shards.root().join(format!("{top:02x}"));
     for leaf in lister.list(&dir, shard::subdirs)? {
         let dir = shard::leaf_dir(shards.root(), top, leaf);
-        let failed = |e| EngineError::io("list", &dir, e);
+        
         for entry in lister.list(&dir, |dir| {
             shard::read_dir(dir)?
                 .into_iter()
@@ -110,7 +106,7 @@ fn count_top(
                     Err(error) if is_file_error(&error) => {
                         tracing::warn!(path = %entry.path().display(), %error, "cannot stat a chunk file");
                     }
-                    Err(error) => return Err(failed(error)),
+                    Err(error) => return Err(EngineError::io("list", &dir, error)),
                 }
                 count.chunks += 1;
             } else {
@@ -149,10 +145,10 @@ pub(super) fn page(
         after = ids.last().copied().or(after);
         let each = ids.len().div_ceil(OPEN_THREADS).max(OPEN_EACH_MIN);
         let opened: Vec<Result<Vec<OpenOutcome>, EngineError>> = std::thread::scope(|scope| {
-            let open_all = |ids: &[ChunkId]| ids.iter().map(open).collect();
+            
             let threads: Vec<_> = ids
                 .chunks(each)
-                .map(|ids| scope.spawn(move || open_all(ids)))
+                .map(|ids| scope.spawn(move || ids.iter().map(open).collect()))
                 .collect();
             threads
                 .into_iter()
@@ -177,7 +173,7 @@ pub(super) fn ids(
     limit: usize,
 ) -> Result<Vec<ChunkId>, EngineError> {
     let mut found = Vec::new();
-    let lister = DirLister::default();
+    let lister = DirLister::new(LIST_RETRY_DELAY);
     let from = after.map_or([0, 0], |id| [id.0[0], shard::leaf_of(id)]);
     for top in shard::subdirs(root).map_err(|e| EngineError::io("list", root, e))? {
         let dir = root.join(format!("{top:02x}"));
@@ -200,12 +196,10 @@ pub(super) fn ids(
 }
 
 /// Reads the chunk directories of one volume, with retries.
-#[derive(Default)]
-struct DirLister {
-    unreadable: AtomicUsize,
-}
+struct DirLister { retry_delay: Duration, unreadable: AtomicUsize, }
 
-impl DirLister {
+impl DirLister { fn new(retry_delay: Duration) -> Self { Self { retry_delay, unreadable: AtomicUsize::new(0), } }
+
     /// Lists `dir`. A directory that stays unreadable is treated as empty, so only its replicas
     /// count as lost, until a later report can read it. If several directories are unreadable, the
     /// disk is failing and the call returns an error.
@@ -230,7 +224,7 @@ impl DirLister {
             // Retries are slow but bounded, so they count as progress.
             SCAN_PROGRESS.fetch_add(1, Ordering::Relaxed);
             // Transient errors, such as a path failover, clear within seconds.
-            std::thread::sleep(LIST_RETRY_DELAY);
+            std::thread::sleep(self.retry_delay);
         };
         if self.unreadable.fetch_add(1, Ordering::Relaxed) >= UNREADABLE_MAX {
             return Err(EngineError::io("list", dir, error));
@@ -314,8 +308,7 @@ mod tests {
 
     #[test]
     fn few_unreadable_directories_are_skipped_but_many_fail() {
-        let dir = Path::new("/chunks/00");
-        let lister = DirLister::default();
+        let dir = Path::new("/chunks/00"); let lister = DirLister::new(Duration::ZERO);
         let fails =
             |errno: i32| move |_: &Path| Err::<Vec<u8>, _>(io::Error::from_raw_os_error(errno));
         let passes = std::cell::Cell::new(0);

@@ -51,8 +51,8 @@ impl ShardTree {
 
     /// Scans for first-level directories that were removed externally.
     pub(super) fn scan_for_removed(&self) -> io::Result<()> {
-        let was_there = |top: &usize| self.durable_tops[*top].load(Ordering::Acquire);
-        let known: Vec<usize> = (0..self.durable_tops.len()).filter(was_there).collect();
+        
+        let known: Vec<usize> = (0..self.durable_tops.len()).filter(|top| self.durable_tops[*top].load(Ordering::Acquire)).collect();
         let found = subdirs(&self.root)?;
         for top in known
             .into_iter()

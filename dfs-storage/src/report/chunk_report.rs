@@ -468,7 +468,7 @@ mod tests {
         changes.record_removed(replica.id);
         // The report also survives if an intact replica is stored before the next heartbeat.
         let replica = Arc::new(replica);
-        for (added, told) in [(false, vec![]), (true, vec![entry(1)])] {
+        for (added, expected) in [(false, vec![]), (true, vec![entry(1)])] {
             if added {
                 changes.record_quarantined((*replica).clone());
                 changes.record_added(entry(1));
@@ -478,7 +478,7 @@ mod tests {
                 (report.quarantined, report.removed),
                 (vec![replica.clone()], vec![])
             );
-            assert_eq!(report.added, told);
+            assert_eq!(report.added, expected);
             changes.acknowledge(report.seq);
         }
     }

@@ -17,18 +17,21 @@
 //! leader (a lower term than one seen before) are ignored.
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
-use dfs_common::{ChunkId, ErrorCode, disk_report::{DiskReport, ScrubCommand}};
-use dfs_daemon::{atomic_file, failpoint::{self, Failpoint}};
-use dfs_rpc::backoff::{Backoff, BackoffPolicy};
+use dfs_common::{
+    ChunkId, ErrorCode,
+    disk_report::{DiskReport, ScrubCommand},
+};
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     WIRE_VERSION, convert,
     status::RpcError,
     v1::{self, ChunkReportRequest, HeartbeatResponse, RegisterNodeRequest, RegisterNodeResponse},
 };
+use dfs_rpc::backoff::{Backoff, BackoffPolicy};
 use tokio::{
     sync::mpsc,
     task::JoinHandle,
@@ -107,7 +110,7 @@ pub struct HeartbeatTask {
     /// Sequence numbers of the last scrub command applied and of the last one persisted.
     scrub_seq: (u64, u64),
     pages: (mpsc::Sender<ListedPage>, mpsc::Receiver<ListedPage>),
-    /// The page that is being listed or is waiting to be sent: (run, after).
+    /// The page that is being listed or is waiting to be sent: (report_id, after).
     requested_page: Option<(u64, Option<ChunkId>)>,
     page: Option<ListedPage>,
     failing: bool,
@@ -127,7 +130,7 @@ impl HeartbeatTask {
         repairs: RepairRunner,
     ) -> Self {
         let known = node
-            .scrubbers
+            .scrubbers()
             .iter()
             .map(|scrubber| scrubber.last_command())
             .max()
@@ -160,9 +163,7 @@ impl HeartbeatTask {
     /// A condition that requires the node to stop.
     pub async fn run(mut self) -> Result<std::convert::Infallible, FatalError> {
         loop {
-            self.node
-                .incarnation
-                .store(rand::random(), Ordering::Relaxed);
+            self.node.renew_incarnation();
             self.register().await?;
             self.resend_losses();
             self.heartbeat_loop().await;
@@ -172,7 +173,7 @@ impl HeartbeatTask {
     /// Reports recently lost chunks again. The leader tracks lost replicas of uncommitted files
     /// only in memory, and forgets them on a leader change or a new registration.
     fn resend_losses(&self) {
-        report_missing(&self.node, self.node.changes.recently_lost());
+        report_missing(&self.node, self.node.changes().recently_lost());
     }
 
     /// Registers the node, retrying indefinitely.
@@ -199,13 +200,11 @@ impl HeartbeatTask {
                     // The new epoch after a restore must be persisted before the node executes any
                     // command. Until then the node serves reads, and repeated registrations show
                     // the leader that it is alive.
-                    Err(FatalError::DataDir(VolumeDirError::Io { source, .. }))
-                        if atomic_file::is_full(&source) =>
-                    {
+                    Err(FatalError::DataDir(VolumeDirError::Dir(error))) if error.is_full() => {
                         if !std::mem::replace(&mut is_full, true) {
                             tracing::error!(
                                 "cannot save the new node identity: every data directory is \
-                                 full; delete other files there"
+                                 full; free up space there"
                             );
                         }
                         sleep(
@@ -231,9 +230,7 @@ impl HeartbeatTask {
         }
     }
 
-    fn incarnation(&self) -> u64 {
-        self.node.incarnation.load(Ordering::Relaxed)
-    }
+    
 
     fn register_request(&self) -> RegisterNodeRequest {
         let cluster = self
@@ -243,13 +240,13 @@ impl HeartbeatTask {
         RegisterNodeRequest {
             node_uuid: convert::id_bytes(self.identity.uuid().as_bytes()),
             cluster_id: cluster.unwrap_or_default(),
-            name: self.node.name.clone(),
+            name: self.node.name().to_owned(),
             address: self.registration.address.clone(),
             rack: self.registration.rack.clone(),
             capacity_bytes: self.usage.capacity_bytes,
             used_bytes: self.usage.used_bytes,
             chunk_count: self.usage.chunks,
-            incarnation: self.incarnation(),
+            incarnation: self.node.incarnation(),
             wire_version: WIRE_VERSION,
         }
     }
@@ -261,18 +258,14 @@ impl HeartbeatTask {
     ) -> Result<(), FatalError> {
         failpoint::hit(Failpoint::NodeRegistered);
         self.identity
-            .save_membership(membership, &self.node.pool)
+            .save_membership(membership, &self.node.pool())
             .await?;
         self.update_meta_addresses(&response.meta_addresses);
-        if self
-            .node
-            .membership
-            .get()
-            .is_some_and(|ours| ours.node != membership.node)
+        if self.node.init_membership(membership).node != membership.node
         {
             return Err(FatalError::Renumbered(membership.node));
         }
-        let _ = self.node.membership.set(membership);
+        
         self.interval = Duration::from_millis(response.heartbeat_ms).clamp(INTERVAL.0, INTERVAL.1);
         self.failing = false;
         self.page = None;
@@ -292,10 +285,10 @@ impl HeartbeatTask {
         loop {
             tokio::select! {
                 () = sleep_until(next) => {}
-                () = self.node.changes.woken() => {}
+                () = self.node.changes().woken() => {}
                 Some(page) = self.pages.1.recv() => self.on_page_listed(page),
             }
-            if self.node.changes.take_overflow() {
+            if self.node.changes().take_overflow() {
                 tracing::info!(
                     "too many changes for incremental reports; registering again for a full \
                      chunk report"
@@ -338,12 +331,11 @@ impl HeartbeatTask {
 
     async fn send_heartbeat(&mut self) -> Result<HeartbeatResponse, RpcError> {
         self.refresh_usage().await;
-        let unreachable = self.node.changes.take_unreachable();
-        let confirmed = self.node.changes.take_confirmed();
-        let full_report_due = self.node.changes.take_full_report_due();
+        let unreachable = self.node.changes().take_unreachable();
+        let confirmed = self.node.changes().take_confirmed();
+        let full_report_due = self.node.changes().take_full_report_due();
         let mut request = message::heartbeat(
             &self.node,
-            self.incarnation(),
             self.usage,
             &unreachable,
             self.page.as_ref(),
@@ -357,7 +349,7 @@ impl HeartbeatTask {
         // The leader repeats a command until the node reports that it is persisted.
         if self
             .node
-            .scrubbers
+            .scrubbers()
             .iter()
             .any(|scrubber| scrubber.has_saved(*applied))
         {
@@ -382,9 +374,9 @@ impl HeartbeatTask {
             // Confirmations need not be restored: the leader requests them again.
             unreachable
                 .into_iter()
-                .for_each(|peer| self.node.changes.restore_unreachable(peer));
+                .for_each(|peer| self.node.changes().restore_unreachable(peer));
             if full_report_due {
-                self.node.changes.restore_full_report_due();
+                self.node.changes().restore_full_report_due();
             }
         } else if has_page {
             failpoint::hit(Failpoint::ChunkReportSent);
@@ -449,13 +441,13 @@ impl HeartbeatTask {
         let lock = self.save_addresses_lock.clone();
         let addresses = addresses.to_vec();
         // Write in the background, because heartbeats must not wait for a hung disk.
-        self.node.spawn_until_stop(async move {
+        self.node.tasks().spawn_until_stop(async move {
             let _guard = lock.lock().await;
-            for disk in node.volumes.iter() {
-                let disk = disk.clone();
+            for volume in node.volumes().iter() {
+                let volume = volume.clone();
                 let addresses = addresses.clone();
                 let error = match node
-                    .pool
+                    .pool()
                     .run(move || disk.save_meta_addresses(&addresses))
                     .await
                 {
@@ -471,7 +463,7 @@ impl HeartbeatTask {
     /// Dispatches the commands in a heartbeat response.
     fn dispatch_commands(&mut self, response: HeartbeatResponse) {
         self.update_meta_addresses(&response.meta_addresses);
-        self.node.changes.acknowledge(response.acked_seq);
+        self.node.changes().acknowledge(response.acked_seq);
         self.deletes.submit(
             response
                 .delete
@@ -481,7 +473,7 @@ impl HeartbeatTask {
         );
         self.repairs
             .submit(&response.repair, response.repair_streams);
-        self.node.verify_queue.submit(
+        self.node.verify_queue().submit(
             response
                 .verify
                 .iter()
@@ -495,7 +487,7 @@ impl HeartbeatTask {
             None => {
                 self.page = None;
                 self.requested_page = None;
-                self.node.changes.end_page();
+                self.node.changes().end_page();
             }
         }
     }
@@ -506,7 +498,7 @@ impl HeartbeatTask {
             Ok(command) if command.seq == self.scrub_seq.0 => {}
             Ok(command) => {
                 self.node
-                    .scrubbers
+                    .scrubbers()
                     .iter()
                     .for_each(|scrubber| scrubber.apply_command(command));
                 self.scrub_seq.0 = command.seq;
@@ -527,41 +519,34 @@ impl HeartbeatTask {
                 return;
             }
         };
-        let run = request.report_id;
+        let report_id = request.report_id;
         let limit = request.limit.clamp(1, PAGE_MAX) as usize;
-        if self.requested_page == Some((run, after)) {
+        if self.requested_page == Some((report_id, after)) {
             return;
         }
         self.page = None;
-        self.requested_page = Some((run, after));
-        self.node.changes.start_page();
-        let names_only = request.ids_only;
+        self.requested_page = Some((report_id, after));
+        self.node.changes().start_page();
+        let ids_only = request.ids_only;
         let node = self.node.clone();
         let pages = self.pages.0.clone();
-        self.node.spawn_until_stop(async move {
-            let disks = node.volumes.clone();
-            let list = move || {
-                if names_only {
-                    disks.list_ids_only(after, limit)
-                } else {
-                    disks.list(after, limit)
-                }
-            };
-            let page = node.with_engine(move |_| list()).await;
+        self.node.tasks().spawn_until_stop(async move {
+            let volumes = node.volumes().clone();
+            let page = node.with_engine(move |_| if ids_only { volumes.list_ids_only(after, limit) } else { volumes.list(after, limit) }).await;
             // The receiver lives as long as the node.
-            let _ = pages.send(ListedPage { run, after, page }).await;
+            let _ = pages.send(ListedPage { report_id, after, page }).await;
         });
     }
 
     fn on_page_listed(&mut self, listed: ListedPage) {
-        if self.requested_page != Some((listed.run, listed.after)) {
+        if self.requested_page != Some((listed.report_id, listed.after)) {
             return;
         }
         match &listed.page {
             Ok(page) => {
                 for id in &page.damaged {
                     tracing::warn!(chunk = %id, "chunk has an invalid footer; queued for verification");
-                    self.node.verify_queue.suspect(*id);
+                    self.node.verify_queue().suspect(*id);
                 }
                 self.page = Some(listed);
             }
@@ -578,7 +563,7 @@ impl HeartbeatTask {
         // the front of the I/O queue.
         let mut stats_query = self.stats_query.take().unwrap_or_else(|| {
             let node = self.node.clone();
-            let scrubbers = self.node.scrubbers.clone();
+            let scrubbers = self.node.scrubbers().to_vec();
             tokio::spawn(async move {
                 node.with_engine(move |engine| {
                     Ok((engine.usage()?, message::disk_reports(&scrubbers)))

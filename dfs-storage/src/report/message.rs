@@ -1,6 +1,6 @@
 //! Builds the heartbeat request.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, NodeId, disk_report::DiskReport};
@@ -21,7 +21,7 @@ use crate::{
 /// A full-report page requested by the leader.
 #[derive(Debug)]
 pub(super) struct ListedPage {
-    pub(super) run: u64,
+    pub(super) report_id: u64,
     pub(super) after: Option<ChunkId>,
     pub(super) page: Result<ChunkPage, RpcError>,
 }
@@ -34,7 +34,7 @@ impl ListedPage {
     /// where it ended, so it must be listed again.
     fn to_wire(&self, node: &StorageNode) -> Option<ChunkReportPage> {
         let mut page = self.page.as_ref().ok()?.clone();
-        node.changes.update_page(&mut page, self.after);
+        node.changes().update_page(&mut page, self.after);
         if page.chunks.is_empty() && !page.last {
             return None;
         }
@@ -45,25 +45,24 @@ impl ListedPage {
                 .unwrap_or_default(),
             chunks: wire_entries(&page.chunks),
             last: page.last,
-            report_id: self.run,
+            report_id: self.report_id,
         })
     }
 }
 
 pub(super) fn heartbeat(
     node: &StorageNode,
-    incarnation: u64,
+    
     usage: SpaceUsage,
     unreachable: &[NodeId],
     listed: Option<&ListedPage>,
 ) -> Result<HeartbeatRequest, RpcError> {
     let member = node.member()?;
-    let report = node.changes.next_report();
+    let report = node.changes().next_report();
     let listed = listed.and_then(|listed| listed.to_wire(node));
     Ok(HeartbeatRequest {
         node_id: member.node.0,
-        incarnation,
-        capacity_bytes: usage.capacity_bytes,
+        incarnation: node.incarnation(), capacity_bytes: usage.capacity_bytes,
         used_bytes: usage.used_bytes,
         chunk_count: usage.chunks,
         added: wire_entries(&report.added),
@@ -71,7 +70,7 @@ pub(super) fn heartbeat(
         deleted: wire_ids(&report.deleted),
         unreachable: unreachable.iter().map(|node| node.0).collect(),
         report_seq: report.seq,
-        active_streams: node.counters.streams.load(Ordering::Relaxed),
+        active_streams: node.stats().active_streams(),
         full_report: listed,
         quarantined: report
             .quarantined
@@ -95,18 +94,18 @@ fn quarantined(replica: &CorruptReplica) -> QuarantinedReplica {
 
 /// Builds a report for each volume. Blocks on `statvfs`.
 pub(super) fn disk_reports(scrubbers: &[Arc<Scrubber>]) -> Vec<DiskReport> {
-    scrubbers.iter().map(|scrubber| disk(scrubber)).collect()
+    scrubbers.iter().map(|scrubber| disk_report(scrubber)).collect()
 }
 
-fn disk(scrubber: &Scrubber) -> DiskReport {
-    let disk = scrubber.volume();
-    let stats = disk.with_engine(|engine| Ok((engine.usage()?, engine.quarantine_size())));
+fn disk_report(scrubber: &Scrubber) -> DiskReport {
+    let volume = scrubber.volume();
+    let stats = volume.with_engine(|engine| Ok((engine.usage()?, engine.quarantine_size())));
     // A failing volume is reported as empty for the few seconds until it goes offline.
     let (usage, quarantined) = stats.unwrap_or_default();
     DiskReport {
-        id: disk.id(),
-        path: disk.path().display().to_string(),
-        failure: disk.offline_reason(),
+        id: volume.id(),
+        path: volume.path().display().to_string(),
+        failure: volume.offline_reason(),
         capacity_bytes: usage.capacity_bytes,
         used_bytes: usage.used_bytes,
         chunk_count: usage.chunks,
@@ -116,14 +115,10 @@ fn disk(scrubber: &Scrubber) -> DiskReport {
 }
 
 fn wire_entries(chunks: &[ChunkEntry]) -> Vec<v1::ChunkEntry> {
-    let wire = |entry: &ChunkEntry| v1::ChunkEntry {
-        chunk_id: id_bytes(entry.id.as_bytes()),
-        file_id: id_bytes(entry.file_id.as_bytes()),
-        length: entry.length,
-    };
-    chunks.iter().map(wire).collect()
+    
+    chunks.iter().map(|entry| v1::ChunkEntry { chunk_id: id_bytes(entry.id.as_bytes()), file_id: id_bytes(entry.file_id.as_bytes()), length: entry.length, }).collect()
 }
 
-fn wire_ids(wire_ids: &[ChunkId]) -> Vec<Bytes> {
-    wire_ids.iter().map(|id| id_bytes(id.as_bytes())).collect()
+fn wire_ids(ids: &[ChunkId]) -> Vec<Bytes> {
+    ids.iter().map(|id| id_bytes(id.as_bytes())).collect()
 }

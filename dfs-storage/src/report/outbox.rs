@@ -5,7 +5,7 @@
 //! announce late replicas, and repair leases expire.
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
@@ -74,8 +74,8 @@ impl OutboxReceivers {
     /// Starts the tasks that send the reports until the node stops.
     pub fn run(self, node: &Arc<StorageNode>, meta: &Arc<MetaClient>) {
         let Self { acks, repairs } = self;
-        node.spawn_until_stop(send_replica_acks(acks, node.clone(), meta.clone()));
-        node.spawn_until_stop(send_repair_results(repairs, node.clone(), meta.clone()));
+        node.tasks().spawn_until_stop(send_replica_acks(acks, node.clone(), meta.clone()));
+        node.tasks().spawn_until_stop(send_repair_results(repairs, node.clone(), meta.clone()));
     }
 }
 
@@ -107,7 +107,7 @@ async fn send_replica_acks(
             })
             .await;
         if let Err(error) = sent {
-            tracing::info!(%error, receipts = request.acks.len(), "cannot report late replicas; the next heartbeat will include them");
+            tracing::info!(%error, acks = request.acks.len(), "cannot report late replicas; the next heartbeat will include them");
         }
     }
 }
@@ -122,7 +122,7 @@ async fn send_repair_results(
     while queue.recv_many(&mut outcomes, BATCH_MAX).await > 0 {
         let outcomes = std::mem::take(&mut outcomes);
         let Ok(member) = node.member() else { continue };
-        let arrived_bytes = node.counters.arrived_bytes.load(Ordering::Relaxed);
+        let arrived_bytes = node.stats().repair_bytes_in_flight();
         let request = v1::ReportRepairResultRequest {
             node_id: member.node.0,
             outcomes,

@@ -2,11 +2,11 @@
 
 use std::{
     pin::Pin,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
 };
 
 use bytes::Bytes;
-use dfs_common::ErrorCode;
+use dfs_common::{ChunkId, ErrorCode};
 use dfs_proto::{
     convert,
     status::RpcError,
@@ -16,7 +16,7 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::validate;
-use crate::{engine::EngineError, node::StorageNode};
+use crate::{engine::{Corruption, EngineError}, node::StorageNode};
 
 /// Maximum number of chunks per `StatChunks` request.
 const STAT_MAX: usize = 4096;
@@ -43,7 +43,7 @@ impl ControlService {
             .with_engine(move |engine| engine.delete(id))
             .await?;
         if existed {
-            self.node.changes.record_removed(id);
+            self.node.changes().record_removed(id);
         }
         Ok(v1::DeleteChunkResponse { existed })
     }
@@ -58,10 +58,7 @@ impl ControlService {
             .node
             .with_engine(move |engine| match engine.verify(id) {
                 // The error is limited to this replica, so report it as corrupt.
-                Err(error) if error.is_file_error() => Err(EngineError::Corrupt {
-                    id,
-                    reason: error.to_string(),
-                }),
+                Err(error) if error.is_file_error() => Err(EngineError::corrupt(id, Corruption::Unreadable(Box::new(error)))),
                 verified => verified,
             })
             .await
@@ -88,17 +85,10 @@ impl ControlService {
             .map(|id| convert::chunk_id(id))
             .collect::<Result<Vec<_>, _>>()?;
         let node = self.node.clone();
-        let find = move |id| match node.stat_chunk(id) {
-            // Report an unreadable replica as missing rather than failing the whole request.
-            Err(error) if error.is_file_error() => {
-                node.verify_queue.suspect(id);
-                Ok(None)
-            }
-            found => found,
-        };
+        
         let found = self
             .node
-            .with_engine(move |_| ids.into_iter().map(find).collect::<Result<Vec<_>, _>>())
+            .with_engine(move |_| ids.into_iter().map(|id| stat_chunk(&node, id)).collect::<Result<Vec<_>, _>>())
             .await?;
         let (present, verified_ns) = found
             .into_iter()
@@ -112,21 +102,26 @@ impl ControlService {
 
     async fn status(&self) -> Result<v1::NodeStatusResponse, RpcError> {
         let usage = self.node.with_engine(|engine| engine.usage()).await?;
-        let member = self.node.membership.get();
+        let member = self.node.membership();
         Ok(v1::NodeStatusResponse {
             node_id: member.map_or(0, |member| member.node.0),
             cluster_id: member
                 .map(|member| Bytes::copy_from_slice(member.cluster.as_bytes()))
                 .unwrap_or_default(),
-            name: self.node.name.clone(),
+            name: self.node.name().to_owned(),
             capacity_bytes: usage.capacity_bytes,
             used_bytes: usage.used_bytes,
             chunk_count: usage.chunks,
-            bytes_written: self.node.counters.bytes_written.load(Ordering::Relaxed),
-            bytes_read: self.node.counters.bytes_read.load(Ordering::Relaxed),
+            bytes_written: self.node.stats().bytes_written(),
+            bytes_read: self.node.stats().bytes_read(),
         })
     }
 }
+
+/// Like [`StorageNode::stat_chunk`], but reports an unreadable replica as missing rather than
+/// failing the whole request.
+fn stat_chunk(node: &StorageNode, id: ChunkId) -> Result<Option<i64>, EngineError> {
+ match node.stat_chunk(id) { Err(error) if error.is_file_error() => { node.verify_queue().suspect(id); Ok(None) } found => found, } }
 
 fn to_response<T>(result: Result<T, RpcError>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(Status::from)

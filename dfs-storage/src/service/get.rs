@@ -4,40 +4,25 @@
 //! block checksums in the header. A small range is read by one I/O job and sent as one message. A
 //! larger one is streamed with a few messages of read-ahead.
 
-use std::{
-    pin::Pin,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, checksum::BLOCK_BYTES};
-use dfs_proto::{
-    status::RpcError,
-    v1::{GetChunkHeader, GetChunkRequest},
-};
-use dfs_rpc::{
-    request_id,
-    stream::{self, BodySender, MESSAGE_BYTES, MessageReader, StreamClosed},
-};
+use dfs_proto::{status::RpcError, v1::{GetChunkHeader, GetChunkRequest}};
+use dfs_rpc::{memory_budget::{MemoryBudget, MemoryPermit, WeakPermit}, request_id, stream::{BodySender, MESSAGE_BYTES, MessageReader, StreamClosed, self}};
 use http::Response;
 use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
+use crate::{budget::WAIT_LIMIT, buffers::BufferGuard, engine::{ChunkEngine as _, ChunkInfo, EngineError, StoredChunk}, node::StorageNode};
 use super::validate;
-use crate::{
-    budget::{MemoryBudget, MemoryPermit, WeakPermit},
-    buffers::BufferGuard,
-    engine::{ChunkEngine as _, ChunkInfo, EngineError, StoredChunk},
-    node::StorageNode,
-};
 
 /// Ranges up to this many bytes are read by a single I/O job.
 const SMALL_BYTES: u32 = 128 << 10;
 /// Maximum number of queued body frames. A message takes two, so four messages are read ahead.
 const FRAMES: usize = 8;
 /// The stall timeout for readers, as a multiple of that for writers. A reader may be waiting for
-/// its own consumer.
+/// its reserved consumer.
 const READER_STALL_FACTOR: u32 = 6;
 /// How long a stream with no message in flight waits for shared memory before it uses its reserved
 /// block.
@@ -53,7 +38,7 @@ pub(super) async fn get_chunk(node: Arc<StorageNode>, body: Body) -> Response<Bo
 async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
     let mut reader = MessageReader::new(body);
     let request = timeout(
-        node.limits.stall,
+        node.limits().stall,
         stream::read_message::<GetChunkRequest>(&mut reader),
     )
     .await
@@ -68,7 +53,7 @@ async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
     let id = validate::chunk_id(&request.chunk_id)?;
     let opened = {
         let reading = node.clone();
-        node.pool
+        node.pool()
             .run(move || open_and_read_small(&reading, id, request.offset, request.length))
             .await?
     };
@@ -76,9 +61,7 @@ async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
     let (chunk, range) = match opened.map_err(|error| failed(node, id, error))? {
         OpenedChunk::Large(chunk, range) => (chunk, range),
         OpenedChunk::Small(header, data) => {
-            node.counters
-                .bytes_read
-                .fetch_add(data.len() as u64, Ordering::Relaxed);
+            node.stats().record_read(data.len() as u64);
             let sent = async {
                 sender.send(Some(&header), data).await?;
                 sender.finish().await
@@ -90,8 +73,8 @@ async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
     };
     let header = range.header(chunk.info());
     let task_node = node.clone();
-    node.tasks.spawn(request_id::propagate(async move {
-        let _guard = task_node.stream_guard();
+    node.tasks().spawn(request_id::propagate(async move {
+        let _guard = task_node.stats().stream_guard();
         if let Err(error) = send_range(&task_node, chunk, range, header, &mut sender).await {
             match error {
                 SendError::Closed => {}
@@ -171,10 +154,10 @@ fn open_and_read_small(
     offset: u32,
     length: u32,
 ) -> Result<OpenedChunk, EngineError> {
-    let chunk = node.volumes.open(id)?;
+    let chunk = node.volumes().open(id)?;
     let range = BlockRange::aligned(chunk.info(), offset, length)?;
     let wanted = Some(range.length).filter(|length| *length <= SMALL_BYTES);
-    let Some(permit) = wanted.and_then(|length| node.budgets.reads.try_acquire(length as usize))
+    let Some(permit) = wanted.and_then(|length| node.budgets().reads.try_acquire(length.into()))
     else {
         return Ok(OpenedChunk::Large(chunk, range));
     };
@@ -182,12 +165,12 @@ fn open_and_read_small(
         permit: Some(permit),
         stream: Arc::default(),
     };
-    let mut buffer = node.buffers.acquire(range.length as usize, guard);
+    let mut buffer = node.buffers().acquire(range.length as usize, guard);
     read(
         chunk.as_ref(),
         range.offset,
         buffer.as_mut_slice(),
-        node.limits.verify_reads,
+        node.limits().verify_reads,
     )?;
     Ok(OpenedChunk::Small(
         range.header(chunk.info()),
@@ -205,10 +188,7 @@ fn read(
     if verify {
         let info = chunk.info();
         info.verify_blocks(offset, buffer)
-            .map_err(|mismatch| EngineError::Corrupt {
-                id: info.id,
-                reason: mismatch.to_string(),
-            })?;
+            .map_err(|mismatch| EngineError::corrupt(info.id, mismatch))?;
     }
     Ok(())
 }
@@ -226,11 +206,11 @@ async fn send_range(
     sender: &mut BodySender,
 ) -> Result<(), SendError> {
     let mut header = Some(header);
-    let mut memory = StreamMemory::new(&node.budgets.reads);
-    let stall = node.limits.stall * READER_STALL_FACTOR;
+    let mut memory = StreamMemory::new(&node.budgets().reads);
+    let stall = node.limits().stall * READER_STALL_FACTOR;
     let mut offset = range.offset;
     let end = range.offset + range.length;
-    let verify = node.limits.verify_reads;
+    let verify = node.limits().verify_reads;
     while offset < end {
         let wanted = (end - offset).min(MESSAGE_BYTES as u32);
         let (length, guard) = memory
@@ -238,17 +218,16 @@ async fn send_range(
             .await
             .map_err(SendError::Failed)?;
         let weak_permit = guard.permit.as_ref().map(MemoryPermit::downgrade);
-        let mut buffer = node.buffers.acquire(length as usize, guard);
+        let mut buffer = node.buffers().acquire(length as usize, guard);
         let part = chunk.clone();
-        let filled = node.pool.run(move || {
+        let filled = node.pool().run(move || {
             read(part.as_ref(), offset, buffer.as_mut_slice(), verify).map(|()| buffer)
         });
         let buffer = filled
             .await
             .map_err(|error| {
                 weak_permit.iter().for_each(WeakPermit::release);
-                SendError::Failed(error)
-            })?
+                SendError::Failed(error.into()) })?
             .map_err(|error| SendError::Failed(failed(node, chunk.info().id, error)))?;
         match timeout(stall, sender.send(header.take().as_ref(), buffer.freeze())).await {
             Ok(Ok(())) => {}
@@ -261,9 +240,7 @@ async fn send_range(
                 )));
             }
         }
-        node.counters
-            .bytes_read
-            .fetch_add(length.into(), Ordering::Relaxed);
+        node.stats().record_read(length.into());
         offset += length;
     }
     Ok(())
@@ -286,7 +263,7 @@ impl<'a> StreamMemory<'a> {
     fn new(shared: &'a MemoryBudget) -> Self {
         Self {
             shared,
-            reserved: MemoryBudget::new(BLOCK_BYTES),
+            reserved: MemoryBudget::new(BLOCK_BYTES as u64),
             waiting: None,
             in_flight: Arc::default(),
         }
@@ -304,38 +281,29 @@ impl<'a> StreamMemory<'a> {
         let mut shared = self.waiting.take().unwrap_or_else(|| {
             Box::pin(async move {
                 loop {
-                    match budget.acquire(wanted as usize).await {
+                    match budget.acquire_within(wanted.into(), WAIT_LIMIT).await {
                         Ok(permit) => break permit,
                         Err(_) => sleep(MEMORY_WAIT).await, // the wait queue is full
                     }
                 }
             })
         });
-        let own = async {
+        let reserved = async {
             while is_waiting {
                 sleep(MEMORY_WAIT).await;
                 is_waiting = Arc::strong_count(&self.in_flight) > 1;
             }
-            loop {
-                if let Ok(permit) = self.reserved.acquire(BLOCK_BYTES).await {
-                    break permit;
-                }
-            }
+            self.reserved.acquire(BLOCK_BYTES as u64).await
         };
         let either = async {
             tokio::select! {
                 biased;
                 permit = &mut shared => (permit, true),
-                permit = own => (permit, false),
+                permit = reserved => (permit, false),
             }
         };
-        let late = |_| {
-            RpcError::new(
-                ErrorCode::Overloaded,
-                "cannot allocate memory for the read before its deadline",
-            )
-        };
-        let (permit, is_shared) = timeout(stall, either).await.map_err(late)?;
+        
+        let (permit, is_shared) = timeout(stall, either).await.map_err(|_| RpcError::new(ErrorCode::Overloaded, "cannot allocate memory for the read before its deadline"))?;
         self.waiting = Some(shared).filter(|_| !is_shared);
         let length = if is_shared {
             wanted
@@ -361,7 +329,7 @@ mod tests {
     #[tokio::test]
     async fn stream_uses_reserved_block_when_budget_is_exhausted() {
         const ALL: u32 = MESSAGE_BYTES as u32;
-        let budget = MemoryBudget::new(MESSAGE_BYTES);
+        let budget = MemoryBudget::new(MESSAGE_BYTES as u64);
         let stall = Duration::from_secs(60);
         let mut other = StreamMemory::new(&budget);
         let mut stream = StreamMemory::new(&budget);

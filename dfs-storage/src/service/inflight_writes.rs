@@ -52,7 +52,7 @@ impl WriteGuard {
     /// # Errors
     /// [`ErrorCode::Unavailable`] while the replica of a failed write is being deleted.
     pub fn begin(node: &Arc<StorageNode>, id: ChunkId) -> Result<Self, RpcError> {
-        let mut entries = node.writes.entries();
+        let mut entries = node.writes().entries();
         let entry = entries.entry(id).or_default();
         if entry.removing {
             let message = format!("a failed write of chunk {id} is being cleaned up");
@@ -74,7 +74,7 @@ impl WriteGuard {
     fn set(&self, change: impl FnOnce(&mut InflightChunk)) {
         change(
             self.node
-                .writes
+                .writes()
                 .entries()
                 .get_mut(&self.id)
                 .expect("an entry outlives its guards"),
@@ -94,7 +94,7 @@ impl WriteGuard {
 
 impl Drop for WriteGuard {
     fn drop(&mut self) {
-        let mut entries = self.node.writes.entries();
+        let mut entries = self.node.writes().entries();
         let entry = entries
             .get_mut(&self.id)
             .expect("an entry outlives its guards");
@@ -108,13 +108,13 @@ impl Drop for WriteGuard {
             entry.removing = true;
             let node = self.node.clone();
             let id = self.id;
-            self.node.tasks.spawn(async move {
+            self.node.tasks().spawn(async move {
                 match node.with_engine(move |engine| engine.delete(id)).await {
-                    Ok(_) => node.changes.record_removed(id),
+                    Ok(_) => node.changes().record_removed(id),
                     Err(error) => tracing::info!(chunk = %id, %error, "cannot delete the replica of a failed upload; it remains as an orphan \
                      chunk"),
                 }
-                node.writes.entries().remove(&id);
+                node.writes().entries().remove(&id);
             });
         } else {
             entries.remove(&self.id);

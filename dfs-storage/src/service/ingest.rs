@@ -16,14 +16,18 @@ use std::{
     mem,
     ops::ControlFlow,
     pin::pin,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
 use dfs_common::ErrorCode;
 use dfs_proto::{status::RpcError, v1::PutChunkHeader};
-use dfs_rpc::{stall_timeout::{StallTimeout, TrafficCounter}, stream::{ChunkStreamReader, StreamItem}};
+use dfs_rpc::memory_budget::{MemoryBudget, MemoryPermit, WeakPermit};
+use dfs_rpc::{
+    stall_timeout::{StallTimeout, TrafficCounter},
+    stream::{ChunkStreamReader, StreamItem},
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::mpsc,
@@ -31,7 +35,6 @@ use tokio::{
 };
 
 use crate::{
-    budget::{MemoryBudget, MemoryPermit, WeakPermit},
     engine::{ChunkEntry, ChunkInfo, ChunkWriter, WriteOutcome},
     node::StorageNode,
     service::inflight_writes::WriteGuard,
@@ -54,7 +57,7 @@ const BATCH_WAIT_MAX: Duration = Duration::from_millis(500);
 /// A sender that has not completed its chunk after this time is considered slow.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
 /// Memory that a slow sender keeps once the budget is contended.
-const SLOW_BYTES: usize = 1 << 20;
+const SLOW_BYTES: u64 = 1 << 20;
 
 /// Maximum bytes of other chunks that may arrive on the connection between two pieces of a chunk.
 const INTERLEAVED_BYTES_MAX: u64 = 64 << 20;
@@ -116,9 +119,9 @@ pub async fn with_stall_timeout<T>(
     stall: Duration,
     part: impl Future<Output = Result<T, RpcError>>,
 ) -> Result<T, RpcError> {
-    let mut patience = StallTimeout::new(traffic, stall, INTERLEAVED_BYTES_MAX).on_one_connection();
-    let stalled = |late| RpcError::new(ErrorCode::TimedOut, format!("the sender stalled: {late}"));
-    patience.wait(part).await.map_err(stalled)?
+    let mut stall_timeout = StallTimeout::new(traffic, stall, INTERLEAVED_BYTES_MAX).on_one_connection();
+    
+    stall_timeout.wait(part).await.map_err(|error| RpcError::new(ErrorCode::TimedOut, format!("the sender stalled: {error}")))?
 }
 
 /// Reads the data of one chunk from the network in batches.
@@ -331,13 +334,13 @@ pub async fn write_local(
             Ok(batch) => batch,
             Err(error) => {
                 // Dropping a writer deletes its file, which is disk I/O.
-                node.pool.run(move || drop(state)).await?;
+                node.pool().run(move || drop(state)).await?;
                 return Err(error);
             }
         };
         let is_last = incoming.remaining == 0;
         let weak_permit = memory.clone();
-        let volumes = node.volumes.clone();
+        let volumes = node.volumes().clone();
         let placement = guard.placement().clone();
         let step = node.with_engine(move |_| {
             let mut writer = match state {
@@ -361,10 +364,8 @@ pub async fn write_local(
     if outcome == WriteOutcome::Created {
         guard.mark_created();
     }
-    node.counters
-        .bytes_written
-        .fetch_add(entry.length.into(), Ordering::Relaxed);
-    node.changes.record_added(entry);
+    node.stats().record_write(entry.length.into());
+    node.changes().record_added(entry);
     Ok(outcome)
 }
 
@@ -406,7 +407,7 @@ mod tests {
             .map(|i| vec![i as u8; if i == 500 { 300 << 10 } else { 10 }])
             .collect();
         let all: Vec<u8> = pieces.concat();
-        let batches = receive_all(pieces, all.len() as u32).await.expect("whole");
+        let batches = receive_all(pieces, all.len() as u32).await.expect("complete");
         assert!(
             batches.iter().map(Vec::len).sum::<usize>() <= 4,
             "{batches:?}"
@@ -437,7 +438,7 @@ mod tests {
         let error = ChunkReceiver::new(&mut reader, &traffic, 1, Duration::from_millis(10))
             .next()
             .await
-            .expect_err("silent");
+            .expect_err("stalled");
         assert_eq!(error.code, ErrorCode::TimedOut);
     }
 }

@@ -15,36 +15,16 @@ use std::{collections::BTreeSet, fmt::Write as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, NodeId};
-use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_proto::{
-    status::RpcError,
-    v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaAck, ReplicaFailure},
-};
-use dfs_rpc::{
-    request_id,
-    stall_timeout::TrafficCounter,
-    stream::{self, ChunkStreamReader},
-    transport::Channel,
-};
+use dfs_daemon::failpoint::{Failpoint, self};
+use dfs_proto::{status::RpcError, v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaAck, ReplicaFailure}};
+use dfs_rpc::{memory_budget::MemoryPermit, request_id, stall_timeout::TrafficCounter, stream::{ChunkStreamReader, self}, transport::Channel};
 use http::Response;
 use parking_lot::Mutex;
-use tokio::{
-    sync::mpsc,
-    time::{Instant, timeout_at},
-};
+use tokio::{sync::mpsc, time::{Instant, timeout_at}};
 use tonic::body::Body;
 
+use crate::{budget::WAIT_LIMIT, engine::ChunkInfo, node::StorageNode, stats::StreamGuard, service::{inflight_writes::WriteGuard, ingest::{Batch, ChunkReceiver, SlowSenderLimiter, queue_length, self}, replicate::{StallPolicy, self}}};
 use super::validate;
-use crate::{
-    budget::MemoryPermit,
-    engine::ChunkInfo,
-    node::{StorageNode, StreamGuard},
-    service::{
-        inflight_writes::WriteGuard,
-        ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, queue_length},
-        replicate::{self, StallPolicy},
-    },
-};
 
 /// Maximum time that the response waits for replicas beyond the quorum; it waits no longer than the
 /// quorum took. A late replica costs an RPC and a Raft log entry, and the chunk appears
@@ -71,19 +51,23 @@ async fn handle(
     traffic: &TrafficCounter,
 ) -> Result<PutChunkResponse, RpcError> {
     let mut reader = ChunkStreamReader::<PutChunkHeader>::new(body);
-    let header = ingest::with_stall_timeout(traffic, node.limits.stall, reader.header()).await?;
+    let header = ingest::with_stall_timeout(traffic, node.limits().stall, reader.header()).await?;
     let info = validate::put_header(node, &header)?;
     let quorum = validate::forwards(node.member()?.node, &header)?;
     let channels = header
         .forward
         .iter()
-        .map(|to| node.peers.get(&to.address))
+        .map(|to| node.peers().get(&to.address))
         .collect::<Result<Vec<_>, _>>()?;
-    let permit = node.budgets.uploads.acquire(info.length as usize).await?;
-    let limiter = SlowSenderLimiter::new(&node.budgets.uploads, permit.downgrade());
+    let permit = node
+        .budgets()
+        .uploads
+        .acquire_within(info.length.into(), WAIT_LIMIT)
+        .await?;
+    let limiter = SlowSenderLimiter::new(&node.budgets().uploads, permit.downgrade());
     let resources = UploadPermit {
         memory: Arc::new(permit),
-        _stream: Arc::new(node.stream_guard()),
+        _stream: Arc::new(node.stats().stream_guard()),
     };
     let (upload, queues) = PrimaryUpload::start(node, info, quorum, header, channels, resources)?;
     upload.run(&mut reader, traffic, queues, limiter).await
@@ -137,7 +121,7 @@ impl PrimaryUpload {
             rx
         };
         let local = queue();
-        node.tasks.spawn(request_id::propagate({
+        node.tasks().spawn(request_id::propagate({
             let node = node.clone();
             let info = info.clone();
             let outcome = outcome.clone();
@@ -171,7 +155,7 @@ impl PrimaryUpload {
             } = resources.clone();
             let replica = forward(node.clone(), to.clone(), channel, header, queue(), memory);
             let outcome = outcome.clone();
-            node.tasks.spawn(request_id::propagate(async move {
+            node.tasks().spawn(request_id::propagate(async move {
                 let _ = outcome.send(replica.await).await;
                 drop(guard);
             }));
@@ -219,7 +203,7 @@ impl PrimaryUpload {
         limiter: SlowSenderLimiter<'_>,
     ) -> Result<(), RpcError> {
         let receiver = fan_out(
-            ChunkReceiver::new(reader, traffic, self.info.length, self.node.limits.stall),
+            ChunkReceiver::new(reader, traffic, self.info.length, self.node.limits().stall),
             queues,
             limiter,
         );
@@ -240,7 +224,7 @@ impl PrimaryUpload {
 
     /// Waits until the quorum is reached, unreachable or timed out.
     async fn collect(&mut self, since: Instant) {
-        let deadline = Instant::now() + self.node.limits.response;
+        let deadline = Instant::now() + self.node.limits().response;
         while self.stored.len() < self.quorum {
             if self.is_quorum_unreachable() {
                 return;
@@ -248,16 +232,11 @@ impl PrimaryUpload {
             match timeout_at(deadline, self.outcomes.recv()).await {
                 Ok(Some(outcome)) => self.record(outcome),
                 Ok(None) | Err(_) => {
-                    let late = || {
-                        RpcError::new(
-                            ErrorCode::TimedOut,
-                            "timed out waiting for the replica to become durable",
-                        )
-                    };
+                    let error = RpcError::new(ErrorCode::TimedOut, "timed out waiting for the replica to become durable");
                     self.failed.extend(
                         std::mem::take(&mut self.pending)
                             .into_iter()
-                            .map(|node| (node, late())),
+                            .map(|node| (node, error.clone())),
                     );
                 }
             }
@@ -310,20 +289,16 @@ impl PrimaryUpload {
         let response = self.response();
         if !self.pending.is_empty() {
             let node = self.node.clone();
-            node.tasks.spawn(request_id::propagate(self.report_late()));
+            node.tasks().spawn(request_id::propagate(self.report_late()));
         }
         response
     }
 
     fn response(&self) -> PutChunkResponse {
-        let failure = |(node, error): &(NodeId, RpcError)| ReplicaFailure {
-            node_id: node.0,
-            code: error.code as u32,
-            message: error.message.clone(),
-        };
+        
         PutChunkResponse {
             stored: self.stored.iter().map(|node| node.0).collect(),
-            failed: self.failed.iter().map(failure).collect(),
+            failed: self.failed.iter().map(|(node, error)| ReplicaFailure { node_id: node.0, code: error.code as u32, message: error.message.clone(), }).collect(),
             pending: self.pending.iter().map(|node| node.0).collect(),
         }
     }
@@ -334,7 +309,7 @@ impl PrimaryUpload {
             match result {
                 Ok(()) => {
                     failpoint::hit(Failpoint::LateReplicaStored);
-                    self.node.outbox.report_replica(self.replica_ack(node));
+                    self.node.outbox().report_replica(self.replica_ack(node));
                 }
                 Err(error) => {
                     tracing::info!(chunk = %self.info.id, %node, %error, "a late replica failed; repair will replace it");
@@ -342,9 +317,7 @@ impl PrimaryUpload {
             }
         }
     }
-}
 
-impl PrimaryUpload {
     fn replica_ack(&self, node: NodeId) -> ReplicaAck {
         ReplicaAck {
             chunk_id: Bytes::copy_from_slice(self.info.id.as_bytes()),
@@ -383,19 +356,15 @@ async fn forward(
     memory: Arc<MemoryPermit>,
 ) -> ReplicaOutcome {
     let policy = StallPolicy {
-        timeout: node.limits.stall,
-        contended: Some((&node.budgets.uploads, node.limits.stall_contended)),
+        timeout: node.limits().stall,
+        contended: Some((&node.budgets().uploads, node.limits().stall_contended)),
     };
     let target = NodeId(to.node_id);
     let length = header.length;
     let memory = Mutex::new(Some(memory));
-    let arrived = |bytes| {
-        if bytes >= length {
-            ingest::release_memory(&memory);
-        }
-    };
-    let result = replicate::send(channel, header, queue, policy, arrived).await.map_err(|error| {
-        if error.code == ErrorCode::Indeterminate && node.changes.record_unreachable(target) {
+    
+    let result = replicate::send(channel, header, queue, policy, |bytes| { if bytes >= length { ingest::release_memory(&memory); } }).await.map_err(|error| {
+        if error.code == ErrorCode::Indeterminate && node.changes().record_unreachable(target) {
             tracing::info!(node = %target, address = %to.address, %error, "storage node is unreachable");
         }
         RpcError::new(error.code, format!("{}: {}", to.address, error.message))

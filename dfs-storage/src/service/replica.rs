@@ -3,31 +3,15 @@
 use std::{slice, sync::Arc, time::Duration};
 
 use dfs_common::ErrorCode;
-use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_proto::{
-    status::RpcError,
-    v1::{PutChunkHeader, ReplicateChunkResponse},
-};
-use dfs_rpc::{
-    request_id,
-    stall_timeout::TrafficCounter,
-    stream::{self, BodySender, ChunkStreamReader},
-};
+use dfs_daemon::failpoint::{Failpoint, self};
+use dfs_proto::{status::RpcError, v1::{PutChunkHeader, ReplicateChunkResponse}};
+use dfs_rpc::{request_id, stall_timeout::TrafficCounter, stream::{BodySender, ChunkStreamReader, self}};
 use http::Response;
-use tokio::{
-    sync::{Notify, mpsc},
-    time::{Instant, timeout},
-};
+use tokio::{sync::{Notify, mpsc}, time::{Instant, timeout}};
 use tonic::body::Body;
 
+use crate::{budget::WAIT_LIMIT, node::StorageNode, service::{inflight_writes::WriteGuard, ingest::{Batch, ChunkReceiver, SlowSenderLimiter, batch_bytes, self}}};
 use super::validate;
-use crate::{
-    node::StorageNode,
-    service::{
-        inflight_writes::WriteGuard,
-        ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, batch_bytes},
-    },
-};
 
 /// Progress is acknowledged after this many bytes or, on a slow link, after `ACK_TIME`, so that the
 /// sender's stall timeout does not expire.
@@ -54,7 +38,7 @@ pub(super) fn replicate_chunk(
     let task = {
         let node = node.clone();
         async move {
-            let _guard = node.stream_guard();
+            let _guard = node.stats().stream_guard();
             // Sending fails only if the sender has disconnected and no longer needs the result.
             let _ = match receive(&node, body, &traffic, &mut responses).await {
                 Ok(()) => responses.finish().await,
@@ -66,7 +50,7 @@ pub(super) fn replicate_chunk(
         }
     };
     // Return the response headers immediately, so that the sender receives acks while it sends.
-    node.tasks.spawn(request_id::propagate(task));
+    node.tasks().spawn(request_id::propagate(task));
     stream::response(response_body)
 }
 
@@ -79,16 +63,16 @@ async fn receive(
     let mut reader = ChunkStreamReader::<PutChunkHeader>::new(body);
     // The primary forwards a client's data and applies its own timeout to that client. A dead
     // primary is detected sooner, by the connection.
-    let stall = node.limits.stall * SENDER_STALL_FACTOR;
+    let stall = node.limits().stall * SENDER_STALL_FACTOR;
     let header = ingest::with_stall_timeout(traffic, stall, reader.header()).await?;
     let info = validate::put_header(node, &header)?;
     let length = info.length;
     let permit = node
-        .budgets
+        .budgets()
         .replicas
-        .acquire(REPLICA_BYTES_MAX.min(length as usize))
+        .acquire_within(REPLICA_BYTES_MAX.min(length as usize) as u64, WAIT_LIMIT)
         .await?;
-    let limiter = SlowSenderLimiter::new(&node.budgets.replicas, permit.downgrade());
+    let limiter = SlowSenderLimiter::new(&node.budgets().replicas, permit.downgrade());
     let guard = WriteGuard::begin(node, info.id)?;
     let (queue, incoming) = mpsc::channel(QUEUE);
     let write = ingest::write_local(node, info, incoming, &guard, Arc::new(permit));

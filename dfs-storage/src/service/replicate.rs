@@ -19,19 +19,23 @@ use std::{
 };
 
 use dfs_common::ErrorCode;
-use dfs_proto::{status::RpcError, v1::{PutChunkHeader, ReplicateChunkResponse}};
-use dfs_rpc::{stream::{self, BodySender, MessageReader}, transport::Channel};
+use dfs_proto::{
+    status::RpcError,
+    v1::{PutChunkHeader, ReplicateChunkResponse},
+};
+use dfs_rpc::memory_budget::MemoryBudget;
+use dfs_rpc::{
+    stream::{self, BodySender, MessageReader},
+    transport::Channel,
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep},
 };
-use tonic::{body::Body};
+use tonic::body::Body;
 
-use crate::{
-    budget::MemoryBudget,
-    service::ingest::{Batch, batch_bytes},
-};
+use crate::service::ingest::{Batch, batch_bytes};
 
 /// gRPC path of the call.
 pub const PATH: &str = "/dfs.v1.ReplicationService/ReplicateChunk";

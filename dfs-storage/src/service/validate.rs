@@ -24,7 +24,7 @@ pub(super) fn destination(
     if cluster_id != ours.cluster.as_bytes() {
         return Err(rejected(
             ErrorCode::WrongCluster,
-            format!("{} belongs to cluster {}", node.name, ours.cluster),
+            format!("{} belongs to cluster {}", node.name(), ours.cluster),
         ));
     }
     if node_id != ours.node.0 {
@@ -32,7 +32,7 @@ pub(super) fn destination(
             ErrorCode::WrongNode,
             format!(
                 "this is node {} ({}), but the request is for node {node_id}",
-                ours.node, node.name
+                ours.node, node.name()
             ),
         ));
     }

@@ -72,7 +72,7 @@ impl DeleteQueue {
             queue,
             queued: Arc::default(),
         };
-        node.spawn_until_stop(deletes.clone().run(waiting, node.clone()));
+        node.tasks().spawn_until_stop(deletes.clone().run(waiting, node.clone()));
         deletes
     }
 
@@ -104,16 +104,15 @@ impl DeleteQueue {
             let batch: Vec<ChunkId> = commands.iter().map(|command| command.id).collect();
             let deletes = self.clone();
             let pending = std::mem::take(&mut commands);
-            let is_valid =
-                move |command: &DeleteCommand| deletes.queued().is_valid(command, Instant::now());
-            let stop = node.stop.clone();
+            
+            let stop = node.tasks().stop_token();
             match node
-                .with_engine(move |engine| Ok(delete_all(engine, &pending, is_valid, &stop)))
+                .with_engine(move |engine| Ok(delete_all(engine, &pending, &deletes, &stop)))
                 .await
             {
                 Ok((done, failed)) => {
                     failpoint::hit(Failpoint::ChunksDeleted);
-                    node.changes.record_deleted(&done);
+                    node.changes().record_deleted(&done);
                     let until = Instant::now() + RETRY_DELAY;
                     self.queued()
                         .retry_after
@@ -135,13 +134,13 @@ impl DeleteQueue {
 fn delete_all(
     engine: &dyn ChunkEngine,
     commands: &[DeleteCommand],
-    is_valid: impl Fn(&DeleteCommand) -> bool,
+    queue: &DeleteQueue,
     stop: &CancellationToken,
 ) -> (Vec<ChunkId>, Vec<ChunkId>) {
     let mut done = Vec::with_capacity(commands.len());
     let mut failed = Vec::new();
     // Check each command just before executing it, because a deletion can be slow.
-    for DeleteCommand { id, .. } in commands.iter().filter(|command| is_valid(command)).copied() {
+    for DeleteCommand { id, .. } in commands.iter().filter(|command| queue.queued().is_valid(command, Instant::now())).copied() {
         match engine.delete(id) {
             Ok(_) => done.push(id),
             // Shutdown takes the volumes offline. The leader repeats the command after the restart.

@@ -55,7 +55,7 @@ pub struct QuarantineLimits {
 
 /// Spawns the maintenance task, which runs until the node stops.
 pub fn start(node: &Arc<StorageNode>, meta: &Arc<MetaClient>, limits: QuarantineLimits) {
-    node.spawn_until_stop(run(node.clone(), meta.clone(), limits));
+    node.tasks().spawn_until_stop(run(node.clone(), meta.clone(), limits));
 }
 
 async fn run(node: Arc<StorageNode>, meta: Arc<MetaClient>, limits: QuarantineLimits) {
@@ -65,7 +65,7 @@ async fn run(node: Arc<StorageNode>, meta: Arc<MetaClient>, limits: QuarantineLi
     let mut tried = HashMap::new();
     loop {
         for volume in node
-            .volumes
+            .volumes()
             .iter()
             .filter(|volume| volume.offline_reason().is_none())
         {
@@ -78,7 +78,7 @@ async fn run(node: Arc<StorageNode>, meta: Arc<MetaClient>, limits: QuarantineLi
         }
         tokio::select! {
             () = sleep(ROUND_INTERVAL) => {}
-            () = node.quarantined.notified() => {}
+            () = node.wait_for_quarantine() => {}
         }
     }
 }
@@ -91,11 +91,10 @@ async fn list(node: &StorageNode, volume: &Arc<Volume>) -> Result<Vec<Quarantine
 async fn with_engine<T: Send + 'static>(
     node: &StorageNode,
     volume: &Arc<Volume>,
-    run: impl FnOnce(&FileEngine) -> Result<T, EngineError> + Send + 'static,
+    work: impl FnOnce(&FileEngine) -> Result<T, EngineError> + Send + 'static,
 ) -> Result<T, RpcError> {
     let volume = volume.clone();
-    let done = node.pool.run(move || volume.with_engine(run)).await?;
-    done.map_err(|error| RpcError::new(error.code(), error.to_string()))
+    Ok(node.pool().try_run(move || volume.with_engine(work)).await?)
 }
 
 /// Verifies the quarantined replicas of chunks that no live node has, and restores the intact ones.
@@ -123,10 +122,8 @@ async fn restore(
                 .cloned(),
         );
     }
-    let may_try = |(at, took): &(Instant, Duration)| {
-        *took < READ_USUAL || at.elapsed() >= *took * BACKOFF_FACTOR
-    };
-    candidates.retain(|replica| tried.get(&replica.id).is_none_or(may_try));
+    
+    candidates.retain(|replica| tried.get(&replica.id).is_none_or(|(at, took)| *took < READ_USUAL || at.elapsed() >= *took * BACKOFF_FACTOR));
     candidates.sort_by_key(|replica| tried.get(&replica.id).copied());
     let mut wasted = Duration::ZERO;
     for replica in candidates {
@@ -145,12 +142,12 @@ async fn restore(
         failpoint::hit(Failpoint::ReplicaReinstated);
         tracing::warn!(chunk = %id, "restored an intact replica from quarantine");
         tried.remove(&id);
-        node.changes.record_added(ChunkEntry {
+        node.changes().record_added(ChunkEntry {
             id,
             file_id: info.file_id,
             length: info.length,
         });
-        node.changes.wake();
+        node.changes().wake();
     }
     Ok(())
 }
@@ -176,21 +173,16 @@ async fn purge(
     )
     .await?;
     retained.extend(&needed);
-    let holder = volume.clone();
-    node.pool
+    let volume = volume.clone();
+    node.pool()
         .run(move || {
             for replica in excess.iter().filter(|replica| !needed.contains(&replica.id)) {
-                match holder.with_engine(|engine| engine.remove_quarantined(replica)) {
+                match volume.with_engine(|engine| engine.remove_quarantined(replica)) {
                     Ok(()) => {
                         tracing::info!(chunk = %replica.id, "deleted a quarantined replica")
                     }
                     Err(error) => {
-                        tracing::warn!(chunk = %replica.id, %error, "cannot delete a quarantined replica")
-                    }
-                }
-            }
-        })
-        .await
+                        tracing::warn!(chunk = %replica.id, %error, "cannot delete a quarantined replica") } } } }).await?; Ok(())
 }
 
 /// Selects the oldest replicas of `excess` that are not in `retained`. Starts over once all of them
@@ -260,12 +252,12 @@ async fn locate(
         .into_iter()
         .map(NodeAddress::try_from)
         .collect::<Result<Vec<_>, _>>()?;
-    let is_live = |node: &NodeAddress| matches!(node.state, NodeState::Alive | NodeState::Draining);
+    
     Ok(ChunkLocations {
         chunks: response.chunks,
         live: nodes
             .into_iter()
-            .filter(is_live)
+            .filter(|node| matches!(node.state, NodeState::Alive | NodeState::Draining))
             .map(|node| (node.id.0, node))
             .collect(),
     })
@@ -283,21 +275,21 @@ async fn needed(
     let located = locate(meta, ids.into_iter()).await?;
     let mut needed = HashSet::new();
     for chunk in &located.chunks {
-        let mut good = false;
-        for holder in located.live_replicas(chunk) {
+        let mut intact = false;
+        for peer in located.live_replicas(chunk) {
             let chunk_id = chunk.chunk_id.clone();
             let cluster_id = id_bytes(cluster.as_bytes());
             let request = v1::VerifyChunkRequest {
                 chunk_id,
                 cluster_id,
-                node_id: holder.id.0,
+                node_id: peer.id.0,
             };
-            good = is_intact(node, &holder.address, request, &chunk.sha256).await;
-            if good {
+            intact = is_intact(node, &peer.address, request, &chunk.sha256).await;
+            if intact {
                 break;
             }
         }
-        if !good {
+        if !intact {
             needed.insert(convert::chunk_id(&chunk.chunk_id)?);
         }
     }
@@ -311,7 +303,7 @@ async fn is_intact(
     request: v1::VerifyChunkRequest,
     sha256: &[u8],
 ) -> bool {
-    let Ok(channel) = node.peers.get(address) else {
+    let Ok(channel) = node.peers().get(address) else {
         return false;
     };
     let mut client = StorageServiceClient::new(channel);

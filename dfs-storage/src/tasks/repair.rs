@@ -196,11 +196,7 @@ impl RunningRepair {
     /// Records how many bytes the target has received.
     fn arrived(&self, bytes: u32) {
         let before = self.arrived.swap(bytes, Ordering::Relaxed);
-        let total = &self.repairs.node.counters.arrived_bytes;
-        total.fetch_add(
-            u64::from(bytes).wrapping_sub(before.into()),
-            Ordering::Relaxed,
-        );
+        self.repairs.node.stats().update_repair_progress(before, bytes);
     }
 
     /// Lets the next job send while the target of this one syncs.
@@ -217,7 +213,7 @@ impl Drop for RunningRepair {
         self.repairs
             .queue()
             .done(&self.job, self.is_syncing.load(Ordering::Relaxed));
-        if !self.repairs.node.stop.is_cancelled() {
+        if !self.repairs.node.tasks().is_stopping() {
             self.repairs.start_more();
         }
     }
@@ -274,7 +270,7 @@ impl RepairRunner {
                 arrived: AtomicU32::new(0),
             };
             self.node
-                .spawn_until_stop(async move { running.repairs.execute(&running).await });
+                .tasks().spawn_until_stop(async move { running.repairs.execute(&running).await });
         }
     }
 
@@ -291,7 +287,7 @@ impl RepairRunner {
         if let Err(error) = &result {
             tracing::info!(job = job.id, chunk = %job.chunk, target = %job.target, %error, "repair failed");
             if error.code == ErrorCode::Indeterminate {
-                self.node.changes.record_unreachable(job.target);
+                self.node.changes().record_unreachable(job.target);
                 // Each queued job for this target would occupy a stream until its connection times
                 // out. The leader picks other targets for them.
                 let cancelled = self.queue().cancel_target(job.target);
@@ -308,7 +304,7 @@ impl RepairRunner {
     }
 
     fn report(&self, job: &RepairTask, error: Option<&RpcError>) {
-        self.node.outbox.report_repair(RepairOutcome {
+        self.node.outbox().report_repair(RepairOutcome {
             job_id: job.id,
             chunk_id: convert::id_bytes(job.chunk.as_bytes()),
             target: job.target.0,
@@ -335,12 +331,12 @@ impl RepairRunner {
             self.node.on_read_error(id, &error);
             return Err(error);
         }
-        let _guard = self.node.stream_guard();
-        let channel = self.node.peers.get(&job.address)?;
+        let _guard = self.node.stats().stream_guard();
+        let channel = self.node.peers().get(&job.address)?;
         let (queue, batches) = mpsc::channel(READ_AHEAD);
         let header = header(&info, member.cluster.as_bytes(), job.target);
         let policy = StallPolicy {
-            timeout: self.node.limits.stall,
+            timeout: self.node.limits().stall,
             contended: None,
         };
         let read = async {
@@ -382,7 +378,7 @@ impl RepairRunner {
         let stream = Arc::new(());
         while offset < length {
             let part = (length - offset).min(MESSAGE_BYTES as u32);
-            let mut buffer = self.node.buffers.acquire(
+            let mut buffer = self.node.buffers().acquire(
                 part as usize,
                 BufferGuard {
                     permit: None,
@@ -394,10 +390,7 @@ impl RepairRunner {
                 source.read_at(buffer.as_mut_slice(), offset)?;
                 let info = source.info();
                 info.verify_blocks(offset, buffer.as_ref())
-                    .map_err(|mismatch| EngineError::Corrupt {
-                        id: info.id,
-                        reason: mismatch.to_string(),
-                    })?;
+                    .map_err(|mismatch| EngineError::corrupt(info.id, mismatch))?;
                 Ok(buffer)
             });
             let buffer = filled
@@ -406,14 +399,7 @@ impl RepairRunner {
             if queue.send(vec![buffer.freeze()]).await.is_err() {
                 return Ok(()); // the target rejected the replica; its response says why
             }
-            self.node
-                .counters
-                .bytes_read
-                .fetch_add(part.into(), Ordering::Relaxed);
-            self.node
-                .counters
-                .repair_bytes
-                .fetch_add(part.into(), Ordering::Relaxed);
+            self.node.stats().record_repair_read(part.into());
             offset += part;
         }
         Ok(())

@@ -31,11 +31,7 @@ use pace::ScrubPacer;
 /// Progress is saved after this many chunks (256 MiB, which takes seconds to reread).
 const SAVE_CHUNKS: u64 = 64;
 /// Progress is also saved after this time.
-const SAVE_AFTER: Duration = if cfg!(test) {
-    Duration::from_millis(20)
-} else {
-    Duration::from_secs(10)
-};
+const SAVE_AFTER: Duration = Duration::from_secs(10);
 
 /// Scrub schedule and throttling.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -122,9 +118,9 @@ impl Scrubber {
         self.state().checkpoint.last_command
     }
 
-    /// Returns whether `number` is the last command persisted on this volume.
-    pub(crate) fn has_saved(&self, number: u64) -> bool {
-        self.state().saved == number
+    /// Returns whether `seq` is the last command persisted on this volume.
+    pub(crate) fn has_saved(&self, seq: u64) -> bool {
+        self.state().saved == seq
     }
 
     fn state(&self) -> MutexGuard<'_, ScrubberState> {
@@ -140,25 +136,22 @@ impl Scrubber {
     /// Applies a command. It is persisted shortly afterwards, or when the volume is back online.
     pub fn apply_command(
         &self,
-        ScrubCommand {
-            seq: number,
-            action: verb,
-        }: ScrubCommand,
+        ScrubCommand { seq, action }: ScrubCommand,
     ) {
         {
             let mut state = self.state();
-            match verb {
+            match action {
                 ScrubAction::Start => {
                     state.begin(unix_now_ns());
-                    state.checkpoint.last_start_command = number;
+                    state.checkpoint.last_start_command = seq;
                 }
                 ScrubAction::Pause => state.checkpoint.paused = true,
                 ScrubAction::Resume => state.checkpoint.paused = false,
             }
-            state.checkpoint.last_command = number;
+            state.checkpoint.last_command = seq;
             state.unsaved = true;
         }
-        tracing::info!(disk = %self.volume.path().display(), ?verb, "received a scrub command");
+        tracing::info!(disk = %self.volume.path().display(), ?action, "received a scrub command");
         self.wake.notify_one();
     }
 
@@ -264,9 +257,7 @@ impl Scrubber {
     pub fn start(self: &Arc<Self>, node: &Arc<StorageNode>) {
         let scrubber = self.clone();
         let node = node.clone();
-        node.tasks.clone().spawn(async move {
-            node.stop
-                .clone()
+        node.clone().tasks().spawn(async move { node.tasks().stop_token()
                 .run_until_cancelled(run::run(&scrubber, &node))
                 .await;
             // Save the progress, so that a restart does not repeat it.
@@ -326,15 +317,7 @@ impl ScrubberState {
         if latest.last_start_command > known && !self.is_new {
             self.begin(unix_now_ns());
         }
-        let ScrubCheckpoint {
-            paused,
-            last_command: ordered,
-            last_start_command: started,
-            ..
-        } = *latest;
-        self.checkpoint.paused = paused;
-        self.checkpoint.last_command = ordered;
-        self.checkpoint.last_start_command = started;
+        self.checkpoint.paused = latest.paused; self.checkpoint.last_command = latest.last_command; self.checkpoint.last_start_command = latest.last_start_command;
         self.unsaved = true;
     }
 

@@ -30,7 +30,7 @@ use tokio::{
 };
 
 use crate::{
-    engine::{ChunkEntry, EngineError, VerifyOutcome},
+    engine::{ChunkEntry, EngineError, OnUnreadable, VerifyOutcome},
     node::StorageNode,
     volume::Volume,
 };
@@ -89,9 +89,9 @@ impl QueueState {
     fn set_requested(&mut self, ids: Vec<ChunkId>) {
         let requested: HashSet<ChunkId> = ids.iter().copied().collect();
         let Self {
-            tasks, ready: now, ..
+            tasks, ready, ..
         } = self;
-        now.retain(|id| {
+        ready.retain(|id| {
             let is_wanted =
                 requested.contains(id) || tasks.get(id).is_some_and(|task| task.suspect);
             if !is_wanted {
@@ -161,7 +161,7 @@ impl VerifyQueue {
 
     /// Spawns the verification task, which runs until the node stops.
     pub fn start(&self, node: &Arc<StorageNode>) {
-        node.spawn_until_stop(self.clone().run(node.clone()));
+        node.tasks().spawn_until_stop(self.clone().run(node.clone()));
     }
 
     async fn run(self, node: Arc<StorageNode>) {
@@ -172,7 +172,7 @@ impl VerifyQueue {
             if next.is_err() || intact.len() >= BATCH || since.elapsed() >= BATCH_TIME {
                 let batch = std::mem::take(&mut intact);
                 if !batch.is_empty() {
-                    node.changes.record_confirmed(batch);
+                    node.changes().record_confirmed(batch);
                 }
             }
             match next {
@@ -196,17 +196,14 @@ impl VerifyQueue {
     /// Verifies one replica and returns whether it is intact.
     async fn verify(&self, node: &StorageNode, id: ChunkId, task: VerifyTask) -> bool {
         let last_attempt = task.failures >= RETRIES;
-        let volumes = node.volumes.clone();
-        let outcome = node
-            .pool
-            .run(move || verify_replica(&volumes, id, last_attempt))
+        let on_unreadable = if last_attempt { OnUnreadable::Quarantine } else { OnUnreadable::Fail }; let volumes = node.volumes().clone(); let outcome = node.pool().try_run(move || verify_replica(&volumes, id, on_unreadable))
             .await;
-        let (failure, is_file_error) = match outcome {
-            Ok(Ok((_, VerifyOutcome::Intact(info)))) => {
+        let error = match outcome {
+            Ok((_, VerifyOutcome::Intact(info))) => {
                 // Read the task again: a read may have failed during verification.
                 let task = self.queue().tasks.remove(&id);
                 if task.is_some_and(|task| task.suspect) {
-                    node.changes.record_added(ChunkEntry {
+                    node.changes().record_added(ChunkEntry {
                         id,
                         file_id: info.file_id,
                         length: info.length,
@@ -214,43 +211,41 @@ impl VerifyQueue {
                 }
                 return true;
             }
-            Ok(Ok((Some(volume), VerifyOutcome::Quarantined { reason }))) => {
+            Ok((Some(volume), VerifyOutcome::Quarantined { reason })) => {
                 self.queue().tasks.remove(&id);
                 node.on_quarantined(&volume, id, reason);
                 return false;
             }
-            Ok(Ok((_, VerifyOutcome::Missing | VerifyOutcome::Quarantined { .. }))) => {
-                node.changes.record_removed(id);
-                node.changes.wake();
+            Ok((_, VerifyOutcome::Missing | VerifyOutcome::Quarantined { .. })) => {
+                node.changes().record_removed(id);
+                node.changes().wake();
                 self.queue().tasks.remove(&id);
                 return false;
             }
-            Ok(Ok((_, VerifyOutcome::QuarantineFailed { reason }))) => {
+            Ok((_, VerifyOutcome::QuarantineFailed { reason })) => {
                 tracing::error!(chunk = %id, reason, "cannot quarantine a corrupt replica; reporting it as lost");
                 // Full chunk reports will list the replica again, so keep verifying it until it is
                 // gone.
-                node.changes.record_removed(id);
-                node.changes.wake();
+                node.changes().record_removed(id);
+                node.changes().wake();
                 let mut queue = self.queue();
                 queue.schedule_retry(id, true, Instant::now());
                 // If the replica is later found intact, it must be reported again.
                 queue.tasks.entry(id).or_default().suspect = true;
                 return false;
             }
-            Ok(Err(error)) => (error.to_string(), error.is_file_error()),
-            Err(error) => (error.to_string(), false),
-        };
+            Err(error) => error, }; let is_file_error = error.is_file_error();
         if last_attempt && is_file_error {
-            tracing::error!(chunk = %id, error = failure, "cannot read or quarantine a replica; reporting it as lost");
+            tracing::error!(chunk = %id, %error, "cannot read or quarantine a replica; reporting it as lost");
             // The replica is reported again if a full chunk report can read it.
-            node.changes.record_removed(id);
-            node.changes.wake();
+            node.changes().record_removed(id);
+            node.changes().wake();
             self.queue().tasks.remove(&id);
         } else {
             // Log only once per replica if its volume is offline: thousands may be queued, and the
             // volume failure was already logged.
             if is_file_error || task.other_failures == 0 {
-                tracing::warn!(chunk = %id, error = failure, "cannot read a replica; verification will be retried");
+                tracing::warn!(chunk = %id, %error, "cannot read a replica; verification will be retried");
             }
             self.queue()
                 .schedule_retry(id, is_file_error, Instant::now());
@@ -263,11 +258,11 @@ impl VerifyQueue {
 fn verify_replica(
     volumes: &crate::volume::VolumeSet,
     id: ChunkId,
-    last_attempt: bool,
+    on_unreadable: OnUnreadable,
 ) -> Result<(Option<Arc<Volume>>, VerifyOutcome), EngineError> {
     match volumes.locate(id)?.cloned() {
         Some(volume) => volume
-            .with_engine(|engine| engine.verify_or_quarantine(id, last_attempt))
+            .with_engine(|engine| engine.verify_or_quarantine(id, on_unreadable))
             .map(|outcome| (Some(volume), outcome)),
         None => Ok((None, VerifyOutcome::Missing)),
     }
@@ -283,7 +278,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let node = StorageNode::with_one_volume(dir.path());
         let info = ChunkInfo::of(ChunkId([1; 32]), b"x");
-        let mut writer = node.volumes.begin(info.clone()).expect("begins");
+        let mut writer = node.volumes().begin(info.clone()).expect("begins");
         writer
             .append(&[bytes::Bytes::from_static(b"x")])
             .expect("appends");
@@ -294,7 +289,7 @@ mod tests {
         queue.suspect(id);
         assert!(queue.verify(&node, id, task).await);
         assert_eq!(
-            node.changes.next_report().added.len(),
+            node.changes().next_report().added.len(),
             1,
             "the leader may consider the replica lost"
         );
@@ -335,7 +330,7 @@ mod tests {
                 ))
             );
             now = at;
-            attempts = attempts + 1;
+            attempts += 1;
             if attempts > RETRIES {
                 break;
             }

@@ -19,7 +19,7 @@ use crate::{
     engine::{ChunkEngine as _, EngineError},
     node::StorageNode,
     tasks::scrub::{Scrubber, catch_up},
-    volume::{HealthAction, Volume, VolumeSet, dir::ProbeError},
+    volume::{HealthAction, ProbeError, ProbeKind, Volume, VolumeError, VolumeSet},
 };
 
 /// Probe interval of a healthy volume.
@@ -36,8 +36,8 @@ const IDS: usize = 4096;
 
 /// Spawns a monitor for each volume. `uuid` is the uuid of the node.
 pub fn start(node: &Arc<StorageNode>, uuid: Uuid) {
-    for scrubber in &node.scrubbers {
-        node.spawn_until_stop(monitor(node.clone(), scrubber.clone(), uuid));
+    for scrubber in node.scrubbers() {
+        node.tasks().spawn_until_stop(monitor(node.clone(), scrubber.clone(), uuid));
     }
     // A volume may have recovered while the node was stopped.
     start_dedup(node, None);
@@ -56,18 +56,17 @@ async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid) {
             () = volume.wait_for_io_error(), if pause == PROBE_INTERVAL => true,
         };
         since_written += pause;
-        let write = is_suspect || since_written >= WRITE_PROBE_INTERVAL;
-        if write {
+        let kind = if is_suspect || since_written >= WRITE_PROBE_INTERVAL {
             since_written = Duration::ZERO;
-        }
+            ProbeKind::Write
+        } else {
+            ProbeKind::Read
+        };
         let probing = in_flight
             .take()
-            .unwrap_or_else(|| probe(&volume, uuid, write));
+            .unwrap_or_else(|| probe(&volume, uuid, kind));
         let probed = await_probe(probing, &mut in_flight).await;
-        let is_healthy = matches!(
-            probed,
-            Ok(()) | Err(ProbeError::Full | ProbeError::Inconclusive)
-        );
+        let is_healthy = !probed.as_ref().is_err_and(ProbeError::is_disk_failure);
         pause = if is_healthy && volume.offline_reason().is_none() {
             PROBE_INTERVAL
         } else {
@@ -80,15 +79,15 @@ async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid) {
         }
         if volume.take_dirs_removed() {
             tracing::warn!(disk = %volume.path().display(), "chunk directories were removed; requesting a full chunk report");
-            node.changes.request_full_report();
-            report_missing(&node, node.changes.recent_chunks());
+            node.changes().request_full_report();
+            report_missing(&node, node.changes().recent_chunks());
         }
     }
 }
 
-fn probe(volume: &Arc<Volume>, uuid: Uuid, write: bool) -> ProbeHandle {
+fn probe(volume: &Arc<Volume>, uuid: Uuid, kind: ProbeKind) -> ProbeHandle {
     let volume = volume.clone();
-    dfs_rpc::sim_hooks::spawn_blocking(move || volume.probe(uuid, write))
+    dfs_rpc::sim_hooks::spawn_blocking(move || volume.probe(uuid, kind))
 }
 
 /// Waits for a probe. On timeout the probe is kept for the next round, because a new one would hang
@@ -99,13 +98,10 @@ async fn await_probe(
 ) -> Result<(), ProbeError> {
     match timeout(PROBE_TIMEOUT, &mut probing).await {
         Ok(Ok(probed)) => probed,
-        Ok(Err(error)) => Err(ProbeError::Transient(error.to_string())),
+        Ok(Err(error)) => Err(ProbeError::Io(error.into())),
         Err(_) => {
             *in_flight = Some(probing);
-            Err(ProbeError::Permanent(format!(
-                "it has not responded for {} s",
-                PROBE_TIMEOUT.as_secs()
-            )))
+            Err(ProbeError::TimedOut(PROBE_TIMEOUT))
         }
     }
 }
@@ -119,22 +115,22 @@ fn take_offline(node: &Arc<StorageNode>, volume: &Volume, reason: &str) {
         chunks = volume.lost_chunks(),
         "a disk has failed and was taken offline; its chunks are reported as lost"
     );
-    if !node.volumes.any_online() {
+    if !node.volumes().any_online() {
         tracing::error!(
             "every disk of this node has failed; it cannot serve requests until one recovers"
         );
     }
-    let what = DiskEventKind::Failed {
+    let kind = DiskEventKind::Failed {
         reason: reason.to_owned(),
         replicas: volume.lost_chunks(),
     };
-    node.changes.record_event(DiskEvent {
+    node.changes().record_event(DiskEvent {
         id: volume.id(),
         path,
-        kind: what,
+        kind,
     });
-    node.changes.request_full_report();
-    report_missing(node, node.changes.recent_chunks());
+    node.changes().request_full_report();
+    report_missing(node, node.changes().recent_chunks());
 }
 
 /// Checks `ids` in the background and reports the missing chunks. A full chunk report cannot reveal
@@ -144,20 +140,15 @@ pub fn report_missing(node: &Arc<StorageNode>, ids: Vec<ChunkId>) {
         return;
     }
     let worker = node.clone();
-    node.spawn_until_stop(async move {
-        let volumes = worker.volumes.clone();
-        let changes = worker.changes.clone();
+    node.tasks().spawn_until_stop(async move {
+        let volumes = worker.volumes().clone();
+        let changes = worker.changes().clone();
         let check = move || {
-            let is_missing =
-                |id: &ChunkId| matches!(volumes.locate(*id), Ok(None) | Err(EngineError::AllVolumesOffline));
             // Report each chunk right after its check, so that the report of a concurrent write
-            // comes later.
-            ids.into_iter()
-                .filter(is_missing)
-                .for_each(|id| changes.record_removed(id));
-        };
-        match worker.pool.run(check).await {
-            Ok(()) => worker.changes.wake(),
+ // comes later.
+ for id in ids { if let Ok(None) | Err(EngineError::AllVolumesOffline) = volumes.locate(id) { changes.record_removed(id); } } };
+        match worker.pool().run(check).await {
+            Ok(()) => worker.changes().wake(),
             Err(error) => tracing::debug!(%error, "cannot check for missing chunks; the full chunk report will reveal them"),
         }
     });
@@ -166,38 +157,38 @@ pub fn report_missing(node: &Arc<StorageNode>, ids: Vec<ChunkId>) {
 async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: Uuid) {
     let volume = scrubber.volume().clone();
     let path = volume.path().display().to_string();
-    let name = node.name.clone();
-    let membership = node.membership.get().copied();
-    let back = {
+    let name = node.name().to_owned();
+    let membership = node.membership();
+    let recovery = {
         let scrubber = scrubber.clone();
         dfs_rpc::sim_hooks::spawn_blocking(move || {
             scrubber.volume().bring_online(uuid, &name, membership)?;
             scrubber.reload();
-            Ok::<(), String>(())
+            Ok::<(), VolumeError>(())
         })
     };
-    let error = match back.await {
+    let error = match recovery.await {
         Ok(Ok(())) => {
             tracing::warn!(
                 disk = path,
                 "a disk is back online; its chunks are available again"
             );
-            catch_up(&node.scrubbers);
+            catch_up(node.scrubbers());
             // This event makes the leader forget which replicas the node has lost. Drop stale loss
             // reports, so that none follows the event, and report the chunks that are still missing
             // again.
-            node.changes.discard_unsent_losses();
-            node.changes.record_event(DiskEvent {
+            node.changes().discard_unsent_losses();
+            node.changes().record_event(DiskEvent {
                 id: volume.id(),
                 path,
                 kind: DiskEventKind::Returned,
             });
-            node.changes.request_full_report();
-            report_missing(node, node.changes.recently_lost());
+            node.changes().request_full_report();
+            report_missing(node, node.changes().recently_lost());
             start_dedup(node, Some(volume.id()));
             return;
         }
-        Ok(Err(error)) => error,
+        Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
     };
     tracing::warn!(disk = path, error, "cannot bring a disk back online");
@@ -207,8 +198,8 @@ async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: U
 /// Starts deleting duplicate replicas. Runs in the background, because it can take hours and
 /// monitoring must continue.
 fn start_dedup(node: &Arc<StorageNode>, returned: Option<Uuid>) {
-    if node.volumes.iter().nth(1).is_some() {
-        node.spawn_until_stop(delete_duplicates(node.clone(), returned));
+    if node.volumes().iter().nth(1).is_some() {
+        node.tasks().spawn_until_stop(delete_duplicates(node.clone(), returned));
     }
 }
 
@@ -218,14 +209,14 @@ fn start_dedup(node: &Arc<StorageNode>, returned: Option<Uuid>) {
 /// replica to keep is verified first. It is the one that is not on the `returned` volume or, if
 /// that is unknown, the newest one.
 async fn delete_duplicates(node: Arc<StorageNode>, returned: Option<Uuid>) {
-    let _guard = node.volumes.dedup_lock.lock().await;
+    let _guard = node.volumes().lock_dedup().await;
     let mut cursor = None;
     let mut dropped = 0_u64;
     let mut last = false;
     while !last {
-        let volumes = node.volumes.clone();
+        let volumes = node.volumes().clone();
         let after = cursor;
-        let ids = match node.pool.run(move || volumes.ids(after, IDS)).await {
+        let ids = match node.pool().run(move || volumes.ids(after, IDS)).await {
             Ok(Ok((ids, is_last))) => {
                 last = is_last;
                 ids
@@ -244,9 +235,9 @@ async fn delete_duplicates(node: Arc<StorageNode>, returned: Option<Uuid>) {
             .filter(|same| same.len() > 1)
             .map(|same| same[0])
         {
-            let volumes = node.volumes.clone();
+            let volumes = node.volumes().clone();
             match node
-                .pool
+                .pool()
                 .run(move || delete_duplicate(&volumes, returned, id))
                 .await
             {
@@ -280,13 +271,7 @@ fn delete_duplicate(
             replicas.push(volume);
         }
     }
-    let stored = |volume: &Volume| {
-        volume
-            .with_engine(|engine| engine.stored_ns(id))
-            .ok()
-            .flatten()
-    };
-    replicas.sort_by_cached_key(|volume| (Some(volume.id()) == returned, Reverse(stored(volume))));
+    replicas.sort_by_cached_key(|volume| { let stored_ns = volume.with_engine(|engine| engine.stored_ns(id)); (Some(volume.id()) == returned, Reverse(stored_ns.ok().flatten())) });
     let Some((kept, others @ [_, ..])) = replicas.split_first() else {
         return Ok(false);
     };

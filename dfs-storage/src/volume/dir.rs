@@ -1,4 +1,4 @@
-//! The data directory of one volume: its identity file, its lock and the health probe.
+//! The data directory of one volume: its layout and its identity file.
 //!
 //! ```text
 //! DIR/IDENTITY   TOML: kind, format, cluster id, node uuid, id and name, volume uuid,
@@ -14,66 +14,28 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
-    io::{self, Write as _},
+    fs, io,
     path::{Path, PathBuf},
 };
 
-use dfs_common::{ClusterId, NodeId, Uuid, error::is_resource_exhausted};
-use dfs_daemon::{atomic_file, failpoint::{self, Failpoint}};
+use dfs_common::{ClusterId, NodeId, Uuid};
+use dfs_daemon::{
+    atomic_file,
+    data_dir::{self, AsText, DataDir, DataDirError},
+    failpoint::{self, Failpoint},
+};
 use serde::{Deserialize, Serialize};
 
-use crate::engine::statvfs;
+use super::probe::PROBE_FILE;
 
-const IDENTITY: &str = "IDENTITY";
 const METADATA: &str = "METADATA";
-/// Rewritten periodically to test that writes succeed.
-const PROBE: &str = "PROBE";
-const KIND: &str = "storage";
-const FORMAT: u32 = 2;
-/// Entries allowed in a new directory: leftovers of an interrupted first start, `lost+found`, and
-/// files written to the mount point while the disk was being unmounted.
-const HARMLESS: [&str; 6] = [
-    "LOCK",
-    "IDENTITY",
-    "IDENTITY.tmp",
-    "lost+found",
-    METADATA,
-    "SCRUB",
-];
 
 /// An error that prevents the use of a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeDirError {
-    /// Another process uses it.
-    #[error(
-        "data directory {path} is in use by another process: stop that process, or give this one its own --data-dir"
-    )]
-    Locked {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// It contains other files.
-    #[error(
-        "data directory {path} is not empty and not a dfs data directory (it holds {found:?}): give an empty or new \
-         directory with --data-dir"
-    )]
-    Foreign {
-        /// The directory.
-        path: PathBuf,
-        /// One of the files.
-        found: String,
-    },
-    /// It belongs to a process of another kind.
-    #[error(
-        "data directory {path} belongs to a {kind} node of dfs: give the storage node its own --data-dir"
-    )]
-    OtherKind {
-        /// The directory.
-        path: PathBuf,
-        /// What is there.
-        kind: String,
-    },
+    /// The directory cannot be locked, or one of its files cannot be read or written.
+    #[error(transparent)]
+    Dir(#[from] DataDirError),
     /// The directory is configured more than once.
     #[error("data directory {path} is listed twice in --data-dir: list each directory once")]
     Duplicate {
@@ -143,19 +105,9 @@ pub enum VolumeDirError {
         /// The conflicting directory.
         other: PathBuf,
         /// Cluster id in `other`.
-        ours: String,
+        ours: ClusterId,
         /// Cluster id in `path`.
-        theirs: String,
-    },
-    /// It was written by another version of dfs.
-    #[error(
-        "data directory {path} has format {format}, this program knows format {FORMAT}: it was written by another version of dfs; use that version, or an empty directory"
-    )]
-    Format {
-        /// The directory.
-        path: PathBuf,
-        /// Its format.
-        format: u32,
+        theirs: ClusterId,
     },
     /// The directory belongs to a different cluster than the metadata nodes.
     #[error(
@@ -166,9 +118,9 @@ pub enum VolumeDirError {
         /// The directory.
         path: PathBuf,
         /// Cluster id in the identity file.
-        ours: String,
+        ours: ClusterId,
         /// Cluster id of the metadata nodes.
-        theirs: String,
+        theirs: ClusterId,
     },
     /// The metadata nodes have an older epoch than the identity file.
     #[error(
@@ -198,53 +150,6 @@ pub enum VolumeDirError {
         /// Node id assigned by the leader.
         theirs: NodeId,
     },
-    /// The identity file is malformed.
-    #[error(
-        "{path} is damaged ({reason}): restore it from a backup, or remove the directory and let repair refill the node"
-    )]
-    Damaged {
-        /// The identity file.
-        path: PathBuf,
-        /// Why.
-        reason: String,
-    },
-    /// The disk failed.
-    #[error("cannot {action} {path}: {source}")]
-    Io {
-        /// The action that failed.
-        action: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// Why it failed.
-        source: io::Error,
-    },
-}
-
-/// The reason that a health probe of a volume failed.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ProbeError {
-    /// The directory is missing, was replaced, or is read-only. This condition is permanent.
-    Permanent(String),
-    /// The file system is full, which does not count as a disk failure.
-    Full,
-    /// The process is out of file descriptors or memory, so the probe is inconclusive.
-    Inconclusive,
-    /// An I/O error that may be transient.
-    Transient(String),
-}
-
-impl ProbeError {
-    pub(crate) fn classify(error: &io::Error) -> Self {
-        match error.raw_os_error() {
-            _ if atomic_file::is_full(error) => Self::Full,
-            Some(libc::EROFS) => Self::Permanent("the file system is read-only".into()),
-            Some(libc::ENOENT | libc::ENOTDIR | libc::ENODEV | libc::ENXIO | libc::ESTALE) => {
-                Self::Permanent(error.to_string())
-            }
-            _ if is_resource_exhausted(error) => Self::Inconclusive,
-            _ => Self::Transient(error.to_string()),
-        }
-    }
 }
 
 /// The cluster and id of a node, known after its first registration.
@@ -258,40 +163,161 @@ pub struct NodeMembership {
     pub epoch: u64,
 }
 
-/// The locked and initialized data directory of a volume.
-#[derive(Debug)]
-pub struct VolumeDir {
-    path: PathBuf,
-    uuid: Uuid,
-    volume_id: Uuid,
-    name: String,
-    membership: Option<NodeMembership>,
-    mounts: MountPoints,
-    _lock: atomic_file::DirLock,
-}
-
 /// Maps each data directory of a node to the mount point of its file system.
 pub(crate) type MountPoints = BTreeMap<String, String>;
 
-#[derive(Serialize, Deserialize)]
-struct IdentityFile {
-    kind: String,
-    format: u32,
-    node_uuid: String,
-    /// Missing in directories of the first versions.
-    disk_uuid: Option<String>,
+/// The content of a volume's identity file.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct VolumeIdentity {
+    node_uuid: AsText<Uuid>,
+    volume_uuid: AsText<Uuid>,
     name: String,
-    cluster_id: Option<String>,
-    node_id: Option<u32>,
-    #[serde(default)]
-    epoch: u64,
-    #[serde(default)]
+    membership: Option<MembershipTable>,
     mounts: MountPoints,
 }
 
-#[derive(Deserialize)]
-struct Kind {
-    kind: Option<String>,
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct MembershipTable {
+    cluster_id: AsText<ClusterId>,
+    node_id: u32,
+    epoch: u64,
+}
+
+impl From<NodeMembership> for MembershipTable {
+    fn from(membership: NodeMembership) -> Self {
+        Self {
+            cluster_id: AsText(membership.cluster),
+            node_id: membership.node.0,
+            epoch: membership.epoch,
+        }
+    }
+}
+
+impl data_dir::Identity for VolumeIdentity {
+    const KIND: &'static str = "storage";
+    const FORMAT: u32 = 3;
+    const RECOVERY_HINT: &'static str =
+        "restore it from a backup, or remove the directory and let repair refill the node";
+    // These may be written to the bare mount point while the disk is being unmounted.
+    const ALLOWED_FILES: &'static [&'static str] = &[METADATA, "SCRUB"];
+}
+
+impl VolumeIdentity {
+    pub(crate) fn node_uuid(&self) -> Uuid {
+        self.node_uuid.0
+    }
+
+    pub(crate) fn volume_id(&self) -> Uuid {
+        self.volume_uuid.0
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(crate) fn membership(&self) -> Option<NodeMembership> {
+        self.membership.map(|table| NodeMembership {
+            cluster: table.cluster_id.0,
+            node: NodeId(table.node_id),
+            epoch: table.epoch,
+        })
+    }
+
+    pub(crate) fn mounts(&self) -> &MountPoints {
+        &self.mounts
+    }
+}
+
+/// A locked data directory to which only the lock file has been written.
+#[derive(Debug)]
+pub(crate) struct LockedDir {
+    dir: DataDir<VolumeIdentity>,
+    identity: Option<VolumeIdentity>,
+    /// Replaces the recorded mount points, if set.
+    mounts: Option<MountPoints>,
+}
+
+impl LockedDir {
+    /// Locks `path`, creating it if it does not exist.
+    pub(crate) fn create(path: &Path) -> Result<Self, DataDirError> {
+        DataDir::create(path).map(Self::new)
+    }
+
+    /// Locks `path`, which must exist.
+    pub(crate) fn open(path: &Path) -> Result<Self, DataDirError> {
+        DataDir::open(path).map(Self::new)
+    }
+
+    fn new((dir, identity): (DataDir<VolumeIdentity>, Option<VolumeIdentity>)) -> Self {
+        Self {
+            dir,
+            identity,
+            mounts: None,
+        }
+    }
+
+    /// Returns the existing identity, or `None` for a new directory.
+    pub(crate) fn identity(&self) -> Option<&VolumeIdentity> {
+        self.identity.as_ref()
+    }
+
+    /// Sets the mount points that [`LockedDir::into_dir`] records.
+    pub(crate) fn set_mounts(&mut self, mounts: MountPoints) {
+        self.mounts = Some(mounts);
+    }
+
+    /// Writes the identity file for the node `uuid`, unless it is up to date.
+    pub(crate) fn into_dir(
+        self,
+        uuid: Uuid,
+        name: &str,
+        membership: Option<NodeMembership>,
+    ) -> Result<VolumeDir, VolumeDirError> {
+        let old = self.identity.as_ref();
+        let membership = match (old.and_then(VolumeIdentity::membership), membership) {
+            // A process that started before a metadata restore may still have the old epoch, and
+            // must not overwrite a newer one.
+            (Some(saved), Some(given))
+                if saved.cluster == given.cluster && saved.epoch > given.epoch =>
+            {
+                Some(saved)
+            }
+            (_, given) => given,
+        };
+        let mounts = self.mounts.or_else(|| old.map(|old| old.mounts.clone()));
+        let identity = VolumeIdentity {
+            node_uuid: AsText(uuid),
+            volume_uuid: AsText(old.map_or_else(Uuid::random, VolumeIdentity::volume_id)),
+            name: name.to_owned(),
+            membership: membership.map(Into::into),
+            mounts: mounts.unwrap_or_default(),
+        };
+        if old != Some(&identity)
+            && let Err(error) = write_identity(&self.dir, &identity)
+        {
+            // A full volume must remain usable for reads and deletes, so tolerate the failure if
+            // only the name or the mount points changed.
+            let is_optional = old.is_some_and(|old| {
+                old.node_uuid == identity.node_uuid && old.membership == identity.membership
+            });
+            if !is_optional {
+                return Err(error.into());
+            }
+            tracing::warn!(%error, "cannot save the node name and mount points");
+        }
+        failpoint::hit(Failpoint::IdentityWritten);
+        Ok(VolumeDir {
+            dir: self.dir,
+            identity,
+        })
+    }
+}
+
+/// The locked and initialized data directory of a volume.
+#[derive(Debug)]
+pub struct VolumeDir {
+    dir: DataDir<VolumeIdentity>,
+    identity: VolumeIdentity,
 }
 
 impl VolumeDir {
@@ -302,38 +328,34 @@ impl VolumeDir {
     pub fn open(path: &Path, name: &str) -> Result<Self, VolumeDirError> {
         let locked = LockedDir::create(path)?;
         let uuid = locked
-            .identity
-            .as_ref()
-            .map_or_else(Uuid::random, |identity| identity.uuid);
-        let membership = locked
-            .identity
-            .as_ref()
-            .and_then(|identity| identity.membership);
+            .identity()
+            .map_or_else(Uuid::random, VolumeIdentity::node_uuid);
+        let membership = locked.identity().and_then(VolumeIdentity::membership);
         locked.into_dir(uuid, name, membership)
     }
 
     /// Returns the path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
-        &self.path
+        self.dir.path()
     }
 
     /// Returns the uuid of the node.
     #[must_use]
     pub fn uuid(&self) -> Uuid {
-        self.uuid
+        self.identity.node_uuid()
     }
 
     /// Returns the uuid of the volume.
     #[must_use]
     pub fn volume_id(&self) -> Uuid {
-        self.volume_id
+        self.identity.volume_id()
     }
 
     /// Returns the membership, if the node has registered before.
     #[must_use]
     pub fn membership(&self) -> Option<NodeMembership> {
-        self.membership
+        self.identity.membership()
     }
 
     /// Saves the membership that a registration returned.
@@ -341,73 +363,36 @@ impl VolumeDir {
     /// # Errors
     /// The membership conflicts with the identity file, or the file cannot be written.
     pub fn save_membership(&mut self, membership: NodeMembership) -> Result<(), VolumeDirError> {
-        match self.membership {
+        let path = self.path().to_owned();
+        match self.membership() {
             Some(ours) if ours.cluster != membership.cluster => Err(VolumeDirError::OtherCluster {
-                path: self.path.clone(),
-                ours: ours.cluster.to_string(),
-                theirs: membership.cluster.to_string(),
+                path,
+                ours: ours.cluster,
+                theirs: membership.cluster,
             }),
             Some(ours) if ours.epoch > membership.epoch => Err(VolumeDirError::StaleMetadata {
-                path: self.path.clone(),
+                path,
                 ours: ours.epoch,
                 theirs: membership.epoch,
             }),
             Some(ours) if ours == membership => Ok(()),
             Some(ours) if ours.epoch == membership.epoch => Err(VolumeDirError::OtherNode {
-                path: self.path.clone(),
+                path,
                 ours: ours.node,
                 theirs: membership.node,
             }),
             // Restored metadata does not know a node that was added after the backup, and assigns
             // it a new id.
             _ => {
-                self.write_identity(Some(membership))?;
-                self.membership = Some(membership);
+                let identity = VolumeIdentity {
+                    membership: Some(membership.into()),
+                    ..self.identity.clone()
+                };
+                write_identity(&self.dir, &identity)?;
+                self.identity = identity;
                 Ok(())
             }
         }
-    }
-
-    fn write_identity(&self, membership: Option<NodeMembership>) -> Result<(), VolumeDirError> {
-        let path = self.path.join(IDENTITY);
-        let file = IdentityFile {
-            kind: KIND.into(),
-            format: FORMAT,
-            node_uuid: self.uuid.to_string(),
-            disk_uuid: Some(self.volume_id.to_string()),
-            name: self.name.clone(),
-            cluster_id: membership.map(|m| m.cluster.to_string()),
-            node_id: membership.map(|m| m.node.0),
-            epoch: membership.map_or(0, |m| m.epoch),
-            mounts: self.mounts.clone(),
-        };
-        let text = toml::to_string(&file).expect("strings and numbers are TOML");
-        let present = fs::read_to_string(&path).unwrap_or_default();
-        if present == text {
-            return Ok(());
-        }
-        let Err(source) = write_file(&self.path, IDENTITY, text.as_bytes()) else {
-            return Ok(());
-        };
-        // A full volume must remain usable for reads and deletes, so tolerate the failure if only
-        // the name or the mount points changed.
-        let is_detail = toml::from_str(&present).is_ok_and(|present| {
-            toml::to_string(&IdentityFile {
-                name: self.name.clone(),
-                mounts: self.mounts.clone(),
-                ..present
-            })
-            .is_ok_and(|present| present == text)
-        });
-        if is_detail {
-            tracing::warn!(path = %path.display(), error = %source, "cannot save the node name and mount points");
-            return Ok(());
-        }
-        Err(VolumeDirError::Io {
-            action: "write",
-            path,
-            source,
-        })
     }
 }
 
@@ -426,290 +411,45 @@ pub fn load_meta_addresses(dir: &Path) -> Vec<String> {
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn save_meta_addresses(dir: &Path, addresses: &[String]) -> Result<(), VolumeDirError> {
+pub fn save_meta_addresses(dir: &Path, addresses: &[String]) -> Result<(), DataDirError> {
     let text: String = addresses
         .iter()
         .map(|address| format!("{address}\n"))
         .collect();
-    write_file(dir, METADATA, text.as_bytes()).map_err(|source| VolumeDirError::Io {
-        action: "write",
-        path: dir.join(METADATA),
-        source,
-    })
+    write_file(dir, METADATA, text.as_bytes())
+        .map_err(|source| DataDirError::io("write", &dir.join(METADATA), source))
 }
 
-/// Atomically and durably replaces a small file in the data directory `dir`. If the disk is full,
-/// deletes the probe file to free a block; the next probe recreates it.
-///
-/// # Errors
-/// The file cannot be written. The old content remains.
+/// Atomically and durably replaces a small file in the data directory `dir`, even on a full disk.
 pub(crate) fn write_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let write = || atomic_file::write_file(&dir.join(name), bytes);
-    match write() {
+    let path = dir.join(name);
+    match atomic_file::write_file(&path, bytes) {
         Err(error) if atomic_file::is_full(&error) => {
-            atomic_file::remove_file(&dir.join(PROBE)).and_then(|()| write())
+            free_spare_block(dir)?;
+            atomic_file::write_file(&path, bytes)
         }
-        written => written,
+        result => result,
     }
 }
 
-/// Checks that `dir` still contains the given volume and is not read-only. If `write` is set, also
-/// writes and syncs the probe file.
-///
-/// # Errors
-/// See [`ProbeError`].
-pub fn probe(dir: &Path, disk: Uuid, write: bool) -> Result<(), ProbeError> {
-    let path = dir.join(IDENTITY);
-    let failed = |error: io::Error| ProbeError::classify(&error);
-    match read_identity(dir) {
-        Ok(Some(identity)) if identity.volume_id == Some(disk) => {}
-        Ok(Some(_)) => {
-            return Err(ProbeError::Permanent(
-                "a different disk is mounted in its place".into(),
-            ));
+/// Replaces the identity file, even on a full disk.
+fn write_identity(
+    dir: &DataDir<VolumeIdentity>,
+    identity: &VolumeIdentity,
+) -> Result<(), DataDirError> {
+    match dir.write_identity(identity) {
+        Err(error) if error.is_full() => {
+            free_spare_block(dir.path())
+                .map_err(|source| DataDirError::io("free space in", dir.path(), source))?;
+            dir.write_identity(identity)
         }
-        Ok(None) => {
-            return Err(ProbeError::Permanent(format!(
-                "{} no longer exists",
-                path.display()
-            )));
-        }
-        Err(VolumeDirError::Io { source, .. }) => return Err(failed(source)),
-        Err(error) => return Err(ProbeError::Permanent(error.to_string())),
-    }
-    if statvfs(dir).map_err(failed)?.f_flag & libc::ST_RDONLY != 0 {
-        return Err(ProbeError::classify(&io::Error::from_raw_os_error(
-            libc::EROFS,
-        )));
-    }
-    if !write {
-        return Ok(());
-    }
-    // Write and sync through one descriptor, because another thread may delete the file to free
-    // space.
-    let write = |mut file: fs::File| {
-        file.write_all(disk.to_string().as_bytes())
-            .and_then(|()| file.sync_all())
-    };
-    fs::File::create(dir.join(PROBE))
-        .and_then(write)
-        .map_err(failed)
-}
-
-/// Refuses a directory with files but no identity, before anything is written to it.
-fn check_foreign(path: &Path) -> Result<(), VolumeDirError> {
-    let identity = path.join(IDENTITY);
-    // An identity that cannot be examined is there: the disk is damaged, not foreign.
-    if identity.try_exists().map_err(|source| VolumeDirError::Io {
-        action: "look at",
-        path: identity,
-        source,
-    })? {
-        return Ok(());
-    }
-    let failed = |source| VolumeDirError::Io {
-        action: "list data directory",
-        path: path.into(),
-        source,
-    };
-    for entry in fs::read_dir(path).map_err(failed)? {
-        let name = entry.map_err(failed)?.file_name();
-        if !HARMLESS.iter().any(|harmless| name == *harmless) {
-            return Err(VolumeDirError::Foreign {
-                path: path.into(),
-                found: name.to_string_lossy().into_owned(),
-            });
-        }
-    }
-    Ok(())
-}
-
-/// The content of a volume's identity file.
-#[derive(Debug)]
-pub(crate) struct VolumeIdentity {
-    pub(crate) uuid: Uuid,
-    pub(crate) volume_id: Option<Uuid>,
-    pub(crate) name: String,
-    pub(crate) membership: Option<NodeMembership>,
-    pub(crate) mounts: MountPoints,
-}
-
-/// A locked data directory and its identity, which is `None` for a new directory. Only the lock
-/// file has been written.
-#[derive(Debug)]
-pub(crate) struct LockedDir {
-    pub(crate) path: PathBuf,
-    pub(crate) identity: Option<VolumeIdentity>,
-    /// The mount points to write to the identity file.
-    pub(crate) mounts: MountPoints,
-    lock: atomic_file::DirLock,
-}
-
-impl LockedDir {
-    /// Locks `path`, creating it if it does not exist.
-    ///
-    /// # Errors
-    /// The directory cannot be used; the error says what to do.
-    pub(crate) fn create(path: &Path) -> Result<Self, VolumeDirError> {
-        let failed = |source| VolumeDirError::Io {
-            action: "create data directory",
-            path: path.into(),
-            source,
-        };
-        atomic_file::create_dir_all(path).map_err(failed)?;
-        Self::open(path)
-    }
-
-    /// Locks `path`, which must exist.
-    ///
-    /// # Errors
-    /// See [`LockedDir::create`].
-    pub(crate) fn open(path: &Path) -> Result<Self, VolumeDirError> {
-        let failed = |source| VolumeDirError::Io {
-            action: "lock data directory",
-            path: path.into(),
-            source,
-        };
-        check_foreign(path)?;
-        let lock = atomic_file::lock_dir(path).map_err(failed)?;
-        let lock = lock.ok_or_else(|| VolumeDirError::Locked { path: path.into() })?;
-        let not_private = |source| VolumeDirError::Io {
-            action: "set mode 0700 on",
-            path: path.into(),
-            source,
-        };
-        atomic_file::make_private(path).map_err(not_private)?;
-        let identity = read_identity(path)?;
-        let mounts = identity
-            .as_ref()
-            .map(|identity| identity.mounts.clone())
-            .unwrap_or_default();
-        Ok(Self {
-            path: path.into(),
-            identity,
-            mounts,
-            lock,
-        })
-    }
-
-    /// Writes the identity file for the node `uuid`.
-    ///
-    /// # Errors
-    /// The identity file cannot be written.
-    pub(crate) fn into_dir(
-        self,
-        uuid: Uuid,
-        name: &str,
-        membership: Option<NodeMembership>,
-    ) -> Result<VolumeDir, VolumeDirError> {
-        // A process that started before a metadata restore may still have the old epoch, and must
-        // not overwrite a newer one.
-        let is_later = |seen: &NodeMembership| {
-            membership
-                .is_some_and(|given| seen.cluster == given.cluster && seen.epoch > given.epoch)
-        };
-        let seen = self
-            .identity
-            .as_ref()
-            .and_then(|identity| identity.membership);
-        let membership = seen.filter(is_later).or(membership);
-        let disk = self
-            .identity
-            .and_then(|identity| identity.volume_id)
-            .unwrap_or_else(Uuid::random);
-        let dir = VolumeDir {
-            path: self.path,
-            uuid,
-            volume_id: disk,
-            name: name.into(),
-            membership,
-            mounts: self.mounts,
-            _lock: self.lock,
-        };
-        dir.write_identity(membership)?;
-        failpoint::hit(Failpoint::IdentityWritten);
-        Ok(dir)
+        result => result,
     }
 }
 
-/// Reads the identity of `path` without writing to the directory. Returns `None` for a new
-/// directory.
-///
-/// # Errors
-/// The directory contains foreign files, or its identity file cannot be read.
-pub(crate) fn identify(path: &Path) -> Result<Option<VolumeIdentity>, VolumeDirError> {
-    check_foreign(path)?;
-    read_identity(path)
-}
-
-fn read_identity(dir: &Path) -> Result<Option<VolumeIdentity>, VolumeDirError> {
-    let path = dir.join(IDENTITY);
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => {
-            return Err(VolumeDirError::Io {
-                action: "read",
-                path,
-                source,
-            });
-        }
-    };
-    let damaged = |reason: String| VolumeDirError::Damaged {
-        path: path.clone(),
-        reason,
-    };
-    // The kind is checked first, because the files of other kinds have other fields.
-    let kind: Kind = toml::from_str(&text).map_err(|e| damaged(e.message().into()))?;
-    match kind.kind {
-        Some(kind) if kind == KIND => {}
-        Some(kind) => {
-            return Err(VolumeDirError::OtherKind {
-                path: dir.into(),
-                kind,
-            });
-        }
-        None => return Err(damaged("no kind in it".into())),
-    }
-    let file: IdentityFile = toml::from_str(&text).map_err(|e| damaged(e.message().into()))?;
-    if file.format != FORMAT {
-        return Err(VolumeDirError::Format {
-            path: dir.into(),
-            format: file.format,
-        });
-    }
-    let uuid = file
-        .node_uuid
-        .parse()
-        .map_err(|e| damaged(format!("{e}")))?;
-    let disk = file
-        .disk_uuid
-        .map(|text| text.parse())
-        .transpose()
-        .map_err(|e| damaged(format!("{e}")))?;
-    let membership = match (file.cluster_id, file.node_id) {
-        (Some(cluster), Some(node)) => {
-            let cluster = cluster.parse().map_err(|e| damaged(format!("{e}")))?;
-            Some(NodeMembership {
-                cluster,
-                node: NodeId(node),
-                epoch: file.epoch,
-            })
-        }
-        (None, None) => None,
-        _ => {
-            return Err(damaged(
-                "cluster_id and node_id must be set together".into(),
-            ));
-        }
-    };
-    Ok(Some(VolumeIdentity {
-        uuid,
-        volume_id: disk,
-        name: file.name,
-        membership,
-        mounts: file.mounts,
-    }))
+/// Deletes the probe file to make room for one small file. The next probe recreates it.
+fn free_spare_block(dir: &Path) -> io::Result<()> {
+    atomic_file::remove_file(&dir.join(PROBE_FILE))
 }
 
 #[cfg(test)]
@@ -751,7 +491,7 @@ mod tests {
         ));
         assert!(matches!(
             VolumeDir::open(&path, "second"),
-            Err(VolumeDirError::Locked { .. })
+            Err(VolumeDirError::Dir(DataDirError::Locked { .. }))
         ));
         // Restored metadata may assign a new id. The old membership is rejected afterwards.
         let restored = NodeMembership {
@@ -780,7 +520,7 @@ mod tests {
         fs::write(tmp.path().join("holiday.jpg"), b"x").expect("write");
         assert!(matches!(
             VolumeDir::open(tmp.path(), "s"),
-            Err(VolumeDirError::Foreign { .. })
+            Err(VolumeDirError::Dir(DataDirError::Foreign { .. }))
         ));
         assert_eq!(fs::read_dir(tmp.path()).expect("list").count(), 1);
     }
@@ -788,7 +528,10 @@ mod tests {
     #[test]
     fn wrong_kind_and_corrupt_identity_are_rejected() {
         for (text, expected) in [
-            ("kind = \"meta\"\nraft_id = 1\n", "belongs to a meta node"),
+            (
+                "kind = \"metadata\"\nformat = 2\n",
+                "belongs to a metadata node",
+            ),
             ("kind = 7", "damaged"),
             ("name = \"x\"", "damaged"),
             (
@@ -796,14 +539,14 @@ mod tests {
                 "format 9",
             ),
             (
-                "kind = \"storage\"\nformat = 2\nnode_uuid = \"zz\"\nname = \"\"\n",
+                "kind = \"storage\"\nformat = 3\nnode_uuid = \"zz\"\nname = \"\"\n",
                 "damaged",
             ),
         ] {
             let tmp = tempfile::tempdir().expect("tmp");
-            fs::write(tmp.path().join(IDENTITY), text).expect("write");
+            fs::write(tmp.path().join(data_dir::IDENTITY_FILE), text).expect("write");
             let error = VolumeDir::open(tmp.path(), "s")
-                .expect_err("refused")
+                .expect_err("rejected")
                 .to_string();
             assert!(error.contains(expected), "{error}");
         }

@@ -15,7 +15,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::volume::dir::ProbeError;
+use super::{ProbeError, Severity};
 
 /// Consecutive probes that must report a permanent failure.
 const PERMANENT_PROBES: u32 = 2;
@@ -99,18 +99,16 @@ impl VolumeHealth {
         probed: Result<(), ProbeError>,
         now: Instant,
     ) -> Option<HealthAction> {
-        match probed {
-            Ok(()) | Err(ProbeError::Full) => self.on_success(now),
-            Err(ProbeError::Inconclusive) => None,
-            Err(ProbeError::Permanent(reason)) => {
-                self.permanent_probes += 1;
-                self.on_failure(now, reason)
-            }
-            Err(ProbeError::Transient(reason)) => {
-                self.permanent_probes = 0;
-                self.on_failure(now, reason)
-            }
+        let Err(error) = probed else {
+            return self.on_success(now);
+        };
+        match error.severity() {
+            Severity::Full => return self.on_success(now),
+            Severity::Inconclusive => return None,
+            Severity::Permanent => self.permanent_probes += 1,
+            Severity::Transient => self.permanent_probes = 0,
         }
+        self.on_failure(now, error.to_string())
     }
 
     fn on_success(&mut self, now: Instant) -> Option<HealthAction> {
@@ -128,8 +126,9 @@ impl VolumeHealth {
         let is_steady = now.saturating_duration_since(healthy_since) >= STEADY;
         let is_held = now.saturating_duration_since(self.since) < self.hold_down;
         (is_steady && !is_held).then(|| {
-            (self.online, self.since, self.hold_down) =
-                (true, now, (self.hold_down * 2).min(HOLD_DOWN.1));
+            self.online = true;
+            self.since = now;
+            self.hold_down = (self.hold_down * 2).min(HOLD_DOWN.1);
             HealthAction::BringOnline
         })
     }
@@ -164,16 +163,18 @@ impl VolumeHealth {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
 
     fn error() -> Result<(), ProbeError> {
-        Err(ProbeError::Transient("EIO".into()))
+        Err(ProbeError::Io(io::Error::other("EIO")))
     }
 
-    fn gone() -> Result<(), ProbeError> {
-        Err(ProbeError::Permanent("read-only".into()))
+    fn permanent() -> Result<(), ProbeError> {
+        Err(ProbeError::ReadOnly)
     }
 
     #[test]
@@ -217,19 +218,27 @@ mod tests {
     fn permanent_error_needs_two_probes_and_full_disk_is_healthy() {
         let start = Instant::now();
         let mut health = VolumeHealth::new(true, start);
-        assert_eq!(health.evaluate_probe(gone(), start), None);
+        assert_eq!(health.evaluate_probe(permanent(), start), None);
         assert_eq!(
-            health.evaluate_probe(gone(), start + SECOND),
-            Some(HealthAction::TakeOffline("read-only".into()))
+            health.evaluate_probe(permanent(), start + SECOND),
+            Some(HealthAction::TakeOffline(
+                "the file system is read-only".into()
+            ))
         );
         let mut health = VolumeHealth::new(true, start);
         for second in 0..100 {
             assert_eq!(
-                health.evaluate_probe(Err(ProbeError::Full), start + SECOND * second),
+                health.evaluate_probe(
+                    Err(io::Error::from_raw_os_error(libc::ENOSPC).into()),
+                    start + SECOND * second
+                ),
                 None
             );
             assert_eq!(
-                health.evaluate_probe(Err(ProbeError::Inconclusive), start + SECOND * second),
+                health.evaluate_probe(
+                    Err(io::Error::from_raw_os_error(libc::EMFILE).into()),
+                    start + SECOND * second
+                ),
                 None
             );
         }
@@ -242,10 +251,10 @@ mod tests {
         let mut now = start;
         let mut outs = Vec::new();
         for _ in 0..3 {
-            assert_eq!(health.evaluate_probe(gone(), now), None);
+            assert_eq!(health.evaluate_probe(permanent(), now), None);
             now += SECOND;
             assert!(matches!(
-                health.evaluate_probe(gone(), now),
+                health.evaluate_probe(permanent(), now),
                 Some(HealthAction::TakeOffline(_))
             ));
             let out = now;

@@ -3,7 +3,10 @@
 use std::{io, sync::Arc};
 
 use dfs_common::Uuid;
-use dfs_daemon::{atomic_file, failpoint::{self, Failpoint}};
+use dfs_daemon::{
+    data_dir::DataDirError,
+    failpoint::{self, Failpoint},
+};
 
 use crate::{
     io_pool::IoPool,
@@ -57,30 +60,29 @@ impl NodeIdentity {
         let mut failure = None;
         let mut any_saved = false;
         for volume in self.volumes.iter() {
-            let joining = volume.clone();
-            let joined = pool
-                .run(move || joining.save_membership(membership))
+            let target = volume.clone();
+            let saved = pool
+                .run(move || target.save_membership(membership))
                 .await
                 .unwrap_or_else(|error| {
                     // The disk hung and the volume was taken offline.
                     let source = io::Error::other(error);
-                    Err(VolumeDirError::Io {
-                        action: "stamp",
-                        path: volume.path().into(),
-                        source,
-                    })
+                    Err(
+                        DataDirError::io("write the identity file of", volume.path(), source)
+                            .into(),
+                    )
                 });
-            match joined {
+            match saved {
                 Ok(()) => {
                     any_saved |= volume.offline_reason().is_none();
                     failpoint::hit(Failpoint::VolumeIdentityWritten);
                 }
-                Err(error @ VolumeDirError::Io { .. }) => {
+                Err(VolumeDirError::Dir(error @ DataDirError::Io { .. })) => {
                     tracing::warn!(%error, "cannot write an identity file");
                     // Prefer a disk-full error: the caller retries it, because space may become
                     // available.
-                    let is_full = matches!(&error, VolumeDirError::Io { source, .. } if atomic_file::is_full(source));
-                    if failure.is_none() || is_full {
+
+                    if failure.is_none() || error.is_full() {
                         failure = Some(error);
                     }
                 }
@@ -88,7 +90,7 @@ impl NodeIdentity {
             }
         }
         match failure {
-            Some(error) if !any_saved => Err(error),
+            Some(error) if !any_saved => Err(error.into()),
             _ => {
                 self.membership = Some(membership);
                 Ok(())

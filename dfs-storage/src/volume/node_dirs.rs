@@ -16,7 +16,7 @@ use std::{
 };
 
 use dfs_common::Uuid;
-use dfs_daemon::mount_table;
+use dfs_daemon::{data_dir::DataDirError, mount_table};
 
 use crate::{
     parallel,
@@ -62,17 +62,11 @@ impl NodeDirs {
         name: &str,
     ) -> Result<Self, VolumeDirError> {
         // An error that aborts startup does not need to wait for a hung disk either.
-        let is_useful = |state: &DirState| {
-            state
-                .locked
-                .as_ref()
-                .err()
-                .is_none_or(|error| !is_disk_failure(error))
-        };
+
         let probed = parallel::map_with_timeout(
             paths.to_vec(),
             |path| DirState::probe(&path),
-            is_useful,
+            |state| !state.locked.as_ref().is_err_and(is_disk_failure),
             || 0,
         );
         let mut states: Vec<(PathBuf, DirState)> = paths
@@ -105,15 +99,18 @@ impl NodeDirs {
         locked_dirs
             .iter_mut()
             .filter_map(|(_, locked)| locked.as_mut().ok())
-            .for_each(|locked| locked.mounts = mounts.clone());
+            .for_each(|locked| locked.set_mounts(mounts.clone()));
         let Some((uuid, membership)) = common_identity(&locked_dirs)? else {
             return Self::new_node(locked_dirs, name);
         };
         let owner = name.to_owned();
-        let identity = move |(_, locked): (PathBuf, Result<LockedDir, VolumeDirError>)| {
-            locked?.into_dir(uuid, &owner, membership)
-        };
-        let identified = parallel::map_with_timeout(locked_dirs, identity, Result::is_ok, || 0);
+
+        let identified = parallel::map_with_timeout(
+            locked_dirs,
+            move |(_, locked)| locked?.into_dir(uuid, &owner, membership),
+            Result::is_ok,
+            || 0,
+        );
         let dirs = paths
             .iter()
             .zip(identified)
@@ -136,7 +133,7 @@ impl NodeDirs {
         let locked_dirs = locked_dirs
             .into_iter()
             .map(|(path, locked)| Ok((path, locked?)))
-            .collect::<Result<Vec<_>, _>>()?;
+            .collect::<Result<Vec<_>, VolumeDirError>>()?;
         let mut dirs = Vec::with_capacity(locked_dirs.len());
         for (path, locked) in locked_dirs {
             dirs.push((path, Ok(locked.into_dir(uuid, name, None)?)));
@@ -149,9 +146,9 @@ impl NodeDirs {
     }
 
     fn require_usable_dir(mut self) -> Result<Self, VolumeDirError> {
-        let works = self.dirs.iter().any(|(_, dir)| dir.is_ok());
+        let any_usable = self.dirs.iter().any(|(_, dir)| dir.is_ok());
         match self.dirs.iter().position(|(_, dir)| dir.is_err()) {
-            Some(at) if !works => Err(self
+            Some(at) if !any_usable => Err(self
                 .dirs
                 .swap_remove(at)
                 .1
@@ -184,16 +181,16 @@ impl SystemMounts {
     /// Returns the configured mount point above `path` that is not mounted. `now` is the mount
     /// point of the file system that currently contains `path`.
     fn missing_above(&self, path: &Path, canonical: &Path, now: Option<&Path>) -> Option<&PathBuf> {
-        let has_mount = |place: &Path| self.mounted.iter().any(|mounted| mounted == place);
+        let has_mount = |mount: &Path| self.mounted.iter().any(|mounted| mounted == mount);
         self.configured
             .iter()
-            .filter(|place| place.parent().is_some())
-            .find(|place| {
-                let is_above = path.starts_with(place) || canonical.starts_with(place);
-                let at = fs::canonicalize(place).unwrap_or_else(|_| place.to_path_buf());
+            .filter(|mount| mount.parent().is_some())
+            .find(|mount| {
+                let is_above = path.starts_with(mount) || canonical.starts_with(mount);
+                let at = fs::canonicalize(mount).unwrap_or_else(|_| mount.to_path_buf());
                 // A file system mounted at or below `place` does not depend on one above it.
                 let is_needed = now.is_none_or(|now| at != now && at.starts_with(now));
-                is_above && is_needed && !has_mount(place) && !has_mount(&at)
+                is_above && is_needed && !has_mount(mount) && !has_mount(&at)
             })
     }
 }
@@ -209,7 +206,7 @@ struct DirState {
 
 impl DirState {
     fn probe(path: &Path) -> Self {
-        let locked = LockedDir::create(path);
+        let locked = LockedDir::create(path).map_err(VolumeDirError::from);
         // If the path cannot be resolved, locking has failed too, with a better error message.
         let canonical = fs::canonicalize(path).unwrap_or_else(|_| path.into());
         let mount = mount_point(&canonical).ok();
@@ -232,11 +229,7 @@ impl DirState {
 /// Returns the error for a hung disk.
 pub(crate) fn hung_error(path: &Path) -> VolumeDirError {
     let source = io::Error::new(io::ErrorKind::TimedOut, "the disk is not responding");
-    VolumeDirError::Io {
-        action: "open data directory",
-        path: path.into(),
-        source,
-    }
+    DataDirError::io("open data directory", path, source).into()
 }
 
 /// Returns the mount point of the file system that contains `path`.
@@ -255,20 +248,20 @@ fn mount_point(path: &Path) -> io::Result<PathBuf> {
 /// Rejects new directories whose file system, according to the other identity files or
 /// `/etc/fstab`, is not mounted. Returns the mount points to write to the identity files.
 fn check_mount_points(system: &SystemMounts, states: &mut [(PathBuf, DirState)]) -> MountPoints {
-    let stamps = states
+    let identities = states
         .iter()
-        .filter_map(|(_, state)| state.locked.as_ref().ok()?.identity.as_ref());
-    let known: MountPoints = stamps
-        .flat_map(|identity| identity.mounts.clone())
+        .filter_map(|(_, state)| state.locked.as_ref().ok()?.identity());
+    let known: MountPoints = identities
+        .flat_map(|identity| identity.mounts().clone())
         .collect();
     let mut mounts = MountPoints::new();
     for (path, state) in states {
         let key = path.to_string_lossy().into_owned();
-        let was = known.get(&key).map(PathBuf::from);
+        let recorded = known.get(&key).map(PathBuf::from);
         // Mount points are often owned by root, so they are unwritable while nothing is mounted.
         state.locked = std::mem::replace(&mut state.locked, Err(hung_error(path))).map_err(
             |error| match error {
-                VolumeDirError::Io { source, .. }
+                VolumeDirError::Dir(DataDirError::Io { source, .. })
                     if source.kind() == io::ErrorKind::PermissionDenied =>
                 {
                     VolumeDirError::PermissionDenied {
@@ -280,23 +273,20 @@ fn check_mount_points(system: &SystemMounts, states: &mut [(PathBuf, DirState)])
             },
         );
         let is_new = match &state.locked {
-            Ok(locked) => locked.identity.is_none(),
+            Ok(locked) => locked.identity().is_none(),
             Err(error) => matches!(error, VolumeDirError::PermissionDenied { .. }),
         };
-        let is_missing = |was: &PathBuf| {
-            state
-                .mount
-                .as_ref()
-                .is_some_and(|now| now != was && was.starts_with(now))
+        let now = state.mount.as_deref();
+        let missing = match &recorded {
+            _ if !is_new => None,
+            Some(recorded)
+                if now.is_some_and(|now| now != recorded && recorded.starts_with(now)) =>
+            {
+                Some(recorded)
+            }
+            _ => system.missing_above(path, &state.canonical, now),
         };
-        let find_missing = || {
-            was.clone().filter(is_missing).or_else(|| {
-                system
-                    .missing_above(path, &state.canonical, state.mount.as_deref())
-                    .cloned()
-            })
-        };
-        let mount = match is_new.then(find_missing).flatten() {
+        let mount = match missing.cloned() {
             Some(missing) => {
                 state.locked = Err(VolumeDirError::NotMounted {
                     path: path.clone(),
@@ -304,7 +294,7 @@ fn check_mount_points(system: &SystemMounts, states: &mut [(PathBuf, DirState)])
                 });
                 Some(missing)
             }
-            None => state.mount.clone().or(was),
+            None => state.mount.clone().or(recorded),
         };
         mounts.extend(mount.map(|mount| (key, mount.to_string_lossy().into_owned())));
     }
@@ -317,18 +307,16 @@ fn common_identity(
 ) -> Result<Option<(Uuid, Option<NodeMembership>)>, VolumeDirError> {
     let identified: Vec<(&Path, &VolumeIdentity)> = locked_dirs
         .iter()
-        .filter_map(|(path, locked)| {
-            Some((path.as_path(), locked.as_ref().ok()?.identity.as_ref()?))
-        })
+        .filter_map(|(path, locked)| Some((path.as_path(), locked.as_ref().ok()?.identity()?)))
         .collect();
     let Some((first, owner)) = identified.first() else {
         return Ok(None);
     };
     let mut membership: Option<(NodeMembership, &Path)> = None;
     for (at, (path, identity)) in identified.iter().enumerate() {
-        if identity.uuid != owner.uuid {
-            let ours = owner.name.clone();
-            let theirs = identity.name.clone();
+        if identity.node_uuid() != owner.node_uuid() {
+            let ours = owner.name().to_owned();
+            let theirs = identity.name().to_owned();
             return Err(VolumeDirError::OtherOwner {
                 path: path.into(),
                 other: first.into(),
@@ -336,20 +324,21 @@ fn common_identity(
                 theirs,
             });
         }
-        let twin = identified[..at].iter().find(|(_, other)| {
-            identity.volume_id.is_some() && other.volume_id == identity.volume_id
-        });
-        if let (Some((other, _)), Some(disk)) = (twin, identity.volume_id) {
+        let disk = identity.volume_id();
+        if let Some((other, _)) = identified[..at]
+            .iter()
+            .find(|(_, other)| other.volume_id() == disk)
+        {
             return Err(VolumeDirError::Copied {
                 path: path.into(),
                 other: other.into(),
                 disk,
             });
         }
-        match (membership, identity.membership) {
+        match (membership, identity.membership()) {
             (Some((known, other)), Some(new)) if known.cluster != new.cluster => {
-                let ours = known.cluster.to_string();
-                let theirs = new.cluster.to_string();
+                let ours = known.cluster;
+                let theirs = new.cluster;
                 return Err(VolumeDirError::MixedClusters {
                     path: path.into(),
                     other: other.into(),
@@ -372,7 +361,7 @@ fn common_identity(
         }
     }
     Ok(Some((
-        owner.uuid,
+        owner.node_uuid(),
         membership.map(|(membership, _)| membership),
     )))
 }
@@ -381,9 +370,9 @@ fn common_identity(
 fn is_disk_failure(error: &VolumeDirError) -> bool {
     matches!(
         error,
-        VolumeDirError::Io { .. }
+        VolumeDirError::Dir(DataDirError::Io { .. })
             | VolumeDirError::PermissionDenied { .. }
-            | VolumeDirError::Damaged { .. }
+            | VolumeDirError::Dir(DataDirError::Damaged { .. })
             | VolumeDirError::NotMounted { .. }
     )
 }
@@ -408,7 +397,7 @@ mod tests {
         let mut dirs = open(paths).expect("opens");
         for (_, dir) in &mut dirs.dirs {
             dir.as_mut()
-                .expect("works")
+                .expect("usable")
                 .save_membership(membership)
                 .expect("joins");
         }
@@ -423,16 +412,16 @@ mod tests {
         let ids: Vec<Uuid> = dirs
             .dirs
             .iter()
-            .map(|(_, dir)| dir.as_ref().expect("works").volume_id())
+            .map(|(_, dir)| dir.as_ref().expect("usable").volume_id())
             .collect();
         assert_ne!(ids[0], ids[1]);
         let uuid = dirs.uuid;
         drop(dirs);
         let dirs = open(&[c.clone(), b.clone(), a.clone()]).expect("opens");
         assert_eq!((dirs.uuid, dirs.membership), (uuid, Some(MEMBER)));
-        assert_eq!(dirs.dirs[2].1.as_ref().expect("works").volume_id(), ids[0]);
+        assert_eq!(dirs.dirs[2].1.as_ref().expect("usable").volume_id(), ids[0]);
         assert_eq!(
-            dirs.dirs[0].1.as_ref().expect("works").membership(),
+            dirs.dirs[0].1.as_ref().expect("usable").membership(),
             Some(MEMBER)
         );
         drop(dirs);
@@ -523,11 +512,11 @@ mod tests {
         let path = PathBuf::from("/disk2");
         let find = |mounted: &[PathBuf]| {
             let source = io::ErrorKind::PermissionDenied.into();
-            let locked = Err(VolumeDirError::Io {
-                action: "lock data directory",
-                path: path.clone(),
+            let locked = Err(VolumeDirError::Dir(DataDirError::io(
+                "lock data directory",
+                &path,
                 source,
-            });
+            )));
             let system = SystemMounts {
                 configured: vec![path.clone()],
                 mounted: mounted.to_vec(),
@@ -562,7 +551,7 @@ mod tests {
     #[test]
     fn conflicting_directories_are_rejected() {
         let tmp = tempfile::tempdir().expect("tmp");
-        let [a, b, c, replica] = ["a", "b", "c", "copy"].map(|name| tmp.path().join(name));
+        let [a, b, c, copy] = ["a", "b", "c", "copy"].map(|name| tmp.path().join(name));
         drop(joined(std::slice::from_ref(&a), MEMBER));
         drop(joined(std::slice::from_ref(&b), MEMBER));
         assert!(
@@ -572,34 +561,34 @@ mod tests {
             ),
             "different node"
         );
-        fs::create_dir(&replica).expect("mkdir");
-        fs::copy(a.join("IDENTITY"), replica.join("IDENTITY")).expect("copy");
+        fs::create_dir(&copy).expect("mkdir");
+        fs::copy(a.join("IDENTITY"), copy.join("IDENTITY")).expect("copy");
         assert!(
             matches!(
-                open(&[a.clone(), replica.clone()]),
+                open(&[a.clone(), copy.clone()]),
                 Err(VolumeDirError::Copied { .. })
             ),
             "copied directory"
         );
-        let text = fs::read_to_string(replica.join("IDENTITY")).expect("read");
-        let other: String = text
-            .lines()
-            .filter(|line| !line.starts_with("disk_uuid"))
-            .map(|line| {
-                line.replace(&MEMBER.cluster.to_string(), &ClusterId([2; 16]).to_string()) + "\n"
-            })
-            .collect();
-        fs::write(replica.join("IDENTITY"), other).expect("write");
+        let text = fs::read_to_string(copy.join("IDENTITY")).expect("read");
+        let volume_id = VolumeDir::open(&a, "storage-1").expect("opens").volume_id();
+        let other = text
+            .replace(&volume_id.to_string(), &Uuid::random().to_string())
+            .replace(&MEMBER.cluster.to_string(), &ClusterId([2; 16]).to_string());
+        fs::write(copy.join("IDENTITY"), other).expect("write");
         assert!(
             matches!(
-                open(&[a.clone(), replica]),
+                open(&[a.clone(), copy]),
                 Err(VolumeDirError::MixedClusters { .. })
             ),
             "different cluster"
         );
         fs::create_dir(&c).expect("mkdir");
         fs::write(c.join("holiday.jpg"), b"x").expect("write");
-        assert!(matches!(open(&[a, c]), Err(VolumeDirError::Foreign { .. })));
+        assert!(matches!(
+            open(&[a, c]),
+            Err(VolumeDirError::Dir(DataDirError::Foreign { .. }))
+        ));
     }
 
     #[test]
@@ -623,7 +612,7 @@ mod tests {
         assert!(
             matches!(
                 open(std::slice::from_ref(&damaged)),
-                Err(VolumeDirError::Damaged { .. })
+                Err(VolumeDirError::Dir(DataDirError::Damaged { .. }))
             ),
             "the node identity is unknown"
         );
@@ -635,7 +624,10 @@ mod tests {
         assert!(dirs.uuid == uuid && dirs.dirs[0].1.is_err() && dirs.dirs[1].1.is_ok());
         drop(dirs);
         let error = open(&[new.clone(), broken]).expect_err("the node identity is unknown");
-        assert!(matches!(error, VolumeDirError::Io { .. }), "{error}");
+        assert!(
+            matches!(error, VolumeDirError::Dir(DataDirError::Io { .. })),
+            "{error}"
+        );
         assert!(
             !new.join("IDENTITY").exists(),
             "no identity file is written"

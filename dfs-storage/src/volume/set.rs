@@ -30,7 +30,7 @@ pub struct VolumeSet {
     volumes: Vec<Arc<Volume>>,
     /// Held while deleting duplicate replicas. Otherwise two cleanup tasks could each delete the
     /// replica that the other keeps.
-    pub dedup_lock: tokio::sync::Mutex<()>,
+    dedup_lock: tokio::sync::Mutex<()>,
 }
 
 impl VolumeSet {
@@ -44,7 +44,10 @@ impl VolumeSet {
         }
     }
 
-    /// Iterates over all volumes, including offline ones.
+    /// Acquires the lock that serializes the deletion of duplicate replicas.
+pub(crate) async fn lock_dedup(&self) -> tokio::sync::MutexGuard<'_, ()> { self.dedup_lock.lock().await }
+
+/// Iterates over all volumes, including offline ones.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Volume>> {
         self.volumes.iter()
     }
@@ -111,8 +114,7 @@ impl VolumeSet {
 
     /// Runs an operation on all online volumes in parallel, because each may have to seek. A caller
     /// blocked on a hung disk receives an error as soon as that volume goes offline.
-    fn run_on_all<'a, T: Send>(
-        &'a self,
+    fn run_on_all<T: Send>(&self,
         operation: impl Fn(&FileEngine) -> Result<T, EngineError> + Sync,
     ) -> Result<Vec<T>, EngineError> {
         let volumes: Vec<&Arc<Volume>> = self.online().collect();
@@ -122,11 +124,8 @@ impl VolumeSet {
         let operation = &operation;
         let slot = IoSlot::current();
         std::thread::scope(|scope| {
-            let begin = |volume: &'a Arc<Volume>| {
-                let slot = slot.clone();
-                scope.spawn(move || IoSlot::share(slot, || volume.with_engine(operation)))
-            };
-            let threads: Vec<_> = volumes.into_iter().map(begin).collect();
+            
+            let threads: Vec<_> = volumes.into_iter().map(|volume| { let slot = slot.clone(); scope.spawn(move || IoSlot::share(slot, || volume.with_engine(operation))) }).collect();
             threads
                 .into_iter()
                 .map(|thread| thread.join().expect("disk I/O does not panic"))
@@ -174,13 +173,9 @@ impl VolumeSet {
     ) -> Result<ChunkPage, EngineError> {
         let (mut ids, last) = self.ids(after, limit)?;
         ids.dedup();
-        let entry = |id| ChunkEntry {
-            id,
-            file_id: FileId([0; 16]),
-            length: 0,
-        };
+        
         Ok(ChunkPage {
-            chunks: ids.into_iter().map(entry).collect(),
+            chunks: ids.into_iter().map(|id| ChunkEntry { id, file_id: FileId([0; 16]), length: 0, }).collect(),
             last,
             damaged: vec![],
         })
@@ -423,14 +418,14 @@ mod tests {
     fn volumes_are_queried_in_parallel() {
         let dir = tempfile::tempdir().expect("tmp");
         let volumes = two_volumes(dir.path());
-        let asked = Mutex::new(0);
+        let started = Mutex::new(0);
         let all = Condvar::new();
         let together = volumes.run_on_all(|_| {
-            let mut asked = asked.lock();
-            *asked += 1;
+            let mut started = started.lock();
+            *started += 1;
             all.notify_all();
             let waited =
-                all.wait_while_for(&mut asked, |asked| *asked < 2, Duration::from_secs(10));
+                all.wait_while_for(&mut started, |started| *started < 2, Duration::from_secs(10));
             Ok(!waited.timed_out())
         });
         assert_eq!(together.expect("both volumes are online"), [true, true]);

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::FileExt as _, path::Path, process::Command};
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode};
-use dfs_storage::engine::{
+use dfs_storage::engine::{OnUnreadable, 
     ChunkEngine as _, EngineError, VerifyOutcome, WriteOutcome, file_per_chunk::FileEngine,
 };
 use proptest::prelude::*;
@@ -340,20 +340,20 @@ fn corrupt_replicas_are_quarantined_and_replaceable() {
     };
     assert_eq!(
         engine
-            .verify_or_quarantine(chunk_id(1), false)
+            .verify_or_quarantine(chunk_id(1), OnUnreadable::Fail)
             .expect("reads"),
         VerifyOutcome::Intact(info(chunk_id(1), &data))
     );
     assert_eq!(
         engine
-            .verify_or_quarantine(chunk_id(9), false)
+            .verify_or_quarantine(chunk_id(9), OnUnreadable::Fail)
             .expect("looks"),
         VerifyOutcome::Missing
     );
     let opened = engine.open(chunk_id(2)).expect("opens");
     flip(2);
     assert!(
-        matches!(engine.verify_or_quarantine(chunk_id(2), false), Ok(VerifyOutcome::Quarantined { reason }) if reason.contains("block"))
+        matches!(engine.verify_or_quarantine(chunk_id(2), OnUnreadable::Fail), Ok(VerifyOutcome::Quarantined { reason }) if reason.contains("block"))
     );
     assert!(
         matches!(engine.open(chunk_id(2)), Err(EngineError::Missing(_))),
@@ -391,7 +391,7 @@ fn corrupt_replicas_are_quarantined_and_replaceable() {
     fs::write(&quarantine, "no directory").expect("write");
     flip(1);
     assert!(
-        matches!(engine.verify_or_quarantine(chunk_id(1), false), Ok(VerifyOutcome::QuarantineFailed { reason }) if reason.contains("quarantine failed"))
+        matches!(engine.verify_or_quarantine(chunk_id(1), OnUnreadable::Fail), Ok(VerifyOutcome::QuarantineFailed { reason }) if reason.contains("quarantine failed"))
     );
     assert_eq!(
         store(&engine, chunk_id(1), &data).expect("stores"),
@@ -399,7 +399,7 @@ fn corrupt_replicas_are_quarantined_and_replaceable() {
     );
     assert_eq!(
         engine
-            .verify_or_quarantine(chunk_id(1), false)
+            .verify_or_quarantine(chunk_id(1), OnUnreadable::Fail)
             .expect("reads"),
         VerifyOutcome::Intact(info(chunk_id(1), &data))
     );
@@ -412,7 +412,7 @@ fn corrupt_replicas_are_quarantined_and_replaceable() {
     fs::remove_file(&quarantine).expect("remove");
     flip(1);
     assert!(matches!(
-        engine.verify_or_quarantine(chunk_id(1), false),
+        engine.verify_or_quarantine(chunk_id(1), OnUnreadable::Fail),
         Ok(VerifyOutcome::Quarantined { .. })
     ));
     let kept = quarantine

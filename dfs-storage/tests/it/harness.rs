@@ -104,7 +104,7 @@ impl TestNode {
                 node: NodeId(id),
                 epoch: 0,
             })
-            .expect("stamp");
+            .expect("saved");
         drop(data_dir);
         let server = StorageServer::start(&config(dir.path(), id, NOWHERE, more))
             .await
@@ -296,10 +296,10 @@ pub(crate) async fn hung_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHand
 }
 
 /// Applies a scrub command, with a sequence number above those that tests use explicitly.
-pub(crate) fn order(scrubber: &Scrubber, verb: ScrubAction) {
+pub(crate) fn apply_scrub_action(scrubber: &Scrubber, action: ScrubAction) {
     static LAST: AtomicU64 = AtomicU64::new(1000);
     scrubber.apply_command(ScrubCommand {
         seq: LAST.fetch_add(1, Ordering::Relaxed),
-        action: verb,
+        action,
     });
 }

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, Uuid};
-use dfs_rpc::backoff::BackoffPolicy;
+use dfs_daemon::data_dir::DataDirError;
 use dfs_proto::{
     convert::id_bytes,
     v1::{self, ChunkReportPage, ChunkReportRequest, HeartbeatResponse, RepairJob},
 };
+use dfs_rpc::backoff::BackoffPolicy;
 use dfs_storage::{
     meta_client::MetaClient,
     report::startup_ping,
@@ -34,7 +35,7 @@ async fn registered(meta: &FakeMeta, address: std::net::SocketAddr) -> TestNode 
     .await
     .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
     node
 }
 
@@ -75,7 +76,10 @@ async fn new_node_registers_and_keeps_identity_after_restart() {
         .await
         .expect_err("locked");
     assert!(
-        matches!(error, ServerError::DataDir(VolumeDirError::Locked { .. })),
+        matches!(
+            error,
+            ServerError::DataDir(VolumeDirError::Dir(DataDirError::Locked { .. }))
+        ),
         "{error}"
     );
     server.stop().await;
@@ -165,11 +169,11 @@ async fn incremental_reports_are_resent_until_acknowledged() {
     node.put_local(1, &content(5000, 1)).await;
     let expected = vec![id_bytes(chunk_id(1).as_bytes())];
     let reported = |state: &mut crate::fake_meta::MetaState| -> Vec<(u64, Vec<Bytes>)> {
-        let told = state
+        let with_added = state
             .heartbeats
             .iter()
             .filter(|heartbeat| !heartbeat.added.is_empty());
-        told.map(|heartbeat| {
+        with_added.map(|heartbeat| {
             (
                 heartbeat.report_seq,
                 heartbeat
@@ -207,7 +211,7 @@ async fn incremental_reports_are_resent_until_acknowledged() {
             .all(|(seq, added)| *seq == 1 && *added == expected),
         "{reported:?}"
     );
-    let heartbeat = meta.with(|state| state.heartbeats.last().cloned().expect("beats"));
+    let heartbeat = meta.with(|state| state.heartbeats.last().cloned().expect("a heartbeat"));
     assert_eq!((heartbeat.chunk_count, heartbeat.added.len()), (1, 0));
 }
 
@@ -480,7 +484,7 @@ async fn late_replicas_are_reported_by_the_primary() {
             .expect("stored");
         late += response.pending.len();
     }
-    eventually("receipts", || meta.with(|state| state.acks.len() == late)).await;
+    eventually("replica acks", || meta.with(|state| state.acks.len() == late)).await;
     assert!(meta.with(|state| {
         state
             .acks

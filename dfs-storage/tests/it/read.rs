@@ -66,7 +66,7 @@ async fn missing_and_corrupt_chunks_have_distinct_errors() {
     let error = node.get(chunk_id(9), 0, 0).await.expect_err("missing");
     assert_eq!(error.code, ErrorCode::ChunkMissing);
     assert_eq!(
-        node.server.node().changes.next_report().removed,
+        node.server.node().changes().next_report().removed,
         [chunk_id(9)]
     );
     let id = chunk_id(1);
@@ -176,7 +176,7 @@ async fn stalled_readers_do_not_block_others() {
             stream::message_body(&request),
         );
         standing.push((
-            stream::call(&mut channel, call).await.expect("answers"),
+            stream::call(&mut channel, call).await.expect("responds"),
             channel,
         ));
     }
@@ -189,9 +189,7 @@ async fn stalled_readers_do_not_block_others() {
     eventually("streams end", || {
         node.server
             .node()
-            .counters
-            .streams
-            .load(std::sync::atomic::Ordering::Relaxed)
+            .stats().active_streams()
             == 0
     })
     .await;

@@ -21,7 +21,7 @@ async fn filled(meta: &FakeMeta, address: std::net::SocketAddr, more: &[&str]) -
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
     for n in 0..CHUNKS {
         node.put_local(n, &content(70_000, n)).await;
     }
@@ -40,10 +40,10 @@ fn flip(path: &Path, n: u64) {
     fs::write(path, bytes).expect("write");
 }
 
-fn order(meta: &FakeMeta, number: u64, verb: v1::ScrubAction) {
+fn send_command(meta: &FakeMeta, seq: u64, action: v1::ScrubAction) {
     let scrubber = Some(v1::ScrubCommand {
-        seq: number,
-        action: verb.into(),
+        seq,
+        action: action.into(),
     });
     meta.with(|state| {
         state.responses.push_back(v1::HeartbeatResponse {
@@ -54,11 +54,11 @@ fn order(meta: &FakeMeta, number: u64, verb: v1::ScrubAction) {
 }
 
 fn passes(state: &crate::fake_meta::MetaState) -> Vec<v1::ScrubPass> {
-    let notices = state
+    let events = state
         .heartbeats
         .iter()
         .flat_map(|heartbeat| &heartbeat.disk_events);
-    notices
+    events
         .filter_map(|event| match &event.kind {
             Some(v1::disk_event::Kind::ScrubPass(pass)) => Some(*pass),
             _ => None,
@@ -78,9 +78,9 @@ async fn requested_pass_reports_every_corrupt_replica() {
         .expect("open")
         .set_len(500)
         .expect("cut");
-    order(&meta, 7, v1::ScrubAction::Start);
+    send_command(&meta, 7, v1::ScrubAction::Start);
     // Sent twice: a command is applied only once.
-    order(&meta, 7, v1::ScrubAction::Start);
+    send_command(&meta, 7, v1::ScrubAction::Start);
     eventually("the pass is reported", || {
         meta.with(|state| !passes(state).is_empty())
     })
@@ -89,7 +89,7 @@ async fn requested_pass_reports_every_corrupt_replica() {
     assert_eq!((pass.chunks, pass.corrupt), (CHUNKS - 9, 9));
     for n in bad.iter().chain([&0]) {
         assert!(!node.file(chunk_id(*n)).exists());
-        eventually("told", || {
+        eventually("reported", || {
             meta.with(|state| state.has_quarantine_report(&chunk_id(*n).0))
         })
         .await;
@@ -97,7 +97,7 @@ async fn requested_pass_reports_every_corrupt_replica() {
     assert_eq!(node.quarantined(), 9);
     eventually("the disk report includes the pass", || {
         meta.with(|state| {
-            let heartbeat = state.heartbeats.last().expect("beats");
+            let heartbeat = state.heartbeats.last().expect("a heartbeat");
             let disk = &heartbeat.disks[0];
             let last = disk
                 .scrub
@@ -140,7 +140,7 @@ async fn scheduled_pass_starts_and_pause_survives_restart() {
     let more = ["--scrub-interval", "1s", "--scrub-tranquility", "0"];
     let node = filled(&meta, address, &more).await;
     eventually("two passes", || meta.with(|state| passes(state).len() >= 2)).await;
-    order(&meta, 1, v1::ScrubAction::Pause);
+    send_command(&meta, 1, v1::ScrubAction::Pause);
     eventually("the pause is persisted", || {
         ScrubCheckpoint::load(node.dir.path()).is_some_and(|checkpoint| checkpoint.paused)
     })
@@ -150,10 +150,10 @@ async fn scheduled_pass_starts_and_pause_survives_restart() {
     let server = StorageServer::start(&config(dir.path(), 1, &address.to_string(), &more))
         .await
         .expect("starts");
-    let scrubber = server.node().scrubbers[0].clone();
+    let scrubber = server.node().scrubbers()[0].clone();
     tokio::time::sleep(Duration::from_millis(1500)).await;
     assert_eq!(scrubber.report().state, ScrubState::Paused);
-    harness::order(&scrubber, ScrubAction::Resume);
+    harness::apply_scrub_action(&scrubber, ScrubAction::Resume);
     let before = meta.with(|state| passes(state).len());
     eventually("the scrub resumes", || {
         meta.with(|state| passes(state).len() > before)
@@ -168,15 +168,15 @@ async fn pass_resumes_from_reloaded_checkpoint() {
     let node = filled(&meta, address, &["--scrub-tranquility", "1000"]).await;
     let mut order: Vec<u64> = (0..CHUNKS).collect();
     order.sort_by_key(|n| chunk_id(*n));
-    let scrubber = node.server.node().scrubbers[0].clone();
-    harness::order(&scrubber, ScrubAction::Start);
+    let scrubber = node.server.node().scrubbers()[0].clone();
+    harness::apply_scrub_action(&scrubber, ScrubAction::Start);
     eventually("the pass has started", || {
         // Each command interrupts the delay between chunks.
-        harness::order(&scrubber, ScrubAction::Resume);
+        harness::apply_scrub_action(&scrubber, ScrubAction::Resume);
         scrubber.report().chunks >= 2
     })
     .await;
-    harness::order(&scrubber, ScrubAction::Pause);
+    harness::apply_scrub_action(&scrubber, ScrubAction::Pause);
     eventually("the pause is persisted", || {
         ScrubCheckpoint::load(node.dir.path()).is_some_and(|checkpoint| checkpoint.paused)
     })
@@ -191,7 +191,7 @@ async fn pass_resumes_from_reloaded_checkpoint() {
     checkpoint.save(node.dir.path()).expect("saved");
     corrupt(&node, order[1]);
     scrubber.reload();
-    harness::order(&scrubber, ScrubAction::Resume);
+    harness::apply_scrub_action(&scrubber, ScrubAction::Resume);
     eventually("the next chunk is read", || {
         meta.with(|state| state.has_quarantine_report(&chunk_id(order[1]).0))
     })
@@ -232,7 +232,7 @@ async fn quarantine_retains_chunks_without_intact_replica() {
             .starts_with(&chunk_id(1).to_string())
     );
     assert_eq!(
-        node.server.node().scrubbers[0].report().state,
+        node.server.node().scrubbers()[0].report().state,
         ScrubState::Off
     );
 }
@@ -268,7 +268,7 @@ async fn last_replica_is_restored_when_readable_again() {
     confirm(other);
     eventually("the restored replica is reported", || {
         meta.with(|state| {
-            let aside = state
+            let quarantined = state
                 .heartbeats
                 .iter()
                 .position(|heartbeat| !heartbeat.quarantined.is_empty());
@@ -276,7 +276,7 @@ async fn last_replica_is_restored_when_readable_again() {
                 .heartbeats
                 .iter()
                 .rposition(|heartbeat| heartbeat.added.iter().any(|entry| entry.chunk_id == lost));
-            aside.is_some() && back > aside
+            quarantined.is_some() && back > quarantined
         })
     })
     .await;

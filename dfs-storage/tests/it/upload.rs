@@ -1,18 +1,23 @@
 //! PutChunk and ReplicateChunk between real servers on loopback.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, checksum::sha256};
-use dfs_proto::{convert::id_bytes, status::RpcError, v1::{
+use dfs_proto::{
+    convert::id_bytes,
+    status::RpcError,
+    v1::{
         DeleteChunkRequest, ForwardTo, PutChunkHeader, PutChunkResponse, StatChunksRequest,
         VerifyChunkRequest,
-    }};
-use dfs_rpc::{stream::{self, MessageReader}, transport::Channel};
-use dfs_storage::{
-    budget::MemoryBudget,
-    service::replicate::{self, StallPolicy},
+    },
 };
+use dfs_rpc::memory_budget::MemoryBudget;
+use dfs_rpc::{
+    stream::{self, MessageReader},
+    transport::Channel,
+};
+use dfs_storage::service::replicate::{self, StallPolicy};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -96,7 +101,7 @@ async fn quorum_tolerates_a_dead_replica() {
         .expect("two of three");
     assert_eq!(response.stored.len(), 2);
     eventually("reported as unreachable", || {
-        a.server.node().changes.take_unreachable() == [dfs_common::NodeId(3)]
+        a.server.node().changes().take_unreachable() == [dfs_common::NodeId(3)]
     })
     .await;
     // With a quorum of three, the upload fails and the local replica is deleted.
@@ -276,8 +281,8 @@ async fn hung_replica_times_out_sooner_under_memory_contention() {
     let data = content(4 << 20, 1);
     for piece in [8 << 10, 64 << 10, 1 << 20] {
         let (hung, task) = hung_peer(3).await;
-        let budget = Arc::new(MemoryBudget::new(1));
-        let entry = budget.acquire(1).await.expect("free");
+        let budget = MemoryBudget::new(1);
+        let entry = budget.acquire(1).await;
         let waiting = tokio::spawn({
             let budget = budget.clone();
             async move { budget.acquire(1).await }
@@ -296,7 +301,7 @@ async fn hung_replica_times_out_sooner_under_memory_contention() {
         let channel = a
             .server
             .node()
-            .peers
+            .peers()
             .get(&hung.address)
             .expect("an address");
         let rule = StallPolicy {
@@ -312,7 +317,7 @@ async fn hung_replica_times_out_sooner_under_memory_contention() {
             "pieces of {piece}: {error}"
         );
         drop(entry);
-        waiting.await.expect("joins").expect("granted");
+        waiting.await.expect("joins");
         task.abort();
     }
 }
@@ -427,7 +432,7 @@ async fn misdirected_and_invalid_uploads_are_rejected() {
         change(&mut header);
         let error = put_raw(a.channel(), &header, data.clone())
             .await
-            .expect_err("refused");
+            .expect_err("rejected");
         assert_eq!(error.code, expected, "case {n}: {error}");
     }
     let twice = a.header(id, &data, &[b.forward(), b.forward()], 1);
@@ -447,7 +452,7 @@ async fn misdirected_and_invalid_uploads_are_rejected() {
         .put(id, &data, &[mistaken], 1)
         .await
         .expect("local replica");
-    eventually("refused", || !b.file(id).exists()).await;
+    eventually("rejected", || !b.file(id).exists()).await;
     assert!(response.stored == [1]);
     assert_eq!(b.tmp_files(), 0);
 }
@@ -556,7 +561,7 @@ async fn unary_rpcs() {
             .into_inner();
         assert_eq!(response.existed, existed);
     }
-    let report = a.server.node().changes.next_report();
+    let report = a.server.node().changes().next_report();
     assert_eq!((report.added.len(), &report.removed[..]), (0, &[id][..]));
 }
 

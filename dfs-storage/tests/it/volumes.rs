@@ -13,6 +13,7 @@ use dfs_common::{
     ErrorCode,
     disk_report::{ScrubAction, ScrubState},
 };
+use dfs_daemon::data_dir::DataDirError;
 use dfs_proto::{convert::id_bytes, v1};
 use dfs_rpc::stream::{self, MessageReader};
 use dfs_storage::{
@@ -24,7 +25,7 @@ use dfs_storage::{
 
 use crate::{
     fake_meta::{FakeMeta, MetaState},
-    harness::{TestNode, chunk_id, config, content, eventually, order},
+    harness::{TestNode, chunk_id, config, content, eventually, apply_scrub_action},
 };
 
 const CHUNKS: u64 = 12;
@@ -54,7 +55,7 @@ async fn with_two_disks() -> (TestNode, Config, [PathBuf; 2]) {
     let config = config(&one, 1, &address.to_string(), &more);
     let server = StorageServer::start(&config).await.expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
     for n in 0..CHUNKS {
         node.put_local(n, &content(70_000, n)).await;
     }
@@ -62,11 +63,11 @@ async fn with_two_disks() -> (TestNode, Config, [PathBuf; 2]) {
 }
 
 fn failures(state: &MetaState) -> Vec<v1::DiskFailure> {
-    let notices = state
+    let events = state
         .heartbeats
         .iter()
         .flat_map(|heartbeat| heartbeat.disk_events.clone());
-    notices
+    events
         .filter_map(|event| match event.kind {
             Some(v1::disk_event::Kind::Failed(failure)) => Some(failure),
             _ => None,
@@ -75,11 +76,11 @@ fn failures(state: &MetaState) -> Vec<v1::DiskFailure> {
 }
 
 fn has_returned(state: &MetaState) -> bool {
-    let mut notices = state
+    let mut events = state
         .heartbeats
         .iter()
         .flat_map(|heartbeat| &heartbeat.disk_events);
-    notices.any(|event| matches!(event.kind, Some(v1::disk_event::Kind::Recovered(_))))
+    events.any(|event| matches!(event.kind, Some(v1::disk_event::Kind::Recovered(_))))
 }
 
 /// Starts a node with a short heartbeat interval and [`CHUNKS`] chunks on two volumes. The third
@@ -99,7 +100,7 @@ async fn registered_with_two_disks() -> (FakeMeta, TestNode, [PathBuf; 3]) {
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
     for n in 0..CHUNKS {
         node.put_local(n, &content(1_000_000, n)).await;
     }
@@ -203,7 +204,7 @@ async fn concurrent_writes_of_a_chunk_leave_one_replica() {
         .await
         .expect("open");
     sender.end();
-    let mut responses = MessageReader::new(replica.await.expect("joins").expect("answers"));
+    let mut responses = MessageReader::new(replica.await.expect("joins").expect("responds"));
     while !stream::read_message::<v1::ReplicateChunkResponse>(&mut responses)
         .await
         .expect("fine")
@@ -251,7 +252,7 @@ async fn node_with_all_volumes_offline_is_unavailable_and_reports_no_chunks() {
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
     node.put_local(1, &content(5000, 1)).await;
     move_contents(&one, &away);
     eventually("the volume is offline", || {
@@ -301,8 +302,8 @@ async fn scrub_paused_while_volume_is_offline_stays_paused() {
     let server = StorageServer::start(&config(&one, 1, &address.to_string(), &[]))
         .await
         .expect("starts");
-    let scrubber = server.node().scrubbers[0].clone();
-    eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    let scrubber = server.node().scrubbers()[0].clone();
+    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
     eventually("the checkpoint is saved", || {
         ScrubCheckpoint::load(&one).is_some()
     })
@@ -312,7 +313,7 @@ async fn scrub_paused_while_volume_is_offline_stays_paused() {
         meta.with(|state| !failures(state).is_empty())
     })
     .await;
-    order(&scrubber, ScrubAction::Pause);
+    apply_scrub_action(&scrubber, ScrubAction::Pause);
     move_contents(&away, &one);
     eventually("the volume is back online", || {
         meta.with(|state| has_returned(state))
@@ -341,10 +342,10 @@ async fn volume_catches_up_on_scrub_commands_after_restart() {
         meta.with(|state| !failures(state).is_empty())
     })
     .await;
-    for (number, verb) in [(7, v1::ScrubAction::Start), (8, v1::ScrubAction::Pause)] {
+    for (seq, action) in [(7, v1::ScrubAction::Start), (8, v1::ScrubAction::Pause)] {
         let scrubber = Some(v1::ScrubCommand {
-            seq: number,
-            action: verb.into(),
+            seq,
+            action: action.into(),
         });
         meta.with(|state| {
             state.responses.push_back(v1::HeartbeatResponse {
@@ -409,7 +410,7 @@ async fn startup_fails_without_a_usable_directory() {
     fs::write(&file, b"no directory").expect("write");
     let error = StorageServer::start(&config(&file.join("x"), 1, crate::harness::NOWHERE, &[]))
         .await
-        .expect_err("refused");
+        .expect_err("rejected");
     assert!(
         matches!(error, ServerError::DataDir(_)) && error.to_string().contains("file/x"),
         "{error}"
@@ -432,7 +433,7 @@ async fn intact_duplicate_is_reported_after_quarantine() {
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
     node.put_local(1, &content(70_000, 1)).await;
     // Simulate a volume that came back after its chunks were repaired onto the other one.
     let [here, there] = [&one, &two].map(|disk| crate::harness::chunk_file(disk, chunk_id(1)));
@@ -445,7 +446,7 @@ async fn intact_duplicate_is_reported_after_quarantine() {
     fs::copy(&from, &to).expect("copied");
     let mut bytes = fs::read(&from).expect("read");
     bytes[1000] ^= 1;
-    fs::write(&from, bytes).expect("spoilt");
+    fs::write(&from, bytes).expect("write");
     let scrubber = Some(v1::ScrubCommand {
         seq: 1,
         action: v1::ScrubAction::Start.into(),
@@ -510,7 +511,10 @@ async fn node_with_hung_disk_can_restart() {
     );
     let second = second.expect_err("the directories are in use");
     assert!(
-        matches!(second, ServerError::DataDir(VolumeDirError::Locked { .. })),
+        matches!(
+            second,
+            ServerError::DataDir(VolumeDirError::Dir(DataDirError::Locked { .. }))
+        ),
         "{second}"
     );
     let node = TestNode {

@@ -250,7 +250,9 @@ pub(super) async fn start(settings: RaftSettings) -> Result<RaftNode, StartError
             match RaftNode::start(settings.clone()).await {
                 // Tasks of the stopped node may still hold the directory lock.
                 Err(
-                    StartError::DataDir(DataDirError::Locked { .. })
+                    StartError::DataDir(DataDirError::Dir(
+                        dfs_daemon::data_dir::DataDirError::Locked { .. },
+                    ))
                     | StartError::Store(StoreError::Open { .. }),
                 ) => {
                     tokio::time::sleep(Duration::from_millis(20)).await;

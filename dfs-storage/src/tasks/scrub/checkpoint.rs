@@ -62,9 +62,7 @@ struct CheckpointFile {
     format: u32,
     paused: bool,
     next_ns: i64,
-    #[serde(default)]
     last_command: u64,
-    #[serde(default)]
     last_start_command: u64,
     pass: Option<PassTable>,
     last: Option<LastTable>,
@@ -253,19 +251,10 @@ mod tests {
             checkpoint.save(tmp.path()).expect("saved");
             assert_eq!(ScrubCheckpoint::load(tmp.path()), Some(checkpoint));
         }
-        fs::write(
-            tmp.path().join(FILE),
-            "format = 1\npaused = false\nnext_ns = 0\n",
-        )
-        .expect("write");
-        assert_eq!(
-            ScrubCheckpoint::load(tmp.path()),
-            Some(ScrubCheckpoint::default()),
-            "before orders were saved"
-        );
+        
         for text in [
             "",
-            "format = 2\npaused = false\nnext_ns = 0\n",
+            "format = 2\npaused = false\nnext_ns = 0\nlast_command = 0\nlast_start_command = 0\n",
             "\u{0}",
             "format = 1\npaused = 7\n",
         ] {

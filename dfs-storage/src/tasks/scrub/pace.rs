@@ -215,7 +215,7 @@ mod tests {
         }
         let rate = pace.rate(t0 + Duration::from_secs(199)).expect("there");
         assert!((rate.bytes_per_s - 10.0).abs() < 0.5, "{rate:?}");
-        let eta = rate.eta(0.5).expect("told").as_secs();
+        let eta = rate.eta(0.5).expect("has an ETA").as_secs();
         assert!((98..=102).contains(&eta), "{eta}");
         let still = pace.rate(t0 + Duration::from_secs(400)).expect("there");
         assert!(still.bytes_per_s < 3.0, "the rate decays: {still:?}");

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use dfs_common::{ChunkId, disk_report::{DiskEvent, DiskEventKind, ScrubPass}};
 use dfs_daemon::{clock::unix_now_ns, failpoint::{self, Failpoint}};
-use dfs_proto::status::RpcError;
+
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -12,7 +12,7 @@ use super::{
     pace::RemainingWork,
 };
 use crate::{
-    engine::{EngineError, VerifyOutcome},
+    engine::{EngineError, OnUnreadable, VerifyOutcome},
     node::StorageNode,
 };
 
@@ -22,11 +22,7 @@ const IDS: usize = 512;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Retry delay after a failed checkpoint write. It spans several health windows, so that one bad
 /// file does not take the volume offline. A full disk may also stay full for a long time.
-const SAVE_RETRY_DELAY: Duration = if cfg!(test) {
-    SAVE_AFTER
-} else {
-    Duration::from_secs(60)
-};
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Ids prefetched for the current pass.
 #[derive(Default)]
@@ -42,25 +38,25 @@ struct PrefetchedIds {
 /// Cancel safe: chunks that were verified but not recorded are verified again.
 pub(super) async fn run(scrubber: &Arc<Scrubber>, node: &Arc<StorageNode>) {
     let mut prefetched = PrefetchedIds::default();
-    let mut saved = (Instant::now(), 0);
+    let mut saved_at = Instant::now(); let mut unsaved_chunks = 0;
     let mut failed: Option<Instant> = None;
     loop {
         let is_due = scrubber.state().unsaved
-            || saved.1 >= SAVE_CHUNKS
-            || (saved.1 > 0 && saved.0.elapsed() >= SAVE_AFTER);
+            || unsaved_chunks >= SAVE_CHUNKS
+            || (unsaved_chunks > 0 && saved_at.elapsed() >= SAVE_AFTER);
         if is_due && failed.is_none_or(|failed| failed.elapsed() >= SAVE_RETRY_DELAY) {
             let error = save(scrubber, node).await.err();
             if let Some(error) = error.as_ref().filter(|_| failed.is_none()) {
                 warn_unsaved(scrubber, error);
             }
-            saved = (Instant::now(), 0);
+            saved_at = Instant::now(); unsaved_chunks = 0;
             failed = error.map(|_| Instant::now());
         }
         let delay = match scrubber.next(unix_now_ns()) {
             ScrubStep::Sleep(delay) => delay,
             ScrubStep::Read(cursor) => match step(scrubber, node, cursor, &mut prefetched).await {
                 Ok(pause) => {
-                    saved.1 += 1;
+                    unsaved_chunks += 1;
                     pause
                 }
                 Err(error) => {
@@ -88,7 +84,7 @@ pub(super) async fn run(scrubber: &Arc<Scrubber>, node: &Arc<StorageNode>) {
 ///
 /// # Errors
 /// The checkpoint cannot be written. It stays marked as unsaved.
-pub(super) async fn save(scrubber: &Arc<Scrubber>, node: &StorageNode) -> Result<(), String> {
+pub(super) async fn save(scrubber: &Arc<Scrubber>, node: &StorageNode) -> Result<(), EngineError> {
     if scrubber.volume.offline_reason().is_some() {
         return Ok(());
     }
@@ -99,35 +95,17 @@ pub(super) async fn save(scrubber: &Arc<Scrubber>, node: &StorageNode) -> Result
     };
     failpoint::hit(Failpoint::ScrubVerified);
     let volume = scrubber.volume.clone();
-    let save = move || {
-        let path = volume.path();
-        volume.check_mounted()?;
-        volume.with_engine(|_| {
-            checkpoint
-                .save(path)
-                .map_err(|error| EngineError::io("write the checkpoint in", path, error))
-        })
-    };
-    let saved = node.pool.run(save).await;
-    let error = match saved {
-        Ok(Ok(())) => {
-            let before = std::mem::replace(&mut scrubber.state().saved, checkpoint.last_command);
-            if before != checkpoint.last_command {
-                // The sender of the command waits until it is persisted.
-                node.changes.wake();
-            }
-            return Ok(());
-        }
-        Ok(Err(error)) => error.to_string(),
-        Err(error) => error.to_string(),
-    };
-    scrubber.state().unsaved = true;
-    Err(error)
+    node.pool().try_run(move || { volume.check_mounted()?; volume.with_engine(|_| { let path = volume.path(); checkpoint.save(path).map_err(|error| EngineError::io("write the checkpoint in", path, error)) }) }).await.inspect_err(|_| scrubber.state().unsaved = true)?;
+ let before = std::mem::replace(&mut scrubber.state().saved, checkpoint.last_command);
+ if before != checkpoint.last_command {
+ // The sender of the command waits until it is persisted.
+ node.changes().wake(); }
+ Ok(())
 }
 
 /// Warns that a restart would repeat part of the pass and lose the last commands.
-pub(super) fn warn_unsaved(scrubber: &Scrubber, error: &str) {
-    tracing::warn!(disk = %scrubber.volume.path().display(), error, "cannot write the scrub checkpoint");
+pub(super) fn warn_unsaved(scrubber: &Scrubber, error: &EngineError) {
+    tracing::warn!(disk = %scrubber.volume.path().display(), %error, "cannot write the scrub checkpoint");
 }
 
 /// Verifies the chunk after `cursor`, or finishes the pass. Returns the delay before the next step.
@@ -136,24 +114,18 @@ async fn step(
     node: &Arc<StorageNode>,
     cursor: Option<ChunkId>,
     prefetched: &mut PrefetchedIds,
-) -> Result<Duration, RpcError> {
+) -> Result<Duration, EngineError> {
     // List again if the prefetched ids are used up or the cursor has moved: the pass was restarted,
     // the volume came back with an older checkpoint, or the last step failed.
     if prefetched.ids.is_empty() || prefetched.after != cursor {
         let volume = scrubber.volume.clone();
-        let list = move || {
+        let ids = node.pool().try_run(move || {
             let ids = volume.with_engine(|engine| engine.ids(cursor, IDS))?;
             // An empty list ends the pass, unless the disk was unmounted or replaced.
             if ids.is_empty() {
                 volume.check_mounted()?;
             }
-            Ok::<_, EngineError>(ids)
-        };
-        let ids = node
-            .pool
-            .run(list)
-            .await?
-            .map_err(|error| RpcError::new(error.code(), error.to_string()))?;
+            Ok(ids) }).await?;
         *prefetched = PrefetchedIds {
             ids: ids.into(),
             after: cursor,
@@ -167,8 +139,8 @@ async fn step(
     let started = Instant::now();
     let volume = scrubber.volume.clone();
     let outcome = node
-        .pool
-        .run(move || volume.with_engine(|engine| engine.verify_or_quarantine(id, false)))
+        .pool()
+        .run(move || volume.with_engine(|engine| engine.verify_or_quarantine(id, OnUnreadable::Fail)))
         .await?;
     let took = started.elapsed();
     let bytes = match outcome {
@@ -180,12 +152,12 @@ async fn step(
         }
         Ok(VerifyOutcome::QuarantineFailed { .. }) => {
             scrubber.record_corrupt();
-            node.verify_queue.suspect(id);
+            node.verify_queue().suspect(id);
             None
         }
         Err(error) => {
             tracing::info!(chunk = %id, %error, "cannot read a replica; verification will be retried");
-            node.verify_queue.suspect(id);
+            node.verify_queue().suspect(id);
             None
         }
     };
@@ -212,8 +184,8 @@ fn advance_cursor(
     };
     pass.cursor = Some(id);
     if let Some(bytes) = bytes {
-        pass.chunks = pass.chunks + 1;
-        pass.bytes = pass.bytes + u64::from(bytes);
+        pass.chunks += 1;
+        pass.bytes += u64::from(bytes);
     }
     let pass = *pass;
     state.pace.sample(Instant::now(), pass.bytes, pass.done());
@@ -227,7 +199,7 @@ fn advance_cursor(
         * (1.0 - pass.done());
     state
         .pace
-        .pause(node.pool.utilization(), RemainingWork { chunks, time })
+        .pause(node.pool().utilization(), RemainingWork { chunks, time })
 }
 
 /// Finishes the pass and schedules the next one.
@@ -259,7 +231,7 @@ fn finish_pass(scrubber: &Scrubber, node: &StorageNode) {
     tracing::info!(disk = %scrubber.volume.path().display(), chunks, bytes, bad, "scrub pass finished");
     let id = scrubber.volume.id();
     let path = scrubber.volume.path().display().to_string();
-    node.changes.record_event(DiskEvent {
+    node.changes().record_event(DiskEvent {
         id,
         path,
         kind: DiskEventKind::Pass(pass),
@@ -279,7 +251,7 @@ mod tests {
     async fn failed_checkpoint_write_is_retried() {
         let dir = tempfile::tempdir().expect("tmp");
         let node = StorageNode::with_one_volume(dir.path());
-        let scrubber = node.scrubbers[0].clone();
+        let scrubber = node.scrubbers()[0].clone();
         // A directory at the path of the temporary file makes the save fail.
         let obstacle = dir.path().join("SCRUB.tmp");
         fs::create_dir(&obstacle).expect("mkdir");
@@ -294,7 +266,7 @@ mod tests {
         fs::remove_dir(&obstacle).expect("rmdir");
         let is_saved = async {
             while !scrubber.has_saved(1) {
-                node.changes.woken().await;
+                node.changes().woken().await;
             }
         };
         tokio::select! {

@@ -1,0 +1,386 @@
+//! Memory budgets, which apply backpressure to chunk transfers.
+//!
+//! A budget only does accounting: a caller acquires a [`MemoryPermit`] before it allocates, and
+//! drops the permit together with the memory. Waiters are served in FIFO order. A request larger
+//! than the budget is granted the whole budget, so that it cannot wait forever.
+
+use std::{
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use dfs_common::ErrorCode;
+use dfs_proto::status::RpcError;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// A limit on the bytes in use. Clones share the budget.
+#[derive(Clone, Debug)]
+pub struct MemoryBudget {
+    /// The limit of this budget, followed by those of its ancestors.
+    limits: Vec<Limit>,
+    shared: Arc<Accounting>,
+}
+
+#[derive(Clone, Debug)]
+struct Limit {
+    semaphore: Arc<Semaphore>,
+    units: u32,
+}
+
+/// State shared by a budget, its sub-budgets and their permits.
+#[derive(Debug)]
+struct Accounting {
+    /// Bytes per semaphore permit: 1, unless the capacity exceeds the 32 bits of a permit count.
+    unit_bytes: u64,
+    used: AtomicU64,
+    peak: AtomicU64,
+    waiters: AtomicUsize,
+}
+
+/// Bounds on waiting for memory; see [`MemoryBudget::acquire_within`].
+#[derive(Clone, Copy, Debug)]
+pub struct WaitLimit {
+    /// Maximum time to wait.
+    pub timeout: Duration,
+    /// Maximum number of waiting requests.
+    pub waiters: usize,
+}
+
+/// The reason that memory was not granted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum BudgetError {
+    /// [`WaitLimit::waiters`] was reached.
+    #[error("cannot allocate {bytes} bytes: too many requests are waiting for memory")]
+    QueueFull {
+        /// Bytes requested.
+        bytes: u64,
+    },
+    /// [`WaitLimit::timeout`] expired.
+    #[error("cannot allocate {bytes} bytes: no memory became available within {timeout:?}")]
+    TimedOut {
+        /// Bytes requested.
+        bytes: u64,
+        /// The time waited.
+        timeout: Duration,
+    },
+}
+
+impl From<BudgetError> for RpcError {
+    fn from(error: BudgetError) -> Self {
+        Self::new(ErrorCode::Overloaded, error.to_string())
+    }
+}
+
+impl MemoryBudget {
+    /// Creates a budget of `bytes`, at least 1.
+    #[must_use]
+    pub fn new(bytes: u64) -> Self {
+        let shared = Arc::new(Accounting {
+            unit_bytes: bytes.div_ceil(u32::MAX.into()).max(1),
+            used: AtomicU64::new(0),
+            peak: AtomicU64::new(0),
+            waiters: AtomicUsize::new(0),
+        });
+        Self {
+            limits: vec![Limit::new(bytes / shared.unit_bytes)],
+            shared,
+        }
+    }
+
+    /// Creates a budget of `bytes` whose permits also count against `self`. Both report their
+    /// combined usage and contention.
+    #[must_use]
+    pub fn sub_budget(&self, bytes: u64) -> Self {
+        let mut limits = vec![Limit::new(bytes / self.shared.unit_bytes)];
+        limits.extend_from_slice(&self.limits);
+        Self {
+            limits,
+            shared: self.shared.clone(),
+        }
+    }
+
+    /// Returns the size of the budget in bytes.
+    #[must_use]
+    pub fn capacity(&self) -> u64 {
+        u64::from(self.limits[0].units) * self.shared.unit_bytes
+    }
+
+    /// Returns the bytes currently granted, including forced permits.
+    #[must_use]
+    pub fn used(&self) -> u64 {
+        self.shared.used.load(Ordering::Relaxed)
+    }
+
+    /// Returns the highest value of [`MemoryBudget::used`] so far.
+    #[must_use]
+    pub fn peak(&self) -> u64 {
+        self.shared.peak.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether any request is waiting for memory.
+    #[must_use]
+    pub fn is_contended(&self) -> bool {
+        self.shared.waiters.load(Ordering::Relaxed) > 0
+    }
+
+    /// Acquires `bytes` if they are available now.
+    #[must_use]
+    pub fn try_acquire(&self, bytes: u64) -> Option<MemoryPermit> {
+        let mut permits = Vec::with_capacity(self.limits.len());
+        for limit in &self.limits {
+            let semaphore = limit.semaphore.clone();
+            let units = self.units(bytes, limit);
+            permits.push(semaphore.try_acquire_many_owned(units).ok()?);
+        }
+        Some(self.grant(permits, bytes))
+    }
+
+    /// Acquires `bytes`, waiting for as long as necessary.
+    ///
+    /// # Cancel safety
+    /// Cancel safe, but cancelling loses the position in the queue.
+    pub async fn acquire(&self, bytes: u64) -> MemoryPermit {
+        if let Some(permit) = self.try_acquire(bytes) {
+            return permit;
+        }
+        let _waiter = Waiter::register(&self.shared);
+        self.wait_for(bytes).await
+    }
+
+    /// Acquires `bytes`, waiting within the bounds of `limit`.
+    ///
+    /// # Errors
+    /// One of the bounds was reached.
+    ///
+    /// # Cancel safety
+    /// See [`MemoryBudget::acquire`].
+    pub async fn acquire_within(
+        &self,
+        bytes: u64,
+        limit: WaitLimit,
+    ) -> Result<MemoryPermit, BudgetError> {
+        if let Some(permit) = self.try_acquire(bytes) {
+            return Ok(permit);
+        }
+        let waiter = Waiter::register(&self.shared);
+        if waiter.position >= limit.waiters {
+            return Err(BudgetError::QueueFull { bytes });
+        }
+        let timeout = limit.timeout;
+        tokio::time::timeout(timeout, self.wait_for(bytes))
+            .await
+            .map_err(|_| BudgetError::TimedOut { bytes, timeout })
+    }
+
+    /// Grants `bytes` regardless of the limit, for a caller that would deadlock if it waited. The
+    /// bytes count towards [`MemoryBudget::used`] but do not delay other requests.
+    #[must_use]
+    pub fn force(&self, bytes: u64) -> MemoryPermit {
+        self.grant(Vec::new(), bytes)
+    }
+
+    async fn wait_for(&self, bytes: u64) -> MemoryPermit {
+        let mut permits = Vec::with_capacity(self.limits.len());
+        for limit in &self.limits {
+            let semaphore = limit.semaphore.clone();
+            let permit = semaphore.acquire_many_owned(self.units(bytes, limit)).await;
+            permits.push(permit.expect("the semaphore is never closed"));
+        }
+        self.grant(permits, bytes)
+    }
+
+    fn units(&self, bytes: u64, limit: &Limit) -> u32 {
+        let units = bytes.div_ceil(self.shared.unit_bytes);
+        u32::try_from(units).map_or(limit.units, |units| units.min(limit.units))
+    }
+
+    fn grant(&self, permits: Vec<OwnedSemaphorePermit>, bytes: u64) -> MemoryPermit {
+        let used = self.shared.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        self.shared.peak.fetch_max(used, Ordering::Relaxed);
+        MemoryPermit(Arc::new(Mutex::new(Charge {
+            shared: self.shared.clone(),
+            permits,
+            bytes,
+        })))
+    }
+}
+
+impl Limit {
+    fn new(units: u64) -> Self {
+        let units = u32::try_from(units).unwrap_or(u32::MAX).max(1);
+        Self {
+            semaphore: Arc::new(Semaphore::new(units as usize)),
+            units,
+        }
+    }
+}
+
+/// Counts a request as waiting until dropped.
+struct Waiter<'a> {
+    shared: &'a Accounting,
+    /// Number of requests that were already waiting.
+    position: usize,
+}
+
+impl<'a> Waiter<'a> {
+    fn register(shared: &'a Accounting) -> Self {
+        let position = shared.waiters.fetch_add(1, Ordering::Relaxed);
+        Self { shared, position }
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.shared.waiters.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Bytes granted by a [`MemoryBudget`], released on drop.
+#[derive(Debug)]
+pub struct MemoryPermit(Arc<Mutex<Charge>>);
+
+/// A handle that can release a [`MemoryPermit`] owned by someone else, such as a thread that is
+/// blocked on a hung disk.
+#[derive(Debug)]
+pub struct WeakPermit(Weak<Mutex<Charge>>);
+
+#[derive(Debug)]
+struct Charge {
+    shared: Arc<Accounting>,
+    /// At most one permit per semaphore.
+    permits: Vec<OwnedSemaphorePermit>,
+    bytes: u64,
+}
+
+impl MemoryPermit {
+    /// Adds the bytes of `other`, which must come from the same budget or a related sub-budget.
+    pub fn merge(&mut self, other: Self) {
+        let mut ours = self.0.lock();
+        let mut theirs = other.0.lock();
+        debug_assert!(Arc::ptr_eq(&ours.shared, &theirs.shared));
+        ours.bytes += std::mem::take(&mut theirs.bytes);
+        for permit in theirs.permits.drain(..) {
+            let mut held = ours.permits.iter_mut();
+            match held.find(|held| Arc::ptr_eq(held.semaphore(), permit.semaphore())) {
+                Some(held) => held.merge(permit),
+                None => ours.permits.push(permit),
+            }
+        }
+    }
+
+    /// Returns a handle that does not keep the bytes acquired.
+    #[must_use]
+    pub fn downgrade(&self) -> WeakPermit {
+        WeakPermit(Arc::downgrade(&self.0))
+    }
+}
+
+impl WeakPermit {
+    /// Releases all bytes of the permit. Idempotent.
+    pub fn release(&self) {
+        self.shrink_to(0);
+    }
+
+    /// Releases all but `bytes` of the permit. Does nothing if it is already that small.
+    pub fn shrink_to(&self, bytes: u64) {
+        if let Some(charge) = self.0.upgrade() {
+            charge.lock().shrink_to(bytes);
+        }
+    }
+}
+
+impl Charge {
+    fn shrink_to(&mut self, bytes: u64) {
+        let released = self.bytes.saturating_sub(bytes);
+        self.bytes -= released;
+        self.shared.used.fetch_sub(released, Ordering::Relaxed);
+        let kept = usize::try_from(bytes.div_ceil(self.shared.unit_bytes)).unwrap_or(usize::MAX);
+        for permit in &mut self.permits {
+            drop(permit.split(permit.num_permits().saturating_sub(kept)));
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.shared.used.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMIT: WaitLimit = WaitLimit {
+        timeout: Duration::from_millis(20),
+        waiters: 1,
+    };
+
+    #[tokio::test]
+    async fn waiters_are_served_in_order_and_bounded() {
+        let budget = MemoryBudget::new(10);
+        let first = budget.acquire(8).await;
+        let waiter = tokio::spawn({
+            let budget = budget.clone();
+            async move { budget.acquire(100).await }
+        });
+        tokio::task::yield_now().await;
+        assert!(budget.is_contended());
+        assert!(budget.try_acquire(1).is_none(), "the waiter has priority");
+        let error = budget.acquire_within(1, LIMIT).await.expect_err("full");
+        assert_eq!(error, BudgetError::QueueFull { bytes: 1 });
+        drop(first);
+        let all = waiter.await.expect("joins");
+        let error = budget.acquire_within(1, LIMIT).await.expect_err("in use");
+        assert!(matches!(error, BudgetError::TimedOut { .. }));
+        assert_eq!(RpcError::from(error).code, ErrorCode::Overloaded);
+        drop(all);
+        assert!(!budget.is_contended() && budget.try_acquire(10).is_some());
+    }
+
+    #[test]
+    fn weak_permit_releases_and_shrinks() {
+        let budget = MemoryBudget::new(10);
+        let stuck = budget.try_acquire(10).expect("free");
+        let weak = stuck.downgrade();
+        weak.release();
+        let next = budget.try_acquire(10).expect("released");
+        weak.release();
+        drop(stuck);
+        assert!(budget.try_acquire(1).is_none(), "released only once");
+        next.downgrade().shrink_to(11);
+        assert!(budget.try_acquire(1).is_none(), "a permit cannot grow");
+        next.downgrade().shrink_to(4);
+        assert_eq!(budget.used(), 4);
+        assert!(budget.try_acquire(7).is_none() && budget.try_acquire(6).is_some());
+        drop(next);
+        assert!(budget.try_acquire(10).is_some());
+    }
+
+    #[test]
+    fn sub_budget_and_forced_permits_count_against_the_parent() {
+        let parent = MemoryBudget::new(10);
+        let child = parent.sub_budget(6);
+        let mut permit = child.try_acquire(2).expect("free");
+        permit.merge(child.try_acquire(4).expect("free"));
+        assert!(child.try_acquire(1).is_none() && parent.try_acquire(5).is_none());
+        permit.merge(parent.force(20));
+        assert_eq!(parent.used(), 26);
+        permit.downgrade().shrink_to(3);
+        assert!(child.try_acquire(4).is_none() && child.try_acquire(3).is_some());
+        drop(permit);
+        assert_eq!((parent.used(), parent.peak()), (0, 26));
+    }
+
+    #[test]
+    fn capacity_may_exceed_32_bits() {
+        let budget = MemoryBudget::new(24 << 30);
+        let _most = budget.try_acquire(23 << 30).expect("free");
+        assert!(budget.try_acquire(2 << 30).is_none());
+        assert!(budget.try_acquire(1 << 29).is_some());
+    }
+}

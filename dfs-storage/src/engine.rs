@@ -19,7 +19,11 @@ mod writer;
 use std::{fmt, io, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, FileId, checksum::{self, BLOCK_BYTES, BlockMismatch}, error::is_resource_exhausted};
+use dfs_common::{
+    ChunkId, ErrorCode, FileId,
+    checksum::{self, BLOCK_BYTES, BlockMismatch},
+    error::is_resource_exhausted,
+};
 use dfs_daemon::atomic_file;
 
 use dfs_proto::status::RpcError;
@@ -184,11 +188,12 @@ pub enum EngineError {
     Missing(ChunkId),
     /// The stored data differs from what was written.
     #[error("chunk {id} on disk is corrupt: {source}")]
- Corrupt {
- /// Chunk id.
- id: ChunkId,
- /// The kind of corruption.
- source: Corruption, },
+    Corrupt {
+        /// Chunk id.
+        id: ChunkId,
+        /// The kind of corruption.
+        source: Corruption,
+    },
     /// Received data does not match its checksums.
     #[error("chunk {id} was corrupted in transit: {mismatch}")]
     CorruptInTransit {
@@ -231,10 +236,10 @@ pub enum EngineError {
     /// All volumes are offline.
     #[error("every disk of this node has failed")]
     AllVolumesOffline,
- /// The I/O job produced no result.
- #[error(transparent)]
- Pool(#[from] IoPoolError),
- /// An I/O error.
+    /// The I/O job produced no result.
+    #[error(transparent)]
+    Pool(#[from] IoPoolError),
+    /// An I/O error.
     #[error("cannot {action} {path}: {source}")]
     Io {
         /// The action that failed.
@@ -247,11 +252,18 @@ pub enum EngineError {
 }
 
 impl From<EngineError> for RpcError {
-    fn from(error: EngineError) -> Self { Self::new(error.code(), error.to_string()) }
+    fn from(error: EngineError) -> Self {
+        Self::new(error.code(), error.to_string())
+    }
 }
 
 impl EngineError {
- pub(crate) fn corrupt(id: ChunkId, source: impl Into<Corruption>) -> Self { Self::Corrupt { id, source: source.into(), } }
+    pub(crate) fn corrupt(id: ChunkId, source: impl Into<Corruption>) -> Self {
+        Self::Corrupt {
+            id,
+            source: source.into(),
+        }
+    }
 
     /// Wraps an I/O error, mapping a full disk to [`EngineError::NoSpace`].
     pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
@@ -296,7 +308,8 @@ impl EngineError {
             Self::Conflict(_) => ErrorCode::AlreadyExists,
             Self::NoSpace { .. } => ErrorCode::NoSpace,
             Self::VolumeOffline { .. } | Self::AllVolumesOffline => ErrorCode::Unavailable,
-            Self::Pool(error) => error.code(), Self::Io { .. } => ErrorCode::Io,
+            Self::Pool(error) => error.code(),
+            Self::Io { .. } => ErrorCode::Io,
         }
     }
 }

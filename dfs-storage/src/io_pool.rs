@@ -179,13 +179,20 @@ impl IoPool {
             } else {
                 IoPoolError::ShuttingDown
             }
-        })}
+        })
+    }
 
-/// Like [`IoPool::run`], for a job that can fail with an [`EngineError`].
-///
-/// # Errors
-/// The error of the job, or [`EngineError::Pool`].
-pub async fn try_run<T: Send + 'static>(&self, work: impl FnOnce() -> Result<T, EngineError> + Send + 'static) -> Result<T, EngineError> { self.run(work).await? } }
+    /// Like [`IoPool::run`], for a job that can fail with an [`EngineError`].
+    ///
+    /// # Errors
+    /// The error of the job, or [`EngineError::Pool`].
+    pub async fn try_run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, EngineError> + Send + 'static,
+    ) -> Result<T, EngineError> {
+        self.run(work).await?
+    }
+}
 
 #[cfg(test)]
 mod tests {

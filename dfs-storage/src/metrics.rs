@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use dfs_common::disk_report::{DiskReport, ScrubPass};
-use dfs_daemon::metrics::{Registry, MetricWriter, register_collector};
+use dfs_daemon::metrics::{MetricWriter, Registry, register_collector};
 
 use crate::node::StorageNode;
 
@@ -30,17 +30,9 @@ pub(crate) fn register(registry: &mut Registry, node: &Arc<StorageNode>) {
             stats.bytes_written(),
         );
         let help = "Bytes of chunks sent to readers and to other nodes";
-        collector.counter(
-            "dfs_storage_read_bytes",
-            help,
-            stats.bytes_read(),
-        );
+        collector.counter("dfs_storage_read_bytes", help, stats.bytes_read());
         let help = "Bytes sent to other nodes to repair or move replicas";
-        collector.counter(
-            "dfs_storage_repair_sent_bytes",
-            help,
-            stats.repair_bytes(),
-        );
+        collector.counter("dfs_storage_repair_sent_bytes", help, stats.repair_bytes());
     });
 }
 

@@ -4,7 +4,7 @@ use std::{
     num::NonZeroUsize,
     sync::{
         Arc, OnceLock,
-        atomic::{ AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -16,17 +16,18 @@ use dfs_rpc::transport::ChannelPool;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-
 use crate::{
     budget::NodeBudgets,
     buffers::BufferPool,
     engine::{ChunkEngine, EngineError},
-    io_pool::IoPool, stats::TransferStats, task_group::TaskGroup,
+    io_pool::IoPool,
     report::{
         chunk_report::{ChangeTracker, CorruptReplica},
         outbox::Outbox,
     },
     service::inflight_writes::InflightWrites,
+    stats::TransferStats,
+    task_group::TaskGroup,
     tasks::{scrub::Scrubber, verify::VerifyQueue},
     volume::{Volume, VolumeSet, dir::NodeMembership},
 };
@@ -220,7 +221,9 @@ impl StorageNode {
     }
 
     fn scrubber_of(&self, volume: &Volume) -> Option<&Arc<Scrubber>> {
-        self.scrubbers.iter().find(|scrubber| scrubber.volume().id() == volume.id())
+        self.scrubbers
+            .iter()
+            .find(|scrubber| scrubber.volume().id() == volume.id())
     }
 
     /// Returns the volume reports of the last heartbeat, and the time of the last heartbeat
@@ -265,7 +268,10 @@ impl StorageNode {
         work: impl FnOnce(&dyn ChunkEngine) -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, RpcError> {
         let volumes = self.volumes.clone();
-        self.pool.try_run(move || work(&*volumes)).await.map_err(|error| self.to_rpc_error(error))
+        self.pool
+            .try_run(move || work(&*volumes))
+            .await
+            .map_err(|error| self.to_rpc_error(error))
     }
 
     /// Converts an engine error to an RPC error, and logs I/O errors locally.
@@ -320,8 +326,7 @@ impl StorageNode {
         failpoint::hit(Failpoint::ReplicaQuarantined);
         let path = volume.path().display().to_string();
         tracing::warn!(chunk = %id, disk = path, reason, "quarantined a corrupt replica and reported it for repair");
-        if let Some(scrubber) = self.scrubber_of(volume)
-        {
+        if let Some(scrubber) = self.scrubber_of(volume) {
             scrubber.record_corrupt();
         }
         self.changes.record_quarantined(CorruptReplica {
@@ -337,7 +342,6 @@ impl StorageNode {
         }
         self.quarantined.notify_one();
     }
-
 }
 
 #[cfg(test)]

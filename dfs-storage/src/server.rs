@@ -1,12 +1,7 @@
 //! Startup and shutdown of a storage node.
 
 use std::{
-    io,
-    net::SocketAddr,
-    os::unix::fs::MetadataExt as _,
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
+    io, net::SocketAddr, os::unix::fs::MetadataExt as _, path::PathBuf, sync::Arc, time::Duration,
 };
 
 use dfs_daemon::{
@@ -299,7 +294,13 @@ impl StorageServer {
             .volumes()
             .iter()
             .for_each(|volume| volume.take_offline("the node has stopped"));
-        release(self.node.volumes().iter().map(|volume| volume.path().to_owned())).await;
+        release(
+            self.node
+                .volumes()
+                .iter()
+                .map(|volume| volume.path().to_owned()),
+        )
+        .await;
     }
 
     /// Deregisters the node, so that clients switch to other nodes immediately. Best effort:
@@ -370,8 +371,17 @@ fn open_volumes(config: &Config, dirs: NodeDirs) -> Result<Vec<Arc<Scrubber>>, S
         is_online,
         engine::scan_progress,
     );
-    
-    let scrubbers: Vec<_> = opened.into_iter().zip(specs).map(|(scrubber, spec)| scrubber.unwrap_or_else(|| { let error = hung_error(&spec.0); open(spec, Err(error)) })).collect();
+
+    let scrubbers: Vec<_> = opened
+        .into_iter()
+        .zip(specs)
+        .map(|(scrubber, spec)| {
+            scrubber.unwrap_or_else(|| {
+                let error = hung_error(&spec.0);
+                open(spec, Err(error))
+            })
+        })
+        .collect();
     match scrubbers
         .iter()
         .find_map(|scrubber| scrubber.volume().offline_reason())
@@ -394,8 +404,18 @@ fn volume_limits(config: &Config, dirs: &NodeDirs) -> Vec<VolumeLimits> {
     let devices: Vec<Option<u64>> = usable
         .map(|path| Some(std::fs::metadata(path?).ok()?.dev()))
         .collect();
-    
-    devices.iter().map(|device| VolumeLimits { capacity: config.capacity.map(|size| size.0), reserve: config.reserve.map(|size| size.0), share: devices.iter().filter(|other| other.is_some() && *other == device).count() as u64, }).collect()
+
+    devices
+        .iter()
+        .map(|device| VolumeLimits {
+            capacity: config.capacity.map(|size| size.0),
+            reserve: config.reserve.map(|size| size.0),
+            share: devices
+                .iter()
+                .filter(|other| other.is_some() && *other == device)
+                .count() as u64,
+        })
+        .collect()
 }
 
 /// Returns the advertised address. With `--listen ...:0` the kernel has chosen the port.

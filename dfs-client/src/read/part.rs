@@ -1,14 +1,24 @@
 //! A byte range of a file that is being fetched or has been fetched.
 
-use std::{ops::Range, sync::{Arc, OnceLock}};
+use std::{
+    ops::Range,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
 use dfs_common::ChunkRef;
 use dfs_rpc::{memory_budget::MemoryPermit, request_id};
-use tokio::{sync::{Notify, Semaphore}, task::AbortHandle, time::Instant};
+use tokio::{
+    sync::{Notify, Semaphore},
+    task::AbortHandle,
+    time::Instant,
+};
 
-use crate::{Error, client::{ClientInner, zeros}};
 use super::{buffer_chain::BufferChain, fetch::fetch};
+use crate::{
+    Error,
+    client::{ClientInner, zeros},
+};
 
 /// A fetch of the file's bytes in `range`. Dropping the last reference cancels the fetch and frees
 /// its memory.

@@ -78,8 +78,10 @@ impl AlignedBufferPool {
     /// Takes a buffer, blocking while all are in use. A buffer is held for a single write.
     fn take(&self) -> io::Result<PooledBuffer<'_>> {
         let mut state = self.state.lock();
-        
-        self.returned.wait_while(&mut state, |state| state.free.is_empty() && state.allocated == BUFFERS_MAX);
+
+        self.returned.wait_while(&mut state, |state| {
+            state.free.is_empty() && state.allocated == BUFFERS_MAX
+        });
         if state.free.is_empty() {
             state.free.push(AlignedBuffer::new()?);
             state.allocated += 1;

@@ -32,9 +32,9 @@ use dfs_daemon::atomic_file;
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{Corruption, OnUnreadable, 
-    ChunkEngine, ChunkInfo, ChunkPage, ChunkWriter, EngineError, SpaceUsage, StoredChunk,
-    VerifyOutcome, WriteOutcome,
+use super::{
+    ChunkEngine, ChunkInfo, ChunkPage, ChunkWriter, Corruption, EngineError, OnUnreadable,
+    SpaceUsage, StoredChunk, VerifyOutcome, WriteOutcome,
     direct::AlignedBufferPool,
     footer::{self, FooterError, TRAILER_BYTES},
     listing,
@@ -111,8 +111,9 @@ impl FileEngine {
             atomic_file::create_dir_all(dir).map_err(|e| EngineError::io("create", dir, e))?;
         }
         remove_files(&tmp).map_err(|e| EngineError::io("list", &tmp, e))?;
-        
-        let quarantine = Quarantine::open(quarantine.clone()).map_err(|e| EngineError::io("list", &quarantine, e))?;
+
+        let quarantine = Quarantine::open(quarantine.clone())
+            .map_err(|e| EngineError::io("list", &quarantine, e))?;
         let root_inode =
             fs::symlink_metadata(&chunks).map_err(|e| EngineError::io("stat", &chunks, e))?;
         let root_inode = (root_inode.dev(), root_inode.ino());
@@ -272,7 +273,7 @@ impl FileEngine {
     }
 
     /// Verifies a chunk like [`ChunkEngine::verify`] and quarantines it if two reads find it
-    /// corrupt. 
+    /// corrupt.
     /// `on_unreadable` decides what happens to a replica that cannot be read.
     ///
     /// # Errors
@@ -295,7 +296,8 @@ impl FileEngine {
                 Err(EngineError::Missing(_)) => return Ok(VerifyOutcome::Missing),
                 Err(EngineError::Corrupt { source, .. }) => source.to_string(),
                 Err(EngineError::Io { source, .. })
-                    if on_unreadable == OnUnreadable::Quarantine && listing::is_file_error(&source) =>
+                    if on_unreadable == OnUnreadable::Quarantine
+                        && listing::is_file_error(&source) =>
                 {
                     format!("read failed: {source}")
                 }
@@ -355,7 +357,7 @@ impl EngineInner {
             }
             Ok(_) => return Err(EngineError::Conflict(info.id)),
             Err(EngineError::Corrupt { source, .. }) => {
- tracing::warn!(chunk = %info.id, reason = %source, "quarantining a corrupt replica to store a new one");
+                tracing::warn!(chunk = %info.id, reason = %source, "quarantining a corrupt replica to store a new one");
                 overwritten = self.displace(info.id, &path)?;
             }
             Err(error) => return Err(error),
@@ -481,7 +483,6 @@ fn drop_pages(file: &File) {
 
 /// Opens a chunk file and verifies its footer.
 pub(super) fn open_file(path: &Path, id: ChunkId) -> Result<(File, ChunkInfo), EngineError> {
-    
     let file = match File::open(path) {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(EngineError::Missing(id)),

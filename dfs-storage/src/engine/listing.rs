@@ -91,7 +91,7 @@ fn count_top(
     let dir = shards.root().join(format!("{top:02x}"));
     for leaf in lister.list(&dir, shard::subdirs)? {
         let dir = shard::leaf_dir(shards.root(), top, leaf);
-        
+
         for entry in lister.list(&dir, |dir| {
             shard::read_dir(dir)?
                 .into_iter()
@@ -145,7 +145,6 @@ pub(super) fn page(
         after = ids.last().copied().or(after);
         let each = ids.len().div_ceil(OPEN_THREADS).max(OPEN_EACH_MIN);
         let opened: Vec<Result<Vec<OpenOutcome>, EngineError>> = std::thread::scope(|scope| {
-            
             let threads: Vec<_> = ids
                 .chunks(each)
                 .map(|ids| scope.spawn(move || ids.iter().map(open).collect()))
@@ -196,9 +195,18 @@ pub(super) fn ids(
 }
 
 /// Reads the chunk directories of one volume, with retries.
-struct DirLister { retry_delay: Duration, unreadable: AtomicUsize, }
+struct DirLister {
+    retry_delay: Duration,
+    unreadable: AtomicUsize,
+}
 
-impl DirLister { fn new(retry_delay: Duration) -> Self { Self { retry_delay, unreadable: AtomicUsize::new(0), } }
+impl DirLister {
+    fn new(retry_delay: Duration) -> Self {
+        Self {
+            retry_delay,
+            unreadable: AtomicUsize::new(0),
+        }
+    }
 
     /// Lists `dir`. A directory that stays unreadable is treated as empty, so only its replicas
     /// count as lost, until a later report can read it. If several directories are unreadable, the
@@ -308,7 +316,8 @@ mod tests {
 
     #[test]
     fn few_unreadable_directories_are_skipped_but_many_fail() {
-        let dir = Path::new("/chunks/00"); let lister = DirLister::new(Duration::ZERO);
+        let dir = Path::new("/chunks/00");
+        let lister = DirLister::new(Duration::ZERO);
         let fails =
             |errno: i32| move |_: &Path| Err::<Vec<u8>, _>(io::Error::from_raw_os_error(errno));
         let passes = std::cell::Cell::new(0);

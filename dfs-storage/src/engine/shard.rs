@@ -18,7 +18,10 @@ use std::{
 };
 
 use dfs_common::ChunkId;
-use dfs_daemon::{failpoint::{self, Failpoint}, atomic_file};
+use dfs_daemon::{
+    atomic_file,
+    failpoint::{self, Failpoint},
+};
 
 /// The tree of chunk directories.
 #[derive(Debug)]
@@ -51,8 +54,9 @@ impl ShardTree {
 
     /// Scans for first-level directories that were removed externally.
     pub(super) fn scan_for_removed(&self) -> io::Result<()> {
-        
-        let known: Vec<usize> = (0..self.durable_tops.len()).filter(|top| self.durable_tops[*top].load(Ordering::Acquire)).collect();
+        let known: Vec<usize> = (0..self.durable_tops.len())
+            .filter(|top| self.durable_tops[*top].load(Ordering::Acquire))
+            .collect();
         let found = subdirs(&self.root)?;
         for top in known
             .into_iter()

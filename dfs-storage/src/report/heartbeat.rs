@@ -16,10 +16,7 @@
 //! full chunk report are listed in the background and sent when ready. Responses from a deposed
 //! leader (a lower term than one seen before) are ignored.
 
-use std::{
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use dfs_common::{
     ChunkId, ErrorCode,
@@ -230,8 +227,6 @@ impl HeartbeatTask {
         }
     }
 
-    
-
     fn register_request(&self) -> RegisterNodeRequest {
         let cluster = self
             .identity
@@ -261,11 +256,10 @@ impl HeartbeatTask {
             .save_membership(membership, &self.node.pool())
             .await?;
         self.update_meta_addresses(&response.meta_addresses);
-        if self.node.init_membership(membership).node != membership.node
-        {
+        if self.node.init_membership(membership).node != membership.node {
             return Err(FatalError::Renumbered(membership.node));
         }
-        
+
         self.interval = Duration::from_millis(response.heartbeat_ms).clamp(INTERVAL.0, INTERVAL.1);
         self.failing = false;
         self.page = None;
@@ -334,12 +328,8 @@ impl HeartbeatTask {
         let unreachable = self.node.changes().take_unreachable();
         let confirmed = self.node.changes().take_confirmed();
         let full_report_due = self.node.changes().take_full_report_due();
-        let mut request = message::heartbeat(
-            &self.node,
-            self.usage,
-            &unreachable,
-            self.page.as_ref(),
-        )?;
+        let mut request =
+            message::heartbeat(&self.node, self.usage, &unreachable, self.page.as_ref())?;
         request.verified = confirmed
             .iter()
             .map(|id| convert::id_bytes(id.as_bytes()))
@@ -448,7 +438,7 @@ impl HeartbeatTask {
                 let addresses = addresses.clone();
                 let error = match node
                     .pool()
-                    .run(move || disk.save_meta_addresses(&addresses))
+                    .run(move || volume.save_meta_addresses(&addresses))
                     .await
                 {
                     Ok(Ok(())) => continue,
@@ -532,9 +522,23 @@ impl HeartbeatTask {
         let pages = self.pages.0.clone();
         self.node.tasks().spawn_until_stop(async move {
             let volumes = node.volumes().clone();
-            let page = node.with_engine(move |_| if ids_only { volumes.list_ids_only(after, limit) } else { volumes.list(after, limit) }).await;
+            let page = node
+                .with_engine(move |_| {
+                    if ids_only {
+                        volumes.list_ids_only(after, limit)
+                    } else {
+                        volumes.list(after, limit)
+                    }
+                })
+                .await;
             // The receiver lives as long as the node.
-            let _ = pages.send(ListedPage { report_id, after, page }).await;
+            let _ = pages
+                .send(ListedPage {
+                    report_id,
+                    after,
+                    page,
+                })
+                .await;
         });
     }
 

@@ -52,7 +52,7 @@ impl ListedPage {
 
 pub(super) fn heartbeat(
     node: &StorageNode,
-    
+
     usage: SpaceUsage,
     unreachable: &[NodeId],
     listed: Option<&ListedPage>,
@@ -62,7 +62,8 @@ pub(super) fn heartbeat(
     let listed = listed.and_then(|listed| listed.to_wire(node));
     Ok(HeartbeatRequest {
         node_id: member.node.0,
-        incarnation: node.incarnation(), capacity_bytes: usage.capacity_bytes,
+        incarnation: node.incarnation(),
+        capacity_bytes: usage.capacity_bytes,
         used_bytes: usage.used_bytes,
         chunk_count: usage.chunks,
         added: wire_entries(&report.added),
@@ -94,7 +95,10 @@ fn quarantined(replica: &CorruptReplica) -> QuarantinedReplica {
 
 /// Builds a report for each volume. Blocks on `statvfs`.
 pub(super) fn disk_reports(scrubbers: &[Arc<Scrubber>]) -> Vec<DiskReport> {
-    scrubbers.iter().map(|scrubber| disk_report(scrubber)).collect()
+    scrubbers
+        .iter()
+        .map(|scrubber| disk_report(scrubber))
+        .collect()
 }
 
 fn disk_report(scrubber: &Scrubber) -> DiskReport {
@@ -115,8 +119,14 @@ fn disk_report(scrubber: &Scrubber) -> DiskReport {
 }
 
 fn wire_entries(chunks: &[ChunkEntry]) -> Vec<v1::ChunkEntry> {
-    
-    chunks.iter().map(|entry| v1::ChunkEntry { chunk_id: id_bytes(entry.id.as_bytes()), file_id: id_bytes(entry.file_id.as_bytes()), length: entry.length, }).collect()
+    chunks
+        .iter()
+        .map(|entry| v1::ChunkEntry {
+            chunk_id: id_bytes(entry.id.as_bytes()),
+            file_id: id_bytes(entry.file_id.as_bytes()),
+            length: entry.length,
+        })
+        .collect()
 }
 
 fn wire_ids(ids: &[ChunkId]) -> Vec<Bytes> {

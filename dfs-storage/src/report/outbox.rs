@@ -4,10 +4,7 @@
 //! queue is full or the leader stays unreachable. That is safe: incremental chunk reports also
 //! announce late replicas, and repair leases expire.
 
-use std::{
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use dfs_proto::v1;
 use tokio::{sync::mpsc, time::timeout};
@@ -74,8 +71,10 @@ impl OutboxReceivers {
     /// Starts the tasks that send the reports until the node stops.
     pub fn run(self, node: &Arc<StorageNode>, meta: &Arc<MetaClient>) {
         let Self { acks, repairs } = self;
-        node.tasks().spawn_until_stop(send_replica_acks(acks, node.clone(), meta.clone()));
-        node.tasks().spawn_until_stop(send_repair_results(repairs, node.clone(), meta.clone()));
+        node.tasks()
+            .spawn_until_stop(send_replica_acks(acks, node.clone(), meta.clone()));
+        node.tasks()
+            .spawn_until_stop(send_repair_results(repairs, node.clone(), meta.clone()));
     }
 }
 

@@ -1,9 +1,6 @@
 //! The unary RPCs: delete, verify, stat and status.
 
-use std::{
-    pin::Pin,
-    sync::Arc,
-};
+use std::{pin::Pin, sync::Arc};
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode};
@@ -16,7 +13,10 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::validate;
-use crate::{engine::{Corruption, EngineError}, node::StorageNode};
+use crate::{
+    engine::{Corruption, EngineError},
+    node::StorageNode,
+};
 
 /// Maximum number of chunks per `StatChunks` request.
 const STAT_MAX: usize = 4096;
@@ -58,7 +58,10 @@ impl ControlService {
             .node
             .with_engine(move |engine| match engine.verify(id) {
                 // The error is limited to this replica, so report it as corrupt.
-                Err(error) if error.is_file_error() => Err(EngineError::corrupt(id, Corruption::Unreadable(Box::new(error)))),
+                Err(error) if error.is_file_error() => Err(EngineError::corrupt(
+                    id,
+                    Corruption::Unreadable(Box::new(error)),
+                )),
                 verified => verified,
             })
             .await
@@ -85,10 +88,14 @@ impl ControlService {
             .map(|id| convert::chunk_id(id))
             .collect::<Result<Vec<_>, _>>()?;
         let node = self.node.clone();
-        
+
         let found = self
             .node
-            .with_engine(move |_| ids.into_iter().map(|id| stat_chunk(&node, id)).collect::<Result<Vec<_>, _>>())
+            .with_engine(move |_| {
+                ids.into_iter()
+                    .map(|id| stat_chunk(&node, id))
+                    .collect::<Result<Vec<_>, _>>()
+            })
             .await?;
         let (present, verified_ns) = found
             .into_iter()
@@ -121,7 +128,14 @@ impl ControlService {
 /// Like [`StorageNode::stat_chunk`], but reports an unreadable replica as missing rather than
 /// failing the whole request.
 fn stat_chunk(node: &StorageNode, id: ChunkId) -> Result<Option<i64>, EngineError> {
- match node.stat_chunk(id) { Err(error) if error.is_file_error() => { node.verify_queue().suspect(id); Ok(None) } found => found, } }
+    match node.stat_chunk(id) {
+        Err(error) if error.is_file_error() => {
+            node.verify_queue().suspect(id);
+            Ok(None)
+        }
+        found => found,
+    }
+}
 
 fn to_response<T>(result: Result<T, RpcError>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(Status::from)

@@ -8,21 +8,33 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, checksum::BLOCK_BYTES};
-use dfs_proto::{status::RpcError, v1::{GetChunkHeader, GetChunkRequest}};
-use dfs_rpc::{memory_budget::{MemoryBudget, MemoryPermit, WeakPermit}, request_id, stream::{BodySender, MESSAGE_BYTES, MessageReader, StreamClosed, self}};
+use dfs_proto::{
+    status::RpcError,
+    v1::{GetChunkHeader, GetChunkRequest},
+};
+use dfs_rpc::{
+    memory_budget::{MemoryBudget, MemoryPermit, WeakPermit},
+    request_id,
+    stream::{self, BodySender, MESSAGE_BYTES, MessageReader, StreamClosed},
+};
 use http::Response;
 use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
-use crate::{budget::WAIT_LIMIT, buffers::BufferGuard, engine::{ChunkEngine as _, ChunkInfo, EngineError, StoredChunk}, node::StorageNode};
 use super::validate;
+use crate::{
+    budget::WAIT_LIMIT,
+    buffers::BufferGuard,
+    engine::{ChunkEngine as _, ChunkInfo, EngineError, StoredChunk},
+    node::StorageNode,
+};
 
 /// Ranges up to this many bytes are read by a single I/O job.
 const SMALL_BYTES: u32 = 128 << 10;
 /// Maximum number of queued body frames. A message takes two, so four messages are read ahead.
 const FRAMES: usize = 8;
 /// The stall timeout for readers, as a multiple of that for writers. A reader may be waiting for
-/// its reserved consumer.
+/// its own consumer.
 const READER_STALL_FACTOR: u32 = 6;
 /// How long a stream with no message in flight waits for shared memory before it uses its reserved
 /// block.
@@ -227,7 +239,8 @@ async fn send_range(
             .await
             .map_err(|error| {
                 weak_permit.iter().for_each(WeakPermit::release);
-                SendError::Failed(error.into()) })?
+                SendError::Failed(error.into())
+            })?
             .map_err(|error| SendError::Failed(failed(node, chunk.info().id, error)))?;
         match timeout(stall, sender.send(header.take().as_ref(), buffer.freeze())).await {
             Ok(Ok(())) => {}
@@ -302,8 +315,13 @@ impl<'a> StreamMemory<'a> {
                 permit = reserved => (permit, false),
             }
         };
-        
-        let (permit, is_shared) = timeout(stall, either).await.map_err(|_| RpcError::new(ErrorCode::Overloaded, "cannot allocate memory for the read before its deadline"))?;
+
+        let (permit, is_shared) = timeout(stall, either).await.map_err(|_| {
+            RpcError::new(
+                ErrorCode::Overloaded,
+                "cannot allocate memory for the read before its deadline",
+            )
+        })?;
         self.waiting = Some(shared).filter(|_| !is_shared);
         let length = if is_shared {
             wanted

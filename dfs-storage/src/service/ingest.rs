@@ -12,13 +12,7 @@
 //! [`SlowSenderLimiter`] releases memory early. If a queue closes before the declared length, the
 //! sender has aborted and the consumers discard their data.
 
-use std::{
-    mem,
-    ops::ControlFlow,
-    pin::pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{mem, ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use dfs_common::ErrorCode;
@@ -119,9 +113,12 @@ pub async fn with_stall_timeout<T>(
     stall: Duration,
     part: impl Future<Output = Result<T, RpcError>>,
 ) -> Result<T, RpcError> {
-    let mut stall_timeout = StallTimeout::new(traffic, stall, INTERLEAVED_BYTES_MAX).on_one_connection();
-    
-    stall_timeout.wait(part).await.map_err(|error| RpcError::new(ErrorCode::TimedOut, format!("the sender stalled: {error}")))?
+    let mut stall_timeout =
+        StallTimeout::new(traffic, stall, INTERLEAVED_BYTES_MAX).on_one_connection();
+
+    stall_timeout.wait(part).await.map_err(|error| {
+        RpcError::new(ErrorCode::TimedOut, format!("the sender stalled: {error}"))
+    })?
 }
 
 /// Reads the data of one chunk from the network in batches.
@@ -407,7 +404,9 @@ mod tests {
             .map(|i| vec![i as u8; if i == 500 { 300 << 10 } else { 10 }])
             .collect();
         let all: Vec<u8> = pieces.concat();
-        let batches = receive_all(pieces, all.len() as u32).await.expect("complete");
+        let batches = receive_all(pieces, all.len() as u32)
+            .await
+            .expect("complete");
         assert!(
             batches.iter().map(Vec::len).sum::<usize>() <= 4,
             "{batches:?}"

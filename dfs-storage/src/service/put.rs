@@ -15,16 +15,38 @@ use std::{collections::BTreeSet, fmt::Write as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, NodeId};
-use dfs_daemon::failpoint::{Failpoint, self};
-use dfs_proto::{status::RpcError, v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaAck, ReplicaFailure}};
-use dfs_rpc::{memory_budget::MemoryPermit, request_id, stall_timeout::TrafficCounter, stream::{ChunkStreamReader, self}, transport::Channel};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_proto::{
+    status::RpcError,
+    v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaAck, ReplicaFailure},
+};
+use dfs_rpc::{
+    memory_budget::MemoryPermit,
+    request_id,
+    stall_timeout::TrafficCounter,
+    stream::{self, ChunkStreamReader},
+    transport::Channel,
+};
 use http::Response;
 use parking_lot::Mutex;
-use tokio::{sync::mpsc, time::{Instant, timeout_at}};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout_at},
+};
 use tonic::body::Body;
 
-use crate::{budget::WAIT_LIMIT, engine::ChunkInfo, node::StorageNode, stats::StreamGuard, service::{inflight_writes::WriteGuard, ingest::{Batch, ChunkReceiver, SlowSenderLimiter, queue_length, self}, replicate::{StallPolicy, self}}};
 use super::validate;
+use crate::{
+    budget::WAIT_LIMIT,
+    engine::ChunkInfo,
+    node::StorageNode,
+    service::{
+        inflight_writes::WriteGuard,
+        ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, queue_length},
+        replicate::{self, StallPolicy},
+    },
+    stats::StreamGuard,
+};
 
 /// Maximum time that the response waits for replicas beyond the quorum; it waits no longer than the
 /// quorum took. A late replica costs an RPC and a Raft log entry, and the chunk appears
@@ -232,7 +254,10 @@ impl PrimaryUpload {
             match timeout_at(deadline, self.outcomes.recv()).await {
                 Ok(Some(outcome)) => self.record(outcome),
                 Ok(None) | Err(_) => {
-                    let error = RpcError::new(ErrorCode::TimedOut, "timed out waiting for the replica to become durable");
+                    let error = RpcError::new(
+                        ErrorCode::TimedOut,
+                        "timed out waiting for the replica to become durable",
+                    );
                     self.failed.extend(
                         std::mem::take(&mut self.pending)
                             .into_iter()
@@ -289,16 +314,24 @@ impl PrimaryUpload {
         let response = self.response();
         if !self.pending.is_empty() {
             let node = self.node.clone();
-            node.tasks().spawn(request_id::propagate(self.report_late()));
+            node.tasks()
+                .spawn(request_id::propagate(self.report_late()));
         }
         response
     }
 
     fn response(&self) -> PutChunkResponse {
-        
         PutChunkResponse {
             stored: self.stored.iter().map(|node| node.0).collect(),
-            failed: self.failed.iter().map(|(node, error)| ReplicaFailure { node_id: node.0, code: error.code as u32, message: error.message.clone(), }).collect(),
+            failed: self
+                .failed
+                .iter()
+                .map(|(node, error)| ReplicaFailure {
+                    node_id: node.0,
+                    code: error.code as u32,
+                    message: error.message.clone(),
+                })
+                .collect(),
             pending: self.pending.iter().map(|node| node.0).collect(),
         }
     }
@@ -362,7 +395,7 @@ async fn forward(
     let target = NodeId(to.node_id);
     let length = header.length;
     let memory = Mutex::new(Some(memory));
-    
+
     let result = replicate::send(channel, header, queue, policy, |bytes| { if bytes >= length { ingest::release_memory(&memory); } }).await.map_err(|error| {
         if error.code == ErrorCode::Indeterminate && node.changes().record_unreachable(target) {
             tracing::info!(node = %target, address = %to.address, %error, "storage node is unreachable");

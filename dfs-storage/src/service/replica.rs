@@ -3,15 +3,32 @@
 use std::{slice, sync::Arc, time::Duration};
 
 use dfs_common::ErrorCode;
-use dfs_daemon::failpoint::{Failpoint, self};
-use dfs_proto::{status::RpcError, v1::{PutChunkHeader, ReplicateChunkResponse}};
-use dfs_rpc::{request_id, stall_timeout::TrafficCounter, stream::{BodySender, ChunkStreamReader, self}};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_proto::{
+    status::RpcError,
+    v1::{PutChunkHeader, ReplicateChunkResponse},
+};
+use dfs_rpc::{
+    request_id,
+    stall_timeout::TrafficCounter,
+    stream::{self, BodySender, ChunkStreamReader},
+};
 use http::Response;
-use tokio::{sync::{Notify, mpsc}, time::{Instant, timeout}};
+use tokio::{
+    sync::{Notify, mpsc},
+    time::{Instant, timeout},
+};
 use tonic::body::Body;
 
-use crate::{budget::WAIT_LIMIT, node::StorageNode, service::{inflight_writes::WriteGuard, ingest::{Batch, ChunkReceiver, SlowSenderLimiter, batch_bytes, self}}};
 use super::validate;
+use crate::{
+    budget::WAIT_LIMIT,
+    node::StorageNode,
+    service::{
+        inflight_writes::WriteGuard,
+        ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, batch_bytes},
+    },
+};
 
 /// Progress is acknowledged after this many bytes or, on a slow link, after `ACK_TIME`, so that the
 /// sender's stall timeout does not expire.

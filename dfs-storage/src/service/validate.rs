@@ -32,7 +32,8 @@ pub(super) fn destination(
             ErrorCode::WrongNode,
             format!(
                 "this is node {} ({}), but the request is for node {node_id}",
-                ours.node, node.name()
+                ours.node,
+                node.name()
             ),
         ));
     }

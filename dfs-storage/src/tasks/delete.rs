@@ -72,7 +72,8 @@ impl DeleteQueue {
             queue,
             queued: Arc::default(),
         };
-        node.tasks().spawn_until_stop(deletes.clone().run(waiting, node.clone()));
+        node.tasks()
+            .spawn_until_stop(deletes.clone().run(waiting, node.clone()));
         deletes
     }
 
@@ -104,7 +105,7 @@ impl DeleteQueue {
             let batch: Vec<ChunkId> = commands.iter().map(|command| command.id).collect();
             let deletes = self.clone();
             let pending = std::mem::take(&mut commands);
-            
+
             let stop = node.tasks().stop_token();
             match node
                 .with_engine(move |engine| Ok(delete_all(engine, &pending, &deletes, &stop)))
@@ -140,7 +141,11 @@ fn delete_all(
     let mut done = Vec::with_capacity(commands.len());
     let mut failed = Vec::new();
     // Check each command just before executing it, because a deletion can be slow.
-    for DeleteCommand { id, .. } in commands.iter().filter(|command| queue.queued().is_valid(command, Instant::now())).copied() {
+    for DeleteCommand { id, .. } in commands
+        .iter()
+        .filter(|command| queue.queued().is_valid(command, Instant::now()))
+        .copied()
+    {
         match engine.delete(id) {
             Ok(_) => done.push(id),
             // Shutdown takes the volumes offline. The leader repeats the command after the restart.

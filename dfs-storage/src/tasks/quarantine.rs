@@ -18,7 +18,11 @@ use std::{
 
 use dfs_common::{ChunkId, node::NodeState};
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_proto::{convert::{self, NodeAddress, id_bytes}, status::RpcError, v1::{self, storage_service_client::StorageServiceClient}};
+use dfs_proto::{
+    convert::{self, NodeAddress, id_bytes},
+    status::RpcError,
+    v1::{self, storage_service_client::StorageServiceClient},
+};
 use dfs_rpc::with_timeout;
 use tokio::time::{Instant, sleep};
 
@@ -55,7 +59,8 @@ pub struct QuarantineLimits {
 
 /// Spawns the maintenance task, which runs until the node stops.
 pub fn start(node: &Arc<StorageNode>, meta: &Arc<MetaClient>, limits: QuarantineLimits) {
-    node.tasks().spawn_until_stop(run(node.clone(), meta.clone(), limits));
+    node.tasks()
+        .spawn_until_stop(run(node.clone(), meta.clone(), limits));
 }
 
 async fn run(node: Arc<StorageNode>, meta: Arc<MetaClient>, limits: QuarantineLimits) {
@@ -94,7 +99,10 @@ async fn with_engine<T: Send + 'static>(
     work: impl FnOnce(&FileEngine) -> Result<T, EngineError> + Send + 'static,
 ) -> Result<T, RpcError> {
     let volume = volume.clone();
-    Ok(node.pool().try_run(move || volume.with_engine(work)).await?)
+    Ok(node
+        .pool()
+        .try_run(move || volume.with_engine(work))
+        .await?)
 }
 
 /// Verifies the quarantined replicas of chunks that no live node has, and restores the intact ones.
@@ -122,8 +130,12 @@ async fn restore(
                 .cloned(),
         );
     }
-    
-    candidates.retain(|replica| tried.get(&replica.id).is_none_or(|(at, took)| *took < READ_USUAL || at.elapsed() >= *took * BACKOFF_FACTOR));
+
+    candidates.retain(|replica| {
+        tried
+            .get(&replica.id)
+            .is_none_or(|(at, took)| *took < READ_USUAL || at.elapsed() >= *took * BACKOFF_FACTOR)
+    });
     candidates.sort_by_key(|replica| tried.get(&replica.id).copied());
     let mut wasted = Duration::ZERO;
     for replica in candidates {
@@ -182,7 +194,8 @@ async fn purge(
                         tracing::info!(chunk = %replica.id, "deleted a quarantined replica")
                     }
                     Err(error) => {
-                        tracing::warn!(chunk = %replica.id, %error, "cannot delete a quarantined replica") } } } }).await?; Ok(())
+                        tracing::warn!(chunk = %replica.id, %error, "cannot delete a quarantined replica") } } } }).await?;
+    Ok(())
 }
 
 /// Selects the oldest replicas of `excess` that are not in `retained`. Starts over once all of them
@@ -252,7 +265,7 @@ async fn locate(
         .into_iter()
         .map(NodeAddress::try_from)
         .collect::<Result<Vec<_>, _>>()?;
-    
+
     Ok(ChunkLocations {
         chunks: response.chunks,
         live: nodes

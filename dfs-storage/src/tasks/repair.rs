@@ -23,7 +23,11 @@ use std::{
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, NodeId};
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_proto::{convert, status::RpcError, v1::{PutChunkHeader, RepairJob, RepairOutcome}};
+use dfs_proto::{
+    convert,
+    status::RpcError,
+    v1::{PutChunkHeader, RepairJob, RepairOutcome},
+};
 use dfs_rpc::stream::MESSAGE_BYTES;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
@@ -196,7 +200,10 @@ impl RunningRepair {
     /// Records how many bytes the target has received.
     fn arrived(&self, bytes: u32) {
         let before = self.arrived.swap(bytes, Ordering::Relaxed);
-        self.repairs.node.stats().update_repair_progress(before, bytes);
+        self.repairs
+            .node
+            .stats()
+            .update_repair_progress(before, bytes);
     }
 
     /// Lets the next job send while the target of this one syncs.
@@ -270,7 +277,8 @@ impl RepairRunner {
                 arrived: AtomicU32::new(0),
             };
             self.node
-                .tasks().spawn_until_stop(async move { running.repairs.execute(&running).await });
+                .tasks()
+                .spawn_until_stop(async move { running.repairs.execute(&running).await });
         }
     }
 

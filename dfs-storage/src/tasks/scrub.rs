@@ -19,7 +19,10 @@ mod run;
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{ChunkId, disk_report::{ScrubAction, ScrubCommand, ScrubReport, ScrubState}};
+use dfs_common::{
+    ChunkId,
+    disk_report::{ScrubAction, ScrubCommand, ScrubReport, ScrubState},
+};
 use dfs_daemon::clock::unix_now_ns;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::Instant};
@@ -134,10 +137,7 @@ impl Scrubber {
     }
 
     /// Applies a command. It is persisted shortly afterwards, or when the volume is back online.
-    pub fn apply_command(
-        &self,
-        ScrubCommand { seq, action }: ScrubCommand,
-    ) {
+    pub fn apply_command(&self, ScrubCommand { seq, action }: ScrubCommand) {
         {
             let mut state = self.state();
             match action {
@@ -257,7 +257,9 @@ impl Scrubber {
     pub fn start(self: &Arc<Self>, node: &Arc<StorageNode>) {
         let scrubber = self.clone();
         let node = node.clone();
-        node.clone().tasks().spawn(async move { node.tasks().stop_token()
+        node.clone().tasks().spawn(async move {
+            node.tasks()
+                .stop_token()
                 .run_until_cancelled(run::run(&scrubber, &node))
                 .await;
             // Save the progress, so that a restart does not repeat it.
@@ -317,7 +319,9 @@ impl ScrubberState {
         if latest.last_start_command > known && !self.is_new {
             self.begin(unix_now_ns());
         }
-        self.checkpoint.paused = latest.paused; self.checkpoint.last_command = latest.last_command; self.checkpoint.last_start_command = latest.last_start_command;
+        self.checkpoint.paused = latest.paused;
+        self.checkpoint.last_command = latest.last_command;
+        self.checkpoint.last_start_command = latest.last_start_command;
         self.unsaved = true;
     }
 

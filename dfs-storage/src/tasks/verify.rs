@@ -88,9 +88,7 @@ impl QueueState {
     /// no longer sends are dropped; on a slow disk they would delay the others.
     fn set_requested(&mut self, ids: Vec<ChunkId>) {
         let requested: HashSet<ChunkId> = ids.iter().copied().collect();
-        let Self {
-            tasks, ready, ..
-        } = self;
+        let Self { tasks, ready, .. } = self;
         ready.retain(|id| {
             let is_wanted =
                 requested.contains(id) || tasks.get(id).is_some_and(|task| task.suspect);
@@ -161,7 +159,8 @@ impl VerifyQueue {
 
     /// Spawns the verification task, which runs until the node stops.
     pub fn start(&self, node: &Arc<StorageNode>) {
-        node.tasks().spawn_until_stop(self.clone().run(node.clone()));
+        node.tasks()
+            .spawn_until_stop(self.clone().run(node.clone()));
     }
 
     async fn run(self, node: Arc<StorageNode>) {
@@ -196,7 +195,15 @@ impl VerifyQueue {
     /// Verifies one replica and returns whether it is intact.
     async fn verify(&self, node: &StorageNode, id: ChunkId, task: VerifyTask) -> bool {
         let last_attempt = task.failures >= RETRIES;
-        let on_unreadable = if last_attempt { OnUnreadable::Quarantine } else { OnUnreadable::Fail }; let volumes = node.volumes().clone(); let outcome = node.pool().try_run(move || verify_replica(&volumes, id, on_unreadable))
+        let on_unreadable = if last_attempt {
+            OnUnreadable::Quarantine
+        } else {
+            OnUnreadable::Fail
+        };
+        let volumes = node.volumes().clone();
+        let outcome = node
+            .pool()
+            .try_run(move || verify_replica(&volumes, id, on_unreadable))
             .await;
         let error = match outcome {
             Ok((_, VerifyOutcome::Intact(info))) => {
@@ -234,7 +241,9 @@ impl VerifyQueue {
                 queue.tasks.entry(id).or_default().suspect = true;
                 return false;
             }
-            Err(error) => error, }; let is_file_error = error.is_file_error();
+            Err(error) => error,
+        };
+        let is_file_error = error.is_file_error();
         if last_attempt && is_file_error {
             tracing::error!(chunk = %id, %error, "cannot read or quarantine a replica; reporting it as lost");
             // The replica is reported again if a full chunk report can read it.

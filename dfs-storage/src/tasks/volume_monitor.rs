@@ -37,7 +37,8 @@ const IDS: usize = 4096;
 /// Spawns a monitor for each volume. `uuid` is the uuid of the node.
 pub fn start(node: &Arc<StorageNode>, uuid: Uuid) {
     for scrubber in node.scrubbers() {
-        node.tasks().spawn_until_stop(monitor(node.clone(), scrubber.clone(), uuid));
+        node.tasks()
+            .spawn_until_stop(monitor(node.clone(), scrubber.clone(), uuid));
     }
     // A volume may have recovered while the node was stopped.
     start_dedup(node, None);
@@ -199,7 +200,8 @@ async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: U
 /// monitoring must continue.
 fn start_dedup(node: &Arc<StorageNode>, returned: Option<Uuid>) {
     if node.volumes().iter().nth(1).is_some() {
-        node.tasks().spawn_until_stop(delete_duplicates(node.clone(), returned));
+        node.tasks()
+            .spawn_until_stop(delete_duplicates(node.clone(), returned));
     }
 }
 
@@ -271,7 +273,13 @@ fn delete_duplicate(
             replicas.push(volume);
         }
     }
-    replicas.sort_by_cached_key(|volume| { let stored_ns = volume.with_engine(|engine| engine.stored_ns(id)); (Some(volume.id()) == returned, Reverse(stored_ns.ok().flatten())) });
+    replicas.sort_by_cached_key(|volume| {
+        let stored_ns = volume.with_engine(|engine| engine.stored_ns(id));
+        (
+            Some(volume.id()) == returned,
+            Reverse(stored_ns.ok().flatten()),
+        )
+    });
     let Some((kept, others @ [_, ..])) = replicas.split_first() else {
         return Ok(false);
     };

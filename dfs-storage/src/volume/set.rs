@@ -45,9 +45,11 @@ impl VolumeSet {
     }
 
     /// Acquires the lock that serializes the deletion of duplicate replicas.
-pub(crate) async fn lock_dedup(&self) -> tokio::sync::MutexGuard<'_, ()> { self.dedup_lock.lock().await }
+    pub(crate) async fn lock_dedup(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.dedup_lock.lock().await
+    }
 
-/// Iterates over all volumes, including offline ones.
+    /// Iterates over all volumes, including offline ones.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Volume>> {
         self.volumes.iter()
     }
@@ -114,7 +116,8 @@ pub(crate) async fn lock_dedup(&self) -> tokio::sync::MutexGuard<'_, ()> { self.
 
     /// Runs an operation on all online volumes in parallel, because each may have to seek. A caller
     /// blocked on a hung disk receives an error as soon as that volume goes offline.
-    fn run_on_all<T: Send>(&self,
+    fn run_on_all<T: Send>(
+        &self,
         operation: impl Fn(&FileEngine) -> Result<T, EngineError> + Sync,
     ) -> Result<Vec<T>, EngineError> {
         let volumes: Vec<&Arc<Volume>> = self.online().collect();
@@ -124,8 +127,13 @@ pub(crate) async fn lock_dedup(&self) -> tokio::sync::MutexGuard<'_, ()> { self.
         let operation = &operation;
         let slot = IoSlot::current();
         std::thread::scope(|scope| {
-            
-            let threads: Vec<_> = volumes.into_iter().map(|volume| { let slot = slot.clone(); scope.spawn(move || IoSlot::share(slot, || volume.with_engine(operation))) }).collect();
+            let threads: Vec<_> = volumes
+                .into_iter()
+                .map(|volume| {
+                    let slot = slot.clone();
+                    scope.spawn(move || IoSlot::share(slot, || volume.with_engine(operation)))
+                })
+                .collect();
             threads
                 .into_iter()
                 .map(|thread| thread.join().expect("disk I/O does not panic"))
@@ -173,9 +181,16 @@ pub(crate) async fn lock_dedup(&self) -> tokio::sync::MutexGuard<'_, ()> { self.
     ) -> Result<ChunkPage, EngineError> {
         let (mut ids, last) = self.ids(after, limit)?;
         ids.dedup();
-        
+
         Ok(ChunkPage {
-            chunks: ids.into_iter().map(|id| ChunkEntry { id, file_id: FileId([0; 16]), length: 0, }).collect(),
+            chunks: ids
+                .into_iter()
+                .map(|id| ChunkEntry {
+                    id,
+                    file_id: FileId([0; 16]),
+                    length: 0,
+                })
+                .collect(),
             last,
             damaged: vec![],
         })
@@ -424,8 +439,11 @@ mod tests {
             let mut started = started.lock();
             *started += 1;
             all.notify_all();
-            let waited =
-                all.wait_while_for(&mut started, |started| *started < 2, Duration::from_secs(10));
+            let waited = all.wait_while_for(
+                &mut started,
+                |started| *started < 2,
+                Duration::from_secs(10),
+            );
             Ok(!waited.timed_out())
         });
         assert_eq!(together.expect("both volumes are online"), [true, true]);

@@ -4,8 +4,9 @@ use std::{fs, os::unix::fs::FileExt as _, path::Path, process::Command};
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode};
-use dfs_storage::engine::{OnUnreadable, 
-    ChunkEngine as _, EngineError, VerifyOutcome, WriteOutcome, file_per_chunk::FileEngine,
+use dfs_storage::engine::{
+    ChunkEngine as _, EngineError, OnUnreadable, VerifyOutcome, WriteOutcome,
+    file_per_chunk::FileEngine,
 };
 use proptest::prelude::*;
 

@@ -35,7 +35,10 @@ async fn registered(meta: &FakeMeta, address: std::net::SocketAddr) -> TestNode 
     .await
     .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || {
+        meta.with(|state| !state.heartbeats.is_empty())
+    })
+    .await;
     node
 }
 
@@ -173,17 +176,18 @@ async fn incremental_reports_are_resent_until_acknowledged() {
             .heartbeats
             .iter()
             .filter(|heartbeat| !heartbeat.added.is_empty());
-        with_added.map(|heartbeat| {
-            (
-                heartbeat.report_seq,
-                heartbeat
-                    .added
-                    .iter()
-                    .map(|entry| entry.chunk_id.clone())
-                    .collect(),
-            )
-        })
-        .collect()
+        with_added
+            .map(|heartbeat| {
+                (
+                    heartbeat.report_seq,
+                    heartbeat
+                        .added
+                        .iter()
+                        .map(|entry| entry.chunk_id.clone())
+                        .collect(),
+                )
+            })
+            .collect()
     };
     eventually("acknowledged", || {
         meta.with(|state| {
@@ -484,7 +488,10 @@ async fn late_replicas_are_reported_by_the_primary() {
             .expect("stored");
         late += response.pending.len();
     }
-    eventually("replica acks", || meta.with(|state| state.acks.len() == late)).await;
+    eventually("replica acks", || {
+        meta.with(|state| state.acks.len() == late)
+    })
+    .await;
     assert!(meta.with(|state| {
         state
             .acks

@@ -187,10 +187,7 @@ async fn stalled_readers_do_not_block_others() {
     assert!(read.expect("reads").1 == data);
     drop(standing);
     eventually("streams end", || {
-        node.server
-            .node()
-            .stats().active_streams()
-            == 0
+        node.server.node().stats().active_streams() == 0
     })
     .await;
 }

@@ -21,7 +21,10 @@ async fn filled(meta: &FakeMeta, address: std::net::SocketAddr, more: &[&str]) -
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || {
+        meta.with(|state| !state.heartbeats.is_empty())
+    })
+    .await;
     for n in 0..CHUNKS {
         node.put_local(n, &content(70_000, n)).await;
     }

@@ -25,7 +25,7 @@ use dfs_storage::{
 
 use crate::{
     fake_meta::{FakeMeta, MetaState},
-    harness::{TestNode, chunk_id, config, content, eventually, apply_scrub_action},
+    harness::{TestNode, apply_scrub_action, chunk_id, config, content, eventually},
 };
 
 const CHUNKS: u64 = 12;
@@ -55,7 +55,10 @@ async fn with_two_disks() -> (TestNode, Config, [PathBuf; 2]) {
     let config = config(&one, 1, &address.to_string(), &more);
     let server = StorageServer::start(&config).await.expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || {
+        meta.with(|state| !state.heartbeats.is_empty())
+    })
+    .await;
     for n in 0..CHUNKS {
         node.put_local(n, &content(70_000, n)).await;
     }
@@ -100,7 +103,10 @@ async fn registered_with_two_disks() -> (FakeMeta, TestNode, [PathBuf; 3]) {
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || {
+        meta.with(|state| !state.heartbeats.is_empty())
+    })
+    .await;
     for n in 0..CHUNKS {
         node.put_local(n, &content(1_000_000, n)).await;
     }
@@ -252,7 +258,10 @@ async fn node_with_all_volumes_offline_is_unavailable_and_reports_no_chunks() {
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || {
+        meta.with(|state| !state.heartbeats.is_empty())
+    })
+    .await;
     node.put_local(1, &content(5000, 1)).await;
     move_contents(&one, &away);
     eventually("the volume is offline", || {
@@ -303,7 +312,10 @@ async fn scrub_paused_while_volume_is_offline_stays_paused() {
         .await
         .expect("starts");
     let scrubber = server.node().scrubbers()[0].clone();
-    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || {
+        meta.with(|state| !state.heartbeats.is_empty())
+    })
+    .await;
     eventually("the checkpoint is saved", || {
         ScrubCheckpoint::load(&one).is_some()
     })
@@ -433,7 +445,10 @@ async fn intact_duplicate_is_reported_after_quarantine() {
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("a heartbeat arrives", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("a heartbeat arrives", || {
+        meta.with(|state| !state.heartbeats.is_empty())
+    })
+    .await;
     node.put_local(1, &content(70_000, 1)).await;
     // Simulate a volume that came back after its chunks were repaired onto the other one.
     let [here, there] = [&one, &two].map(|disk| crate::harness::chunk_file(disk, chunk_id(1)));

@@ -251,7 +251,7 @@ mod tests {
             checkpoint.save(tmp.path()).expect("saved");
             assert_eq!(ScrubCheckpoint::load(tmp.path()), Some(checkpoint));
         }
-        
+
         for text in [
             "",
             "format = 2\npaused = false\nnext_ns = 0\nlast_command = 0\nlast_start_command = 0\n",

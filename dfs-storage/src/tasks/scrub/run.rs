@@ -2,8 +2,14 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use dfs_common::{ChunkId, disk_report::{DiskEvent, DiskEventKind, ScrubPass}};
-use dfs_daemon::{clock::unix_now_ns, failpoint::{self, Failpoint}};
+use dfs_common::{
+    ChunkId,
+    disk_report::{DiskEvent, DiskEventKind, ScrubPass},
+};
+use dfs_daemon::{
+    clock::unix_now_ns,
+    failpoint::{self, Failpoint},
+};
 
 use tokio::time::{Instant, sleep};
 
@@ -38,7 +44,8 @@ struct PrefetchedIds {
 /// Cancel safe: chunks that were verified but not recorded are verified again.
 pub(super) async fn run(scrubber: &Arc<Scrubber>, node: &Arc<StorageNode>) {
     let mut prefetched = PrefetchedIds::default();
-    let mut saved_at = Instant::now(); let mut unsaved_chunks = 0;
+    let mut saved_at = Instant::now();
+    let mut unsaved_chunks = 0;
     let mut failed: Option<Instant> = None;
     loop {
         let is_due = scrubber.state().unsaved
@@ -49,7 +56,8 @@ pub(super) async fn run(scrubber: &Arc<Scrubber>, node: &Arc<StorageNode>) {
             if let Some(error) = error.as_ref().filter(|_| failed.is_none()) {
                 warn_unsaved(scrubber, error);
             }
-            saved_at = Instant::now(); unsaved_chunks = 0;
+            saved_at = Instant::now();
+            unsaved_chunks = 0;
             failed = error.map(|_| Instant::now());
         }
         let delay = match scrubber.next(unix_now_ns()) {
@@ -95,12 +103,24 @@ pub(super) async fn save(scrubber: &Arc<Scrubber>, node: &StorageNode) -> Result
     };
     failpoint::hit(Failpoint::ScrubVerified);
     let volume = scrubber.volume.clone();
-    node.pool().try_run(move || { volume.check_mounted()?; volume.with_engine(|_| { let path = volume.path(); checkpoint.save(path).map_err(|error| EngineError::io("write the checkpoint in", path, error)) }) }).await.inspect_err(|_| scrubber.state().unsaved = true)?;
- let before = std::mem::replace(&mut scrubber.state().saved, checkpoint.last_command);
- if before != checkpoint.last_command {
- // The sender of the command waits until it is persisted.
- node.changes().wake(); }
- Ok(())
+    node.pool()
+        .try_run(move || {
+            volume.check_mounted()?;
+            volume.with_engine(|_| {
+                let path = volume.path();
+                checkpoint
+                    .save(path)
+                    .map_err(|error| EngineError::io("write the checkpoint in", path, error))
+            })
+        })
+        .await
+        .inspect_err(|_| scrubber.state().unsaved = true)?;
+    let before = std::mem::replace(&mut scrubber.state().saved, checkpoint.last_command);
+    if before != checkpoint.last_command {
+        // The sender of the command waits until it is persisted.
+        node.changes().wake();
+    }
+    Ok(())
 }
 
 /// Warns that a restart would repeat part of the pass and lose the last commands.
@@ -119,13 +139,17 @@ async fn step(
     // the volume came back with an older checkpoint, or the last step failed.
     if prefetched.ids.is_empty() || prefetched.after != cursor {
         let volume = scrubber.volume.clone();
-        let ids = node.pool().try_run(move || {
-            let ids = volume.with_engine(|engine| engine.ids(cursor, IDS))?;
-            // An empty list ends the pass, unless the disk was unmounted or replaced.
-            if ids.is_empty() {
-                volume.check_mounted()?;
-            }
-            Ok(ids) }).await?;
+        let ids = node
+            .pool()
+            .try_run(move || {
+                let ids = volume.with_engine(|engine| engine.ids(cursor, IDS))?;
+                // An empty list ends the pass, unless the disk was unmounted or replaced.
+                if ids.is_empty() {
+                    volume.check_mounted()?;
+                }
+                Ok(ids)
+            })
+            .await?;
         *prefetched = PrefetchedIds {
             ids: ids.into(),
             after: cursor,
@@ -140,7 +164,9 @@ async fn step(
     let volume = scrubber.volume.clone();
     let outcome = node
         .pool()
-        .run(move || volume.with_engine(|engine| engine.verify_or_quarantine(id, OnUnreadable::Fail)))
+        .run(move || {
+            volume.with_engine(|engine| engine.verify_or_quarantine(id, OnUnreadable::Fail))
+        })
         .await?;
     let took = started.elapsed();
     let bytes = match outcome {

@@ -1,29 +1,49 @@
 //! Administrative API: cluster status, membership, repair, scrub, trash and backups.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use dfs_common::{Attr, ChunkId, ErrorCode, FileId, InodeId, disk_report::ScrubAction};
-use dfs_proto::{convert, status::RpcError, v1::{self, mutate_request::Op, storage_service_client::StorageServiceClient}};
-use dfs_rpc::{with_timeout, transport::{self, Channel}};
+use dfs_proto::{
+    convert,
+    status::RpcError,
+    v1::{self, mutate_request::Op, storage_service_client::StorageServiceClient},
+};
+use dfs_rpc::leader::admin_service;
+use dfs_rpc::{
+    transport::{self, Channel},
+    with_timeout,
+};
 use tonic::{Response, Status};
 
-use crate::{Client, Error, meta_client::admin, namespace::attr};
+use crate::{Error, LocalFileError, meta_client::MetaClient, types::required_attr};
 
 /// Delay before a membership change is retried while there is no leader.
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A backup fails if its stream stalls for this long.
 const BACKUP_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Client {
+/// The administrative API of a cluster, obtained from [`crate::Client::admin`].
+///
+/// Requests go to the leader and are retried until the client's deadline, unless a method says
+/// otherwise. Only [`AdminClient::restore`] needs a session.
+#[derive(Clone)]
+pub struct AdminClient {
+    meta: Arc<MetaClient>,
+}
+
+impl AdminClient {
+    pub(crate) fn new(meta: Arc<MetaClient>) -> Self {
+        Self { meta }
+    }
+
     /// Returns the status of the cluster as reported by the leader.
     ///
     /// # Errors
     /// The deadline expired.
     pub async fn cluster_status(&self) -> Result<v1::ClusterStatusResponse, Error> {
         let operation = || "get the cluster status".to_owned();
-        let rpc = |c, q| async move { admin(c).cluster_status(q).await };
-        self.inner
-            .meta
+        let rpc = |c, q| async move { admin_service(c).cluster_status(q).await };
+        self.meta
             .call(&operation, v1::ClusterStatusRequest {}, rpc)
             .await
     }
@@ -34,7 +54,7 @@ impl Client {
     /// # Errors
     /// The node is unreachable or the RPC timed out.
     pub async fn meta_status(&self, address: &str) -> Result<v1::MetaStatusResponse, Error> {
-        let rpc = |c| async move { admin(c).meta_status(v1::MetaStatusRequest {}).await };
+        let rpc = |c| async move { admin_service(c).meta_status(v1::MetaStatusRequest {}).await };
         self.call_once("metadata node", address, rpc).await
     }
 
@@ -45,9 +65,8 @@ impl Client {
     /// The snapshot failed or the deadline expired.
     pub async fn trigger_snapshot(&self) -> Result<u64, Error> {
         let operation = || "write a metadata snapshot".to_owned();
-        let rpc = |c, q| async move { admin(c).trigger_snapshot(q).await };
+        let rpc = |c, q| async move { admin_service(c).trigger_snapshot(q).await };
         Ok(self
-            .inner
             .meta
             .call(&operation, v1::TriggerSnapshotRequest {}, rpc)
             .await?
@@ -72,8 +91,8 @@ impl Client {
             after,
             limit,
         };
-        let rpc = |c, q| async move { admin(c).list_trash(q).await };
-        self.inner.meta.call(&operation, request, rpc).await
+        let rpc = |c, q| async move { admin_service(c).list_trash(q).await };
+        self.meta.call(&operation, request, rpc).await
     }
 
     /// Permanently deletes one page of trash entries. With `dry_run`, only reports their size.
@@ -92,8 +111,8 @@ impl Client {
             after,
             dry_run,
         };
-        let rpc = |c, q| async move { admin(c).empty_trash(q).await };
-        self.inner.meta.call(&operation, request, rpc).await
+        let rpc = |c, q| async move { admin_service(c).empty_trash(q).await };
+        self.meta.call(&operation, request, rpc).await
     }
 
     /// Returns the trash retention period and the number of trash entries, after setting the period
@@ -113,9 +132,12 @@ impl Client {
             set: retention.is_some(),
             retention_ms,
         };
-        let rpc = |c, q| async move { admin(c).trash_retention(q).await };
-        let response = self.inner.meta.call(&operation, request, rpc).await?;
-        Ok((Duration::from_millis(response.retention_ms), response.versions))
+        let rpc = |c, q| async move { admin_service(c).trash_retention(q).await };
+        let response = self.meta.call(&operation, request, rpc).await?;
+        Ok((
+            Duration::from_millis(response.retention_ms),
+            response.versions,
+        ))
     }
 
     /// Restores version `file_id` from the trash as the new file `name` in `parent`.
@@ -137,7 +159,7 @@ impl Client {
             parent: parent.0,
             name,
         });
-        attr(self.inner.meta.mutate(operation, op).await?.1.attr)
+        required_attr(self.meta.mutate(operation, op).await?.1.attr)
     }
 
     /// Returns repair progress, the repair limits, and up to `failures` recent repair failures.
@@ -146,9 +168,8 @@ impl Client {
     /// The deadline expired.
     pub async fn repair_status(&self, failures: u32) -> Result<v1::RepairStatusResponse, Error> {
         let operation = || "get the repair status".to_owned();
-        let rpc = |c, q| async move { admin(c).repair_status(q).await };
-        self.inner
-            .meta
+        let rpc = |c, q| async move { admin_service(c).repair_status(q).await };
+        self.meta
             .call(
                 &operation,
                 v1::RepairStatusRequest {
@@ -179,8 +200,8 @@ impl Client {
             after_live: after.1,
             chunk_ids: vec![],
         };
-        let rpc = |c, q| async move { admin(c).repair_queue(q).await };
-        self.inner.meta.call(&operation, request, rpc).await
+        let rpc = |c, q| async move { admin_service(c).repair_queue(q).await };
+        self.meta.call(&operation, request, rpc).await
     }
 
     /// Returns the replication state of `chunks`, whether or not they are queued for repair. Chunks
@@ -197,9 +218,8 @@ impl Client {
             chunk_ids,
             ..Default::default()
         };
-        let rpc = |c, q| async move { admin(c).repair_queue(q).await };
-        self.inner
-            .meta
+        let rpc = |c, q| async move { admin_service(c).repair_queue(q).await };
+        self.meta
             .call(&|| "look up chunks".to_owned(), request, rpc)
             .await
     }
@@ -214,9 +234,8 @@ impl Client {
             .iter()
             .map(|id| convert::id_bytes(id.as_bytes()))
             .collect();
-        let rpc = |c, q| async move { admin(c).repair_now(q).await };
-        self.inner
-            .meta
+        let rpc = |c, q| async move { admin_service(c).repair_now(q).await };
+        self.meta
             .call(&operation, v1::RepairNowRequest { chunk_ids }, rpc)
             .await
     }
@@ -230,9 +249,8 @@ impl Client {
         request: v1::SetRepairLimitsRequest,
     ) -> Result<v1::RepairLimits, Error> {
         let operation = || "set the repair limits".to_owned();
-        let rpc = |c, q| async move { admin(c).set_repair_limits(q).await };
+        let rpc = |c, q| async move { admin_service(c).set_repair_limits(q).await };
         Ok(self
-            .inner
             .meta
             .call(&operation, request, rpc)
             .await?
@@ -249,8 +267,8 @@ impl Client {
         request: v1::SetReplicationRequest,
     ) -> Result<v1::SetReplicationResponse, Error> {
         let operation = || "set the replication factor".to_owned();
-        let rpc = |c, q| async move { admin(c).set_replication(q).await };
-        self.inner.meta.call(&operation, request, rpc).await
+        let rpc = |c, q| async move { admin_service(c).set_replication(q).await };
+        self.meta.call(&operation, request, rpc).await
     }
 
     /// Returns the scrub progress of every storage node.
@@ -259,9 +277,8 @@ impl Client {
     /// The deadline expired.
     pub async fn scrub_status(&self) -> Result<v1::ScrubStatusResponse, Error> {
         let operation = || "get the scrub status".to_owned();
-        let rpc = |c, q| async move { admin(c).scrub_status(q).await };
-        self.inner
-            .meta
+        let rpc = |c, q| async move { admin_service(c).scrub_status(q).await };
+        self.meta
             .call(&operation, v1::ScrubStatusRequest {}, rpc)
             .await
     }
@@ -278,8 +295,8 @@ impl Client {
             action: verb,
             node_ids: nodes.to_vec(),
         };
-        let rpc = |c, q| async move { admin(c).control_scrub(q).await };
-        Ok(self.inner.meta.call(&operation, request, rpc).await?.seq)
+        let rpc = |c, q| async move { admin_service(c).control_scrub(q).await };
+        Ok(self.meta.call(&operation, request, rpc).await?.seq)
     }
 
     /// Previews a state change of a storage node, and applies it unless it is a dry run or would
@@ -292,20 +309,28 @@ impl Client {
         request: v1::ChangeNodeRequest,
     ) -> Result<v1::ChangeNodeResponse, Error> {
         let operation = || "change the storage node".to_owned();
-        let rpc = |c, q| async move { admin(c).change_node(q).await };
-        self.inner.meta.call(&operation, request, rpc).await
+        let rpc = |c, q| async move { admin_service(c).change_node(q).await };
+        self.meta.call(&operation, request, rpc).await
     }
 
     /// Starts or stops a rebalance, or only reports how evenly the storage nodes are filled.
     ///
     /// # Errors
     /// The deadline expired.
-    pub async fn rebalance(&self, verb: v1::RebalanceAction) -> Result<v1::RebalanceResponse, Error> {
+    pub async fn rebalance(
+        &self,
+        verb: v1::RebalanceAction,
+    ) -> Result<v1::RebalanceResponse, Error> {
         let operation = || "send the rebalance request".to_owned();
-        let rpc = |c, q| async move { admin(c).rebalance(q).await };
-        self.inner
-            .meta
-            .call(&operation, v1::RebalanceRequest { action: verb.into() }, rpc)
+        let rpc = |c, q| async move { admin_service(c).rebalance(q).await };
+        self.meta
+            .call(
+                &operation,
+                v1::RebalanceRequest {
+                    action: verb.into(),
+                },
+                rpc,
+            )
             .await
     }
 
@@ -320,13 +345,12 @@ impl Client {
         versions: &[FileId],
     ) -> Result<v1::FileUsersResponse, Error> {
         let operation = || format!("list the users of inode {ino}");
-        let rpc = |c, q| async move { admin(c).file_users(q).await };
+        let rpc = |c, q| async move { admin_service(c).file_users(q).await };
         let versions = versions
             .iter()
             .map(|id| convert::id_bytes(id.as_bytes()))
             .collect();
-        self.inner
-            .meta
+        self.meta
             .call(
                 &operation,
                 v1::FileUsersRequest {
@@ -347,18 +371,17 @@ impl Client {
         request: v1::ListEventsRequest,
     ) -> Result<v1::ListEventsResponse, Error> {
         let operation = || "list cluster events".to_owned();
-        let rpc = |c, q| async move { admin(c).list_events(q).await };
-        self.inner.meta.call(&operation, request, rpc).await
+        let rpc = |c, q| async move { admin_service(c).list_events(q).await };
+        self.meta.call(&operation, request, rpc).await
     }
 
     /// Returns the addresses of all known metadata nodes: those reported by the cluster, followed
     /// by the configured ones.
     #[must_use]
     pub fn meta_addresses(&self) -> Vec<String> {
-        self.inner
-            .meta
-            .endpoints
-            .known()
+        self.meta
+            .leader
+            .addresses()
             .iter()
             .map(ToString::to_string)
             .collect()
@@ -383,35 +406,38 @@ impl Client {
             address: address.to_owned(),
             replaces: replaces.unwrap_or_default().to_owned(),
         };
-        let cluster = &self.inner.meta;
-        let deadline = tokio::time::Instant::now() + cluster.options.deadline;
+
+        let deadline = tokio::time::Instant::now() + self.meta.options.deadline;
         loop {
-            let rpc = |c, q| async move { admin(c).add_meta_node(q).await };
-            let seen = cluster.endpoints.current();
-            let mut changes = cluster.call(&operation, request.clone(), rpc).await?;
+            let rpc = |c, q| async move { admin_service(c).add_meta_node(q).await };
+
+            let mut changes = self.meta.call(&operation, request.clone(), rpc).await?;
             let error = loop {
                 match changes.message().await {
                     Ok(Some(change)) if change.done => return Ok(()),
                     Ok(Some(change)) => step(&change),
                     Ok(None) => {
-                        return Err(Error::new(
-                            ErrorCode::Indeterminate,
-                            format!("{}: cut off", operation()),
-                        ));
+                        return Err(Error::Rpc {
+                            operation: operation(),
+                            source: RpcError::new(
+                                ErrorCode::Indeterminate,
+                                "the progress stream ended early",
+                            ),
+                        });
                     }
                     Err(status) => break RpcError::from(status),
                 }
             };
             // Any node accepts the call, so `NotLeader` only arrives on the stream. A leader that
             // is being replaced transfers leadership first.
-            let again = matches!(error.code, ErrorCode::NotLeader | ErrorCode::Unavailable);
-            if !again || tokio::time::Instant::now() >= deadline {
-                return Err(Error::new(
-                    error.code,
-                    format!("{}: {}", operation(), error.message),
-                ));
+            let is_retryable = matches!(error.code, ErrorCode::NotLeader | ErrorCode::Unavailable);
+            if !is_retryable || tokio::time::Instant::now() >= deadline {
+                return Err(Error::Rpc {
+                    operation: operation(),
+                    source: error,
+                });
             }
-            cluster.endpoints.failed(&seen, &error);
+            self.meta.leader.record_stream_error(&error);
             tokio::time::sleep(LEADER_RETRY_DELAY).await;
         }
     }
@@ -422,11 +448,11 @@ impl Client {
     /// The cluster rejects the change, or the deadline expired.
     pub async fn remove_meta_node(&self, name: &str) -> Result<Vec<String>, Error> {
         let operation = || format!("remove metadata node {name}");
-        let rpc = |c, q| async move { admin(c).remove_meta_node(q).await };
+        let rpc = |c, q| async move { admin_service(c).remove_meta_node(q).await };
         let request = v1::RemoveMetaNodeRequest {
             name: name.to_owned(),
         };
-        Ok(self.inner.meta.call(&operation, request, rpc).await?.voters)
+        Ok(self.meta.call(&operation, request, rpc).await?.voters)
     }
 
     /// Transfers leadership to the metadata node `to`, or to one that the leader chooses. Returns
@@ -436,11 +462,11 @@ impl Client {
     /// The node cannot become leader, or the deadline expired.
     pub async fn transfer_leader(&self, to: Option<&str>) -> Result<(String, Duration), Error> {
         let operation = || "transfer leadership".to_owned();
-        let rpc = |c, q| async move { admin(c).transfer_leader(q).await };
+        let rpc = |c, q| async move { admin_service(c).transfer_leader(q).await };
         let request = v1::TransferLeaderRequest {
             to: to.unwrap_or_default().to_owned(),
         };
-        let response = self.inner.meta.call(&operation, request, rpc).await?;
+        let response = self.meta.call(&operation, request, rpc).await?;
         Ok((response.leader, Duration::from_micros(response.pause_us)))
     }
 
@@ -454,30 +480,28 @@ impl Client {
         mut part: impl FnMut(&[u8]) -> std::io::Result<()>,
     ) -> Result<(), Error> {
         let operation = || "back up the metadata".to_owned();
-        let rpc = |c, q| async move { admin(c).backup(q).await };
+        let rpc = |c, q| async move { admin_service(c).backup(q).await };
         let mut parts = self
-            .inner
             .meta
             .call(&operation, v1::BackupRequest {}, rpc)
             .await?;
         loop {
             let next = tokio::time::timeout(BACKUP_STALL_TIMEOUT, parts.message()).await;
-            let next = next.map_err(|_| {
-                Error::new(
-                    ErrorCode::TimedOut,
-                    format!("{}: it stopped coming", operation()),
-                )
+            let next = next.map_err(|_| Error::Rpc {
+                operation: operation(),
+                source: RpcError::new(ErrorCode::TimedOut, "the backup stream stalled"),
             })?;
             match next {
-                Ok(Some(next)) => part(&next.data)
-                    .map_err(|error| Error::new(ErrorCode::Io, format!("{}: {error}", operation())))?,
+                Ok(Some(next)) => {
+                    part(&next.data).map_err(|error| LocalFileError::BackupSink(Arc::new(error)))?
+                }
                 Ok(None) => return Ok(()),
                 Err(status) => {
                     let error = RpcError::from(status);
-                    return Err(Error::new(
-                        error.code,
-                        format!("{}: {}", operation(), error.message),
-                    ));
+                    return Err(Error::Rpc {
+                        operation: operation(),
+                        source: error,
+                    });
                 }
             }
         }
@@ -490,9 +514,8 @@ impl Client {
     /// The deadline expired.
     pub async fn finish_restore(&self, dry_run: bool) -> Result<Option<v1::RestoreInfo>, Error> {
         let operation = || "finish the restore".to_owned();
-        let rpc = |c, q| async move { admin(c).finish_restore(q).await };
+        let rpc = |c, q| async move { admin_service(c).finish_restore(q).await };
         let response = self
-            .inner
             .meta
             .call(&operation, v1::FinishRestoreRequest { dry_run }, rpc)
             .await?;
@@ -529,17 +552,19 @@ impl Client {
 
     async fn call_once<R, Fut>(
         &self,
-        operation: &str,
+        role: &str,
         address: &str,
         rpc: impl FnOnce(Channel) -> Fut,
     ) -> Result<R, Error>
     where
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let options = &self.inner.options;
-        let channel = transport::connect(address, options.connect_timeout)
-            .map_err(|error| Error::new(ErrorCode::InvalidArgument, format!("{operation}: {error}")))?;
+        let options = &self.meta.options;
+        let channel = transport::connect(address, options.connect_timeout)?;
         let response = with_timeout(options.rpc_timeout, rpc(channel)).await;
-        response.map_err(|error| Error::from(error).context(&format!("{operation} {address}")))
+        response.map_err(|error| Error::Rpc {
+            operation: format!("query {role} {address}"),
+            source: error,
+        })
     }
 }

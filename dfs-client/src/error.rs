@@ -1,129 +1,494 @@
-//! The error of all operations: a code, what failed on which object, and all endpoints that were tried.
+//! The error type of this crate, and its mapping to [`ErrorCode`].
 
-use std::fmt;
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
-use dfs_common::ErrorCode;
+use dfs_common::{ChunkId, ClusterId, ErrorCode, InodeId, layout::CHUNKS_MAX};
 use dfs_proto::status::RpcError;
+use dfs_rpc::{
+    AttemptLog,
+    leader::{EndpointError, LeaderError},
+    stall_timeout::TimeoutError,
+    transport::AddressError,
+};
+use tokio::task::JoinError;
 
-/// An endpoint that was tried.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Attempt {
-    /// `host:port`.
-    pub endpoint: String,
-    /// Its answer, or why the connection failed; the last error if it was tried several times.
-    pub error: String,
-    /// How often it was tried.
-    pub times: u32,
-}
+/// The error of a client operation.
+///
+/// The message is complete: it includes the message of the source. Use [`Error::code`] to handle
+/// errors by class. `operation` fields hold a verb phrase such as `look up "x" in inode 7`.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The configured metadata node addresses are unusable.
+    #[error(transparent)]
+    Endpoints(#[from] EndpointError),
+    /// The address of a node is malformed.
+    #[error("cannot connect to a node: {0}")]
+    Address(#[from] AddressError),
+    /// The leader rejected the request, or no leader responded before the deadline.
+    #[error("cannot {operation}: {source}")]
+    Leader {
+        /// The failed operation.
+        operation: String,
+        /// The leader's error, with the endpoints that were tried.
+        source: LeaderError,
+    },
+    /// An RPC that is not retried has failed: a response stream, or a request to a specific node.
+    #[error("cannot {operation}: {}", source.message)]
+    Rpc {
+        /// The failed operation.
+        operation: String,
+        /// The error of the RPC.
+        source: RpcError,
+    },
+    /// The client rejected the operation itself, for a reason that the code describes fully.
+    #[error("cannot {operation}: {source}")]
+    Rejected {
+        /// The rejected operation.
+        operation: String,
+        /// The reason.
+        source: ErrorCode,
+    },
+    /// A step of a larger operation has failed.
+    #[error("cannot {operation}: {source}")]
+    Context {
+        /// The larger operation.
+        operation: String,
+        /// The error of the step.
+        source: Box<Error>,
+    },
+    /// A field of a response has an invalid value.
+    #[error("cannot decode the response: {}", .0.message)]
+    InvalidResponse(#[from] RpcError),
+    /// A response lacks a required field.
+    #[error("cannot decode the response: field `{field}` is missing")]
+    MissingField {
+        /// Name of the field.
+        field: &'static str,
+    },
 
-/// Why an operation failed.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Error {
-    /// Decides the errno, and whether a repetition makes sense.
-    pub code: ErrorCode,
-    /// Which operation failed on which object, and why.
-    pub message: String,
-    /// Every endpoint that was tried before giving up; empty if the first answer was final.
-    pub tried: Vec<Attempt>,
-    /// Whether the error concerns a local file, not the cluster.
-    pub is_local: bool,
+    /// Another task was still trying to open the session when the deadline expired.
+    #[error("cannot open a session: timed out after {deadline:?}")]
+    SessionTimeout {
+        /// The configured deadline.
+        deadline: Duration,
+    },
+    /// The metadata addresses now lead to a different cluster.
+    #[error("cannot open a session: expected cluster {expected}, found {found}")]
+    WrongCluster {
+        /// The cluster of the first session.
+        expected: ClusterId,
+        /// The cluster that responded.
+        found: ClusterId,
+    },
+    /// The cluster's chunk size is outside the range that this client supports.
+    #[error("cannot open a session: unsupported chunk size of {bytes} bytes")]
+    UnsupportedChunkSize {
+        /// The cluster's chunk size.
+        bytes: u32,
+    },
+    /// The deadline expired before the mutation could be sent.
+    #[error("cannot {operation}: too many mutations are waiting for a response")]
+    MutationBacklog {
+        /// The failed operation.
+        operation: String,
+    },
+
+    /// Every replica of a chunk is corrupt or missing.
+    #[error("cannot read chunk {index} ({chunk}): no good replica is left{tried}")]
+    ChunkLost {
+        /// Index of the chunk in its file.
+        index: u64,
+        /// Id of the chunk.
+        chunk: ChunkId,
+        /// The error of each replica.
+        tried: AttemptLog,
+    },
+    /// No replica of a chunk could be read before the deadline.
+    #[error("cannot read chunk {index} ({chunk}): no replica is reachable{tried}")]
+    ChunkUnavailable {
+        /// Index of the chunk in its file.
+        index: u64,
+        /// Id of the chunk.
+        chunk: ChunkId,
+        /// The error of each replica.
+        tried: AttemptLog,
+    },
+
+    /// No storage nodes could be allocated for a chunk.
+    #[error("cannot store chunk {index}: {source}{tried}")]
+    Placement {
+        /// Index of the chunk in its file.
+        index: u64,
+        /// The error of the allocation.
+        source: Box<Error>,
+        /// The primaries of earlier attempts.
+        tried: AttemptLog,
+    },
+    /// No attempt to store a chunk reached the write quorum.
+    #[error("cannot store chunk {index}: {}{tried}", source.message)]
+    ChunkUpload {
+        /// Index of the chunk in its file.
+        index: u64,
+        /// Whether an attempt failed because storage nodes were full.
+        out_of_space: bool,
+        /// The error of the last attempt.
+        source: RpcError,
+        /// The primaries that were tried.
+        tried: AttemptLog,
+    },
+    /// The deadline expired while a chunk was queued behind slow uploads.
+    #[error("cannot store chunk {index}: earlier uploads have not finished: {source}")]
+    UploadBacklog {
+        /// Index of the chunk in its file.
+        index: u64,
+        /// The expired timeout.
+        source: TimeoutError,
+    },
+    /// The client was closed while a chunk upload was waiting to be retried.
+    #[error("cannot store chunk {index}: the client is shutting down")]
+    UploadCancelled {
+        /// Index of the chunk in its file.
+        index: u64,
+    },
+    /// A write would exceed the maximum file size.
+    #[error("cannot write inode {ino}: the maximum file size is {limit} bytes")]
+    FileTooLarge {
+        /// The file.
+        ino: InodeId,
+        /// Maximum size in bytes.
+        limit: u64,
+    },
+    /// The writer's session has expired.
+    #[error("cannot write inode {ino}: the session has expired and uncommitted writes are lost")]
+    WritesLost {
+        /// The file.
+        ino: InodeId,
+    },
+    /// The writer was used after [`crate::FileWriter::abort`].
+    #[error("cannot write inode {ino}: the writer was aborted")]
+    WriterAborted {
+        /// The file.
+        ino: InodeId,
+    },
+    /// The writer was poisoned by [`crate::FileWriter::poison`].
+    #[error("{reason}")]
+    WriterPoisoned {
+        /// The caller's explanation.
+        reason: String,
+    },
+    /// A step of a background commit took too long.
+    #[error("cannot commit inode {ino} in the background: {step} timed out")]
+    BackgroundCommitTimeout {
+        /// The file.
+        ino: InodeId,
+        /// The step that timed out.
+        step: &'static str,
+    },
+
+    /// An upload, download or clone has failed because of the state of the cluster.
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+    /// An upload or download has failed because of a local file.
+    #[error(transparent)]
+    LocalFile(#[from] LocalFileError),
+
+    /// A background task panicked or was cancelled.
+    #[error("background task failed: {0}")]
+    Task(#[source] Arc<JoinError>),
+    /// An invariant of this crate does not hold.
+    #[error("internal error: {0}")]
+    Internal(&'static str),
 }
 
 impl Error {
-    /// An error without attempts.
-    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self {
-            code,
-            message: message.into(),
-            tried: Vec::new(),
-            is_local: false,
+    /// Creates an [`Error::Rejected`].
+    pub fn rejected(code: ErrorCode, operation: impl Into<String>) -> Self {
+        Self::Rejected {
+            operation: operation.into(),
+            source: code,
         }
     }
 
-    /// An error that concerns a local file.
-    pub(crate) fn local(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self {
-            is_local: true,
-            ..Self::new(code, message)
+    /// Returns the class of the error, which determines the errno and whether to retry.
+    #[must_use]
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::Leader { source, .. } => source.code(),
+            Self::Rpc { source, .. } | Self::InvalidResponse(source) => source.code,
+            Self::Rejected { source, .. } => *source,
+            Self::Context { source, .. } | Self::Placement { source, .. } => source.code(),
+            Self::Transfer(error) => error.code(),
+            Self::LocalFile(error) => error.code(),
+            Self::ChunkUpload {
+                out_of_space: true, ..
+            } => ErrorCode::NoSpace,
+            Self::ChunkUpload { source, .. } if is_permanent_upload_error(source.code) => {
+                source.code
+            }
+            Self::ChunkUpload { .. }
+            | Self::ChunkLost { .. }
+            | Self::UploadBacklog { .. }
+            | Self::UploadCancelled { .. }
+            | Self::WritesLost { .. }
+            | Self::WriterPoisoned { .. } => ErrorCode::Io,
+            Self::Endpoints(_) | Self::Address(_) => ErrorCode::InvalidArgument,
+            Self::SessionTimeout { .. }
+            | Self::MutationBacklog { .. }
+            | Self::BackgroundCommitTimeout { .. } => ErrorCode::TimedOut,
+            Self::WrongCluster { .. } => ErrorCode::WrongCluster,
+            Self::UnsupportedChunkSize { .. } => ErrorCode::Incompatible,
+            Self::ChunkUnavailable { .. } => ErrorCode::Unavailable,
+            Self::FileTooLarge { .. } => ErrorCode::TooLarge,
+            Self::WriterAborted { .. } => ErrorCode::NoWriteLease,
+            Self::MissingField { .. } | Self::Task(_) | Self::Internal(_) => ErrorCode::Internal,
         }
     }
 
-    /// The errno that programs on the mount get.
+    /// Returns the errno that an application on a mount sees.
     #[must_use]
     pub fn errno(&self) -> i32 {
-        self.code.errno()
+        self.code().errno()
     }
 
-    /// Prepends the operation and its object to the message.
-    #[must_use]
-    pub(crate) fn context(mut self, operation: &str) -> Self {
-        self.message = format!("{operation}: {}", self.message);
-        self
+    /// Returns whether a request to the leader may have been applied despite this error.
+    pub(crate) fn is_ambiguous(&self) -> bool {
+        matches!(self, Self::Leader { source, .. } if source.is_ambiguous())
     }
 
-    /// Adds a failed endpoint, or counts another failure of a known one.
-    pub(crate) fn note(tried: &mut Vec<Attempt>, endpoint: &str, error: impl fmt::Display) {
-        let error = error.to_string();
-        // An error without a message of its own repeats its code as the message.
-        let error = match error.split_once(": ") {
-            Some((code, words)) if code == words => code.to_owned(),
-            _ => error,
-        };
-        match tried
-            .iter_mut()
-            .find(|attempt| attempt.endpoint == endpoint)
-        {
-            Some(attempt) => {
-                attempt.error = error;
-                attempt.times = attempt.times.saturating_add(1);
-            }
-            None => tried.push(Attempt {
-                endpoint: endpoint.to_owned(),
-                error,
-                times: 1,
-            }),
+    /// Wraps the error in an [`Error::Context`].
+    pub(crate) fn context(self, operation: String) -> Self {
+        Self::Context {
+            operation,
+            source: Box::new(self),
         }
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)?;
-        for (i, attempt) in self.tried.iter().enumerate() {
-            f.write_str(if i == 0 { " (tried " } else { "; " })?;
-            write!(f, "{}: {}", attempt.endpoint, attempt.error)?;
-            if attempt.times > 1 {
-                write!(f, " [{} times]", attempt.times)?;
-            }
-        }
-        f.write_str(if self.tried.is_empty() { "" } else { ")" })
+impl From<JoinError> for Error {
+    fn from(error: JoinError) -> Self {
+        Self::Task(Arc::new(error))
     }
 }
 
-impl std::error::Error for Error {}
+/// Returns whether a chunk upload that failed with `code` would also fail on any other node.
+pub(crate) fn is_permanent_upload_error(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::WrongCluster | ErrorCode::Incompatible | ErrorCode::TooLarge
+    )
+}
 
-impl From<RpcError> for Error {
-    fn from(error: RpcError) -> Self {
-        Self::new(error.code, error.message)
+/// An upload, download or clone has failed because of the state of the cluster.
+///
+/// Cluster paths and names have their non-ASCII bytes escaped.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TransferError {
+    /// The source of a download is a symbolic link, FIFO, socket or device.
+    #[error("cannot download \"{path}\": not a regular file")]
+    NotRegularFile {
+        /// Path in the cluster.
+        path: String,
+    },
+    /// The manifest belongs to an upload to another cluster.
+    #[error(
+        "cannot resume from the manifest {}: it belongs to cluster {recorded}, but this is cluster \
+         {current}; resume the upload there, or upload without --resume",
+        manifest.display()
+    )]
+    ForeignManifest {
+        /// Local path of the manifest.
+        manifest: PathBuf,
+        /// Id of the cluster in the manifest.
+        recorded: String,
+        /// Id of this client's cluster.
+        current: String,
+    },
+    /// Chunks of the interrupted upload were repeatedly garbage-collected during the upload.
+    #[error(
+        "cannot resume the upload of \"{path}\": its stored chunks keep being deleted; upload \
+         without --resume"
+    )]
+    ChunksCollected {
+        /// Path in the cluster.
+        path: String,
+    },
+    /// Other clients repeatedly removed or replaced the destination.
+    #[error(
+        "cannot upload \"{path}\": other clients keep removing or replacing it; upload again with \
+         --resume to reuse the stored chunks"
+    )]
+    DestinationReplaced {
+        /// Path in the cluster.
+        path: String,
+    },
+    /// The session expired during an upload.
+    #[error(
+        "cannot upload \"{path}\": the session expired while the cluster was unreachable; upload \
+         again with --resume to reuse the stored chunks"
+    )]
+    SessionExpired {
+        /// Path in the cluster.
+        path: String,
+    },
+    /// Other clients repeatedly replaced an entry that was being cloned.
+    #[error("cannot clone \"{name}\": other clients keep replacing it; try again later")]
+    SourceReplaced {
+        /// Name of the entry.
+        name: String,
+    },
+    /// A directory that was being cloned was replaced by another kind of file.
+    #[error("cannot clone \"{name}\": it is no longer a directory; try again")]
+    DirectoryReplaced {
+        /// Name of the entry.
+        name: String,
+    },
+}
+
+impl TransferError {
+    fn code(&self) -> ErrorCode {
+        match self {
+            Self::NotRegularFile { .. } => ErrorCode::InvalidArgument,
+            Self::ForeignManifest { .. } => ErrorCode::WrongCluster,
+            Self::SessionExpired { .. } => ErrorCode::SessionExpired,
+            Self::ChunksCollected { .. }
+            | Self::DestinationReplaced { .. }
+            | Self::SourceReplaced { .. }
+            | Self::DirectoryReplaced { .. } => ErrorCode::Io,
+        }
+    }
+}
+
+/// A local file cannot be used as the source or destination of a transfer.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LocalFileError {
+    /// A system call has failed.
+    #[error("cannot {operation} {}: {source}", path.display())]
+    Io {
+        /// A verb phrase such as `read`.
+        operation: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// The error of the system call.
+        source: Arc<io::Error>,
+    },
+    /// The caller's sink for a metadata backup has failed.
+    #[error("cannot write the backup: {0}")]
+    BackupSink(#[source] Arc<io::Error>),
+    /// The source of an upload is not a regular file.
+    #[error("cannot upload {}: not a regular file", path.display())]
+    NotRegularFile {
+        /// The file.
+        path: PathBuf,
+        /// Whether it is a directory.
+        is_directory: bool,
+    },
+    /// The source of an upload exceeds the cluster's maximum file size.
+    #[error(
+        "cannot upload {}: the maximum file size is {CHUNKS_MAX} chunks ({} GiB)",
+        path.display(),
+        limit >> 30
+    )]
+    TooLarge {
+        /// The file.
+        path: PathBuf,
+        /// Maximum size in bytes.
+        limit: u64,
+    },
+    /// More data can be read from the source of an upload than its size indicates.
+    #[error(
+        "cannot upload {}: it is longer than its reported size of {size} bytes, so it is growing \
+         or generated on read; copy it to a regular file and upload that",
+        path.display()
+    )]
+    LongerThanSize {
+        /// The file.
+        path: PathBuf,
+        /// The reported size in bytes.
+        size: u64,
+    },
+    /// The source of an upload was modified during the upload.
+    #[error("cannot upload {}: it changed during the upload", path.display())]
+    Modified {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The destination of a download is a directory.
+    #[error("cannot download to {}: it is a directory; give a file name", path.display())]
+    DestinationIsDirectory {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// The destination of a download ends with a slash and does not exist.
+    #[error(
+        "cannot download to {}: no such directory; create it and give a file name",
+        path.display()
+    )]
+    MissingDirectory {
+        /// The directory.
+        path: PathBuf,
+    },
+}
+
+impl LocalFileError {
+    fn code(&self) -> ErrorCode {
+        match self {
+            Self::Io { source, .. } => match source.kind() {
+                io::ErrorKind::NotFound => ErrorCode::NotFound,
+                io::ErrorKind::PermissionDenied => ErrorCode::PermissionDenied,
+                io::ErrorKind::AlreadyExists => ErrorCode::AlreadyExists,
+                io::ErrorKind::IsADirectory => ErrorCode::IsDirectory,
+                io::ErrorKind::NotADirectory => ErrorCode::NotDirectory,
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorCode::NoSpace,
+                io::ErrorKind::ReadOnlyFilesystem => ErrorCode::ReadOnly,
+                _ => ErrorCode::Io,
+            },
+            Self::NotRegularFile {
+                is_directory: true, ..
+            }
+            | Self::DestinationIsDirectory { .. } => ErrorCode::IsDirectory,
+            Self::NotRegularFile { .. } | Self::LongerThanSize { .. } => ErrorCode::InvalidArgument,
+            Self::TooLarge { .. } => ErrorCode::TooLarge,
+            Self::MissingDirectory { .. } => ErrorCode::NotFound,
+            Self::BackupSink(_) | Self::Modified { .. } => ErrorCode::Io,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::error::Error as _;
+
     use super::*;
 
     #[test]
-    fn every_endpoint_is_listed_once() {
-        let mut error = Error::new(
-            ErrorCode::TimedOut,
-            "lookup of \"x\" in inode 1: no answer within 30s",
-        );
-        Error::note(&mut error.tried, "a:1", "refused");
-        Error::note(&mut error.tried, "b:1", "not the leader");
-        Error::note(&mut error.tried, "a:1", "reset");
+    fn context_keeps_code_and_source() {
+        let error = Error::rejected(ErrorCode::NameTooLong, "look up \"x\"")
+            .context("resolve \"a/x\"".to_owned());
+        assert_eq!(error.code(), ErrorCode::NameTooLong);
         assert_eq!(
             error.to_string(),
-            "lookup of \"x\" in inode 1: no answer within 30s (tried a:1: reset [2 times]; b:1: not the leader)"
+            "cannot resolve \"a/x\": cannot look up \"x\": name too long"
         );
+        assert!(error.source().is_some_and(|step| step.source().is_some()));
+    }
+
+    #[test]
+    fn failed_upload_is_an_io_error_unless_out_of_space_or_permanent() {
+        for (last, out_of_space, expected) in [
+            (ErrorCode::Unavailable, false, ErrorCode::Io),
+            (ErrorCode::Unavailable, true, ErrorCode::NoSpace),
+            (ErrorCode::WrongCluster, false, ErrorCode::WrongCluster),
+        ] {
+            let error = Error::ChunkUpload {
+                index: 0,
+                out_of_space,
+                source: last.into(),
+                tried: AttemptLog::default(),
+            };
+            assert_eq!(error.code(), expected);
+        }
     }
 }

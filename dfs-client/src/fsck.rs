@@ -24,6 +24,7 @@ use dfs_common::{
     node::NodeState,
 };
 use dfs_proto::{convert, status::RpcError, v1, v1::storage_service_client::StorageServiceClient};
+use dfs_rpc::leader::metadata_service;
 use dfs_rpc::{
     transport::{self, Channel},
     with_timeout,
@@ -32,7 +33,7 @@ use futures::{StreamExt as _, stream};
 use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng as _, seq::IndexedRandom as _};
 
-use crate::{Client, Error, chunk, meta_client::metadata};
+use crate::{Client, Error, chunk};
 
 /// Number of chunks checked at a time.
 const WINDOW_CHUNKS: usize = 4096;
@@ -190,13 +191,7 @@ impl NodeList {
                 list.replaced.push(id);
                 continue;
             }
-            let channel = transport::connect(&node.address, dfs.options().connect_timeout)
-                .map_err(|error| {
-                    Error::new(
-                        ErrorCode::InvalidArgument,
-                        format!("node {}: {error}", node.name),
-                    )
-                })?;
+            let channel = transport::connect(&node.address, dfs.options().connect_timeout)?;
             let known = before.and_then(|before| before.nodes.iter().find(|probe| probe.id == id));
             let liveness = known
                 .map(|probe| probe.liveness.clone())
@@ -324,7 +319,7 @@ impl Fsck {
     /// # Errors
     /// The leader does not respond before the deadline.
     pub async fn new(dfs: &Client, verify: bool) -> Result<Self, Error> {
-        let status = dfs.cluster_status().await?;
+        let status = dfs.admin().cluster_status().await?;
         let list = Mutex::new(Arc::new(NodeList::new(dfs, &status, None)?));
         let is_degraded = AtomicBool::new(false);
         Ok(Self {
@@ -342,7 +337,7 @@ impl Fsck {
 
     /// Refreshes the node list.
     async fn refresh_nodes(&self) -> Result<Arc<NodeList>, Error> {
-        let status = self.dfs.cluster_status().await?;
+        let status = self.dfs.admin().cluster_status().await?;
         let list = Arc::new(NodeList::new(&self.dfs, &status, Some(&self.list()))?);
         *self.list.lock() = list.clone();
         Ok(list)
@@ -502,7 +497,12 @@ impl Fsck {
     async fn layout(&self, ino: InodeId) -> Result<Option<Layout>, Error> {
         match self.dfs.layout(ino).await {
             Ok((_, layout, _)) => Ok(Some(layout)),
-            Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::VersionDeleted) => {
+            Err(error)
+                if matches!(
+                    error.code(),
+                    ErrorCode::NotFound | ErrorCode::VersionDeleted
+                ) =>
+            {
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -790,7 +790,7 @@ impl Fsck {
                     missing,
                 };
                 let operation = || "report a bad replica".to_owned();
-                let report = |c, q| async move { metadata(c).report_corruption(q).await };
+                let report = |c, q| async move { metadata_service(c).report_corruption(q).await };
                 self.dfs
                     .inner
                     .meta

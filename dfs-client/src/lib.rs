@@ -1,14 +1,32 @@
-//! Client library of dfs: everything between a program's request and the cluster.
+//! The dfs client library.
 //!
-//! A [`Client`] is a connection to one cluster with one session. It finds the metadata leader, retries until the deadline
-//! of each operation, applies every mutation exactly once, writes file versions through [`FileWriter`] and reads them
-//! through [`FileReader`], all within one memory budget. It does not depend on FUSE or a command line;
-//! [`config::ClientArgs`] describes its options, so that all programs name them alike.
+//! A [`Client`] is a connection to one cluster with one session. It finds the metadata leader,
+//! retries each operation until its deadline, and applies every mutation exactly once. Files are
+//! written through [`FileWriter`] and read through [`FileReader`], within one memory budget.
+//! [`Client::locks`] provides file locks and [`Client::admin`] the administrative API.
 //!
-//! Modules: `cluster` (leader, retry, session), `meta` (namespace), `chunk` (transfers from and to storage nodes),
-//! `write`, `read`, `clock` (the cluster's time), `watch` (changes made by other clients), `handover` (state for the
-//! next process after a crash), `cancellation` (whether a program still waits), `budget`, `transfer` (upload, download
-//! and copies), `fsck` (compares storage nodes with the metadata), `mounts` (status of the mounts of this machine).
+//! ```no_run
+//! use dfs_client::{Client, NewFile, Options};
+//! use dfs_common::{InodeId, SetAttr};
+//!
+//! # async fn example() -> Result<(), dfs_client::Error> {
+//! let client = Client::connect(Options::new(vec!["127.0.0.1:4001".into()])).await?;
+//! let file = NewFile { mode: 0o644, ..NewFile::default() };
+//! let created = client.create(InodeId::ROOT, b"hello.txt", file).await?;
+//! let writer = client.open_new_writer(&created).await?;
+//! writer.append(b"hello").await?;
+//! let attr = writer.commit_and_finish(SetAttr::default()).await?;
+//!
+//! let reader = client.open_reader(attr.ino).await?;
+//! assert_eq!(reader.read_at(0, 5).await?.concat(), b"hello");
+//! client.close().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Built on top of that are [`transfer`] (resumable upload, download and clone) and [`fsck`].
+//! [`config`] defines the flags that all client programs share, and [`mount_control`] the control
+//! protocol of a running mount.
 
 pub mod cancellation;
 pub mod config;
@@ -19,32 +37,33 @@ pub mod transfer;
 mod admin;
 mod budget;
 mod chunk;
-mod clock;
-mod meta_client;
 mod client;
+mod clock;
 mod error;
-mod files;
-mod session_resume;
+mod meta_client;
+
 mod hash;
 mod locks;
-mod namespace;
-mod storage_pool;
+mod session_resume;
+
 mod options;
 mod placement;
 mod read;
+mod storage_pool;
 mod types;
 mod watch;
 mod write;
 
-pub use clock::ClusterClock;
-pub use meta_client::VersionPin;
+pub use admin::AdminClient;
 pub use client::Client;
+pub use clock::ClusterClock;
 pub use dfs_rpc::stall_timeout::StallTimeout;
-pub use error::{Attempt, Error};
-pub use session_resume::{CLIENT_KINDS, SavedSession};
-pub use locks::LockRequest;
-pub use options::{Options, ClusterSettings};
+pub use error::{Error, LocalFileError, TransferError};
+pub use locks::{LockClient, LockRequest};
+pub use meta_client::VersionPin;
+pub use options::{ClusterSettings, Options};
 pub use read::{FileReader, Seek};
+pub use session_resume::{CLIENT_KINDS, SavedSession};
 pub use types::{
     CreatedFile, DirEntry, DirPage, FilePage, ListedFile, NewFile, NewNode, RenameFlags, StatFs,
 };

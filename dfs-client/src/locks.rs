@@ -3,18 +3,22 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use dfs_common::{ErrorCode, InodeId, SessionId, lock::{LockClass, LockMode, Lock, LockTable, LockOwner}};
+use dfs_common::{
+    ErrorCode, InodeId, SessionId,
+    lock::{Lock, LockClass, LockMode, LockOwner, LockTable},
+};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, LockAction},
     v1,
 };
+use dfs_rpc::leader::metadata_service;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::{
-    Client, Error,
-    meta_client::metadata,
+    Error,
+    meta_client::MetaClient,
     session_resume::{SavedLocks, SessionCheckpoint},
 };
 
@@ -216,13 +220,22 @@ impl HeldLocks {
     }
 }
 
-impl Client {
+/// File locks of one client, obtained from [`crate::Client::locks`].
+#[derive(Clone)]
+pub struct LockClient {
+    meta: Arc<MetaClient>,
+}
+
+impl LockClient {
+    pub(crate) fn new(meta: Arc<MetaClient>) -> Self {
+        Self { meta }
+    }
+
     fn change_locks(&self, ino: InodeId, change: impl FnOnce(&mut LockTable, &mut LockTable)) {
-        self.inner
-            .meta
+        self.meta
             .sessions
             .locks
-            .change(&self.inner.meta.checkpoint, ino, change);
+            .change(&self.meta.checkpoint, ino, change);
     }
 
     async fn send_lock_request(
@@ -238,13 +251,10 @@ impl Client {
         };
         let operation = || format!("lock inode {ino}");
         let response = self
-            .inner
             .meta
-            .call(
-                &operation,
-                request,
-                |c, q| async move { metadata(c).lock(q).await },
-            )
+            .call(&operation, request, |c, q| async move {
+                metadata_service(c).lock(q).await
+            })
             .await?;
         let conflict = response
             .conflict
@@ -265,20 +275,14 @@ impl Client {
         request: LockRequest,
         wait: bool,
     ) -> Result<Option<Lock>, Error> {
-        let session = self.inner.meta.session().await?;
+        let session = self.meta.session().await?;
         let lock = request.held_by(session.id);
         let action = if wait {
             LockAction::Wait
         } else {
             LockAction::TryLock
         };
-        let _gate = self
-            .inner
-            .meta
-            .sessions
-            .locks
-            .gate(ino, request.owner)
-            .await;
+        let _gate = self.meta.sessions.locks.gate(ino, request.owner).await;
         let outcome = self.send_lock_request(ino, lock, action).await;
         match &outcome {
             Ok(None) => {
@@ -297,11 +301,13 @@ impl Client {
                 });
             }
             Ok(Some(_)) => {}
-            Err(error) if error.code == ErrorCode::SessionExpired => {
-                self.inner.meta.session_lost(&session)
+            Err(error) if error.code() == ErrorCode::SessionExpired => {
+                self.meta.session_lost(&session)
             }
             Err(_) => {
-                self.change_locks(ino, |held, releasing| mark_releasing(ino, lock, held, releasing));
+                self.change_locks(ino, |held, releasing| {
+                    mark_releasing(ino, lock, held, releasing)
+                });
                 self.spawn_unlock(ino, request, session.id);
             }
         }
@@ -317,7 +323,7 @@ impl Client {
         ino: InodeId,
         request: LockRequest,
     ) -> Result<Option<Lock>, Error> {
-        let session = self.inner.meta.session().await?;
+        let session = self.meta.session().await?;
         self.send_lock_request(ino, request.held_by(session.id), LockAction::Test)
             .await
     }
@@ -327,7 +333,7 @@ impl Client {
     pub async fn unlock(&self, ino: InodeId, request: LockRequest) {
         self.release_held(ino, request).await;
         // Do this last, because the session may have expired during the call.
-        self.inner.meta.sessions.locks.unlocked(ino, request);
+        self.meta.sessions.locks.unlocked(ino, request);
     }
 
     /// Releases a lock that the leader granted but that was not handed to its owner. Unlike
@@ -341,7 +347,7 @@ impl Client {
     /// holds the lock. Does not block.
     #[must_use]
     pub fn has_lost_lock(&self, ino: InodeId, request: LockRequest) -> bool {
-        self.inner.meta.sessions.locks.has_lost(ino, request)
+        self.meta.sessions.locks.has_lost(ino, request)
     }
 
     /// Returns whether the owner of `request` holds an exclusive lock of the same class in its
@@ -349,7 +355,7 @@ impl Client {
     #[must_use]
     pub fn has_exclusive_lock(&self, ino: InodeId, request: LockRequest) -> bool {
         request
-            .all_in(ino, &self.inner.meta.sessions.locks.lock())
+            .all_in(ino, &self.meta.sessions.locks.lock())
             .any(|lock| lock.kind == LockMode::Exclusive)
     }
 
@@ -372,7 +378,8 @@ impl Client {
 
     /// Sends an unlock request to the leader. The caller must hold the owner's gate.
     async fn send_unlock(&self, ino: InodeId, lock: Lock) -> Result<(), Error> {
-        self.send_lock_request(ino, lock, LockAction::Unlock).await?;
+        self.send_lock_request(ino, lock, LockAction::Unlock)
+            .await?;
         self.change_locks(ino, |_, releasing| {
             releasing.unlock(ino, lock.class, lock.owner, lock.start, lock.end);
         });
@@ -383,9 +390,8 @@ impl Client {
     pub fn resume_unlocks(&self) {
         // The last renewal may be long ago. It could not be sent earlier, because it reports the
         // pins, which had to be restored first.
-        self.inner.meta.sessions.renew_now.notify_one();
+        self.meta.sessions.renew_now.notify_one();
         let releasing: Vec<_> = self
-            .inner
             .meta
             .sessions
             .locks
@@ -426,7 +432,7 @@ impl Client {
         ino: InodeId,
         request: LockRequest,
     ) -> Option<(SessionId, OwnedMutexGuard<()>)> {
-        let locks = &self.inner.meta.sessions.locks;
+        let locks = &self.meta.sessions.locks;
         let gate = locks.gate(ino, request.owner).await;
         // A lock that may have been granted without a response is already being released in the
         // background.
@@ -442,16 +448,16 @@ impl Client {
     /// Retries the unlock of all releasing locks in the range of `request` until the leader
     /// acknowledges it, the owner reacquires them, or the session ends.
     fn spawn_unlock(&self, ino: InodeId, request: LockRequest, session: SessionId) {
-        let dfs = self.clone();
-        let stop = self.inner.meta.stop.clone();
-        self.inner.meta.tasks.spawn(async move {
-            let sessions = &dfs.inner.meta.sessions;
+        let this = self.clone();
+        let stop = self.meta.stop.clone();
+        self.meta.tasks.spawn(async move {
+            let sessions = &this.meta.sessions;
             while sessions.live().is_none_or(|live| live.id == session) {
                 let gate = sessions.locks.gate(ino, request.owner).await;
                 let Some(lock) = request.find_in(ino, &sessions.locks.releasing()) else {
                     return;
                 };
-                if dfs.send_unlock(ino, lock).await.is_ok() {
+                if this.send_unlock(ino, lock).await.is_ok() {
                     continue;
                 }
                 drop(gate);

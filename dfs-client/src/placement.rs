@@ -11,14 +11,11 @@ use std::{
 
 use dfs_common::{ErrorCode, NodeId, layout::Replicas};
 use dfs_proto::{convert, v1};
+use dfs_rpc::leader::metadata_service;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::{
-    Error,
-    meta_client::{MetaClient, metadata},
-    storage_pool::StoragePool,
-};
+use crate::{Error, meta_client::MetaClient, storage_pool::StoragePool};
 
 /// Maximum age of a cached placement. The leader guarantees 10 s, but free space and node health
 /// change faster.
@@ -119,9 +116,9 @@ impl PlacementCache {
         self.fetch(&avoid).await?;
         let taken = self.pop(&avoid).or_else(|| self.pop(&[]));
         taken.ok_or_else(|| {
-            Error::new(
+            Error::rejected(
                 ErrorCode::NotEnoughNodes,
-                "metadata gave no placement for a new chunk",
+                "allocate storage nodes for a new chunk",
             )
         })
     }
@@ -167,12 +164,12 @@ impl PlacementCache {
             if attempts.fetch_add(1, Ordering::Relaxed) > 0 {
                 q.avoid.clear();
             }
-            async move { metadata(c).allocate_chunks(q).await }
+            async move { metadata_service(c).allocate_chunks(q).await }
         };
         let response = match self.meta.call(&operation, request, allocate).await {
             Ok(response) => response,
             Err(error) => {
-                if error.code == ErrorCode::SessionExpired {
+                if error.code() == ErrorCode::SessionExpired {
                     self.meta.session_lost(&session);
                 }
                 return Err(error);

@@ -5,11 +5,11 @@
 //! random reads. This module returns only verified data.
 
 mod blocks;
+mod buffer_chain;
 mod fetch;
 mod hedge;
 mod locations;
 mod part;
-mod buffer_chain;
 mod pipeline;
 mod seek;
 mod window;
@@ -26,7 +26,7 @@ pub(crate) use pipeline::ReadPipeline;
 pub use seek::Seek;
 pub(crate) use seek::seek;
 
-use crate::{Error, meta_client::VersionPin, client::ClientInner};
+use crate::{Error, client::ClientInner, meta_client::VersionPin};
 
 /// Chunks up to this size are always fetched whole and verified by SHA-256, so that a small file
 /// takes one RPC.
@@ -41,7 +41,12 @@ pub struct FileReader {
 }
 
 impl FileReader {
-    pub(crate) fn new(shared: Arc<ClientInner>, attr: Attr, layout: Arc<Layout>, pin: VersionPin) -> Self {
+    pub(crate) fn new(
+        shared: Arc<ClientInner>,
+        attr: Attr,
+        layout: Arc<Layout>,
+        pin: VersionPin,
+    ) -> Self {
         Self {
             attr,
             pipeline: ReadPipeline::new(shared, layout),
@@ -110,6 +115,6 @@ impl FileReader {
         self.pipeline
             .read(offset, len)
             .await
-            .map_err(|error| error.context(&format!("inode {}", self.attr.ino)))
+            .map_err(|error| error.context(format!("read inode {}", self.attr.ino)))
     }
 }

@@ -1,6 +1,9 @@
 //! Arguments and results of operations.
 
 use dfs_common::{Attr, FileId, FileKind, InodeId, SessionId};
+use dfs_proto::v1;
+
+use crate::Error;
 
 /// A file to create.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -109,4 +112,16 @@ pub struct FilePage {
     pub files: Vec<ListedFile>,
     /// Whether this is the last page.
     pub end: bool,
+}
+
+/// Converts the attributes that a response must include.
+pub(crate) fn required_attr(wire: Option<v1::Attr>) -> Result<Attr, Error> {
+    Ok(wire
+        .ok_or(Error::MissingField { field: "attr" })?
+        .try_into()?)
+}
+
+/// Converts optional attributes that a response includes only to save an RPC.
+pub(crate) fn optional_attr(wire: Option<v1::Attr>) -> Option<Attr> {
+    wire?.try_into().ok()
 }

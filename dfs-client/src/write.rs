@@ -12,15 +12,15 @@
 //! holds `WriterInner::state` until it completes, even across awaits, so the operations on one file
 //! are serialized.
 
+mod background_commit;
 mod buffer;
 mod buffering;
 mod commit;
-mod ranges;
-mod background_commit;
-mod slot;
 mod eviction;
-mod upload;
+mod ranges;
 mod read_back;
+mod slot;
+mod upload;
 
 use std::sync::{
     Arc, OnceLock,
@@ -29,7 +29,7 @@ use std::sync::{
 
 use bytes::Bytes;
 use dfs_common::{
-    Attr, ErrorCode, FileId, InodeId, Layout, SetAttr,
+    Attr, FileId, InodeId, Layout, SetAttr,
     layout::{CHUNKS_MAX, chunk_count},
 };
 use tokio::sync::{Mutex, MutexGuard, Semaphore};
@@ -41,11 +41,11 @@ pub(crate) use upload::store;
 
 use crate::{
     Error, FileReader, Seek,
-    meta_client::{VersionPin, Session},
     client::ClientInner,
+    meta_client::{Session, VersionPin},
 };
-use ranges::SharedSources;
 use background_commit::{CommitBackoff, CommitTrigger};
+use ranges::SharedSources;
 use slot::SlotMap;
 
 /// Maximum number of consecutive commit responses that may be lost before the writer stops
@@ -114,7 +114,11 @@ pub(crate) struct WriterInit {
 }
 
 impl FileWriter {
-    pub(crate) fn new(shared: Arc<ClientInner>, cluster_chunk_size: u32, start: WriterInit) -> Self {
+    pub(crate) fn new(
+        shared: Arc<ClientInner>,
+        cluster_chunk_size: u32,
+        start: WriterInit,
+    ) -> Self {
         let mut chunk_size = cluster_chunk_size;
         let mut size = 0;
         let mut slots = SlotMap::default();
@@ -325,7 +329,9 @@ impl FileWriter {
     /// Poisons the writer because some data could not be written, so that all later operations
     /// fail. Does not block.
     pub fn poison(&self, why: &str) {
-        self.inner.fail(Error::new(ErrorCode::Io, why));
+        self.inner.fail(Error::WriterPoisoned {
+            reason: why.to_owned(),
+        });
     }
 
     /// Returns whether the session, and with it the write lease, has expired, so that all later
@@ -347,7 +353,11 @@ impl FileWriter {
     /// because changes in an expired session are lost. Gives up after one deadline, leaving the
     /// next commit to find out.
     pub async fn verify_session(&self) {
-        self.inner.shared.meta.verify_session(&self.inner.session).await;
+        self.inner
+            .shared
+            .meta
+            .verify_session(&self.inner.session)
+            .await;
     }
 
     /// Returns the error that poisoned the writer, if any. Does not block.
@@ -407,7 +417,9 @@ impl FileWriter {
         current: Option<FileId>,
         set: SetAttr,
     ) -> Result<Option<Attr>, Error> {
-        self.inner.background_commit(CommitTrigger::Takeover, current, set, || true).await
+        self.inner
+            .background_commit(CommitTrigger::Takeover, current, set, || true)
+            .await
     }
 
     /// Returns whether a [`FileWriter::background_commit`] whose response was lost may have created
@@ -445,13 +457,9 @@ impl FileWriter {
     /// `NoWriteLease`. A new file that was never committed disappears.
     pub async fn abort(&self) {
         let mut state = self.inner.state.lock().await;
-        let stale = || {
-            Error::new(
-                ErrorCode::NoWriteLease,
-                format!("writing inode {}: the writer was aborted", self.inner.ino),
-            )
-        };
-        self.inner.failed.get_or_init(stale);
+        self.inner.failed.get_or_init(|| Error::WriterAborted {
+            ino: self.inner.ino,
+        });
         self.inner.dirty.store(false, Ordering::Release);
         state.slots = SlotMap::default();
         self.inner.release_lease(&mut state);
@@ -482,13 +490,8 @@ impl WriterInner {
 
     fn check(&self) -> Result<(), Error> {
         if self.session.is_lost() {
-            self.failed.get_or_init(|| {
-                let message = format!(
-                    "writing inode {}: the session has ended, its unpublished bytes are lost",
-                    self.ino
-                );
-                Error::new(ErrorCode::Io, message)
-            });
+            self.failed
+                .get_or_init(|| Error::WritesLost { ino: self.ino });
         }
         self.failed.get().map_or(Ok(()), |error| Err(error.clone()))
     }
@@ -496,7 +499,7 @@ impl WriterInner {
     /// Poisons the writer, keeping the first error.
     fn fail(&self, error: Error) -> Error {
         self.failed
-            .get_or_init(|| error.context(&format!("writing inode {}", self.ino)))
+            .get_or_init(|| error.context(format!("write inode {}", self.ino)))
             .clone()
     }
 
@@ -504,12 +507,9 @@ impl WriterInner {
         let fits = |size: &u64| {
             chunk_count(*size, u32::try_from(self.chunk_size).unwrap_or(u32::MAX)) <= CHUNKS_MAX
         };
-        size.filter(fits).ok_or_else(|| {
-            let limit = CHUNKS_MAX * self.chunk_size;
-            Error::new(
-                ErrorCode::TooLarge,
-                format!("inode {}: a file has at most {limit} bytes", self.ino),
-            )
+        size.filter(fits).ok_or(Error::FileTooLarge {
+            ino: self.ino,
+            limit: CHUNKS_MAX * self.chunk_size,
         })
     }
 }

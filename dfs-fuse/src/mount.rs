@@ -252,13 +252,13 @@ async fn find_root(dfs: &Client, names: &[String]) -> anyhow::Result<InodeId> {
         let attr = dfs
             .lookup(ino, name.as_bytes())
             .await
-            .map_err(|error| match error.code {
+            .map_err(|error| match error.code() {
                 ErrorCode::NotFound => anyhow!(
                     "{} does not exist in the cluster; create it (dfsctl mkdir {0}), or mount an \
                  existing directory",
                     path()
                 ),
-                _ => anyhow!(error).context(format!("cannot find {} in the cluster", path())),
+                _ => anyhow!("cannot find {} in the cluster: {error}", path()),
             })?;
         if attr.kind != FileKind::Directory {
             bail!(
@@ -272,7 +272,7 @@ async fn find_root(dfs: &Client, names: &[String]) -> anyhow::Result<InodeId> {
     // Check before mounting, to avoid creating an unresponsive mount.
     dfs.getattr(ino)
         .await
-        .context("cannot read the directory to be mounted")?;
+        .map_err(|error| anyhow!("cannot read the directory to be mounted: {error}"))?;
     Ok(ino)
 }
 
@@ -312,7 +312,7 @@ async fn connect(
     .replace(", ", ",");
     match outcome {
         Ok(Ok(())) => Ok(dfs),
-        Ok(Err(error)) => Err(anyhow!(error).context(hint)),
+        Ok(Err(error)) => Err(anyhow!("{error}").context(hint)),
         Err(_) => Err(anyhow!("no response within {within:?}").context(hint)),
     }
 }

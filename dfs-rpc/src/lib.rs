@@ -1,7 +1,9 @@
-//! The RPC layer: channels and listeners, zero-copy chunk streams, timeouts, retry backoff and
-//! request ids.
+//! The RPC layer: channels and listeners, zero-copy chunk streams, timeouts, retry backoff, request
+//! ids, and the client of the metadata leader.
 
+mod attempts;
 pub mod backoff;
+pub mod leader;
 pub mod memory_budget;
 pub mod request_id;
 pub mod sim_hooks;
@@ -10,5 +12,6 @@ pub mod stream;
 mod timeout;
 pub mod transport;
 
+pub use attempts::{AttemptLog, FailedAttempt};
 pub use request_id::RequestId;
 pub use timeout::with_timeout;

@@ -79,7 +79,7 @@ const BACKLOG: u32 = 1024;
 type ConnectError = Box<dyn std::error::Error + Send + Sync>;
 
 /// An unusable network address.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum AddressError {
     /// The address is not `host:port`.
     #[error("invalid address {0:?}: expected host:port")]

@@ -15,7 +15,6 @@ pub mod buffers;
 pub mod config;
 pub mod engine;
 pub mod io_pool;
-pub mod meta_client;
 mod metrics;
 pub mod node;
 mod parallel;

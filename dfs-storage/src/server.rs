@@ -9,7 +9,8 @@ use dfs_daemon::{
     data_dir::DataDirError,
     metrics::{self, RpcMetricsLayer},
 };
-use dfs_proto::{status::RpcError, v1::DeregisterNodeRequest};
+use dfs_proto::v1::DeregisterNodeRequest;
+use dfs_rpc::leader::{EndpointError, LeaderClient, LeaderOptions};
 use dfs_rpc::{
     backoff::BackoffPolicy,
     transport::{self, Listener},
@@ -23,7 +24,6 @@ use crate::{
     config::Config,
     engine,
     io_pool::IoPool,
-    meta_client::MetaClient,
     node::{StorageNode, TransferLimits},
     parallel,
     report::{
@@ -91,7 +91,7 @@ pub enum ServerError {
     },
     /// A metadata address is malformed.
     #[error(transparent)]
-    Meta(RpcError),
+    Meta(EndpointError),
     /// The leader rejected the node, or its response conflicts with a data directory.
     #[error(transparent)]
     Fatal(#[from] FatalError),
@@ -121,7 +121,7 @@ impl ServerError {
 #[derive(Debug)]
 pub struct StorageServer {
     node: Arc<StorageNode>,
-    meta: Arc<MetaClient>,
+    meta: Arc<LeaderClient>,
     address: SocketAddr,
     serving: JoinHandle<Result<(), tonic::transport::Error>>,
     heartbeat: JoinHandle<Option<FatalError>>,
@@ -144,8 +144,11 @@ impl StorageServer {
             initial: config.backoff_initial.0,
             max: config.backoff_max.0,
         };
-        let meta = MetaClient::new(config.meta.clone(), config.rpc_timeout.0, backoff)
-            .map_err(ServerError::Meta)?;
+        let meta = LeaderClient::new(
+            &config.meta,
+            LeaderOptions::new(config.rpc_timeout.0, backoff),
+        )
+        .map_err(ServerError::Meta)?;
         let failed = |source| ServerError::Listen {
             address: config.daemon.listen,
             source,
@@ -165,7 +168,7 @@ impl StorageServer {
         };
         let uuid = dirs.uuid;
         let membership = dirs.membership;
-        meta.learn(&saved_addresses);
+        meta.update_voters(&saved_addresses);
         let count = {
             let config = config.clone();
             dfs_rpc::sim_hooks::spawn_blocking(move || open_volumes(&config, dirs))
@@ -316,7 +319,7 @@ impl StorageServer {
         };
         let result = self
             .meta
-            .call(DEREGISTER_TIMEOUT, |mut client| async move {
+            .call_metadata(DEREGISTER_TIMEOUT, |mut client| async move {
                 client.deregister_node(request).await
             })
             .await;

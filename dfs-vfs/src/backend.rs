@@ -530,21 +530,21 @@ impl Backend for Client {
         request: LockRequest,
         wait: bool,
     ) -> ClientResult<Option<Lock>> {
-        Self::try_lock(self, ino, request, wait).await
+        self.locks().try_lock(ino, request, wait).await
     }
     async fn test_lock(&self, ino: InodeId, request: LockRequest) -> ClientResult<Option<Lock>> {
-        Self::test_lock(self, ino, request).await
+        self.locks().test_lock(ino, request).await
     }
     async fn unlock(&self, ino: InodeId, request: LockRequest) {
-        Self::unlock(self, ino, request).await;
+        self.locks().unlock(ino, request).await;
     }
     async fn revoke_lock(&self, ino: InodeId, request: LockRequest) {
-        Self::revoke_lock(self, ino, request).await;
+        self.locks().revoke_lock(ino, request).await;
     }
     fn has_exclusive_lock(&self, ino: InodeId, request: LockRequest) -> bool {
-        Self::has_exclusive_lock(self, ino, request)
+        self.locks().has_exclusive_lock(ino, request)
     }
     fn has_lost_lock(&self, ino: InodeId, request: LockRequest) -> bool {
-        Self::has_lost_lock(self, ino, request)
+        self.locks().has_lost_lock(ino, request)
     }
 }

@@ -210,7 +210,7 @@ impl<B: Backend> FileSystem<B> {
             Some(writer) => match writer.failure() {
                 Some(error) => {
                     // A removed file is not published, which is as it should be.
-                    if error.code != ErrorCode::NotFound {
+                    if error.code() != ErrorCode::NotFound {
                         self.count_failure(inode);
                     }
                     Err(error.into())
@@ -259,7 +259,7 @@ impl<B: Backend> FileSystem<B> {
             };
             match self.background_commit(&inode, interval).await {
                 // A removed file is not published.
-                Err(error) if error.code != ErrorCode::NotFound => {
+                Err(error) if error.code() != ErrorCode::NotFound => {
                     tracing::info!(ino = ino.0, %error, "background commit failed");
                 }
                 Ok(()) | Err(_) => {}
@@ -322,7 +322,7 @@ impl<B: Backend> FileSystem<B> {
         };
         match self.try_commit_for_takeover(inode).await {
             Ok(true) => Ok(()),
-            Err(error) if !is_rejected(error.code) => Err(error.into()),
+            Err(error) if !is_rejected(error.code()) => Err(error.into()),
             Ok(false) | Err(_) => self.commit(inode, false).await,
         }
     }
@@ -402,12 +402,12 @@ impl<B: Backend> FileSystem<B> {
             }
             // The file was removed while it was open. Nobody can see its content any more, as on a local disk. `NoWriteLease`
             // does not say so, but that the cluster has refused this writer.
-            Err(Error::Cluster(error)) if error.code == ErrorCode::NotFound => {
+            Err(Error::Cluster(error)) if error.code() == ErrorCode::NotFound => {
                 tracing::debug!(ino = inode.ino.0, %error, "skipped the commit of an unlinked file");
                 Ok(())
             }
             // Another mount has published a file under the name of this new one, which is empty.
-            Err(Error::Cluster(error)) if error.code == ErrorCode::AlreadyExists => {
+            Err(Error::Cluster(error)) if error.code() == ErrorCode::AlreadyExists => {
                 inode.set_lost_create_race(true);
                 Ok(())
             }

@@ -38,7 +38,7 @@ impl Error {
 
     /// Whether the inode or name does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
-        matches!(self, Self::Cluster(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::VersionDeleted))
+        matches!(self, Self::Cluster(error) if matches!(error.code(), ErrorCode::NotFound | ErrorCode::VersionDeleted))
     }
 
     /// Whether to log the error as a warning. A name that does not exist is ordinary; a lost replica or a full disk is

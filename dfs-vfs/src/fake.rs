@@ -156,7 +156,7 @@ impl FakeState {
 }
 
 fn not_found(what: &str) -> Error {
-    Error::new(ErrorCode::NotFound, format!("no such {what}"))
+    Error::rejected(ErrorCode::NotFound, format!("find the {what}"))
 }
 
 impl FakeCluster {
@@ -391,7 +391,7 @@ impl FakeWriter {
         let has_ended =
             (self.session != cluster_state.session).then_some(ErrorCode::SessionExpired);
         if let Some(code) = cluster_state.fail_commit.or(has_ended) {
-            let error = Error::new(code, "made to fail");
+            let error = Error::rejected(code, "pass the injected fault");
             // The writer of an empty file whose name belongs to another one can still be used.
             state.failure = Some(error.clone()).filter(|_| code != ErrorCode::AlreadyExists);
             return Err(error);
@@ -491,7 +491,7 @@ impl VersionWriter for FakeWriter {
     }
     async fn read_at(&self, offset: u64, len: usize) -> ClientResult<Vec<Bytes>> {
         if let Some(code) = self.cluster.0.lock().fail_reads {
-            return Err(Error::new(code, "made to fail"));
+            return Err(Error::rejected(code, "pass the injected fault"));
         }
         self.check()?;
         Ok(slice(&self.state.lock().content, offset, len))
@@ -521,7 +521,9 @@ impl VersionWriter for FakeWriter {
         self.state
             .lock()
             .failure
-            .get_or_insert_with(|| Error::new(ErrorCode::Io, why));
+            .get_or_insert_with(|| Error::WriterPoisoned {
+                reason: why.to_owned(),
+            });
     }
     fn is_dirty(&self) -> bool {
         self.state.lock().dirty
@@ -571,10 +573,10 @@ impl VersionWriter for FakeWriter {
             state.attr = before;
             state.dirty = true;
             state.unacknowledged.extend(made);
-            return Err(Error::new(ErrorCode::TimedOut, "no answer"));
+            return Err(Error::rejected(ErrorCode::TimedOut, "reach the leader"));
         }
         match failure {
-            Some(code) => Err(Error::new(code, "made to fail")),
+            Some(code) => Err(Error::rejected(code, "pass the injected fault")),
             None if self.is_dirty() && is_wanted() => self.commit(set).await.map(Some),
             None => Ok(None),
         }
@@ -633,7 +635,7 @@ impl Backend for FakeCluster {
     ) -> ClientResult<Option<Lock>> {
         let mut cluster_state = self.0.lock();
         if let Some(code) = cluster_state.fail_locks {
-            return Err(Error::new(code, "made to fail"));
+            return Err(Error::rejected(code, "pass the injected fault"));
         }
         let session = cluster_state.session;
         cluster_state
@@ -678,7 +680,7 @@ impl Backend for FakeCluster {
         self.wait_if_unreachable().await;
         self.0.lock().getattr_count += 1;
         if let Some(code) = self.0.lock().fail_getattr {
-            return Err(Error::new(code, "getattr"));
+            return Err(Error::rejected(code, "getattr"));
         }
         if ino == InodeId::ROOT {
             return Ok(self.0.lock().dir());
@@ -739,7 +741,7 @@ impl Backend for FakeCluster {
             .xattrs
             .get(name)
             .cloned()
-            .ok_or_else(|| Error::new(ErrorCode::NoAttribute, "none"))
+            .ok_or_else(|| Error::rejected(ErrorCode::NoAttribute, "get the attribute"))
     }
     async fn listxattr(&self, ino: InodeId) -> ClientResult<Vec<Vec<u8>>> {
         Ok(self.0.lock().node(ino)?.xattrs.keys().cloned().collect())
@@ -779,7 +781,10 @@ impl Backend for FakeCluster {
         let mut cluster_state = self.0.lock();
         if let Some(ino) = cluster_state.names.get(&(parent, name.to_vec())) {
             if file.exclusive {
-                return Err(Error::new(ErrorCode::AlreadyExists, "exists"));
+                return Err(Error::rejected(
+                    ErrorCode::AlreadyExists,
+                    "create the entry",
+                ));
             }
             let attr = cluster_state.nodes[ino].attr.clone();
             return Ok(CreatedFile {
@@ -813,7 +818,10 @@ impl Backend for FakeCluster {
     ) -> ClientResult<Attr> {
         let mut cluster_state = self.0.lock();
         if cluster_state.names.contains_key(&(parent, name.to_vec())) {
-            return Err(Error::new(ErrorCode::AlreadyExists, "exists"));
+            return Err(Error::rejected(
+                ErrorCode::AlreadyExists,
+                "create the entry",
+            ));
         }
         let attr = cluster_state.add(FileKind::Directory, mode, true);
         cluster_state
@@ -922,7 +930,7 @@ impl Backend for FakeCluster {
         let mut cluster_state = self.0.lock();
         cluster_state.opening.0 -= 1;
         if let Some(code) = cluster_state.fail_open_writer {
-            return Err(Error::new(code, "made to fail"));
+            return Err(Error::rejected(code, "pass the injected fault"));
         }
         let node = cluster_state.node(ino)?;
         let content = if truncate {

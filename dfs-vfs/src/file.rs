@@ -203,9 +203,9 @@ impl<B: Backend> FileSystem<B> {
         let create = || async {
             let created = self.backend.create(parent, name, file).await?;
             match created.existed && self.is_failed_create(&created.attr) {
-                true => Err(dfs_client::Error::new(
+                true => Err(dfs_client::Error::rejected(
                     ErrorCode::AlreadyExists,
-                    "the name belongs to a file whose create failed",
+                    "reuse the name of a file whose create failed",
                 )),
                 false => Ok(created),
             }

@@ -332,7 +332,7 @@ impl<B: Backend> FileSystem<B> {
         F: Future<Output = ClientResult<T>>,
     {
         match create().await {
-            Err(error) if error.code == ErrorCode::AlreadyExists => {}
+            Err(error) if error.code() == ErrorCode::AlreadyExists => {}
             outcome => return Ok(outcome?),
         }
         match self.lookup_stable(parent, name).await {

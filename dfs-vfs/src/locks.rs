@@ -130,7 +130,7 @@ fn lost_create_race() -> Error {
 /// or their sessions have expired. This is reported as EAGAIN, which applications handle, instead
 /// of EIO.
 fn lock_error(error: dfs_client::Error) -> Error {
-    match error.code {
+    match error.code() {
         ErrorCode::Overloaded => Error::rejected(
             libc::EAGAIN,
             "the new leader is in its lock grace period: try again",
@@ -271,7 +271,7 @@ impl<B: Backend> FileSystem<B> {
                 }
                 Ok(Some(_)) => {}
                 // A blocking request also waits out the grace period.
-                Err(error) if wait && error.code == ErrorCode::Overloaded => {}
+                Err(error) if wait && error.code() == ErrorCode::Overloaded => {}
                 Err(error) => return Err(lock_error(error)),
             }
             if cancelled.load(Ordering::Relaxed) {

@@ -165,7 +165,7 @@ impl Drop for Context {
 }
 
 async fn cluster_id(dfs: &Client) -> Result<Vec<u8>, CliError> {
-    Ok(dfs.cluster_status().await?.cluster_id.to_vec())
+    Ok(dfs.admin().cluster_status().await?.cluster_id.to_vec())
 }
 
 async fn interrupted() -> CliError {
@@ -204,8 +204,8 @@ fn ignores_sighup() -> bool {
 
 impl From<dfs_client::Error> for CliError {
     fn from(error: dfs_client::Error) -> Self {
-        let is_local = error.is_local;
-        let mut error = Self::from_code(error.code, error);
+        let is_local = matches!(error, dfs_client::Error::LocalFile(_));
+        let mut error = Self::from_code(error.code(), error);
         if is_local {
             // The hints refer to objects in the cluster and do not apply to local files.
             error.hint = None;
@@ -226,15 +226,15 @@ pub(crate) trait PathContext<T> {
 impl<T> PathContext<T> for Result<T, dfs_client::Error> {
     fn context(self, action: &str, path: &[u8]) -> Result<T, CliError> {
         self.map_err(|error| {
-            let why = match error.code {
+            let why = match error.code() {
                 ErrorCode::NotFound
                 | ErrorCode::AlreadyExists
                 | ErrorCode::NotDirectory
                 | ErrorCode::IsDirectory
-                | ErrorCode::NotEmpty => error.code.to_string(),
+                | ErrorCode::NotEmpty => error.code().to_string(),
                 _ => error.to_string(),
             };
-            CliError::from_code(error.code, format!("{action} /{}: {why}", escape(path)))
+            CliError::from_code(error.code(), format!("{action} /{}: {why}", escape(path)))
         })
     }
 }
@@ -315,8 +315,12 @@ mod tests {
 
     #[test]
     fn errors_include_path_and_keep_code() {
-        let failed =
-            |code| Err::<(), _>(dfs_client::Error::new(code, "looking up \"x\" in inode 7"));
+        let failed = |code| {
+            Err::<(), _>(dfs_client::Error::rejected(
+                code,
+                "look up \"x\" in inode 7",
+            ))
+        };
         let error = failed(ErrorCode::NotFound)
             .context("cannot remove", b"a/x\n")
             .expect_err("failed");
@@ -327,23 +331,22 @@ mod tests {
             .expect_err("failed");
         assert_eq!(
             error.message,
-            "cannot remove /a: looking up \"x\" in inode 7"
+            "cannot remove /a: cannot look up \"x\" in inode 7: timed out"
         );
     }
 
     #[test]
     fn local_errors_have_no_cluster_hint() {
-        let error = dfs_client::Error::new(ErrorCode::IsDirectory, "/x is a directory");
+        let error = dfs_client::Error::rejected(ErrorCode::IsDirectory, "download /x");
         assert!(
-            CliError::from(error.clone())
+            CliError::from(error)
                 .hint
                 .is_some_and(|hint| hint.contains("cp -r"))
         );
         assert_eq!(
-            CliError::from(dfs_client::Error {
-                is_local: true,
-                ..error
-            })
+            CliError::from(dfs_client::Error::from(
+                dfs_client::LocalFileError::DestinationIsDirectory { path: "/x".into() }
+            ))
             .hint,
             None
         );

@@ -10,14 +10,19 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId, checksum::{self, BlockVerifier}};
-use dfs_rpc::backoff::{Backoff, BackoffPolicy};
+use dfs_common::{
+    ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId,
+    checksum::{self, BlockVerifier},
+};
 use dfs_proto::{convert, status::RpcError, v1};
+use dfs_rpc::AttemptLog;
+use dfs_rpc::backoff::{Backoff, BackoffPolicy};
+use dfs_rpc::leader::metadata_service;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::Instant;
 
-use super::{hedge::HEDGE_MAX, locations::locate, buffer_chain::BufferChain};
-use crate::{Error, chunk, meta_client::metadata, client::ClientInner, error::Attempt, storage_pool::StorageNode};
+use super::{buffer_chain::BufferChain, hedge::HEDGE_MAX, locations::locate};
+use crate::{Error, chunk, client::ClientInner, storage_pool::StorageNode};
 
 /// Maximum delay between rounds over all replicas, short enough to notice a recovered node quickly.
 const ROUND_PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -38,7 +43,7 @@ struct ChunkFetch<'a> {
     bad: Vec<NodeId>,
     /// Requests that are awaiting a response.
     pending: Vec<PendingRead>,
-    tried: Vec<Attempt>,
+    tried: AttemptLog,
 }
 
 /// A read request that is awaiting a response.
@@ -97,7 +102,7 @@ pub(crate) async fn fetch(
         replicas,
         bad: Vec::new(),
         pending: Vec::new(),
-        tried: Vec::new(),
+        tried: AttemptLog::default(),
     };
     // The nodes may have been drained and shut down. Timing out on each in turn would cost seconds
     // per chunk, so refresh the locations first.
@@ -120,14 +125,18 @@ pub(crate) async fn fetch(
             Ok(Some(pieces)) => return Ok(pieces),
             Ok(None) => {}
             Err(_) => {
-                return Err(fetch.into_error(ErrorCode::Unavailable, "no replica answered in time"));
+                return Err(fetch.into_unavailable());
             }
         }
         let known = fetch.replicas.len();
         let refreshed = stall_timeout.wait(fetch.refresh()).await.unwrap_or(false);
         let left = fetch.replicas.iter().any(|node| !fetch.bad.contains(node));
         if refreshed && !left {
-            return Err(fetch.into_error(ErrorCode::Io, "no good copy is left"));
+            return Err(Error::ChunkLost {
+                index,
+                chunk: chunk.id,
+                tried: fetch.tried,
+            });
         }
         if fetch.replicas.len() > known {
             // The chunk has moved, so try its new nodes without backoff.
@@ -135,7 +144,7 @@ pub(crate) async fn fetch(
         }
         let delay = backoff.next_delay(&mut rand::rng());
         if delay >= stall_timeout.remaining() || shared.meta.stop.is_cancelled() {
-            return Err(fetch.into_error(ErrorCode::Unavailable, "no replica could be reached"));
+            return Err(fetch.into_unavailable());
         }
         let _ = stall_timeout.wait(tokio::time::sleep(delay)).await; // On timeout, the next round fails.
     }
@@ -205,13 +214,15 @@ impl ChunkFetch<'_> {
 
     fn candidates(&self) -> VecDeque<Arc<StorageNode>> {
         let nodes = self.replicas.iter().filter(|id| !self.bad.contains(id));
-        let mut nodes: Vec<_> = nodes.filter_map(|id| self.shared.storage.get(*id)).collect();
+        let mut nodes: Vec<_> = nodes
+            .filter_map(|id| self.shared.storage.get(*id))
+            .collect();
         nodes.sort_by_cached_key(|node| self.shared.storage.score(node));
         nodes.into()
     }
 
     fn failed(&mut self, node: &Arc<StorageNode>, error: &RpcError) {
-        Error::note(&mut self.tried, &node.address(), error);
+        self.tried.record(&node.address(), error);
         match error.code {
             ErrorCode::Corrupt | ErrorCode::ChunkMissing => {
                 self.bad.push(node.id);
@@ -228,12 +239,12 @@ impl ChunkFetch<'_> {
     async fn refresh(&mut self) -> bool {
         let found = match locate(self.shared, self.chunk.id).await {
             Ok(found) => found,
-            Err(error) if error.code == ErrorCode::NotFound => {
+            Err(error) if error.code() == ErrorCode::NotFound => {
                 self.replicas.clear();
                 return true;
             }
             Err(error) => {
-                Error::note(&mut self.tried, "metadata", error);
+                self.tried.record("metadata leader", error);
                 return false;
             }
         };
@@ -246,16 +257,14 @@ impl ChunkFetch<'_> {
         true
     }
 
-    fn into_error(mut self, code: ErrorCode, why: &str) -> Error {
-        self.pending
-            .iter()
-            .for_each(|pending| Error::note(&mut self.tried, &pending.node.address(), "no answer"));
-        let message = format!("reading chunk {} ({}): {why}", self.index, self.chunk.id);
-        Error {
-            code,
-            message,
+    fn into_unavailable(mut self) -> Error {
+        for pending in &self.pending {
+            self.tried.record(&pending.node.address(), "no response");
+        }
+        Error::ChunkUnavailable {
+            index: self.index,
+            chunk: self.chunk.id,
             tried: self.tried,
-            is_local: false,
         }
     }
 }
@@ -266,7 +275,8 @@ impl<'a> ChunkFetch<'a> {
     fn attempt(
         &self,
         node: Arc<StorageNode>,
-    ) -> impl Future<Output = (Arc<StorageNode>, Result<(BufferChain, Duration), RpcError>)> + use<'a> {
+    ) -> impl Future<Output = (Arc<StorageNode>, Result<(BufferChain, Duration), RpcError>)> + use<'a>
+    {
         let shared = self.shared;
         let chunk = self.chunk;
         let cluster_id = self.cluster_id;
@@ -292,8 +302,9 @@ async fn read_replica(
         u32::try_from(len).expect("within a chunk"),
     );
     let timeout = shared.options.rpc_timeout;
-    let (data, took) = chunk::get(&shared.storage, node, cluster_id, chunk.id, range, timeout).await?;
-    let corrupt = |operation: String| RpcError::new(ErrorCode::Corrupt, operation);
+    let (data, took) =
+        chunk::get(&shared.storage, node, cluster_id, chunk.id, range, timeout).await?;
+    let corrupt = |message: String| RpcError::new(ErrorCode::Corrupt, message);
     if data.header.chunk_length != chunk.length || *data.header.sha256 != chunk.sha256 {
         return Err(corrupt(format!(
             "the node has different content ({} bytes) under this chunk id",
@@ -363,6 +374,10 @@ async fn report_now(
         missing,
     };
     let operation = || "report a bad replica".to_owned();
-    let report = |c, q| async move { metadata(c).report_corruption(q).await };
-    shared.meta.call(&operation, request, report).await.map(drop)
+    let report = |c, q| async move { metadata_service(c).report_corruption(q).await };
+    shared
+        .meta
+        .call(&operation, request, report)
+        .await
+        .map(drop)
 }

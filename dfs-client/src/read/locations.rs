@@ -10,10 +10,11 @@ use dfs_common::{
     layout::{Layout, Replicas},
 };
 use dfs_proto::{convert, v1};
+use dfs_rpc::leader::metadata_service;
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use crate::{Error, meta_client::metadata, client::ClientInner};
+use crate::{Error, client::ClientInner};
 
 /// Cache capacity in chunks. Covers 64 GiB of 4 MiB chunks in 2 MB of memory.
 const MOVED_MAX: NonZeroUsize = NonZeroUsize::new(16 << 10).expect("not zero");
@@ -56,7 +57,7 @@ pub(super) async fn locate(shared: &Arc<ClientInner>, chunk: ChunkId) -> Result<
         chunk_ids: vec![convert::id_bytes(chunk.as_bytes())],
     };
     let operation = || format!("locate chunk {chunk}");
-    let locate = |c, q| async move { metadata(c).get_chunk_locations(q).await };
+    let locate = |c, q| async move { metadata_service(c).get_chunk_locations(q).await };
     let response = shared.meta.call(&operation, request, locate).await?;
     shared.storage.update_nodes(
         response

@@ -135,7 +135,7 @@ impl ReadPipeline {
             let range = offset.max(part.range.start)..end.min(part.range.end);
             match part.read(range.clone(), &mut out).await {
                 Err(error)
-                    if error.code == ErrorCode::Unavailable && part.started_before(started) =>
+                    if error.code() == ErrorCode::Unavailable && part.started_before(started) =>
                 {
                     out.extend(self.read_random(range.start, range.end).await?);
                 }

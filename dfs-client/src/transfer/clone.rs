@@ -8,7 +8,9 @@
 use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime};
 use tokio::task::JoinSet;
 
-use crate::{Client, DirEntry, DirPage, Error, FileReader, FileWriter, NewFile, NewNode};
+use crate::{
+    Client, DirEntry, DirPage, Error, FileReader, FileWriter, NewFile, NewNode, TransferError,
+};
 
 /// Directory entries per RPC.
 const PAGE_ENTRIES: u32 = 1024;
@@ -145,7 +147,7 @@ type Outcome = Result<(CloneStats, Option<PendingDirectory>), Error>;
 async fn join_next(tasks: &mut JoinSet<Outcome>) -> Outcome {
     match tasks.join_next().await {
         Some(Ok(outcome)) => outcome,
-        Some(Err(error)) => Err(Error::new(ErrorCode::Internal, format!("cloning: {error}"))),
+        Some(Err(error)) => Err(error.into()),
         None => Ok(Default::default()),
     }
 }
@@ -170,11 +172,10 @@ async fn clone_entry(dfs: Client, place: (InodeId, Vec<u8>), attr: Attr, to: Ino
 }
 
 fn replaced_often(name: &[u8]) -> Error {
-    let message = format!(
-        "others keep replacing \"{}\": clone it again later",
-        name.escape_ascii()
-    );
-    Error::new(ErrorCode::Io, message)
+    TransferError::SourceReplaced {
+        name: name.escape_ascii().to_string(),
+    }
+    .into()
 }
 
 impl PendingDirectory {
@@ -183,7 +184,7 @@ impl PendingDirectory {
     async fn list(&mut self, dfs: &Client, after: &[u8]) -> Result<Option<DirPage>, Error> {
         for _ in 0..ROUNDS_MAX {
             let gone = match dfs.readdir(self.attr.ino, after, PAGE_ENTRIES, true).await {
-                Err(error) if error.code == ErrorCode::NotFound => error,
+                Err(error) if error.code() == ErrorCode::NotFound => error,
                 page => return page.map(Some),
             };
             let Some((parent, name)) = &self.place else {
@@ -192,11 +193,8 @@ impl PendingDirectory {
             match dfs.lookup_committed(*parent, name).await? {
                 Some(attr) if attr.kind == FileKind::Directory => self.attr = attr,
                 Some(_) => {
-                    let message = format!(
-                        "\"{}\" is no longer a directory: clone again",
-                        name.escape_ascii()
-                    );
-                    return Err(Error::new(ErrorCode::Io, message));
+                    let name = name.escape_ascii().to_string();
+                    return Err(TransferError::DirectoryReplaced { name }.into());
                 }
                 None => return Ok(None),
             }
@@ -217,7 +215,7 @@ impl CloneSource {
     ) -> Result<Option<Self>, Error> {
         for _ in 0..ROUNDS_MAX {
             match Self::read(dfs, attr).await {
-                Err(error) if error.code == ErrorCode::NotFound => {}
+                Err(error) if error.code() == ErrorCode::NotFound => {}
                 read => return read.map(Some),
             }
             match dfs.lookup_committed(*parent, name).await? {

@@ -20,7 +20,7 @@ use dfs_common::{Attr, ErrorCode, FileKind};
 use dfs_daemon::atomic_file;
 
 use super::{blocking, local};
-use crate::{Client, Error, FileReader, Seek};
+use crate::{Client, Error, FileReader, LocalFileError, Seek, TransferError};
 
 /// Bytes per read: one chunk of the default size, so that each read needs one fetch.
 const STEP_BYTES: usize = 4 << 20;
@@ -58,13 +58,15 @@ impl DownloadTarget {
             let own = io::stdout()
                 .as_fd()
                 .try_clone_to_owned()
-                .map_err(|e| local("write to", out, &e))?;
+                .map_err(|e| local("write to", out, e))?;
             return Ok(Self::direct(own.into(), out));
         }
         let (target, replaced) = match fs::metadata(out) {
             Ok(meta) if meta.is_dir() => {
-                let message = format!("{} is a directory: name the file to write", out.display());
-                return Err(Error::local(ErrorCode::IsDirectory, message));
+                return Err(LocalFileError::DestinationIsDirectory {
+                    path: out.to_owned(),
+                }
+                .into());
             }
             // A pipe or device such as /dev/null is written directly and must not be replaced by a
             // file.
@@ -72,21 +74,20 @@ impl DownloadTarget {
                 let opened = OpenOptions::new()
                     .write(true)
                     .open(out)
-                    .map_err(|e| local("opening", out, &e))?;
+                    .map_err(|e| local("open", out, e))?;
                 return Ok(Self::direct(opened, out));
             }
             // If `out` is a symbolic link, the link stays and its target is replaced.
             Ok(meta) => (
-                fs::canonicalize(out).map_err(|e| local("resolve", out, &e))?,
+                fs::canonicalize(out).map_err(|e| local("resolve", out, e))?,
                 Some(meta),
             ),
             // Fail now, rather than at the rename after the whole download.
             Err(_) if out.as_os_str().as_bytes().ends_with(b"/") => {
-                let message = format!(
-                    "{} is not there: create the directory, and name the file to write",
-                    out.display()
-                );
-                return Err(Error::local(ErrorCode::NotFound, message));
+                return Err(LocalFileError::MissingDirectory {
+                    path: out.to_owned(),
+                }
+                .into());
             }
             Err(_) => (out.to_owned(), None),
         };
@@ -103,7 +104,7 @@ impl DownloadTarget {
             .create_new(true)
             .mode(mode)
             .open(&path);
-        let file = Arc::new(opened.map_err(|e| local("creating", &path, &e))?);
+        let file = Arc::new(opened.map_err(|e| local("create", &path, e))?);
         Ok(Self {
             file,
             path,
@@ -157,18 +158,18 @@ impl DownloadTarget {
                 return match file.sync_all() {
                     // Pipes and terminals cannot be synced.
                     Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
-                    synced => synced.map_err(|e| local("syncing", &path, &e)),
+                    synced => synced.map_err(|e| local("sync", &path, e)),
                 };
             };
             // There may be a hole at the end.
-            file.set_len(size)
-                .map_err(|e| local("writing", &path, &e))?;
+            file.set_len(size).map_err(|e| local("write", &path, e))?;
             if let Some(replaced) = &replaced {
                 copy_ownership_and_mode(&file, replaced)
-                    .map_err(|e| local("set the permissions of", &path, &e))?;
+                    .map_err(|e| local("set the permissions of", &path, e))?;
             }
-            file.sync_all().map_err(|e| local("syncing", &path, &e))?;
-            atomic_file::rename(&path, &target).map_err(|e| local("rename the download to", &target, &e))
+            file.sync_all().map_err(|e| local("sync", &path, e))?;
+            atomic_file::rename(&path, &target)
+                .map_err(|e| local("rename the download to", &target, e))
         }
     }
 }
@@ -220,15 +221,12 @@ pub async fn download(
 ) -> Result<Attr, Error> {
     let attr = dfs.resolve(remote).await?;
     if attr.kind != FileKind::File {
-        let code = if attr.kind == FileKind::Directory {
-            ErrorCode::IsDirectory
+        let path = remote.escape_ascii().to_string();
+        return Err(if attr.kind == FileKind::Directory {
+            Error::rejected(ErrorCode::IsDirectory, format!("download \"{path}\""))
         } else {
-            ErrorCode::InvalidArgument
-        };
-        return Err(Error::new(
-            code,
-            format!("\"{}\" is not a regular file", remote.escape_ascii()),
-        ));
+            TransferError::NotRegularFile { path }.into()
+        });
     }
     let reader = dfs.open_reader(attr.ino).await?;
     let out = out.to_owned();
@@ -249,7 +247,7 @@ pub async fn download(
             let path = destination.path.clone();
             let write = move || {
                 DownloadTarget::write(&file, is_file, &pieces, done)
-                    .map_err(|e| local("writing", &path, &e))
+                    .map_err(|e| local("write", &path, e))
             };
             done = blocking(write).await?;
             progress(done, total);

@@ -15,11 +15,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::{ChunkId, ChunkRef, ErrorCode, FileId, NodeId, checksum};
+use dfs_common::{ChunkId, ChunkRef, FileId, NodeId, checksum};
 use serde::{Deserialize, Serialize};
 
 use super::local;
-use crate::Error;
+use crate::{Error, TransferError};
 
 /// Version of the format. A manifest of another version is not resumed.
 const FORMAT_VERSION: u32 = 1;
@@ -92,8 +92,8 @@ impl ManifestHeader {
         chunk_size: u32,
     ) -> Result<(Self, fs::Metadata), Error> {
         use std::os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _};
-        let full = fs::canonicalize(local_path).map_err(|e| local("reading", local_path, &e))?;
-        let meta = fs::metadata(&full).map_err(|e| local("reading", &full, &e))?;
+        let full = fs::canonicalize(local_path).map_err(|e| local("read", local_path, e))?;
+        let meta = fs::metadata(&full).map_err(|e| local("read", &full, e))?;
         let head = Self {
             version: FORMAT_VERSION,
             local_text: full.as_os_str().as_bytes().escape_ascii().to_string(),
@@ -119,10 +119,7 @@ pub fn path(dir: &Path, local: &Path, remote: &[u8]) -> PathBuf {
     let mut key = local.as_os_str().as_bytes().to_vec();
     key.push(0);
     key.extend_from_slice(remote);
-    let hash: String = checksum::sha256(&key)[..12]
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hash = hex::encode(&checksum::sha256(&key)[..12]);
     dir.join(format!("upload-{hash}.json"))
 }
 
@@ -145,7 +142,11 @@ impl UploadManifest {
     /// # Errors
     /// The previous manifest cannot be read, or it belongs to another cluster (`WrongCluster`), in
     /// which case it is left intact.
-    pub(super) fn open(path: &Path, head: &ManifestHeader, resume: bool) -> Result<(Self, ResumeState), Error> {
+    pub(super) fn open(
+        path: &Path,
+        head: &ManifestHeader,
+        resume: bool,
+    ) -> Result<(Self, ResumeState), Error> {
         let previous = if resume {
             read(path, head)?
         } else {
@@ -200,7 +201,7 @@ impl UploadManifest {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             // A warning has already been logged.
             Err(_) if self.file.is_none() => Ok(()),
-            removed => removed.map_err(|e| local("remove the manifest", &self.path, &e)),
+            removed => removed.map_err(|e| local("remove the manifest", &self.path, e)),
         }
     }
 }
@@ -248,7 +249,11 @@ impl ResumeState {
 /// Reads the state of a previous run. Chunks in an unreadable part count as not stored.
 fn read(path: &Path, head: &ManifestHeader) -> Result<ResumeState, Error> {
     let shown = path.display();
-    let restart = |why: String| Ok(ResumeState::none(format!("{why}; uploading the whole file")));
+    let restart = |why: String| {
+        Ok(ResumeState::none(format!(
+            "{why}; uploading the whole file"
+        )))
+    };
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -257,12 +262,14 @@ fn read(path: &Path, head: &ManifestHeader) -> Result<ResumeState, Error> {
                 head.local.display()
             ));
         }
-        Err(error) => return Err(local("read the manifest", path, &error)),
+        Err(error) => return Err(local("read the manifest", path, error)),
     };
     let mut lines = BufReader::new(file.take(MANIFEST_BYTES_MAX)).lines();
     let first = match lines.next() {
         Some(Ok(first)) => first,
-        Some(Err(error)) => return restart(format!("the manifest {shown} cannot be read ({error})")),
+        Some(Err(error)) => {
+            return restart(format!("the manifest {shown} cannot be read ({error})"));
+        }
         None => return restart(format!("the manifest {shown} is empty")),
     };
     let before: ManifestHeader = match serde_json::from_str(&first) {
@@ -276,11 +283,12 @@ fn read(path: &Path, head: &ManifestHeader) -> Result<ResumeState, Error> {
         ));
     }
     if before.cluster_id != head.cluster_id {
-        let message = format!(
-            "the manifest {shown} is of an upload to cluster {}, this is cluster {}: resume it there, or upload without resuming",
-            before.cluster_id, head.cluster_id
-        );
-        return Err(Error::new(ErrorCode::WrongCluster, message));
+        return Err(TransferError::ForeignManifest {
+            manifest: path.to_owned(),
+            recorded: before.cluster_id,
+            current: head.cluster_id.clone(),
+        }
+        .into());
     }
     if before.chunk_size != head.chunk_size
         || (&before.local_text, &before.remote) != (&head.local_text, &head.remote)
@@ -434,7 +442,11 @@ mod tests {
             "a chunk with an invalid length ends the list"
         );
         let notice = previous.notice.expect("has a notice");
-        for word in ["size 260 bytes, was 250", "modification time", "different inode"] {
+        for word in [
+            "size 260 bytes, was 250",
+            "modification time",
+            "different inode",
+        ] {
             assert!(notice.contains(word), "{notice}");
         }
     }
@@ -449,9 +461,11 @@ mod tests {
             ..head.clone()
         };
         let error = UploadManifest::open(&path, &elsewhere, true).expect_err("another cluster");
-        assert_eq!(error.code, ErrorCode::WrongCluster);
+        assert_eq!(error.code(), dfs_common::ErrorCode::WrongCluster);
         assert!(
-            error.message.contains("to cluster c, this is cluster d"),
+            error
+                .to_string()
+                .contains("to cluster c, but this is cluster d"),
             "{error}"
         );
         assert_eq!(

@@ -13,21 +13,24 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use dfs_common::{Attr, ChunkId, ChunkRef, ErrorCode, FileId, FileKind, InodeId, SetAttr, SetTime, checksum, layout::{CHUNKS_MAX, chunk_count}, name};
+use dfs_common::{
+    Attr, ChunkId, ChunkRef, ErrorCode, FileId, FileKind, InodeId, SetAttr, SetTime, checksum,
+    layout::{CHUNKS_MAX, chunk_count},
+    name,
+};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{convert, v1, v1::mutate_request::Op};
+use dfs_rpc::leader::metadata_service;
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use rustix::{fs::SeekFrom, io::Errno};
 
 use super::{
     blocking, local,
-    manifest::{self, ResumeState, ManifestHeader, UploadManifest},
+    manifest::{self, ManifestHeader, ResumeState, UploadManifest},
 };
 use crate::{
-    CreatedFile, Client, Error, NewFile,
-    meta_client::{Session, metadata},
-    namespace::attr,
-    write,
+    Client, CreatedFile, Error, LocalFileError, NewFile, TransferError, meta_client::Session,
+    types::required_attr, write,
 };
 
 /// Maximum number of chunks per RPC.
@@ -112,14 +115,11 @@ pub async fn upload(
         blocking(move || open(&source, &target, &dir, cluster_id, chunk_size, resume)).await?;
     let count = chunk_count(head.size, chunk_size);
     if count > CHUNKS_MAX {
-        return Err(Error::local(
-            ErrorCode::TooLarge,
-            format!(
-                "{}: a file has at most {CHUNKS_MAX} chunks, here {} GiB",
-                local.display(),
-                (CHUNKS_MAX * u64::from(chunk_size)) >> 30
-            ),
-        ));
+        return Err(LocalFileError::TooLarge {
+            path: local.to_owned(),
+            limit: CHUNKS_MAX * u64::from(chunk_size),
+        }
+        .into());
     }
     let lease = start(dfs, remote, &meta).await?;
     let upload = FileUpload {
@@ -142,7 +142,13 @@ pub async fn upload(
     outcome
 }
 
-type UploadSource = (File, ManifestHeader, std::fs::Metadata, UploadManifest, ResumeState);
+type UploadSource = (
+    File,
+    ManifestHeader,
+    std::fs::Metadata,
+    UploadManifest,
+    ResumeState,
+);
 
 fn open(
     source: &Path,
@@ -154,17 +160,13 @@ fn open(
 ) -> Result<UploadSource, Error> {
     let (head, meta) = ManifestHeader::new(source, target, cluster_id, chunk_size)?;
     if !meta.is_file() {
-        let code = if meta.is_dir() {
-            ErrorCode::IsDirectory
-        } else {
-            ErrorCode::InvalidArgument
-        };
-        return Err(Error::local(
-            code,
-            format!("{} is not a regular file", source.display()),
-        ));
+        return Err(LocalFileError::NotRegularFile {
+            path: source.to_owned(),
+            is_directory: meta.is_dir(),
+        }
+        .into());
     }
-    let file = File::open(&head.local).map_err(|e| local("opening", &head.local, &e))?;
+    let file = File::open(&head.local).map_err(|e| local("open", &head.local, e))?;
     check_end(&file, &head)?;
     let path: PathBuf = manifest::path(dir, &head.local, target);
     let (manifest, previous) = UploadManifest::open(&path, &head, resume)?;
@@ -176,22 +178,25 @@ fn open(
 fn check_end(file: &File, head: &ManifestHeader) -> Result<(), Error> {
     let more = file
         .read_at(&mut [0], head.size)
-        .map_err(|e| local("reading", &head.local, &e))?;
+        .map_err(|e| local("read", &head.local, e))?;
     if more == 0 {
         return Ok(());
     }
-    let path = head.local.display();
-    let size = head.size;
-    let message = format!(
-        "{path} says that it has {size} bytes, but more can be read: it is growing, or the system generates it while it is read. Copy it to a regular file first, and upload that"
-    );
-    Err(Error::local(ErrorCode::InvalidArgument, message))
+    Err(LocalFileError::LongerThanSize {
+        path: head.local.clone(),
+        size: head.size,
+    }
+    .into())
 }
 
 /// Creates missing directories and acquires a write lease on the file.
-async fn start(dfs: &Client, remote: &[u8], meta: &std::fs::Metadata) -> Result<UploadLease, Error> {
+async fn start(
+    dfs: &Client,
+    remote: &[u8],
+    meta: &std::fs::Metadata,
+) -> Result<UploadLease, Error> {
     let bad =
-        |code: ErrorCode| Error::new(code, format!("path \"{}\": {code}", remote.escape_ascii()));
+        |code: ErrorCode| Error::rejected(code, format!("upload to \"{}\"", remote.escape_ascii()));
     let parts = name::split(remote).map_err(bad)?;
     let (last, dirs) = parts
         .split_last()
@@ -242,7 +247,7 @@ async fn start(dfs: &Client, remote: &[u8], meta: &std::fs::Metadata) -> Result<
             nonce: nonce,
         })
     };
-    let operation = format!("replacing \"{}\"", remote.escape_ascii());
+    let operation = format!("replace \"{}\"", remote.escape_ascii());
     let (_, opened) = dfs.inner.meta.acquire_lease(None, operation, op).await?;
     let (session, file_id) = opened.claim_one()?;
     Ok(lease(session, file_id, true))
@@ -255,10 +260,10 @@ async fn lookup_or_mkdir(
     meta: &std::fs::Metadata,
 ) -> Result<InodeId, Error> {
     let found = match dfs.lookup(parent, dir).await {
-        Err(error) if error.code == ErrorCode::NotFound => {
+        Err(error) if error.code() == ErrorCode::NotFound => {
             match dfs.mkdir(parent, dir, 0o755, meta.uid(), meta.gid()).await {
                 // Another client has created it in the meantime.
-                Err(error) if error.code == ErrorCode::AlreadyExists => {
+                Err(error) if error.code() == ErrorCode::AlreadyExists => {
                     dfs.lookup(parent, dir).await?
                 }
                 made => made?,
@@ -267,8 +272,8 @@ async fn lookup_or_mkdir(
         found => found?,
     };
     if found.kind != FileKind::Directory {
-        let message = format!("\"{}\" is not a directory", dir.escape_ascii());
-        return Err(Error::new(ErrorCode::NotDirectory, message));
+        let operation = format!("upload into \"{}\"", dir.escape_ascii());
+        return Err(Error::rejected(ErrorCode::NotDirectory, operation));
     }
     Ok(found.ino)
 }
@@ -308,7 +313,11 @@ fn is_hole(file: &File, range: &Range<u64>) -> bool {
 }
 
 impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
-    async fn run(&self, previous: ResumeState, manifest: UploadManifest) -> Result<UploadSummary, Error> {
+    async fn run(
+        &self,
+        previous: ResumeState,
+        manifest: UploadManifest,
+    ) -> Result<UploadSummary, Error> {
         let ResumeState {
             stored,
             owners,
@@ -325,9 +334,10 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             self.present(stored.into_iter().collect()).await?;
         if reused.len() < noted {
             let gone = noted - reused.len();
-            notices
-                .push(format!("{gone} of {noted} chunks of the previous upload no longer exist and were \
-                 uploaded again"));
+            notices.push(format!(
+                "{gone} of {noted} chunks of the previous upload no longer exist and were \
+                 uploaded again"
+            ));
         }
         self.claim_reused(&reused, &owners).await?;
         // The process that stored these chunks may still be alive and commit them, so chunks that
@@ -350,7 +360,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             let is_done = !has_claimed_chunks && !self.lease.existed;
             let attr = match self.commit(&self.lease, &chunks, is_done).await {
                 // The chunks exist but are pending delete.
-                Err(error) if error.code == ErrorCode::InvalidArgument && !reused.is_empty() => {
+                Err(error) if error.code() == ErrorCode::InvalidArgument && !reused.is_empty() => {
                     tracing::info!(%error, "cannot reuse the chunks of the previous upload; uploading them again");
                     std::mem::take(&mut reused)
                         .keys()
@@ -359,7 +369,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
                 }
                 // Another client committed a file under this name, and a new file replaces it only
                 // if it is not empty.
-                Err(error) if error.code == ErrorCode::AlreadyExists && self.head.size == 0 => {
+                Err(error) if error.code() == ErrorCode::AlreadyExists && self.head.size == 0 => {
                     self.release_lease(&self.lease).await;
                     let attr = self.recommit(&chunks, &mut notices).await?;
                     self.finish(manifest).await?;
@@ -380,10 +390,10 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
                 return Ok(self.summary(attr, &reused, notices));
             }
         }
-        Err(Error::new(
-            ErrorCode::Io,
-            "chunks of the earlier upload keep disappearing; upload without --resume",
-        ))
+        Err(TransferError::ChunksCollected {
+            path: self.head.remote.clone(),
+        }
+        .into())
     }
 
     /// Commits the same chunks again under the destination path, because another client removed or
@@ -400,16 +410,17 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             self.release_lease(&again).await;
             let attr = committed?;
             if attr.nlink > 0 {
-                notices
-                    .push(format!("another client removed or replaced \"{remote}\" during the upload, so it \
-                     was committed again"));
+                notices.push(format!(
+                    "another client removed or replaced \"{remote}\" during the upload, so it \
+                     was committed again"
+                ));
                 return Ok(attr);
             }
         }
-        let message = format!(
-            "others keep removing or replacing \"{remote}\": the stored chunks are kept for a while; upload again with --resume"
-        );
-        Err(Error::new(ErrorCode::Io, message))
+        Err(TransferError::DestinationReplaced {
+            path: remote.clone(),
+        }
+        .into())
     }
 
     /// Attaches the reused chunks to this upload's lease, so that they are not garbage-collected.
@@ -424,7 +435,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             let request = v1::CommitChunkRequest {
                 acks: acks.to_vec(),
             };
-            let keep = |c, q| async move { metadata(c).commit_chunk(q).await };
+            let keep = |c, q| async move { metadata_service(c).commit_chunk(q).await };
             self.dfs.inner.meta.call(&operation, request, keep).await?;
         }
         Ok(())
@@ -514,11 +525,10 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
     ) -> Result<(u64, Option<ChunkRef>), Error> {
         let shared = &self.dfs.inner;
         if self.lease.session.is_lost() {
-            let message = format!(
-                "the upload of \"{}\" lost contact with the cluster for too long: the stored chunks are kept for a while; upload again with --resume",
-                self.head.remote
-            );
-            return Err(Error::new(ErrorCode::SessionExpired, message));
+            return Err(TransferError::SessionExpired {
+                path: self.head.remote.clone(),
+            }
+            .into());
         }
         let _grant = match shared.budget.try_write(self.head.chunk_size.into()) {
             Some(grant) => grant,
@@ -544,8 +554,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             }
             self.changed.fetch_add(1, Ordering::Relaxed);
         }
-        let chunk =
-            write::store(shared, self.lease.file_id, index, &self.attempts, &data).await?;
+        let chunk = write::store(shared, self.lease.file_id, index, &self.attempts, &data).await?;
         self.sent.0.fetch_add(1, Ordering::Relaxed);
         self.sent.1.fetch_add(data.len() as u64, Ordering::Relaxed);
         let manifest = manifest.clone();
@@ -585,7 +594,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             for (i, piece) in data.chunks_mut(frame).enumerate() {
                 let at = slot.start + (i * frame) as u64;
                 file.read_exact_at(piece, at)
-                    .map_err(|e| local("reading", &path, &e))?;
+                    .map_err(|e| local("read", &path, e))?;
             }
             Ok(Some(data.freeze()))
         })
@@ -598,9 +607,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         let file = self.file.clone();
         let head = self.head.clone();
         blocking(move || {
-            let meta = file
-                .metadata()
-                .map_err(|e| local("reading", &head.local, &e))?;
+            let meta = file.metadata().map_err(|e| local("read", &head.local, e))?;
             let mtime_ns = meta
                 .mtime()
                 .saturating_mul(1_000_000_000)
@@ -608,10 +615,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             if meta.len() == head.size && mtime_ns == head.mtime_ns {
                 return check_end(&file, &head);
             }
-            Err(Error::local(
-                ErrorCode::Io,
-                format!("{} changed while it was uploaded", head.local.display()),
-            ))
+            Err(LocalFileError::Modified { path: head.local }.into())
         })
         .await
     }
@@ -638,14 +642,14 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             attrs: Some(convert::set_attr_to_wire(lease.ino, &set)),
             release_lease: done,
         });
-        let operation = format!("publishing \"{}\"", self.head.remote);
+        let operation = format!("commit \"{}\"", self.head.remote);
         let response = self
             .dfs
             .inner
             .meta
             .mutate_in(&lease.session, operation, op)
             .await?;
-        let committed = attr(response.attr)?;
+        let committed = required_attr(response.attr)?;
         // The cluster keeps an unlinked file until its write lease is released.
         lease
             .released
@@ -661,7 +665,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         if chunks.is_empty() {
             return Ok(chunks);
         }
-        let status = self.dfs.cluster_status().await?;
+        let status = self.dfs.admin().cluster_status().await?;
         let mut by_node: HashMap<u32, Vec<u64>> = HashMap::new();
         for (index, chunk) in &chunks {
             for node in &chunk.replicas {
@@ -676,7 +680,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
                     .map(|index| convert::id_bytes(chunks[index].id.as_bytes()))
                     .collect();
                 // An unresponsive node counts as not having the chunks.
-                let Ok(present) = self.dfs.stat_chunks(&node.address, ids).await else {
+                let Ok(present) = self.dfs.admin().stat_chunks(&node.address, ids).await else {
                     break;
                 };
                 found.extend(
@@ -717,10 +721,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         match Arc::try_unwrap(manifest).map(parking_lot::Mutex::into_inner) {
             Ok(manifest) => blocking(move || manifest.remove()).await,
             // Unreachable: all tasks that shared the manifest have ended.
-            Err(_) => Err(Error::new(
-                ErrorCode::Internal,
-                "the manifest is still in use",
-            )),
+            Err(_) => Err(Error::Internal("the manifest is still in use")),
         }
     }
 

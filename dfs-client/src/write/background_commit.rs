@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
-use dfs_common::{Attr, ErrorCode, FileId, SetAttr, layout::chunk_count};
+use dfs_common::{Attr, FileId, SetAttr, layout::chunk_count};
 use dfs_daemon::failpoint::{self, Failpoint};
 use tokio::time::{Instant, timeout};
 
@@ -117,7 +117,8 @@ impl WriterInner {
         pending: FileId,
         set: SetAttr,
     ) -> Result<Attr, Error> {
-        self.with_timeout(trigger, "trimming", self.trim(state)).await?;
+        self.with_timeout(trigger, "trimming", self.trim(state))
+            .await?;
         let copies = self
             .with_timeout(trigger, "storing", self.store_copies(state, pending))
             .await?;
@@ -162,18 +163,16 @@ impl WriterInner {
     async fn with_timeout<T>(
         &self,
         trigger: CommitTrigger,
-        operation: &str,
+        operation: &'static str,
         step: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         if trigger == CommitTrigger::Takeover {
             // Every call in it has its own limit, which grows while a slow link is busy.
             return step.await;
         }
-        let late = |_| {
-            Error::new(
-                ErrorCode::TimedOut,
-                format!("inode {}: {operation} takes too long", self.ino),
-            )
+        let late = |_| Error::BackgroundCommitTimeout {
+            ino: self.ino,
+            step: operation,
         };
         timeout(self.step_timeout(trigger), step)
             .await

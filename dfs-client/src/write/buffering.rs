@@ -3,7 +3,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use dfs_common::{ChunkRef, ErrorCode, layout::chunk_count};
+use dfs_common::{ChunkRef, layout::chunk_count};
 use dfs_rpc::memory_budget::MemoryPermit;
 
 use super::{
@@ -237,10 +237,7 @@ impl WriterInner {
         self.check()?;
         let file_id = self.ensure_lease(state).await?;
         let Slot::Open(open) = state.slots.set(index, Slot::Hole) else {
-            return Err(Error::new(
-                ErrorCode::Internal,
-                format!("chunk {index} is not open"),
-            ));
+            return Err(Error::Internal("the chunk to upload is not open"));
         };
         let target = UploadTarget {
             shared: self.shared.clone(),

@@ -7,7 +7,11 @@ use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{convert, v1, v1::mutate_request::Op};
 
 use super::{WriterInner, WriterState, background_commit::CommitBackoff, slot::Slot};
-use crate::{Error, meta_client::LeaseGuard, namespace::optional_attr};
+use crate::{
+    Error,
+    meta_client::LeaseGuard,
+    types::{optional_attr, required_attr},
+};
 
 impl WriterInner {
     /// The pending version; opens a new one if it has ended.
@@ -73,7 +77,7 @@ impl WriterInner {
         match published.await {
             Ok(attr) => Ok(attr),
             // There was nothing to lose, and what is written later can still be published.
-            Err(error) if error.code == ErrorCode::AlreadyExists => Err(error),
+            Err(error) if error.code() == ErrorCode::AlreadyExists => Err(error),
             Err(error) => Err(self.fail(error)),
         }
     }
@@ -122,7 +126,12 @@ impl WriterInner {
         Ok(())
     }
 
-    async fn send_commit(&self, state: &mut WriterState, set: SetAttr, done: bool) -> Result<Attr, Error> {
+    async fn send_commit(
+        &self,
+        state: &mut WriterState,
+        set: SetAttr,
+        done: bool,
+    ) -> Result<Attr, Error> {
         let size = self.size.load(Ordering::Acquire);
         let count = chunk_count(
             size,
@@ -132,11 +141,11 @@ impl WriterInner {
         let pending = self.ensure_lease(state).await?;
         failpoint::hit(Failpoint::CommitChunksStored);
         let published = self.commit_changes(state, pending, size, set, done).await;
-        // Another writer has published something in the meantime; or an older metadata node does not know this call.
-        let refusal = published.as_ref().err().map(|error| error.code);
+        // Fall back to a full commit if another writer has committed in the meantime.
+
         let response = match published {
             Ok(Some(response)) => response,
-            Err(error) if !matches!(error.code, ErrorCode::VersionConflict | ErrorCode::InvalidArgument) => {
+            Err(error) if error.code() != ErrorCode::VersionConflict => {
                 return Err(error);
             }
             Ok(None) | Err(_) => {
@@ -153,14 +162,7 @@ impl WriterInner {
                     attrs: set,
                     release_lease: done,
                 });
-                let response = self.mutate(op, self.shared().options.deadline).await?;
-                if refusal == Some(ErrorCode::InvalidArgument) {
-                    self.shared()
-                        .meta
-                        .takes_changes
-                        .store(false, Ordering::Relaxed);
-                }
-                response
+                self.mutate(op, self.shared().options.deadline).await?
             }
         };
         failpoint::hit(Failpoint::CommitAcknowledged);
@@ -181,13 +183,7 @@ impl WriterInner {
         pending: FileId,
         response: v1::MutateResponse,
     ) -> Result<Attr, Error> {
-        let missing = || {
-            Error::new(
-                ErrorCode::Internal,
-                "a commit was answered without attributes",
-            )
-        };
-        state.attr = response.attr.ok_or_else(missing)?.try_into()?;
+        state.attr = required_attr(response.attr)?;
         *self.dir.lock() = optional_attr(response.dir);
         state
             .attr
@@ -216,8 +212,7 @@ impl WriterInner {
         set: SetAttr,
         done: bool,
     ) -> Result<Option<v1::MutateResponse>, Error> {
-        let takes_changes = self.shared().meta.takes_changes.load(Ordering::Relaxed);
-        let base = state.base.as_ref().filter(|_| takes_changes);
+        let base = state.base.as_ref();
         let Some((base, changed)) = base.zip(state.slots.changed()) else {
             return Ok(None);
         };
@@ -309,7 +304,7 @@ fn committed((index, slot): (u64, &Slot)) -> Result<(u64, v1::CommittedChunk), E
         },
         Slot::Stored(stored) => (&stored.chunk).into(),
         Slot::Open(_) | Slot::Sending(_) => {
-            return Err(Error::new(ErrorCode::Internal, "a chunk is not stored yet"));
+            return Err(Error::Internal("a chunk to commit is not stored yet"));
         }
     };
     Ok((index, chunk))

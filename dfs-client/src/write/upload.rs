@@ -11,10 +11,14 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ChunkRef, ErrorCode, FileId, NodeId};
-use dfs_rpc::{backoff::Backoff, stall_timeout::StallTimeout};
 use dfs_proto::status::RpcError;
+use dfs_rpc::AttemptLog;
+use dfs_rpc::{backoff::Backoff, stall_timeout::StallTimeout};
 
-use crate::{Error, chunk, client::ClientInner, error::Attempt, hash::ChunkChecksums, placement::Placement};
+use crate::{
+    Error, chunk, client::ClientInner, error::is_permanent_upload_error, hash::ChunkChecksums,
+    placement::Placement,
+};
 
 /// How much longer than a call to a node an attempt may take. A storage node gives up another one that hangs after a call's
 /// time, and must still be able to say so.
@@ -27,7 +31,7 @@ struct ChunkUpload<'a> {
     once: Duration,
     backoff: Backoff,
     attempts_left: u32,
-    tried: Vec<Attempt>,
+    tried: AttemptLog,
     no_space: bool,
 }
 
@@ -46,31 +50,26 @@ pub(crate) async fn store(
     let sums = shared.hashing.checksums(data).await;
     let options = &shared.options;
     // Leaves time for a second attempt if the first one meets a node that does not answer.
-    let once =
-        chunk::transfer_timeout(options.rpc_timeout + RESPONSE_MARGIN, data.len() as u64).min(options.deadline);
+    let once = chunk::transfer_timeout(options.rpc_timeout + RESPONSE_MARGIN, data.len() as u64)
+        .min(options.deadline);
     let _turn = shared
         .stall_timeout(options.deadline)
         .wait(shared.storage.upload_permit())
         .await
-        .map_err(|late| {
-            Error::new(
-                ErrorCode::Io,
-                format!("storing chunk {index}: the chunks before it are not stored yet: {late}"),
-            )
-        })?;
+        .map_err(|source| Error::UploadBacklog { index, source })?;
     let mut stall_timeout = shared.storage.stall_timeout(options.deadline.max(once * 2));
     let mut state = ChunkUpload {
         shared,
         once,
         backoff: Backoff::new(options.retry),
         attempts_left: options.retry_attempts_max.unwrap_or(u32::MAX).max(1),
-        tried: Vec::new(),
+        tried: AttemptLog::default(),
         no_space: false,
     };
     loop {
         let chunk_id = ChunkId::derive(file_id, index, attempts.fetch_add(1, Ordering::Relaxed));
         let attempt = stall_timeout
-            .wait(state.attempt(file_id, chunk_id, data, &sums))
+            .wait(state.attempt(index, file_id, chunk_id, data, &sums))
             .await;
         let error = match attempt.unwrap_or_else(|late| Ok(Err(late.into())))? {
             Ok(replicas) => {
@@ -92,6 +91,7 @@ impl ChunkUpload<'_> {
     /// The outer error is final; the inner one allows another attempt.
     async fn attempt(
         &mut self,
+        index: u64,
         file_id: FileId,
         chunk_id: ChunkId,
         data: &Bytes,
@@ -100,18 +100,24 @@ impl ChunkUpload<'_> {
         let Placement {
             nodes: mut placement,
             write_quorum,
-        } = self.shared.placements.take().await.map_err(|mut error| {
-            error.tried.append(&mut self.tried);
-            error
-        })?;
-        let (cluster_id, settings) = self.shared.cluster_info().await?;
-        let write_quorum = if write_quorum == 0 {
-            settings.write_quorum
-        } else {
-            write_quorum
-        };
+        } = self
+            .shared
+            .placements
+            .take()
+            .await
+            .map_err(|error| Error::Placement {
+                index,
+                source: Box::new(error),
+                tried: std::mem::take(&mut self.tried),
+            })?;
+        let (cluster_id, _) = self.shared.cluster_info().await?;
+
         let nodes = &self.shared.storage;
-        let failed_quorum = |id: &NodeId| nodes.get(*id).is_some_and(|node| node.failed_quorum_recently());
+        let failed_quorum = |id: &NodeId| {
+            nodes
+                .get(*id)
+                .is_some_and(|node| node.failed_quorum_recently())
+        };
         if let Some(lead) = placement.iter().position(|id| !failed_quorum(id)) {
             placement[..=lead].rotate_right(1);
         }
@@ -148,8 +154,10 @@ impl ChunkUpload<'_> {
         let nodes = &self.shared.storage;
         match outcome {
             Ok(stored) => {
-                let mut message =
-                    format!("only {} of {quorum} replicas are durable", stored.nodes.len());
+                let mut message = format!(
+                    "only {} of {quorum} replicas are durable",
+                    stored.nodes.len()
+                );
                 for (node, error) in &stored.failed {
                     nodes.record_failure(*node);
                     tracing::debug!(%node, %error, "cannot write a replica");
@@ -162,13 +170,13 @@ impl ChunkUpload<'_> {
                 let is_full = |(_, error): &(NodeId, RpcError)| error.code == ErrorCode::NoSpace;
                 self.no_space |= !stored.failed.is_empty() && stored.failed.iter().all(is_full);
                 let error = RpcError::new(ErrorCode::Unavailable, message);
-                Error::note(&mut self.tried, &primary.address(), &error);
+                self.tried.record(&primary.address(), &error);
                 Err(error)
             }
             Err(error) => {
                 nodes.record_failure(primary.id);
                 self.no_space |= error.code == ErrorCode::NoSpace;
-                Error::note(&mut self.tried, &primary.address(), &error);
+                self.tried.record(&primary.address(), &error);
                 Err(error)
             }
         }
@@ -181,38 +189,25 @@ impl ChunkUpload<'_> {
         error: RpcError,
         stall_timeout: &mut StallTimeout<'_>,
     ) -> Result<(), Error> {
-        let final_now = matches!(
-            error.code,
-            ErrorCode::WrongCluster | ErrorCode::Incompatible | ErrorCode::TooLarge
-        );
+        let is_permanent = is_permanent_upload_error(error.code);
         self.attempts_left -= 1;
         // The first retry comes almost at once, because other nodes are probably healthy.
         let delay = match self.backoff.attempts() {
             0 => self.backoff.next_delay(&mut rand::rng()) / 20,
             _ => self.backoff.next_delay(&mut rand::rng()),
         };
-        if final_now || self.attempts_left == 0 || delay >= stall_timeout.remaining() {
-            let code = match error.code {
-                _ if self.no_space => ErrorCode::NoSpace,
-                code if final_now => code,
-                _ => ErrorCode::Io,
-            };
-            let message = format!(
-                "storing chunk {index}: {} (limit {:?})",
-                error.message,
-                stall_timeout.limit()
-            );
-            return Err(Error {
-                code,
-                message,
+        if is_permanent || self.attempts_left == 0 || delay >= stall_timeout.remaining() {
+            return Err(Error::ChunkUpload {
+                index,
+                out_of_space: self.no_space,
+                source: error,
                 tried: std::mem::take(&mut self.tried),
-                is_local: false,
             });
         }
         tokio::select! {
             _ = stall_timeout.wait(tokio::time::sleep(delay)) => Ok(()),
             () = self.shared.meta.stop.cancelled() => {
-                Err(Error::new(ErrorCode::Io, format!("storing chunk {index}: this client is being closed")))
+                Err(Error::UploadCancelled { index })
             }
         }
     }

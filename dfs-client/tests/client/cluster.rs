@@ -9,13 +9,16 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{Client, LockRequest, NewFile, Options, SavedSession, cancellation};
-use dfs_common::{ErrorCode, InodeId, SetAttr, lock::{LockClass, LockMode}};
+use dfs_client::{Client, Error, LockRequest, NewFile, Options, SavedSession, cancellation};
+use dfs_common::{
+    ErrorCode, InodeId, SetAttr,
+    lock::{LockClass, LockMode},
+};
 use dfs_daemon::record_file::RecordFile;
 use dfs_proto::v1::{NodeAddress, mutate_request::Op};
 use tokio::{runtime::Runtime, time::timeout};
 
-use crate::{Cluster, TEST_TIMEOUT, LONG_TIMEOUT, eventually};
+use crate::{Cluster, LONG_TIMEOUT, TEST_TIMEOUT, eventually};
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -34,7 +37,7 @@ async fn follower_redirects_and_leader_is_cached() {
         dfs.lookup(ROOT, b"d3").await.expect("found").ino
     );
     assert_eq!(
-        dfs.lookup(ROOT, b"nope").await.expect_err("missing").code,
+        dfs.lookup(ROOT, b"nope").await.expect_err("missing").code(),
         ErrorCode::NotFound
     );
     dfs.close().await;
@@ -56,7 +59,11 @@ async fn large_cluster_status_fits_in_one_response() {
         .lock()
         .nodes
         .extend((0..5 << 10).map(node));
-    let status = dfs.cluster_status().await.expect("a 5 MiB response is accepted");
+    let status = dfs
+        .admin()
+        .cluster_status()
+        .await
+        .expect("a 5 MiB response is accepted");
     assert_eq!(status.nodes.len(), 5 << 10);
 }
 
@@ -147,11 +154,14 @@ async fn final_error_lists_every_endpoint() {
     };
     cluster.metas.iter().for_each(|meta| meta.kill());
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let Err(error) = timeout(TEST_TIMEOUT, Client::connect(options)).await.expect("ends") else {
+    let Err(error) = timeout(TEST_TIMEOUT, Client::connect(options))
+        .await
+        .expect("ends")
+    else {
         panic!("no node is running")
     };
     assert!(
-        matches!(error.code, ErrorCode::TimedOut | ErrorCode::Unavailable),
+        matches!(error.code(), ErrorCode::TimedOut | ErrorCode::Unavailable),
         "{error}"
     );
     for meta in &cluster.metas {
@@ -174,7 +184,13 @@ async fn attempts_can_be_limited() {
         .mkdir(ROOT, b"d", 0o755, 0, 0)
         .await
         .expect_err("responses are lost");
-    assert_eq!((error.code, error.tried[0].times), (ErrorCode::TimedOut, 3));
+    let Error::Leader { source, .. } = &error else {
+        panic!("{error}")
+    };
+    assert_eq!(
+        (error.code(), source.tried().entries()[0].times),
+        (ErrorCode::TimedOut, 3)
+    );
     assert_eq!(cluster.meta.calls("mutate"), 3);
 }
 
@@ -240,13 +256,19 @@ async fn cancelled_rmdir_is_not_retried() {
     let (removed, ()) = timeout(TEST_TIMEOUT, async { tokio::join!(removing, told) })
         .await
         .expect("gives up");
-    assert_eq!(removed.expect_err("too late").code, ErrorCode::NotPermitted);
+    assert_eq!(
+        removed.expect_err("too late").code(),
+        ErrorCode::NotPermitted
+    );
     cluster.meta.no_leader.store(false, Ordering::SeqCst);
     dfs.lookup(ROOT, b"d").await.expect("still there");
 }
 
 async fn wait_for_no_leases(cluster: &Cluster) {
-    eventually("all write leases are released", || cluster.meta.pending() == 0).await;
+    eventually("all write leases are released", || {
+        cluster.meta.pending() == 0
+    })
+    .await;
 }
 
 const FILE: NewFile = NewFile {
@@ -270,7 +292,7 @@ async fn lease_is_released_when_acquire_response_is_lost() {
         .create(ROOT, b"f", FILE)
         .await
         .expect_err("responses are lost");
-    assert_eq!(error.code, ErrorCode::TimedOut);
+    assert_eq!(error.code(), ErrorCode::TimedOut);
     assert_eq!(cluster.meta.state.lock().applied.len(), 1, "it took effect");
     wait_for_no_leases(&cluster).await;
 }
@@ -395,11 +417,7 @@ async fn pins_are_sent_as_deltas_and_in_full_after_failover() {
     while renewals() < before + 2 {
         tokio::task::yield_now().await;
     }
-    assert_eq!(
-        pinned(),
-        1,
-        "the writer still pins its last commit"
-    );
+    assert_eq!(pinned(), 1, "the writer still pins its last commit");
     drop(writer);
     eventually("nothing is pinned", || pinned() == 0).await;
 }
@@ -516,13 +534,14 @@ fn next_process_resumes_unacknowledged_unlock() {
             .await
             .expect("good options");
         assert_eq!(
-            dfs.try_lock(ROOT, request, false)
+            dfs.locks()
+                .try_lock(ROOT, request, false)
                 .await
                 .expect("an answer"),
             None
         );
         cluster.meta.state.lock().fail_unlocks = true;
-        dfs.unlock(ROOT, request).await;
+        dfs.locks().unlock(ROOT, request).await;
         dfs
     });
     // The process is killed: its tasks end, and nothing removes its records.
@@ -546,7 +565,7 @@ fn next_process_resumes_unacknowledged_unlock() {
         let dfs = Client::resume(cluster.options(), saved)
             .await
             .expect("good options");
-        dfs.resume_unlocks();
+        dfs.locks().resume_unlocks();
         eventually("the lock is released", || {
             cluster.meta.state.lock().locks.is_empty()
         })

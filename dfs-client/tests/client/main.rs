@@ -1,9 +1,9 @@
 //! Tests of the client against fake metadata and storage nodes, over real gRPC on loopback, with
 //! fault injection.
 
-mod meta_client;
+mod cluster;
 mod fsck;
-mod namespace;
+mod meta;
 mod model;
 mod read;
 mod storage;
@@ -18,7 +18,7 @@ use std::{
 use dfs_client::{Client, Options};
 
 use crate::{
-    namespace::{Meta, MetaNode},
+    meta::{Meta, MetaNode},
     storage::Storage,
 };
 
@@ -81,7 +81,10 @@ pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let since = Instant::now();
     while !condition() {
-        assert!(since.elapsed() < TEST_TIMEOUT, "not within {TEST_TIMEOUT:?}: {what}");
+        assert!(
+            since.elapsed() < TEST_TIMEOUT,
+            "not within {TEST_TIMEOUT:?}: {what}"
+        );
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }

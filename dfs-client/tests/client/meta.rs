@@ -11,12 +11,16 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, FileId};
-use dfs_proto::{convert::id_bytes, status::RpcError, v1::{
+use dfs_proto::{
+    convert::id_bytes,
+    status::RpcError,
+    v1::{
         self,
         admin_service_server::{AdminService, AdminServiceServer},
         metadata_service_server::{MetadataService, MetadataServiceServer},
         mutate_request::Op,
-    }};
+    },
+};
 use dfs_rpc::transport;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpListener;
@@ -74,8 +78,6 @@ pub(crate) struct State {
     /// Number of calls of each RPC.
     pub(crate) calls: HashMap<&'static str, u32>,
     pub(crate) allocate_error: Option<ErrorCode>,
-    /// Whether it is of a release that does not know `CommitChanges`.
-    pub(crate) is_old: bool,
     /// Simulates a client that unlinks each file as soon as it is committed.
     pub(crate) has_consumer: bool,
     /// Changes to apply, one after each directory listing.
@@ -328,7 +330,7 @@ impl State {
                 Ok(v1::MutateResponse::default())
             }
             Op::CommitFile(commit) => self.commit(session, chunk_size, commit),
-            Op::CommitChanges(_) if self.is_old => fail(ErrorCode::InvalidArgument),
+
             Op::CommitChanges(changes) => self.commit_changes(session, chunk_size, changes),
             Op::SetAttr(set) => {
                 let Some(inode) = self.inodes.get_mut(&set.ino) else {
@@ -425,7 +427,10 @@ impl State {
         for v1::ChangedChunk { index, chunk } in changed {
             let chunk = chunk.expect("a change has a chunk");
             let slots = index as usize..(index + chunk.hole_run) as usize;
-            chunks[slots].fill(v1::CommittedChunk { hole_run: 1, ..chunk });
+            chunks[slots].fill(v1::CommittedChunk {
+                hole_run: 1,
+                ..chunk
+            });
         }
         v1::CommitFile {
             file_id,
@@ -648,7 +653,10 @@ impl MetadataService for Service {
         }))
     }
 
-    async fn read_dir(&self, request: Request<v1::ReadDirRequest>) -> RpcResult<v1::ReadDirResponse> {
+    async fn read_dir(
+        &self,
+        request: Request<v1::ReadDirRequest>,
+    ) -> RpcResult<v1::ReadDirResponse> {
         let parent = request.into_inner().ino;
         let mut state = self.enter("read_dir").await?;
         if !state.inodes.contains_key(&parent) {
@@ -759,7 +767,10 @@ impl MetadataService for Service {
         }))
     }
 
-    async fn get_file(&self, request: Request<v1::GetFileRequest>) -> RpcResult<v1::GetFileResponse> {
+    async fn get_file(
+        &self,
+        request: Request<v1::GetFileRequest>,
+    ) -> RpcResult<v1::GetFileResponse> {
         let Some(v1::get_file_request::By::Ino(ino)) = request.into_inner().by else {
             return unsupported();
         };
@@ -808,7 +819,7 @@ impl MetadataService for Service {
             placements,
             nodes,
             valid_ms: 10_000,
-            write_quorum: 0,
+            write_quorum: 2,
         }))
     }
 
@@ -829,7 +840,10 @@ impl MetadataService for Service {
         }))
     }
 
-    async fn list_files(&self, _: Request<v1::ListFilesRequest>) -> RpcResult<v1::ListFilesResponse> {
+    async fn list_files(
+        &self,
+        _: Request<v1::ListFilesRequest>,
+    ) -> RpcResult<v1::ListFilesResponse> {
         unsupported()
     }
 
@@ -862,7 +876,10 @@ impl MetadataService for Service {
     ) -> RpcResult<v1::NodeStartingResponse> {
         unsupported()
     }
-    async fn heartbeat(&self, _: Request<v1::HeartbeatRequest>) -> RpcResult<v1::HeartbeatResponse> {
+    async fn heartbeat(
+        &self,
+        _: Request<v1::HeartbeatRequest>,
+    ) -> RpcResult<v1::HeartbeatResponse> {
         unsupported()
     }
     async fn commit_chunk(
@@ -917,7 +934,10 @@ impl AdminService for Service {
     ) -> RpcResult<v1::TriggerSnapshotResponse> {
         unsupported()
     }
-    async fn list_trash(&self, _: Request<v1::ListTrashRequest>) -> RpcResult<v1::ListTrashResponse> {
+    async fn list_trash(
+        &self,
+        _: Request<v1::ListTrashRequest>,
+    ) -> RpcResult<v1::ListTrashResponse> {
         unsupported()
     }
     async fn empty_trash(
@@ -944,7 +964,10 @@ impl AdminService for Service {
     ) -> RpcResult<v1::RepairQueueResponse> {
         unsupported()
     }
-    async fn repair_now(&self, _: Request<v1::RepairNowRequest>) -> RpcResult<v1::RepairNowResponse> {
+    async fn repair_now(
+        &self,
+        _: Request<v1::RepairNowRequest>,
+    ) -> RpcResult<v1::RepairNowResponse> {
         unsupported()
     }
     async fn set_repair_limits(
@@ -965,13 +988,16 @@ impl AdminService for Service {
     ) -> RpcResult<v1::ScrubStatusResponse> {
         unsupported()
     }
-    async fn order_scrub(
+    async fn control_scrub(
         &self,
         _: Request<v1::ControlScrubRequest>,
     ) -> RpcResult<v1::ControlScrubResponse> {
         unsupported()
     }
-    async fn file_users(&self, _: Request<v1::FileUsersRequest>) -> RpcResult<v1::FileUsersResponse> {
+    async fn file_users(
+        &self,
+        _: Request<v1::FileUsersRequest>,
+    ) -> RpcResult<v1::FileUsersResponse> {
         unsupported()
     }
     async fn list_events(
@@ -986,7 +1012,10 @@ impl AdminService for Service {
     ) -> RpcResult<v1::ChangeNodeResponse> {
         unsupported()
     }
-    async fn rebalance(&self, _: Request<v1::RebalanceRequest>) -> RpcResult<v1::RebalanceResponse> {
+    async fn rebalance(
+        &self,
+        _: Request<v1::RebalanceRequest>,
+    ) -> RpcResult<v1::RebalanceResponse> {
         unsupported()
     }
     type AddMetaNodeStream = tokio_stream::Empty<Result<v1::MembershipProgress, Status>>;

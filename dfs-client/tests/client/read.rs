@@ -6,7 +6,7 @@ use dfs_client::{Client, NewFile, Options};
 use dfs_common::{ErrorCode, InodeId, SetAttr};
 use tokio::time::timeout;
 
-use crate::{CHUNK, Cluster, TEST_TIMEOUT, LONG_TIMEOUT, eventually, pattern};
+use crate::{CHUNK, Cluster, LONG_TIMEOUT, TEST_TIMEOUT, eventually, pattern};
 
 const BIG: u32 = 1 << 20;
 
@@ -182,7 +182,7 @@ async fn read_skips_dead_replicas_and_fails_when_none_is_left() {
         .expect("ends")
         .expect_err("no replica is left");
     assert_eq!(error.errno(), 5);
-    assert!(!error.tried.is_empty(), "{error}");
+    assert!(error.to_string().contains("(tried "), "{error}");
 }
 
 #[tokio::test]
@@ -225,7 +225,7 @@ async fn corrupt_replica_is_reported_and_another_is_read() {
     let read = timeout(TEST_TIMEOUT, reader.read_at(0, 10))
         .await
         .expect("ends before the deadline");
-    assert_eq!(read.expect_err("bad").code, ErrorCode::Io);
+    assert_eq!(read.expect_err("bad").code(), ErrorCode::Io);
 }
 
 #[tokio::test]
@@ -261,7 +261,7 @@ async fn missing_replica_is_reported_as_missing() {
     cluster.storage[2].disk.chunks.lock().clear();
     let reader = dfs.open_reader(ino).await.expect("opens");
     assert_eq!(
-        reader.read_at(0, 5).await.expect_err("gone").code,
+        reader.read_at(0, 5).await.expect_err("gone").code(),
         ErrorCode::Io
     );
     eventually("missing replicas are reported", || {

@@ -67,7 +67,7 @@ async fn upload_download_round_trip() {
     let error = transfer::download(&dfs, b"a", &dir.path().join("x"), |_, _| {})
         .await
         .expect_err("a directory");
-    assert_eq!(error.code, ErrorCode::IsDirectory);
+    assert_eq!(error.code(), ErrorCode::IsDirectory);
     assert_eq!(cluster.meta.pending(), 0);
 }
 
@@ -191,7 +191,7 @@ async fn failed_download_leaves_no_temporary_file() {
     let error = transfer::download(&dfs, b"f", &out, |_, _| {})
         .await
         .expect_err("all replicas are corrupt");
-    assert_eq!(error.code, ErrorCode::Io);
+    assert_eq!(error.code(), ErrorCode::Io);
     assert_eq!(fs::read(&out).expect("read"), b"old");
     assert_eq!(
         fs::read_dir(dir.path()).expect("list").count(),
@@ -348,7 +348,7 @@ async fn upload_recommits_after_concurrent_unlink() {
     cluster.meta.state.lock().has_consumer = true;
     assert_eq!(upload(&|_, _| {}).await.notices, [""; 0]);
     assert_eq!(
-        dfs.resolve(b"f").await.expect_err("it was removed").code,
+        dfs.resolve(b"f").await.expect_err("it was removed").code(),
         ErrorCode::NotFound
     );
     assert_eq!(
@@ -396,7 +396,7 @@ async fn upload_resumes_after_unlink_and_lost_commit_response() {
     cluster.meta.mutate_delay_ms.store(0, Ordering::SeqCst);
     let dfs = cluster.connect().await;
     assert_eq!(
-        dfs.resolve(b"f").await.expect_err("it was removed").code,
+        dfs.resolve(b"f").await.expect_err("it was removed").code(),
         ErrorCode::NotFound
     );
     let uploaded = transfer::upload(&dfs, &source, b"f", &manifests, true, |_, _| {})

@@ -2,12 +2,12 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use dfs_client::{Client, NewFile, Options, FileWriter};
+use dfs_client::{Client, FileWriter, NewFile, Options};
 use dfs_common::{ErrorCode, InodeId, SetAttr, SetTime};
 use dfs_proto::v1::mutate_request::Op;
 use tokio::time::timeout;
 
-use crate::{CHUNK, Cluster, TEST_TIMEOUT, LONG_TIMEOUT, eventually, pattern};
+use crate::{CHUNK, Cluster, LONG_TIMEOUT, TEST_TIMEOUT, eventually, pattern};
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -49,7 +49,10 @@ async fn empty_file_is_committed() {
     assert_eq!(cluster.meta.calls("mutate"), commits);
     writer.finish().await;
     drop(writer);
-    eventually("all write leases are released", || cluster.meta.pending() == 0).await;
+    eventually("all write leases are released", || {
+        cluster.meta.pending() == 0
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -63,7 +66,7 @@ async fn empty_file_stays_writable_after_losing_create_race() {
         .commit_and_finish(SetAttr::default())
         .await
         .expect_err("the name belongs to another file");
-    assert_eq!(refused.code, ErrorCode::AlreadyExists);
+    assert_eq!(refused.code(), ErrorCode::AlreadyExists);
     writer
         .write_at(0, b"x")
         .await
@@ -230,7 +233,11 @@ async fn truncated_data_does_not_reappear() {
     expected.resize(2 * CHUNK as usize, 0);
     assert!(content(&dfs, attr.ino).await == expected);
     assert_eq!(
-        writer.truncate(u64::MAX).await.expect_err("too large").code,
+        writer
+            .truncate(u64::MAX)
+            .await
+            .expect_err("too large")
+            .code(),
         ErrorCode::TooLarge
     );
     writer.write_at(0, b"still fine").await.expect("not failed");
@@ -302,26 +309,6 @@ async fn large_file_is_committed_incrementally() {
 }
 
 #[tokio::test]
-async fn an_old_metadata_node_gets_whole_lists() {
-    let cluster = Cluster::start(1, 3).await;
-    cluster.meta.state.lock().is_old = true;
-    let dfs = cluster.connect().await;
-    let writer = create(&dfs, "f").await;
-    writer
-        .write_at(0, &pattern(9 * CHUNK as usize, 1))
-        .await
-        .expect("written");
-    for _ in 0..3 {
-        writer.write_at(0, b"x").await.expect("written");
-        writer.commit(SetAttr::default()).await.expect("published");
-    }
-    assert_eq!(
-        commits(&cluster),
-        [(9, false), (1, true), (9, false), (9, false)]
-    );
-}
-
-#[tokio::test]
 async fn failed_primary_is_retried_with_new_placement() {
     let cluster = Cluster::start(1, 4).await;
     let dfs = cluster.connect().await;
@@ -385,8 +372,9 @@ async fn commit_without_quorum_fails_and_keeps_old_content() {
         writer
             .commit(SetAttr::default())
             .await
-            .expect_err("repeated"),
-        error
+            .expect_err("repeated")
+            .to_string(),
+        error.to_string()
     );
     assert_eq!(cluster.meta.layout(ino.0).expect("published").size, 3);
     writer.abort().await;
@@ -404,11 +392,11 @@ async fn full_cluster_returns_enospc() {
             .commit(SetAttr::default())
             .await
             .expect_err("full")
-            .code,
+            .code(),
         ErrorCode::NoSpace
     );
     assert_eq!(
-        writer.write_at(0, b"x").await.expect_err("repeated").code,
+        writer.write_at(0, b"x").await.expect_err("repeated").code(),
         ErrorCode::NoSpace
     );
     drop(writer);
@@ -558,7 +546,7 @@ async fn eviction_does_not_poison_clean_writer_of_expired_session() {
         others.push(writer);
     }
     assert!(idle.is_session_expired() && !idle.is_dirty());
-    assert_eq!(idle.failure(), None);
+    assert!(idle.failure().is_none());
 }
 
 #[tokio::test]
@@ -599,10 +587,12 @@ async fn writers_of_expired_session_release_memory() {
 /// Runs a background commit, as a mount does for a log file that stays open.
 async fn background_commit(dfs: &Client, writer: &FileWriter) -> Result<Option<u64>, ErrorCode> {
     let current = dfs.getattr(writer.ino()).await.expect("exists").file_id;
-    let saved = writer.background_commit(current, SetAttr::default(), || true).await;
+    let saved = writer
+        .background_commit(current, SetAttr::default(), || true)
+        .await;
     saved
         .map(|attr| attr.map(|attr| attr.size))
-        .map_err(|error| error.code)
+        .map_err(|error| error.code())
 }
 
 #[tokio::test]
@@ -619,7 +609,10 @@ async fn background_commits_of_appends_are_incremental() {
             .expect("asked"),
         None
     );
-    assert_eq!(background_commit(&dfs, &writer).await, Ok(Some(expected.len() as u64)));
+    assert_eq!(
+        background_commit(&dfs, &writer).await,
+        Ok(Some(expected.len() as u64))
+    );
     assert_eq!(
         background_commit(&dfs, &writer).await,
         Ok(None),
@@ -642,7 +635,10 @@ async fn background_commits_of_appends_are_incremental() {
         let before = gets();
         writer.append(&more).await.expect("appended");
         expected.extend(more);
-        assert_eq!(background_commit(&dfs, &writer).await, Ok(Some(expected.len() as u64)));
+        assert_eq!(
+            background_commit(&dfs, &writer).await,
+            Ok(Some(expected.len() as u64))
+        );
         assert_eq!(
             gets(),
             before,
@@ -670,7 +666,10 @@ async fn background_commit_never_overwrites_other_commits() {
     let other = create(&dfs, "other").await;
     new.append(b"mine").await.expect("appended");
     cluster.meta.set_name(b"new", Some(other.ino().0));
-    assert_eq!(background_commit(&dfs, &new).await, Err(ErrorCode::AlreadyExists));
+    assert_eq!(
+        background_commit(&dfs, &new).await,
+        Err(ErrorCode::AlreadyExists)
+    );
     other.commit(SetAttr::default()).await.expect("published");
     let late = dfs.open_writer(other.ino(), false).await.expect("opened");
     late.append(b"mine").await.expect("appended");
@@ -686,7 +685,7 @@ async fn background_commit_never_overwrites_other_commits() {
         .background_commit(before, SetAttr::default(), || true)
         .await
         .expect_err("another client committed after the version was fetched");
-    assert_eq!(refused.code, ErrorCode::VersionConflict);
+    assert_eq!(refused.code(), ErrorCode::VersionConflict);
     assert_eq!(content(&dfs, late.ino()).await, b"theirs");
     late.commit(SetAttr::default()).await.expect("published");
     late.append(b" again").await.expect("appended");
@@ -712,7 +711,9 @@ async fn takeover_commit_ignores_backoff() {
             .for_each(|node| node.disk.fail_puts.store(times, Ordering::SeqCst))
     };
     fail_puts(u32::MAX);
-    background_commit(&dfs, &writer).await.expect_err("cannot be stored");
+    background_commit(&dfs, &writer)
+        .await
+        .expect_err("cannot be stored");
     writer
         .commit_before_takeover(None, SetAttr::default())
         .await
@@ -752,10 +753,17 @@ async fn failed_background_commit_does_not_poison_writer() {
             .for_each(|node| node.disk.fail_puts.store(times, Ordering::SeqCst))
     };
     fail_puts(u32::MAX);
-    background_commit(&dfs, &one).await.expect_err("cannot be stored");
+    background_commit(&dfs, &one)
+        .await
+        .expect_err("cannot be stored");
     fail_puts(0);
-    cluster.meta.lose_responses.store(u32::MAX, Ordering::SeqCst);
-    background_commit(&dfs, &two).await.expect_err("no response");
+    cluster
+        .meta
+        .lose_responses
+        .store(u32::MAX, Ordering::SeqCst);
+    background_commit(&dfs, &two)
+        .await
+        .expect_err("no response");
     cluster.meta.lose_responses.store(0, Ordering::SeqCst);
     assert_eq!(
         content(&dfs, two.ino()).await,

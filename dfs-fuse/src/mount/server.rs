@@ -185,10 +185,13 @@ impl MountContext<'_> {
             mounted.generation * HANDLES_PER_PROCESS,
             mounted.clean_shutdown,
         );
-        self.dfs.resume_unlocks();
+        self.dfs.locks().resume_unlocks();
         for (name_lock, request) in abandoned_name_locks(locks) {
             // Do not wait: applications are blocked, and the cluster may be unreachable.
-            self.dfs.unlock_in_background(name_lock, request).await;
+            self.dfs
+                .locks()
+                .unlock_in_background(name_lock, request)
+                .await;
         }
         if let Some(supervisor) = self.supervisor {
             supervisor

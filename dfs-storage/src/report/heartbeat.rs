@@ -28,7 +28,10 @@ use dfs_proto::{
     status::RpcError,
     v1::{self, ChunkReportRequest, HeartbeatResponse, RegisterNodeRequest, RegisterNodeResponse},
 };
-use dfs_rpc::backoff::{Backoff, BackoffPolicy};
+use dfs_rpc::{
+    backoff::{Backoff, BackoffPolicy},
+    leader::LeaderClient,
+};
 use tokio::{
     sync::mpsc,
     task::JoinHandle,
@@ -38,7 +41,6 @@ use tokio::{
 use super::message::{self, ListedPage};
 use crate::{
     engine::{ChunkEngine as _, SpaceUsage},
-    meta_client::MetaClient,
     node::StorageNode,
     tasks::{delete::DeleteQueue, repair::RepairRunner, volume_monitor::report_missing},
     volume::{
@@ -90,7 +92,7 @@ pub struct Registration {
 /// The task that registers the node and sends its heartbeats.
 pub struct HeartbeatTask {
     node: Arc<StorageNode>,
-    meta: Arc<MetaClient>,
+    meta: Arc<LeaderClient>,
     identity: NodeIdentity,
     registration: Registration,
     deletes: DeleteQueue,
@@ -120,7 +122,7 @@ impl HeartbeatTask {
     #[must_use]
     pub fn new(
         node: Arc<StorageNode>,
-        meta: Arc<MetaClient>,
+        meta: Arc<LeaderClient>,
         identity: NodeIdentity,
         registration: Registration,
         deletes: DeleteQueue,
@@ -183,7 +185,7 @@ impl HeartbeatTask {
             let request = self.register_request();
             let result = self
                 .meta
-                .call(REGISTER_DEADLINE, |mut client| {
+                .call_metadata(REGISTER_DEADLINE, |mut client| {
                     let request = request.clone();
                     async move { client.register_node(request).await }
                 })
@@ -355,7 +357,7 @@ impl HeartbeatTask {
         // The deadline is one interval, because the next heartbeat supersedes a retry of this one.
         let response = self
             .meta
-            .call(self.interval.max(Duration::from_secs(1)), |mut client| {
+            .call_metadata(self.interval.max(Duration::from_secs(1)), |mut client| {
                 let request = request.clone();
                 async move { client.heartbeat(request).await }
             })
@@ -410,7 +412,7 @@ impl HeartbeatTask {
             );
         }
         self.failing = true;
-        self.meta.leave();
+        self.meta.rotate();
         true
     }
 
@@ -424,7 +426,7 @@ impl HeartbeatTask {
 
     /// Updates the addresses of the metadata nodes and persists them for the next start.
     fn update_meta_addresses(&self, addresses: &[String]) {
-        if !self.meta.learn(addresses) {
+        if !self.meta.update_voters(addresses) {
             return;
         }
         let node = self.node.clone();

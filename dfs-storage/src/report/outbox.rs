@@ -7,9 +7,10 @@
 use std::{sync::Arc, time::Duration};
 
 use dfs_proto::v1;
+use dfs_rpc::leader::LeaderClient;
 use tokio::{sync::mpsc, time::timeout};
 
-use crate::{meta_client::MetaClient, node::StorageNode};
+use crate::node::StorageNode;
 
 /// Capacity of each queue.
 const QUEUE: usize = 4096;
@@ -69,7 +70,7 @@ fn log_if_dropped(full: bool, what: &str) {
 
 impl OutboxReceivers {
     /// Starts the tasks that send the reports until the node stops.
-    pub fn run(self, node: &Arc<StorageNode>, meta: &Arc<MetaClient>) {
+    pub fn run(self, node: &Arc<StorageNode>, meta: &Arc<LeaderClient>) {
         let Self { acks, repairs } = self;
         node.tasks()
             .spawn_until_stop(send_replica_acks(acks, node.clone(), meta.clone()));
@@ -81,7 +82,7 @@ impl OutboxReceivers {
 async fn send_replica_acks(
     mut queue: mpsc::Receiver<v1::ReplicaAck>,
     node: Arc<StorageNode>,
-    meta: Arc<MetaClient>,
+    meta: Arc<LeaderClient>,
 ) {
     while let Some(first) = queue.recv().await {
         let mut acks = vec![first];
@@ -100,7 +101,7 @@ async fn send_replica_acks(
         }
         let request = v1::CommitChunkRequest { acks };
         let sent = meta
-            .call(RETRY_FOR, |mut client| {
+            .call_metadata(RETRY_FOR, |mut client| {
                 let request = request.clone();
                 async move { client.commit_chunk(request).await }
             })
@@ -115,7 +116,7 @@ async fn send_replica_acks(
 async fn send_repair_results(
     mut queue: mpsc::Receiver<v1::RepairOutcome>,
     node: Arc<StorageNode>,
-    meta: Arc<MetaClient>,
+    meta: Arc<LeaderClient>,
 ) {
     let mut outcomes = Vec::new();
     while queue.recv_many(&mut outcomes, BATCH_MAX).await > 0 {
@@ -128,7 +129,7 @@ async fn send_repair_results(
             in_flight_bytes: arrived_bytes,
         };
         let sent = meta
-            .call(RETRY_FOR, |mut client| {
+            .call_metadata(RETRY_FOR, |mut client| {
                 let request = request.clone();
                 async move { client.report_repair_result(request).await }
             })

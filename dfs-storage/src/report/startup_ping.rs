@@ -8,9 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_common::Uuid;
 use dfs_proto::v1::NodeStartingRequest;
+use dfs_proto::v1::metadata_service_client::MetadataServiceClient;
+use dfs_rpc::{leader::LeaderClient, transport::Channel};
 use tokio::time::sleep;
-
-use crate::meta_client::MetaClient;
 
 /// Ping interval; a fraction of the leader's dead-node timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(3);
@@ -23,7 +23,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(3);
 /// # Cancel safety
 /// Cancel safe if `scan` is.
 pub async fn ping_during<T>(
-    meta: &MetaClient,
+    meta: &LeaderClient,
     known: Option<Uuid>,
     progress: impl Fn() -> u64,
     scan: impl Future<Output = T>,
@@ -40,12 +40,12 @@ pub async fn ping_during<T>(
                 let request = NodeStartingRequest {
                     uuid: Bytes::copy_from_slice(uuid.as_bytes()),
                 };
-                let ping = |mut client: crate::meta_client::Client| {
+                let ping = |mut client: MetadataServiceClient<Channel>| {
                     let request = request.clone();
                     async move { client.node_starting(request).await }
                 };
                 // Best effort: there may be no leader.
-                if let Err(error) = meta.call(PING_INTERVAL, ping).await {
+                if let Err(error) = meta.call_metadata(PING_INTERVAL, ping).await {
                     tracing::debug!(%error, "cannot send the startup ping");
                 }
             }

@@ -23,12 +23,12 @@ use dfs_proto::{
     status::RpcError,
     v1::{self, storage_service_client::StorageServiceClient},
 };
+use dfs_rpc::leader::LeaderClient;
 use dfs_rpc::with_timeout;
 use tokio::time::{Instant, sleep};
 
 use crate::{
     engine::{ChunkEntry, EngineError, file_per_chunk::FileEngine, quarantine::QuarantinedFile},
-    meta_client::MetaClient,
     node::StorageNode,
     volume::Volume,
 };
@@ -58,12 +58,12 @@ pub struct QuarantineLimits {
 }
 
 /// Spawns the maintenance task, which runs until the node stops.
-pub fn start(node: &Arc<StorageNode>, meta: &Arc<MetaClient>, limits: QuarantineLimits) {
+pub fn start(node: &Arc<StorageNode>, meta: &Arc<LeaderClient>, limits: QuarantineLimits) {
     node.tasks()
         .spawn_until_stop(run(node.clone(), meta.clone(), limits));
 }
 
-async fn run(node: Arc<StorageNode>, meta: Arc<MetaClient>, limits: QuarantineLimits) {
+async fn run(node: Arc<StorageNode>, meta: Arc<LeaderClient>, limits: QuarantineLimits) {
     // Replicas that had to be retained when last checked. Later rounds skip them, so that they
     // cannot starve the others.
     let mut retained = HashSet::new();
@@ -110,7 +110,7 @@ async fn with_engine<T: Send + 'static>(
 /// the time and duration of each last failed read.
 async fn restore(
     node: &StorageNode,
-    meta: &MetaClient,
+    meta: &LeaderClient,
     volume: &Arc<Volume>,
     tried: &mut HashMap<ChunkId, (Instant, Duration)>,
 ) -> Result<(), RpcError> {
@@ -166,7 +166,7 @@ async fn restore(
 
 async fn purge(
     node: &Arc<StorageNode>,
-    meta: &MetaClient,
+    meta: &LeaderClient,
     volume: &Arc<Volume>,
     limits: QuarantineLimits,
     retained: &mut HashSet<ChunkId>,
@@ -248,14 +248,14 @@ impl ChunkLocations {
 
 /// Requests the replica locations of chunks from the leader.
 async fn locate(
-    meta: &MetaClient,
+    meta: &LeaderClient,
     ids: impl Iterator<Item = ChunkId>,
 ) -> Result<ChunkLocations, RpcError> {
     let request = v1::GetChunkLocationsRequest {
         chunk_ids: ids.map(|id| id_bytes(id.as_bytes())).collect(),
     };
     let response = meta
-        .call(REQUEST_TIMEOUT, |mut client| {
+        .call_metadata(REQUEST_TIMEOUT, |mut client| {
             let request = request.clone();
             async move { client.get_chunk_locations(request).await }
         })
@@ -281,7 +281,7 @@ async fn locate(
 /// intact one is found.
 async fn needed(
     node: &StorageNode,
-    meta: &MetaClient,
+    meta: &LeaderClient,
     ids: Vec<ChunkId>,
 ) -> Result<HashSet<ChunkId>, RpcError> {
     let cluster = node.member()?.cluster;

@@ -9,9 +9,11 @@ use dfs_proto::{
     convert::id_bytes,
     v1::{self, ChunkReportPage, ChunkReportRequest, HeartbeatResponse, RepairJob},
 };
-use dfs_rpc::backoff::BackoffPolicy;
+use dfs_rpc::{
+    backoff::BackoffPolicy,
+    leader::{LeaderClient, LeaderOptions},
+};
 use dfs_storage::{
-    meta_client::MetaClient,
     report::startup_ping,
     server::{ServerError, StorageServer},
     volume::dir::VolumeDirError,
@@ -105,8 +107,11 @@ async fn registered_node_pings_during_startup_scan() {
         initial: Duration::from_millis(10),
         max: Duration::from_millis(100),
     };
-    let client = MetaClient::new(vec![address.to_string()], Duration::from_secs(5), policy)
-        .expect("an address");
+    let client = LeaderClient::new(
+        &[address.to_string()],
+        LeaderOptions::new(Duration::from_secs(5), policy),
+    )
+    .expect("an address");
     let uuid = Uuid::random();
     let is_reported = || {
         meta.with(|state| {

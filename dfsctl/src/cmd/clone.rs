@@ -55,7 +55,7 @@ pub(super) fn clone(context: &Context, args: &CloneArgs) -> Result<(), CliError>
                 (directory, name, to)
             }
             Ok(_) => return Err(exists(&to)),
-            Err(error) if error.code != ErrorCode::NotFound || slash => {
+            Err(error) if error.code() != ErrorCode::NotFound || slash => {
                 return Err(error).context("cannot clone into", &to);
             }
             Err(_) => {
@@ -69,7 +69,7 @@ pub(super) fn clone(context: &Context, args: &CloneArgs) -> Result<(), CliError>
         };
         let progress = |sum: CloneStats| bar.set_message(summary(sum));
         match clone_tree(dfs, &attr, parent.ino, &name, progress).await {
-            Err(error) if error.code == ErrorCode::AlreadyExists => Err(exists(&to)),
+            Err(error) if error.code() == ErrorCode::AlreadyExists => Err(exists(&to)),
             outcome => outcome.context("cannot clone to", &to),
         }
     });

@@ -45,7 +45,7 @@ pub(super) fn status(context: &Context) -> Result<(), CliError> {
             let addresses: Vec<String> = members.map(|member| member.address.clone()).collect();
             let asked = addresses
                 .iter()
-                .map(|address| timeout(DISKS_TIMEOUT, dfs.meta_status(address)));
+                .map(|address| timeout(DISKS_TIMEOUT, dfs.admin().meta_status(address)));
             // A node that does not respond only lacks disk stats.
             let answers: Vec<_> = join_all(asked)
                 .await
@@ -79,7 +79,7 @@ pub(super) fn status(context: &Context) -> Result<(), CliError> {
 
 /// The leader's status, or an error after [`LEADER_TIMEOUT`].
 async fn query_leader(dfs: &Client) -> Result<ClusterStatus, CliError> {
-    match timeout(LEADER_TIMEOUT, dfs.cluster_status()).await {
+    match timeout(LEADER_TIMEOUT, dfs.admin().cluster_status()).await {
         Ok(answer) => Ok(ClusterStatus::new(answer?)),
         Err(_) => Err(CliError::unreachable(format!(
             "no metadata leader responded within {} s",
@@ -191,8 +191,8 @@ fn node_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
 }
 
 pub(super) fn nodes(context: &Context) -> Result<(), CliError> {
-    let status =
-        context.with_client(async |dfs| Ok(ClusterStatus::new(dfs.cluster_status().await?)))?;
+    let status = context
+        .with_client(async |dfs| Ok(ClusterStatus::new(dfs.admin().cluster_status().await?)))?;
     if context.out.json {
         return context.out.print_json(&status.nodes);
     }

@@ -93,7 +93,7 @@ pub(super) fn run(context: &Context, args: &EventsArgs) -> Result<(), CliError> 
         let mut next = 0;
         if limit == 0 || limit > PAGE {
             loop {
-                let page = dfs.list_events(request(next, false, PAGE)).await?;
+                let page = dfs.admin().list_events(request(next, false, PAGE)).await?;
                 let is_last = page.events.len() < PAGE as usize;
                 events.extend(page.events);
                 next = page.next;
@@ -108,7 +108,7 @@ pub(super) fn run(context: &Context, args: &EventsArgs) -> Result<(), CliError> 
             };
             events.drain(..excess);
         } else {
-            let page = dfs.list_events(request(0, true, limit)).await?;
+            let page = dfs.admin().list_events(request(0, true, limit)).await?;
             events = page.events;
             next = page.next;
         }
@@ -132,6 +132,7 @@ async fn follow(
     let mut is_disconnected = false;
     loop {
         match dfs
+            .admin()
             .list_events(request.clone())
             .await
             .map_err(CliError::from)

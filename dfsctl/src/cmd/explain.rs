@@ -159,7 +159,7 @@ pub(super) fn run(context: &Context, args: &ExplainArgs) -> Result<(), CliError>
 fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), CliError> {
     let (found, names) = context.with_client(async |dfs| {
         Ok((
-            dfs.find_chunks(&[chunk]).await?,
+            dfs.admin().find_chunks(&[chunk]).await?,
             repair::NodeNames::fetch(dfs).await?,
         ))
     })?;
@@ -243,7 +243,7 @@ impl FileDiagnosis {
         attr: Attr,
         check: &Fsck,
     ) -> Result<Self, CliError> {
-        let status = ClusterStatus::new(dfs.cluster_status().await?);
+        let status = ClusterStatus::new(dfs.admin().cluster_status().await?);
         let mut diagnosis = Self {
             path,
             layout: None,
@@ -272,7 +272,10 @@ impl FileDiagnosis {
             .iter()
             .filter_map(|entry| FileId::from_slice(&entry.file_id));
         let versions: Vec<FileId> = diagnosis.attr.file_id.into_iter().chain(earlier).collect();
-        let users = dfs.file_users(diagnosis.attr.ino, &versions).await?;
+        let users = dfs
+            .admin()
+            .file_users(diagnosis.attr.ino, &versions)
+            .await?;
         diagnosis.writers = users.writers;
         diagnosis.readers = users.readers;
         if diagnosis.attr.file_id.is_some() {

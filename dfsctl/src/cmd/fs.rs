@@ -96,7 +96,7 @@ pub(super) async fn create_dir_all(
         so_far.extend_from_slice(name);
         let (mode, (uid, gid)) = access(&so_far);
         let found = match dfs.mkdir(at, name, mode, uid, gid).await {
-            Err(error) if error.code == ErrorCode::AlreadyExists => dfs.lookup(at, name).await,
+            Err(error) if error.code() == ErrorCode::AlreadyExists => dfs.lookup(at, name).await,
             made => made,
         };
         let found = found.context("cannot create", &path)?;
@@ -235,7 +235,7 @@ async fn join(in_flight: &mut JoinSet<Result<(), dfs_client::Error>>) -> Result<
 /// Treats an entry that another client removed in the meantime as removed.
 fn ignore_not_found(result: Result<(), dfs_client::Error>) -> Result<(), CliError> {
     match result {
-        Err(error) if error.code == ErrorCode::NotFound => Ok(()),
+        Err(error) if error.code() == ErrorCode::NotFound => Ok(()),
         other => Ok(other?),
     }
 }
@@ -255,7 +255,7 @@ pub(super) fn mv(context: &Context, args: &MvArgs) -> Result<(), CliError> {
             Ok(attr) if attr.kind == FileKind::Directory && !args.no_target_directory => {
                 (attr, from_name.clone(), join_path(&to, &from_name))
             }
-            Err(error) if error.code != ErrorCode::NotFound || slash => {
+            Err(error) if error.code() != ErrorCode::NotFound || slash => {
                 return Err(error).context("cannot move into", &to);
             }
             Ok(attr) if slash || attr.kind == FileKind::Symlink && !args.no_target_directory => {
@@ -285,7 +285,7 @@ pub(super) fn mv(context: &Context, args: &MvArgs) -> Result<(), CliError> {
             .await;
         let is_full = renamed
             .as_ref()
-            .is_err_and(|error| error.code == ErrorCode::NotEmpty);
+            .is_err_and(|error| error.code() == ErrorCode::NotEmpty);
         let outcome = renamed.context(&format!("cannot rename /{} to", escape(&source)), &to);
         // The default hint suggests `rm -r`, which would delete the destination.
         outcome.map_err(|error| match is_full {

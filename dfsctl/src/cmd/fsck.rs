@@ -247,7 +247,7 @@ impl FsckProgress {
             return Self(ProgressBar::hidden());
         }
         let status = if is_whole {
-            dfs.cluster_status().await.ok()
+            dfs.admin().cluster_status().await.ok()
         } else {
             None
         };

@@ -172,7 +172,8 @@ pub(super) fn run(context: &Context, args: &MetaArgs) -> Result<(), CliError> {
     match &args.command {
         MetaCommand::Status => status(context),
         MetaCommand::Snapshot => {
-            let index = context.with_client(async |dfs| Ok(dfs.trigger_snapshot().await?))?;
+            let index =
+                context.with_client(async |dfs| Ok(dfs.admin().trigger_snapshot().await?))?;
             if context.out.json {
                 return context.out.print_json(&json!({ "applied_index": index }));
             }
@@ -253,7 +254,7 @@ fn status(context: &Context) -> Result<(), CliError> {
 pub(super) async fn probe_all(dfs: &Client, addresses: &[String]) -> Vec<MetaProbe> {
     join_all(addresses.iter().map(async |address| MetaProbe {
         address: address.clone(),
-        result: dfs.meta_status(address).await,
+        result: dfs.admin().meta_status(address).await,
     }))
     .await
 }

@@ -128,7 +128,8 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
             ..args.selector.request(NodeAction::Remove)
         },
     };
-    let response = context.with_client(async |dfs| Ok(dfs.change_node(request.clone()).await?))?;
+    let response =
+        context.with_client(async |dfs| Ok(dfs.admin().change_node(request.clone()).await?))?;
     if context.out.json {
         context
             .out

@@ -46,7 +46,7 @@ pub(super) fn run(context: &Context, args: &RebalanceArgs) -> Result<(), CliErro
         RebalanceCommand::Stop => RebalanceAction::Stop,
         RebalanceCommand::Status => RebalanceAction::Status,
     };
-    let response = context.with_client(async |dfs| Ok(dfs.rebalance(action).await?))?;
+    let response = context.with_client(async |dfs| Ok(dfs.admin().rebalance(action).await?))?;
     if !context.out.json {
         return context.out.lines(&lines(&response));
     }

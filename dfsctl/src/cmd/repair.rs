@@ -115,7 +115,7 @@ pub(super) fn run(context: &Context, args: &RepairArgs) -> Result<(), CliError> 
 fn status(context: &Context) -> Result<(), CliError> {
     let (status, names) = context.with_client(async |dfs| {
         Ok((
-            dfs.repair_status(FAILURES_SHOWN).await?,
+            dfs.admin().repair_status(FAILURES_SHOWN).await?,
             NodeNames::fetch(dfs).await?,
         ))
     })?;
@@ -264,7 +264,7 @@ pub(super) struct NodeNames(BTreeMap<u32, String>);
 
 impl NodeNames {
     pub(super) async fn fetch(dfs: &Client) -> Result<Self, CliError> {
-        let nodes = dfs.cluster_status().await?.nodes.into_iter();
+        let nodes = dfs.admin().cluster_status().await?.nodes.into_iter();
         Ok(Self(
             nodes
                 .map(|node| (node.node_id, escape(node.name.as_bytes())))
@@ -283,7 +283,7 @@ impl NodeNames {
 fn queue(context: &Context, args: &QueueArgs) -> Result<(), CliError> {
     let (page, names) = context.with_client(async |dfs| {
         Ok((
-            dfs.repair_queue(args.limit, None).await?,
+            dfs.admin().repair_queue(args.limit, None).await?,
             NodeNames::fetch(dfs).await?,
         ))
     })?;
@@ -315,12 +315,12 @@ fn now(context: &Context, args: &NowArgs) -> Result<(), CliError> {
     let (mut response, names) = context.with_client(async |dfs| {
         let names = NodeNames::fetch(dfs).await?;
         let Some(what) = &args.what else {
-            return Ok((dfs.repair_now(&[]).await?, names));
+            return Ok((dfs.admin().repair_now(&[]).await?, names));
         };
         let mut sum = v1::RepairNowResponse::default();
         let selected_chunks = selected_chunks(dfs, what).await?;
         for some in selected_chunks.chunks(CHUNKS_PER_CALL) {
-            let response = dfs.repair_now(some).await?;
+            let response = dfs.admin().repair_now(some).await?;
             sum.backoffs_cleared += response.backoffs_cleared;
             sum.chunks.extend(response.chunks);
             sum.active_replicas = response.active_replicas;
@@ -387,7 +387,8 @@ fn limits(context: &Context, args: &LimitsArgs) -> Result<(), CliError> {
         streams_total: args.total,
         bytes_per_s: args.rate.map(|rate| rate.0),
     };
-    let limits = context.with_client(async |dfs| Ok(dfs.set_repair_limits(request).await?))?;
+    let limits =
+        context.with_client(async |dfs| Ok(dfs.admin().set_repair_limits(request).await?))?;
     if context.out.json {
         return context.out.print_json(&limits);
     }

@@ -63,8 +63,9 @@ pub(super) fn run(context: &Context, args: &ReplicationArgs) -> Result<(), CliEr
 }
 
 fn show(context: &Context) -> Result<(), CliError> {
-    let settings = context
-        .with_client(async |dfs| Ok(ClusterStatus::new(dfs.cluster_status().await?).settings))?;
+    let settings = context.with_client(async |dfs| {
+        Ok(ClusterStatus::new(dfs.admin().cluster_status().await?).settings)
+    })?;
     let replication = settings.replication;
     let write_quorum = settings.write_quorum;
     if context.out.json {
@@ -88,7 +89,7 @@ fn set(context: &Context, args: &SetArgs) -> Result<(), CliError> {
         dry_run,
     };
     let (before, response) = context.with_client(async |dfs| {
-        let preview = dfs.set_replication(request(true)).await?;
+        let preview = dfs.admin().set_replication(request(true)).await?;
         let before = preview.replication;
         if dry_run {
             return Ok((before, preview));
@@ -103,7 +104,7 @@ fn set(context: &Context, args: &SetArgs) -> Result<(), CliError> {
             )
             .await?;
         }
-        Ok((before, dfs.set_replication(request(false)).await?))
+        Ok((before, dfs.admin().set_replication(request(false)).await?))
     })?;
     if context.out.json {
         return context.out.print_json(&response);

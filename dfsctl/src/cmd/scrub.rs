@@ -114,6 +114,7 @@ impl TryFrom<v1::ScrubNode> for ScrubNode {
 /// The current state of the selected nodes.
 async fn fetch_nodes(dfs: &Client, selection: &NodeList) -> Result<Vec<ScrubNode>, CliError> {
     let all = dfs
+        .admin()
         .scrub_status()
         .await?
         .nodes
@@ -370,7 +371,7 @@ async fn send_command(
         )
         .hint("the selected nodes have been removed from the cluster"));
     }
-    let command_id = dfs.control_scrub(action, &ids).await?;
+    let command_id = dfs.admin().control_scrub(action, &ids).await?;
     let mut pending = command_id;
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     loop {
@@ -391,7 +392,7 @@ async fn send_command(
         // leader assigns larger ids.
         if remaining.iter().all(|node| node.pending_command != pending) {
             let waiting: Vec<u32> = remaining.iter().map(|node| node.id).collect();
-            pending = dfs.control_scrub(action, &waiting).await?;
+            pending = dfs.admin().control_scrub(action, &waiting).await?;
         }
         sleep(POLL_INTERVAL).await;
     }

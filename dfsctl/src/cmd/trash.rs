@@ -142,7 +142,7 @@ pub(super) fn run(context: &Context, args: &TrashArgs) -> Result<(), CliError> {
 /// The time `ago` before now, in nanoseconds since the Unix epoch. Uses cluster time, like the
 /// timestamps of trash entries and events, because the local clock may be wrong.
 pub(super) async fn before_now(dfs: &Client, ago: Duration) -> Result<i64, CliError> {
-    Ok(before(dfs.cluster_status().await?.now_ns, ago))
+    Ok(before(dfs.admin().cluster_status().await?.now_ns, ago))
 }
 
 /// The time `ago` before `now_ns`. At least 1, because 0 means no limit.
@@ -298,7 +298,7 @@ async fn each_page(
 ) -> Result<(), CliError> {
     let mut after: Option<TrashCursor> = None;
     loop {
-        let page = dfs.list_trash(filter.clone(), after, PAGE).await?;
+        let page = dfs.admin().list_trash(filter.clone(), after, PAGE).await?;
         each(page.entries)?;
         match page.next {
             Some(next) => after = Some(next),
@@ -402,6 +402,7 @@ async fn find(dfs: &Client, what: &OsStr) -> Result<TrashEntry, CliError> {
             ..TrashFilter::default()
         };
         return dfs
+            .admin()
             .list_trash(filter, None, 1)
             .await?
             .entries
@@ -524,13 +525,13 @@ async fn restore_one(
     let path = cluster_path(to)?;
     let dir = match dfs.resolve(&parent).await {
         Err(error)
-            if error.code == ErrorCode::NotFound
+            if error.code() == ErrorCode::NotFound
                 && let Some(ownership) = parents =>
         {
             create_dir_all(dfs, OsStr::from_bytes(&parent), |dir| ownership.of(dir)).await?;
             dfs.resolve(&parent).await.context("cannot find", &parent)?
         }
-        Err(error) if error.code == ErrorCode::NotFound => {
+        Err(error) if error.code() == ErrorCode::NotFound => {
             return Err(CliError::not_found(format!(
                 "cannot restore /{}: its parent directory does not exist",
                 escape(&path)
@@ -541,13 +542,13 @@ async fn restore_one(
     };
     let id =
         convert::file_id(&entry.file_id).map_err(|error| CliError::from_code(error.code, error))?;
-    match dfs.restore(id, dir.ino, &name).await {
-        Err(error) if error.code == ErrorCode::AlreadyExists => Err(CliError::from_code(
+    match dfs.admin().restore(id, dir.ino, &name).await {
+        Err(error) if error.code() == ErrorCode::AlreadyExists => Err(CliError::from_code(
             ErrorCode::AlreadyExists,
             format!("cannot restore /{}: it already exists", escape(&path)),
         )
         .hint("use --to PATH to restore under another name, or rename the existing file")),
-        Err(error) if error.code == ErrorCode::NotFound => Err(CliError::not_found(format!(
+        Err(error) if error.code() == ErrorCode::NotFound => Err(CliError::not_found(format!(
             "cannot restore /{}: it is no longer in the trash, or its parent directory was \
              removed",
             escape(&path)
@@ -676,7 +677,7 @@ fn empty(context: &Context, args: &EmptyArgs) -> Result<(), CliError> {
         .unwrap_or_default();
     let out = context.out;
     let (versions, size) = context.with_client(async |dfs| {
-        let now_ns = dfs.cluster_status().await?.now_ns;
+        let now_ns = dfs.admin().cluster_status().await?.now_ns;
         let filter = TrashFilter {
             path: path.into(),
             ..removed_before(now_ns, args.older_than)
@@ -712,7 +713,10 @@ async fn purge(dfs: &Client, filter: &TrashFilter, dry_run: bool) -> Result<(u64
     let mut size = 0_u64;
     let mut after = None;
     loop {
-        let page = dfs.empty_trash(filter.clone(), after, dry_run).await?;
+        let page = dfs
+            .admin()
+            .empty_trash(filter.clone(), after, dry_run)
+            .await?;
         versions = versions + page.versions;
         size = size.saturating_add(page.bytes);
         match page.next {
@@ -763,7 +767,7 @@ fn retention(context: &Context, args: &RetentionArgs) -> Result<(), CliError> {
     let (older, (retention, versions)) = context.with_client(async |dfs| {
         let mut older = (0, 0);
         if let Some(time) = args.time {
-            let filter = removed_before(dfs.cluster_status().await?.now_ns, Some(time));
+            let filter = removed_before(dfs.admin().cluster_status().await?.now_ns, Some(time));
             older = purge(dfs, &filter, true).await?;
             if older.0 > 0 && !args.yes {
                 confirm(context.out, &describe_versions(older.0, older.1)).await?;
@@ -771,7 +775,9 @@ fn retention(context: &Context, args: &RetentionArgs) -> Result<(), CliError> {
         }
         Ok((
             older,
-            dfs.trash_retention(args.time.map(|time| time.0)).await?,
+            dfs.admin()
+                .trash_retention(args.time.map(|time| time.0))
+                .await?,
         ))
     })?;
     if context.out.json {

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use dfs_common::units::HumanDuration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::{context::Context, exit::ExitStatus, error::CliError, health::ClusterStatus};
+use crate::{context::Context, error::CliError, exit::ExitStatus, health::ClusterStatus};
 
 /// Interval between status requests. They are cheap for the leader and cause no disk access.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -54,16 +54,18 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
         let mut last_note = None;
         let mut first = None;
         loop {
-            let error = match timeout_at(deadline, dfs.cluster_status()).await {
+            let error = match timeout_at(deadline, dfs.admin().cluster_status()).await {
                 Ok(Ok(wire)) => {
                     let status = ClusterStatus::new(wire);
                     let begun = *first.get_or_insert_with(Instant::now);
                     let arriving = status.chunks.unwrap_or_default().replicating;
-                    if status.healthy && (arriving == 0 || begun.elapsed() >= REPLICATION_WAIT_MAX) {
+                    if status.healthy && (arriving == 0 || begun.elapsed() >= REPLICATION_WAIT_MAX)
+                    {
                         return Ok((Some(status), None));
                     }
                     if !status.healthy
-                        && last_note.is_none_or(|last_note: Instant| last_note.elapsed() >= NOTE_INTERVAL)
+                        && last_note
+                            .is_none_or(|last_note: Instant| last_note.elapsed() >= NOTE_INTERVAL)
                     {
                         context
                             .out
@@ -109,9 +111,9 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
 
 fn timeout_error(last: Option<&ClusterStatus>, timeout: HumanDuration) -> CliError {
     match last {
-        Some(status) if status.healthy => CliError::unhealthy(format!(
-            "new chunks are still replicating after {timeout}"
-        )),
+        Some(status) if status.healthy => {
+            CliError::unhealthy(format!("new chunks are still replicating after {timeout}"))
+        }
         Some(status) => CliError::unhealthy(format!(
             "the cluster is still not healthy after {timeout}: {}",
             status.problems.join("; ")

@@ -330,9 +330,7 @@ impl Run {
         let outcome = Arc::new(Mutex::new(None));
         let set = outcome.clone();
         world.boot(node, async move {
-            let done = task
-                .await
-                .map_err(|error| format!("{error} {:?}", error.tried));
+            let done = task.await.map_err(|error| error.to_string());
             *set.lock() = Some(done);
         });
         let get = || outcome.lock().clone();

@@ -13,7 +13,7 @@ use dfs_client::{Client, Error, NewFile, NewNode, Options, RenameFlags};
 use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr};
 use dfs_rpc::backoff::BackoffPolicy;
 use dfs_tests::{
-    history::{Outcome, Call, Object, Operation},
+    history::{Call, Object, Operation, Outcome},
     rng::Rng,
 };
 use parking_lot::{Mutex, MutexGuard};
@@ -116,7 +116,11 @@ pub(crate) async fn connect(meta: &[String], name: &str) -> Result<Client, Error
 }
 
 /// Creates the files and directories that the clients use. No faults occur yet.
-pub(crate) async fn prepare(dfs: &Client, shared: &WorkloadState, clients: &[String]) -> Result<(), Error> {
+pub(crate) async fn prepare(
+    dfs: &Client,
+    shared: &WorkloadState,
+    clients: &[String],
+) -> Result<(), Error> {
     for index in 0..DIRECTORIES {
         let made = dfs
             .mkdir(InodeId::ROOT, format!("dir{index}").as_bytes(), 0o755, 0, 0)
@@ -133,7 +137,10 @@ pub(crate) async fn prepare(dfs: &Client, shared: &WorkloadState, clients: &[Str
                 0,
             )
             .await?;
-        shared.lock().staging_dirs.insert(client.clone(), made.ino.0);
+        shared
+            .lock()
+            .staging_dirs
+            .insert(client.clone(), made.ino.0);
     }
     for index in 0..REGISTERS {
         let name = format!("register{index}");
@@ -265,13 +272,10 @@ impl WorkloadClient {
             .shared
             .lock()
             .failures
-            .entry(format!("{what}: {:?}", error.code))
+            .entry(format!("{what}: {:?}", error.code()))
             .or_default() += 1;
         if World::with(World::keeps_lines) == Some(true) {
-            trace(&format!(
-                "{} {what} failed: {} {:?}",
-                self.name, error.message, error.tried
-            ));
+            trace(&format!("{} {what} failed: {error}", self.name));
         }
     }
 
@@ -336,7 +340,7 @@ impl WorkloadClient {
             Err(error) => error,
         };
         self.failed("read", &outcome);
-        if outcome.code == ErrorCode::NotFound {
+        if outcome.code() == ErrorCode::NotFound {
             self.shared.violation(format!(
                 "{} finds register {index} missing: {outcome}",
                 self.name
@@ -419,7 +423,7 @@ impl WorkloadClient {
             Ok(()) => Outcome::Done,
             Err(error) => {
                 self.failed("put", &error);
-                if error.code == ErrorCode::NotFound {
+                if error.code() == ErrorCode::NotFound {
                     self.shared
                         .violation(format!("{}: a new file is missing: {error}", self.name));
                 }
@@ -437,7 +441,7 @@ impl WorkloadClient {
             Ok(_) => Outcome::Done,
             Err(error) => {
                 self.failed("unlink", &error);
-                outcome_of(error.code)
+                outcome_of(error.code())
             }
         };
         self.end(begun, outcome);
@@ -470,7 +474,7 @@ impl WorkloadClient {
             Ok(()) => Outcome::Done,
             Err(error) => {
                 self.failed("rename", &error);
-                outcome_of(error.code)
+                outcome_of(error.code())
             }
         };
         self.end(begun, outcome);
@@ -494,7 +498,7 @@ impl WorkloadClient {
             }
             Err(error) => {
                 self.failed("make", &error);
-                outcome_of(error.code)
+                outcome_of(error.code())
             }
         };
         self.end(begun, outcome);
@@ -524,7 +528,7 @@ impl WorkloadClient {
             Ok(attr) => attr,
             Err(error) => {
                 self.failed("look up", &error);
-                if error.code == ErrorCode::NotFound {
+                if error.code() == ErrorCode::NotFound {
                     self.record(object, Call::Lookup { name }, called, Outcome::Missing);
                 }
                 return;

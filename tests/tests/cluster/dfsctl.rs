@@ -305,7 +305,7 @@ fn namespace_commands() -> Result<()> {
     ensure!(
         endless
             .stderr
-            .contains("/proc/version says that it has 0 bytes"),
+            .contains("/proc/version: it is longer than its reported size of 0 bytes"),
         "{endless:?}"
     );
     expect(&cluster, 3, &["stat", "/pv"])?;

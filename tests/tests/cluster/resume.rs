@@ -93,7 +93,10 @@ impl Case {
             &String::from_utf8_lossy(&output.stderr),
         )?;
         let manifest_entries = self.manifest_entries() as u64;
-        ensure!(manifest_entries == 20, "{manifest_entries} chunks were recorded");
+        ensure!(
+            manifest_entries == 20,
+            "{manifest_entries} chunks were recorded"
+        );
         Ok(manifest_entries)
     }
 
@@ -162,7 +165,10 @@ fn resumed_upload_sends_only_missing_chunks() -> Result<()> {
     let case = Case::new(&cluster)?;
     let manifest_entries = case.cut_off(&cluster)?;
     let done = case.resume_ok(&cluster)?;
-    ensure!(done["reused_chunks"] == manifest_entries, "{manifest_entries} were noted: {done}");
+    ensure!(
+        done["reused_chunks"] == manifest_entries,
+        "{manifest_entries} were noted: {done}"
+    );
     ensure!(done["sent_chunks"] == CHUNKS - manifest_entries, "{done}");
     ensure!(done["warnings"] == serde_json::json!([]), "{done}");
     ensure_no_duplicates(&cluster)?;
@@ -183,7 +189,10 @@ fn upload_resumes_after_session_expiry() -> Result<()> {
             .is_ok_and(|status| status["write_leases"] == 0 && status["sessions"] == 0)
     })?;
     let done = case.resume_ok(&cluster)?;
-    ensure!(done["reused_chunks"] == manifest_entries, "{manifest_entries} were noted: {done}");
+    ensure!(
+        done["reused_chunks"] == manifest_entries,
+        "{manifest_entries} were noted: {done}"
+    );
     ensure_no_duplicates(&cluster)?;
     case.check(&cluster, &case.sha256)?;
     cluster.finish([])
@@ -207,7 +216,10 @@ fn upload_resumes_after_failover_and_full_restart() -> Result<()> {
     }
     cluster.start_all()?;
     let done = case.resume_ok(&cluster)?;
-    ensure!(done["reused_chunks"] == manifest_entries, "{manifest_entries} were noted: {done}");
+    ensure!(
+        done["reused_chunks"] == manifest_entries,
+        "{manifest_entries} were noted: {done}"
+    );
     ensure_no_duplicates(&cluster)?;
     case.check(&cluster, &case.sha256)?;
     cluster.finish([])
@@ -236,7 +248,10 @@ fn an_upload_has_its_name_even_if_others_remove_or_replace_the_file_meanwhile() 
         };
         process::send(upload.id(), libc::SIGCONT)?;
         changed?;
-        ensure!((1..CHUNKS).contains(&manifest_entries), "the upload was over before");
+        ensure!(
+            (1..CHUNKS).contains(&manifest_entries),
+            "the upload was over before"
+        );
         let output = upload.wait_with_output()?;
         let done: Value = serde_json::from_slice(&output.stdout)?;
         ensure!(
@@ -291,7 +306,9 @@ fn changed_bytes_behind_an_unchanged_time_are_found() -> Result<()> {
     let done = case.resume_ok(&cluster)?;
     ensure!(done["reused_chunks"] == manifest_entries - 1, "{done}");
     ensure!(
-        done["warnings"].to_string().contains("changed since the previous upload"),
+        done["warnings"]
+            .to_string()
+            .contains("changed since the previous upload"),
         "{done}"
     );
     case.check(&cluster, &files::sha256(&case.source)?)?;
@@ -309,13 +326,19 @@ fn foreign_or_torn_manifest_is_rejected() -> Result<()> {
         rejected.code == 1 && rejected.stderr.contains("wrong_cluster"),
         "{rejected:?}"
     );
-    ensure!(rejected.stderr.contains("resume it there"), "{rejected:?}");
+    ensure!(
+        rejected.stderr.contains("resume the upload there"),
+        "{rejected:?}"
+    );
     // The manifest belongs to this cluster, but it is now truncated within its header.
     let path = case.manifest()?;
     let text = fs::read(&path)?;
     fs::write(&path, &text[..40])?;
     let done = case.resume_ok(&one)?;
-    ensure!(done["warnings"].to_string().contains("is corrupt"), "{done}");
+    ensure!(
+        done["warnings"].to_string().contains("is corrupt"),
+        "{done}"
+    );
     ensure!(
         done["reused_chunks"] == 0 && done["sent_chunks"] == CHUNKS,
         "{done}"

@@ -35,18 +35,18 @@ impl<'a> Probe<'a> {
 
     /// The status of the cluster; `None` if there is no leader.
     pub(super) fn cluster(&self) -> Option<ClusterStatus> {
-        self.run_with_timeout(self.dfs.cluster_status())
+        self.run_with_timeout(self.dfs.admin().cluster_status())
             .map(ClusterStatus::new)
     }
 
     /// The status of the metadata node at `address`.
     pub(super) fn meta(&self, address: &str) -> Option<v1::MetaStatusResponse> {
-        self.run_with_timeout(self.dfs.meta_status(address))
+        self.run_with_timeout(self.dfs.admin().meta_status(address))
     }
 
     /// The status of the storage node at `address`.
     pub(super) fn storage(&self, address: &str) -> Option<v1::NodeStatusResponse> {
-        self.run_with_timeout(self.dfs.node_status(address))
+        self.run_with_timeout(self.dfs.admin().node_status(address))
     }
 
     /// Returns `None` if the request fails or takes too long.

@@ -70,7 +70,7 @@ fn stream(
     failed: impl Fn(io::Error) -> CliError,
 ) -> Result<(), CliError> {
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
-    context.with_client(async |dfs| Ok(dfs.backup(|part| out.write_all(part)).await?))?;
+    context.with_client(async |dfs| Ok(dfs.admin().backup(|part| out.write_all(part)).await?))?;
     out.flush().map_err(failed)
 }
 
@@ -85,7 +85,7 @@ fn write(context: &Context, path: &Path) -> Result<(), CliError> {
         .open(path)
         .map_err(named)?;
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
-    context.with_client(async |dfs| Ok(dfs.backup(|part| out.write_all(part)).await?))?;
+    context.with_client(async |dfs| Ok(dfs.admin().backup(|part| out.write_all(part)).await?))?;
     let file = out
         .into_inner()
         .map_err(|error| named(error.into_error()))?;
@@ -183,18 +183,18 @@ pub(super) fn restore_finish(context: &Context, dry_run: bool, yes: bool) -> Res
     let restored = context.with_client(async |dfs| {
         if !dry_run
             && !yes
-            && let Some(restored) = dfs.finish_restore(true).await?
+            && let Some(restored) = dfs.admin().finish_restore(true).await?
         {
             let replicas = counted(restored.orphan_chunks, "orphan replica");
             let what = format!("at least {replicas} written after the backup");
             confirm(context.out, &what).await?;
         }
-        Ok(dfs.finish_restore(dry_run).await?)
+        Ok(dfs.admin().finish_restore(dry_run).await?)
     })?;
     if context.out.json {
-        return context
-            .out
-            .print_json(&json!({ "was_restored": restored.is_some(), "dry_run": dry_run, "restored": restored }));
+        return context.out.print_json(
+            &json!({ "was_restored": restored.is_some(), "dry_run": dry_run, "restored": restored }),
+        );
     }
     let Some(restored) = restored else {
         return context

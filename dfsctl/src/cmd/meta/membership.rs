@@ -32,8 +32,12 @@ pub(super) fn add(
         }
     };
     let replaced = replaces.map(String::as_str);
-    let done = context
-        .with_client(async |dfs| Ok(dfs.add_meta_node(name, address, replaced, step).await?));
+    let done = context.with_client(async |dfs| {
+        Ok(dfs
+            .admin()
+            .add_meta_node(name, address, replaced, step)
+            .await?)
+    });
     bar.finish_and_clear();
     done.map_err(|error| match error.hint {
         Some(_) => error
@@ -61,7 +65,7 @@ pub(super) fn add(
 }
 
 pub(super) fn remove(context: &Context, name: &str) -> Result<(), CliError> {
-    let voters = context.with_client(async |dfs| Ok(dfs.remove_meta_node(name).await?))?;
+    let voters = context.with_client(async |dfs| Ok(dfs.admin().remove_meta_node(name).await?))?;
     if context.out.json {
         return context
             .out
@@ -82,7 +86,8 @@ pub(super) fn remove(context: &Context, name: &str) -> Result<(), CliError> {
 }
 
 pub(super) fn transfer_leader(context: &Context, to: Option<&str>) -> Result<(), CliError> {
-    let (leader, pause) = context.with_client(async |dfs| Ok(dfs.transfer_leader(to).await?))?;
+    let (leader, pause) =
+        context.with_client(async |dfs| Ok(dfs.admin().transfer_leader(to).await?))?;
     if context.out.json {
         let pause_us = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
         return context

@@ -1,0 +1,461 @@
+//! The client of the metadata leader, used by mounts, `dfsctl` and storage nodes alike.
+//!
+//! [`LeaderClient::call`] sends a request to the presumed leader and retries until a deadline:
+//!
+//! | outcome of an attempt                        | next endpoint       | delay                 |
+//! |----------------------------------------------|---------------------|-----------------------|
+//! | `NotLeader` with a usable hint               | the hinted one      | none                  |
+//! | `NotLeader`, unreachable, timed out          | the next known one  | `failover_backoff`    |
+//! | no response, and a probe finds a new leader  | the new leader      | `failover_backoff`    |
+//! | `Overloaded`, `NotEnoughNodes`, `NoSpaceYet` | the same one        | `overload_backoff`    |
+//!
+//! Any other error is final. Requests must be idempotent, because an attempt that fails may still
+//! have been applied.
+//!
+//! The client spawns no tasks and uses only tokio's clock and `rand::rng`, so it is deterministic
+//! in the simulation.
+
+mod endpoints;
+
+use std::{num::NonZeroUsize, sync::Arc, time::Duration};
+
+use dfs_common::{ErrorCode, InodeId};
+use dfs_proto::{
+    status::RpcError,
+    v1::{
+        GetAttrRequest, admin_service_client::AdminServiceClient,
+        metadata_service_client::MetadataServiceClient,
+    },
+};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep},
+};
+use tokio_util::sync::CancellationToken;
+use tonic::{Response, Status};
+
+use crate::{
+    AttemptLog,
+    backoff::{Backoff, BackoffPolicy},
+    transport::{AddressError, Channel, ChannelPool},
+    with_timeout,
+};
+use endpoints::{CurrentEndpoint, EndpointList};
+
+/// Maximum number of open channels: enough for a large metadata cluster and a few leader hints.
+const CHANNELS_MAX: NonZeroUsize = NonZeroUsize::new(16).expect("not zero");
+/// Timeout of one probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of redirects per call that are followed without delay. The limit keeps two nodes that
+/// name each other as leader from causing a busy loop.
+const IMMEDIATE_REDIRECTS_MAX: u32 = 3;
+/// Maximum response size in bytes. Fits the layout of a file with a million chunks, and the status
+/// of many thousands of storage nodes.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
+
+/// Returns a metadata service client for `channel` that accepts large responses.
+#[must_use]
+pub fn metadata_service(channel: Channel) -> MetadataServiceClient<Channel> {
+    MetadataServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+/// Returns an admin service client for `channel` that accepts large responses.
+#[must_use]
+pub fn admin_service(channel: Channel) -> AdminServiceClient<Channel> {
+    AdminServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+/// Timeouts and retry policy of a [`LeaderClient`].
+#[derive(Clone, Debug)]
+pub struct LeaderOptions {
+    /// Timeout for establishing a connection.
+    pub connect_timeout: Duration,
+    /// Timeout of one attempt.
+    pub rpc_timeout: Duration,
+    /// Delays between attempts while the leader is unknown or unreachable.
+    pub failover_backoff: BackoffPolicy,
+    /// Delays between attempts while the leader responds but cannot serve the request yet.
+    pub overload_backoff: BackoffPolicy,
+    /// Maximum attempts per call; `None` retries until the deadline.
+    pub attempts_max: Option<u32>,
+    /// Interval at which the other nodes are probed for a new leader while an attempt gets no
+    /// response. With `None`, a frozen leader is abandoned only after `rpc_timeout`.
+    pub probe_interval: Option<Duration>,
+    /// Once this is cancelled, calls fail instead of retrying.
+    pub shutdown: CancellationToken,
+}
+
+impl LeaderOptions {
+    /// Returns options that retry until the deadline with one backoff policy and send no probes.
+    ///
+    /// The connect timeout is 1 s, so that a dead node does not use up a short deadline.
+    #[must_use]
+    pub fn new(rpc_timeout: Duration, backoff: BackoffPolicy) -> Self {
+        Self {
+            connect_timeout: Duration::from_secs(1),
+            rpc_timeout,
+            failover_backoff: backoff,
+            overload_backoff: backoff,
+            attempts_max: None,
+            probe_interval: None,
+            shutdown: CancellationToken::new(),
+        }
+    }
+}
+
+/// The list of metadata node addresses is unusable.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum EndpointError {
+    /// The list is empty.
+    #[error("no metadata node is configured: set --meta host:port,... or DFS_META_ADDRS")]
+    Empty,
+    /// An address is not `host:port`.
+    #[error("cannot use metadata node: {0}")]
+    Malformed(#[from] AddressError),
+}
+
+/// A call to the leader has failed with a final error, or has run out of time or attempts.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{}{tried}", source.message)]
+pub struct LeaderError {
+    source: RpcError,
+    tried: AttemptLog,
+    is_ambiguous: bool,
+}
+
+impl LeaderError {
+    /// Returns the error code of the call as a whole.
+    ///
+    /// If no leader responded, this is `Unavailable` if the request was certainly not applied, and
+    /// `TimedOut` if it may have been.
+    #[must_use]
+    pub fn code(&self) -> ErrorCode {
+        match self.source.code {
+            ErrorCode::NotLeader
+            | ErrorCode::Unavailable
+            | ErrorCode::Indeterminate
+            | ErrorCode::TimedOut => {
+                if self.is_ambiguous {
+                    ErrorCode::TimedOut
+                } else {
+                    ErrorCode::Unavailable
+                }
+            }
+            ErrorCode::NoSpaceYet => ErrorCode::NoSpace,
+            code => code,
+        }
+    }
+
+    /// Returns whether an attempt may have been applied although its response was lost.
+    #[must_use]
+    pub fn is_ambiguous(&self) -> bool {
+        self.is_ambiguous
+    }
+
+    /// Returns the attempts that failed with a retryable error.
+    #[must_use]
+    pub fn tried(&self) -> &AttemptLog {
+        &self.tried
+    }
+}
+
+impl From<LeaderError> for RpcError {
+    /// Passes a final error through unchanged. Otherwise the message lists the failed attempts.
+    fn from(error: LeaderError) -> Self {
+        if !error.source.code.is_retryable() {
+            return error.source;
+        }
+        let message = format!("cannot reach the metadata leader{}", error.tried);
+        Self::new(error.source.code, message)
+    }
+}
+
+/// A client that finds the metadata leader and retries requests to it. See the
+/// [module documentation](self).
+#[derive(Debug)]
+pub struct LeaderClient {
+    options: LeaderOptions,
+    endpoints: EndpointList,
+    channels: ChannelPool,
+    /// Allows one round of probes at a time, however many calls are waiting.
+    probe_permit: Semaphore,
+}
+
+impl LeaderClient {
+    /// Creates a client that starts its search at `seeds` (`host:port`). Connects lazily.
+    ///
+    /// # Errors
+    /// `seeds` is empty or contains a malformed address.
+    pub fn new(seeds: &[String], options: LeaderOptions) -> Result<Self, EndpointError> {
+        Ok(Self {
+            endpoints: EndpointList::new(seeds)?,
+            channels: ChannelPool::new(CHANNELS_MAX, options.connect_timeout),
+            probe_permit: Semaphore::new(1),
+            options,
+        })
+    }
+
+    /// Returns all known addresses: the voters that the cluster reported, then the other seeds.
+    #[must_use]
+    pub fn addresses(&self) -> Vec<Arc<str>> {
+        self.endpoints.known()
+    }
+
+    /// Records the addresses of the cluster's voters, and returns whether [`Self::addresses`] has
+    /// changed. An empty list is ignored.
+    pub fn update_voters(&self, addresses: &[String]) -> bool {
+        self.endpoints.update_voters(addresses)
+    }
+
+    /// Switches to the next endpoint, because the current one responds but must not be trusted.
+    pub fn rotate(&self) {
+        self.endpoints.rotate(&self.endpoints.current());
+    }
+
+    /// Switches endpoints as [`Self::call`] does after `error`. For streaming calls, whose errors
+    /// arrive after `call` has returned.
+    pub fn record_stream_error(&self, error: &RpcError) {
+        self.endpoints
+            .record_failure(&self.endpoints.current(), error);
+    }
+
+    /// Runs `rpc` against the leader, retrying until `deadline`. `rpc` is invoked once per attempt.
+    ///
+    /// # Errors
+    /// The leader returned a final error, or the deadline, the attempt limit or shutdown ended the
+    /// retries.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the request may or may not have been applied.
+    pub async fn call<R, Fut>(
+        &self,
+        deadline: Instant,
+        rpc: impl Fn(Channel) -> Fut,
+    ) -> Result<R, LeaderError>
+    where
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
+        let mut retry = RetryState::new(&self.options, deadline);
+        loop {
+            let endpoint = self.endpoints.current();
+            let timeout = self
+                .options
+                .rpc_timeout
+                .min(deadline.saturating_duration_since(Instant::now()));
+            let result = match self.channels.get(&endpoint.address) {
+                Ok(channel) => tokio::select! {
+                    biased;
+                    result = with_timeout(timeout, rpc(channel)) => result,
+                    error = self.detect_failover(&endpoint) => Err(error),
+                },
+                Err(error) => Err(error),
+            };
+            match result {
+                Ok(response) => return Ok(response),
+                Err(error) => self.back_off(&mut retry, &endpoint, error).await?,
+            }
+        }
+    }
+
+    /// Like [`Self::call`], for a method of the metadata service and with a relative deadline.
+    ///
+    /// # Errors
+    /// Same as [`Self::call`].
+    pub async fn call_metadata<R, Fut>(
+        &self,
+        timeout: Duration,
+        rpc: impl Fn(MetadataServiceClient<Channel>) -> Fut,
+    ) -> Result<R, RpcError>
+    where
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
+        let deadline = Instant::now() + timeout;
+        let response = self.call(deadline, |channel| rpc(metadata_service(channel)));
+        Ok(response.await?)
+    }
+
+    /// Handles a failed attempt: selects the next endpoint and waits, or returns the final error.
+    async fn back_off(
+        &self,
+        retry: &mut RetryState,
+        endpoint: &CurrentEndpoint,
+        error: RpcError,
+    ) -> Result<(), LeaderError> {
+        let is_redirect = self.endpoints.record_failure(endpoint, &error);
+        let Some(delay) = retry.next_delay(&endpoint.address, &error, is_redirect) else {
+            return Err(retry.fail(error));
+        };
+        tokio::select! {
+            biased;
+            () = self.options.shutdown.cancelled() => {
+                Err(retry.fail(RpcError::new(ErrorCode::Unavailable, "the client is shutting down")))
+            }
+            () = sleep(delay) => Ok(()),
+        }
+    }
+
+    /// Completes when a node other than `endpoint` is known to be the leader. Boxed to keep the
+    /// future of every call small.
+    fn detect_failover<'a>(&'a self, endpoint: &'a CurrentEndpoint) -> BoxFuture<'a, RpcError> {
+        async move {
+            let Some(interval) = self.options.probe_interval else {
+                return std::future::pending().await;
+            };
+            let mut confirmed = std::pin::pin!(self.endpoints.wait_for_other_leader(endpoint));
+            loop {
+                // Probe repeatedly: the election may not have finished during the first round.
+                let probe = async {
+                    sleep(interval).await;
+                    self.probe_others(endpoint).await;
+                };
+                tokio::select! {
+                    biased;
+                    leader = &mut confirmed => {
+                        let message = format!("no response, and {leader} is now the leader");
+                        return RpcError::new(ErrorCode::Indeterminate, message);
+                    }
+                    () = probe => {}
+                }
+            }
+        }
+        .boxed()
+    }
+
+    /// Probes all nodes except `endpoint` and switches to the first one that is the leader.
+    async fn probe_others(&self, endpoint: &CurrentEndpoint) {
+        let Ok(_permit) = self.probe_permit.try_acquire() else {
+            return;
+        };
+        let mut probes: FuturesUnordered<_> = self
+            .endpoints
+            .known()
+            .into_iter()
+            .filter(|address| *address != endpoint.address)
+            .map(|address| self.probe(address))
+            .collect();
+        while let Some(result) = probes.next().await {
+            if let Some(leader) = result {
+                self.endpoints.confirm_leader(endpoint, &leader);
+                return;
+            }
+        }
+    }
+
+    /// Returns `address` if that node is the leader. Only a leader with a valid lease serves reads.
+    async fn probe(&self, address: Arc<str>) -> Option<Arc<str>> {
+        let mut service = metadata_service(self.channels.get(&address).ok()?);
+        let request = GetAttrRequest {
+            ino: InodeId::ROOT.0,
+            session_id: 0,
+        };
+        let response = with_timeout(PROBE_TIMEOUT, service.get_attr(request)).await;
+        response.is_ok().then_some(address)
+    }
+}
+
+/// Retry state of one call.
+struct RetryState {
+    deadline: Instant,
+    attempts_left: u32,
+    failover_backoff: Backoff,
+    overload_backoff: Backoff,
+    redirects: u32,
+    tried: AttemptLog,
+    is_ambiguous: bool,
+}
+
+impl RetryState {
+    fn new(options: &LeaderOptions, deadline: Instant) -> Self {
+        Self {
+            deadline,
+            attempts_left: options.attempts_max.unwrap_or(u32::MAX).max(1),
+            failover_backoff: Backoff::new(options.failover_backoff),
+            overload_backoff: Backoff::new(options.overload_backoff),
+            redirects: 0,
+            tried: AttemptLog::default(),
+            is_ambiguous: false,
+        }
+    }
+
+    /// Records a failed attempt and returns the delay before the next one, or `None` to give up.
+    fn next_delay(
+        &mut self,
+        address: &str,
+        error: &RpcError,
+        is_redirect: bool,
+    ) -> Option<Duration> {
+        if !error.code.is_retryable() {
+            return None;
+        }
+        self.tried.record(address, error);
+        self.is_ambiguous |= matches!(error.code, ErrorCode::Indeterminate | ErrorCode::TimedOut);
+        self.attempts_left -= 1;
+        let delay = match error.code {
+            ErrorCode::NotLeader if is_redirect && self.redirects < IMMEDIATE_REDIRECTS_MAX => {
+                self.redirects += 1;
+                Duration::ZERO
+            }
+            ErrorCode::Overloaded | ErrorCode::NotEnoughNodes | ErrorCode::NoSpaceYet => {
+                self.overload_backoff.next_delay(&mut rand::rng())
+            }
+            _ => self.failover_backoff.next_delay(&mut rand::rng()),
+        };
+        (self.attempts_left > 0 && Instant::now() + delay < self.deadline).then_some(delay)
+    }
+
+    fn fail(&mut self, source: RpcError) -> LeaderError {
+        LeaderError {
+            source,
+            tried: std::mem::take(&mut self.tried),
+            is_ambiguous: self.is_ambiguous,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    /// Runs a call whose attempts fail with `codes`, one attempt each.
+    async fn fail_with(codes: &[ErrorCode]) -> LeaderError {
+        let backoff = BackoffPolicy {
+            initial: Duration::from_millis(1),
+            max: Duration::from_millis(1),
+        };
+        let options = LeaderOptions {
+            attempts_max: u32::try_from(codes.len()).ok(),
+            ..LeaderOptions::new(Duration::from_secs(60), backoff)
+        };
+        let seeds = ["127.0.0.1:1", "127.0.0.1:2"].map(String::from);
+        let client = LeaderClient::new(&seeds, options).expect("valid addresses");
+        let codes = Mutex::new(VecDeque::from(codes.to_vec()));
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let result = client.call(deadline, |_| {
+            let code = codes.lock().pop_front().expect("no extra attempt");
+            std::future::ready(Err::<Response<()>, _>(RpcError::from(code).into()))
+        });
+        result.await.expect_err("every attempt fails")
+    }
+
+    #[tokio::test]
+    async fn code_says_whether_request_may_have_been_applied() {
+        let error = fail_with(&[ErrorCode::NotLeader, ErrorCode::Unavailable]).await;
+        assert_eq!(error.code(), ErrorCode::Unavailable);
+        assert_eq!(error.tried().entries().len(), 2);
+        let error = fail_with(&[ErrorCode::Indeterminate, ErrorCode::NotLeader]).await;
+        assert_eq!(error.code(), ErrorCode::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn final_error_keeps_code_and_ambiguity() {
+        let error = fail_with(&[ErrorCode::TimedOut, ErrorCode::SessionExpired]).await;
+        assert_eq!(error.code(), ErrorCode::SessionExpired);
+        assert!(error.is_ambiguous());
+        assert_eq!(RpcError::from(error), ErrorCode::SessionExpired.into());
+    }
+}

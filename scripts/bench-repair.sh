@@ -135,9 +135,9 @@ dfs() {
     else
         "$ctl" dev pause storage-1 --dir "$base/fs/dfs" >/dev/null
     fi
-    python3 - "$ctl" "$base/fs/dfs" "$signal" "$killed" <<'P' | tee -a "$base/results"
-import datetime, glob, json, re, subprocess, sys, time
-ctl, home, signal, killed = sys.argv[1:]
+    python3 - "$base/fs/dfs" "$signal" "$killed" <<'P' | tee -a "$base/results"
+import datetime, glob, json, re, sys, time
+home, signal, killed = sys.argv[1:]
 logs = glob.glob(home + "/**/meta-1*.log", recursive=True) or sys.exit("no log of meta-1 below " + home)
 def at(text):
     found = None
@@ -149,7 +149,7 @@ def at(text):
         return None, ""
     stamp = re.match(r"\S+", found).group(0).replace("Z", "+00:00")
     return datetime.datetime.fromisoformat(stamp).timestamp(), found
-begun, samples = float(killed), []
+begun = float(killed)
 while True:
     dead, _ = at("storage node is dead")
     done, line = at("repair complete")
@@ -157,20 +157,11 @@ while True:
         break
     if time.time() - begun > 600:
         sys.exit("no full replication within 10 minutes")
-    if dead:
-        asked = time.time()
-        status = json.loads(subprocess.run([ctl, "status", "--json"], capture_output=True, text=True).stdout)["repair"]
-        samples.append(((asked + time.time()) / 2, status["eta_ms"], status["missing_replicas"]))
     time.sleep(0.05)
-copies, bytes_ = (int(re.search(key + r"=(\d+)", line).group(1)) for key in ("copies", "bytes"))
+copies, bytes_ = (int(re.search(key + r"=(\d+)", line).group(1)) for key in ("replicas", "bytes"))
 took = done - dead
-worst = 0.0
-for when, eta, left in samples:
-    rest = done - when
-    if eta is not None and left and rest > 0.2 and rest < took / 2:
-        worst = max(worst, abs(eta / 1000 - rest) / rest)
 print(json.dumps(dict(fs="dfs", signal=signal, copies=copies, mb=round(bytes_ / 1e6, 1), seconds=round(took, 2),
-                      mb_s=round(bytes_ / 1e6 / took, 1), copies_s=round(copies / took, 1), from_failure_s=round(done - begun, 2), eta_error=round(worst, 2))))
+                      mb_s=round(bytes_ / 1e6 / took, 1), copies_s=round(copies / took, 1), from_failure_s=round(done - begun, 2))))
 P
     unlock_pages
     "$ctl" dev down --dir "$base/fs/dfs" >/dev/null 2>&1 || true
@@ -245,7 +236,7 @@ python3 - "$base/results" <<'P'
 import json, statistics, sys
 results = [json.loads(line) for line in open(sys.argv[1])]
 for fs in sorted({result["fs"] for result in results}):
-    for key in ("seconds", "mb_s", "from_failure_s", "eta_error"):
+    for key in ("seconds", "mb_s", "from_failure_s"):
         samples = [result[key] for result in results if result["fs"] == fs and key in result]
         if samples:
             print(f"    {fs:8} {key:15} {min(samples):8.2f} {statistics.median(samples):8.2f} {max(samples):8.2f}")

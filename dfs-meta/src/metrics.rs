@@ -1,25 +1,27 @@
 //! Prometheus metrics: node metrics on every metadata node, cluster metrics on the leader only. The
 //! cost of a scrape does not depend on the number of files.
 
-use dfs_proto::status::RpcError;
-use dfs_daemon::metrics::{Registry, MetricWriter, register_collector};
+use dfs_daemon::metrics::{MetricWriter, Registry, register_collector};
 
 use crate::{
-    leader,
     fsm::{ClusterCounters, StorageNode},
-    raft,
+    leader, raft,
 };
 
 /// Label values for the buckets of [`ClusterCounters::by_live`].
 const LIVE_REPLICA_LABELS: [&str; 5] = ["0", "1", "2", "3", "4+"];
 
 /// Registers the metadata metrics with `registry`.
-pub(crate) fn register(registry: &mut Registry, raft: raft::RaftHandle, control: leader::Controller) {
+pub(crate) fn register(
+    registry: &mut Registry,
+    raft: raft::RaftHandle,
+    control: leader::Controller,
+) {
     register_collector(registry, move |collector| {
         collect_local(collector, &raft);
-        if !raft.leadership().borrow().is_leader {
+        let Ok(leader) = control.try_leader() else {
             return;
-        }
+        };
         let (counters, nodes) = raft.read_local(|state| {
             let nodes: Vec<StorageNode> = state
                 .nodes()
@@ -30,11 +32,8 @@ pub(crate) fn register(registry: &mut Registry, raft: raft::RaftHandle, control:
         });
         members(collector, &raft);
         collect_counters(collector, &counters);
-        if let Err(error) =
-            collect_storage_nodes(collector, &control, &nodes).and_then(|()| collect_repair(collector, &control, &counters))
-        {
-            tracing::debug!(%error, "lost leadership while collecting metrics");
-        }
+        collect_storage_nodes(collector, &leader, &nodes);
+        collect_repair(collector, &leader, &counters);
     });
 }
 
@@ -57,11 +56,7 @@ fn collect_local(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
         "1 if this node knows the current leader",
         u64::from(has_leader),
     );
-    collector.gauge(
-        "dfs_meta_term",
-        "Current Raft term",
-        status.term,
-    );
+    collector.gauge("dfs_meta_term", "Current Raft term", status.term);
     collector.gauge(
         "dfs_meta_log_index",
         "Index of the last Raft log entry",
@@ -98,7 +93,9 @@ fn collect_local(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
                 total,
             );
         }
-        Err(error) => tracing::warn!(%error, "cannot determine the free space of the data directory"),
+        Err(error) => {
+            tracing::warn!(%error, "cannot determine the free space of the data directory")
+        }
     }
 }
 
@@ -174,10 +171,10 @@ fn collect_counters(collector: &mut MetricWriter<'_>, counters: &ClusterCounters
 
 fn collect_storage_nodes(
     collector: &mut MetricWriter<'_>,
-    control: &leader::Controller,
+    leader: &leader::Leader,
     nodes: &[StorageNode],
-) -> Result<(), RpcError> {
-    let stats = control.figures(nodes)?;
+) {
+    let stats = leader::stats::node_stats(leader, nodes);
     // The name is not unique: a node that was wiped rejoins under the same name with a new id.
     let label = |node: &StorageNode| [("node", node.name.clone()), ("id", node.id.to_string())];
     let each = || nodes.iter().zip(&stats);
@@ -204,15 +201,14 @@ fn collect_storage_nodes(
         "Capacity of the storage node",
         each().map(|(node, stats)| (label(node), stats.capacity_bytes)),
     );
-    Ok(())
 }
 
 fn collect_repair(
     collector: &mut MetricWriter<'_>,
-    control: &leader::Controller,
+    leader: &leader::Leader,
     counters: &ClusterCounters,
-) -> Result<(), RpcError> {
-    let stats = control.repair_figures(counters)?;
+) {
+    let stats = leader::repair::admin::stats(leader, counters);
     collector.gauge(
         "dfs_repair_missing_replicas",
         "Missing replicas that have a live source",
@@ -239,5 +235,4 @@ fn collect_repair(
         "Bytes repaired since this node became the leader",
         bytes,
     );
-    Ok(())
 }

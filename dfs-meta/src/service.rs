@@ -19,7 +19,6 @@ mod namespace;
 mod nodes;
 mod repair;
 mod replication;
-mod risks;
 mod scrub;
 mod session;
 #[cfg(test)]
@@ -56,7 +55,7 @@ const LARGE_LAYOUTS_MAX: usize = 4;
 pub struct MetaService {
     raft: raft::RaftHandle,
     control: leader::Controller,
-    risks: Arc<risks::RiskCache>,
+
     large_layouts: Arc<Semaphore>,
 }
 
@@ -66,7 +65,7 @@ impl MetaService {
         Self {
             raft,
             control,
-            risks: risks::RiskCache::new(),
+
             large_layouts,
         }
     }

@@ -8,17 +8,17 @@
 
 use std::{
     collections::HashMap,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use dfs_common::ErrorCode;
+use dfs_fsm::{Command, EventKind};
 use dfs_proto::status::RpcError;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 
-use super::Controller;
-use crate::fsm::{Command, EventKind};
+use super::term::LeaderTerm;
 
 /// Minimum interval between two log entries with events.
 const ENTRY_GAP: Duration = Duration::from_secs(1);
@@ -69,11 +69,14 @@ impl EventBatcher {
                     earlier.last = now;
                     return;
                 }
-                Err(itself) => event = itself,
+                Err(unmerged) => event = unmerged,
             }
         }
         if self.queue.len() < QUEUE_MAX {
-            let until = self.rate_limited.get(event.name()).filter(|_| is_recurring(&event));
+            let until = self
+                .rate_limited
+                .get(event.name())
+                .filter(|_| is_recurring(&event));
             let first = until.map_or(now, |until| now.max(*until));
             self.queue.push(QueuedEvent {
                 event,
@@ -98,66 +101,58 @@ impl EventBatcher {
     /// that are rate-limited.
     fn take(&mut self, now: Instant) -> Vec<EventKind> {
         self.last_entry = Some(now);
-        let (held, due): (Vec<_>, Vec<_>) = self
-            .queue
-            .drain(..)
-            .partition(|waiting| waiting.first > now);
-        self.queue = held;
-        let mut facts: Vec<EventKind> = due.into_iter().map(|waiting| waiting.event).collect();
-        let repeated = facts
+        let (limited, due): (Vec<_>, Vec<_>) =
+            self.queue.drain(..).partition(|queued| queued.first > now);
+        self.queue = limited;
+        let mut batch: Vec<EventKind> = due.into_iter().map(|queued| queued.event).collect();
+        let recurring = batch
             .iter()
             .filter(|event| is_recurring(event))
             .map(|event| (event.name(), now + REPEAT_GAP));
-        self.rate_limited.extend(repeated);
+        self.rate_limited.extend(recurring);
         let dropped = std::mem::take(&mut self.dropped);
-        facts.extend((dropped > 0).then_some(EventKind::EventsDropped { events: dropped }));
-        facts
+        batch.extend((dropped > 0).then_some(EventKind::EventsDropped { events: dropped }));
+        batch
     }
 }
 
 /// Returns whether a full cluster causes this event continuously.
 fn is_recurring(event: &EventKind) -> bool {
     match event {
-        EventKind::RepairFailed { reason, .. } => reason.starts_with(&ErrorCode::NoSpace.to_string()),
+        EventKind::RepairFailed { reason, .. } => {
+            reason.starts_with(&ErrorCode::NoSpace.to_string())
+        }
         event => matches!(event, EventKind::TrashEvicted { .. }),
     }
 }
 
-/// The gatherer, and a signal for new facts.
-#[derive(Debug, Default)]
-pub(super) struct Recorder {
+/// Queues events and proposes them in batches. Effects of commands are recorded by the state machine
+/// itself, not here.
+pub(crate) struct EventRecorder {
+    term: Arc<LeaderTerm>,
     batcher: Mutex<EventBatcher>,
     pushed: Notify,
 }
 
-impl Recorder {
-    fn with<R>(&self, f: impl FnOnce(&mut EventBatcher) -> R) -> R {
-        f(&mut self.batcher.lock())
-    }
-
-    /// Drops all waiting facts, because this node no longer leads.
-    pub(super) fn forget(&self) {
-        self.with(|batcher| *batcher = EventBatcher::default());
-    }
-}
-
-impl Controller {
-    /// Adds something that this leader observed to the event log, within about a second. Never fails and never waits.
-    /// Does nothing on a node that does not lead. The effects of commands are recorded by the state machine itself, not
-    /// here.
-    pub fn record_event(&self, event: EventKind) {
-        if self.inner.leadership.borrow().is_leader {
-            self.inner
-                .recorder
-                .with(|batcher| batcher.push(event, Instant::now()));
-            self.inner.recorder.pushed.notify_one();
+impl EventRecorder {
+    pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
+        Self {
+            term: Arc::clone(term),
+            batcher: Mutex::default(),
+            pushed: Notify::new(),
         }
     }
 
-    /// Adds a changed setting to the event log, unless the value is the same.
-    pub fn setting_changed(&self, name: &str, from: u64, to: u64) {
+    /// Queues an event, which reaches the event log within about a second.
+    pub(crate) fn record(&self, event: EventKind) {
+        self.batcher.lock().push(event, Instant::now());
+        self.pushed.notify_one();
+    }
+
+    /// Queues an event for a changed setting, unless the value is the same.
+    pub(crate) fn record_setting_change(&self, name: &str, from: u64, to: u64) {
         if from != to {
-            self.record_event(EventKind::SettingChanged {
+            self.record(EventKind::SettingChanged {
                 name: name.to_owned(),
                 from: from.to_string(),
                 to: to.to_string(),
@@ -165,42 +160,27 @@ impl Controller {
         }
     }
 
-    /// Proposes everything that was recorded so far at once.
-    ///
-    /// # Errors
-    /// The errors of [`crate::raft::Handle::propose`].
-    pub async fn enter_events(&self) -> Result<(), RpcError> {
-        let events = self
-            .inner
-            .recorder
-            .with(|batcher| batcher.take(Instant::now()));
+    /// Proposes the queued events now.
+    pub(crate) async fn flush(&self) -> Result<(), RpcError> {
+        let events = self.batcher.lock().take(Instant::now());
         if !events.is_empty() {
-            self.apply(Command::RecordEvents { events: events }).await?;
+            self.term.apply(Command::RecordEvents { events }).await?;
         }
         Ok(())
     }
 
-    /// Proposes recorded events until `cancel`.
-    pub(super) async fn propose_events(&self, cancel: &CancellationToken) {
+    /// Waits until the next batch is due, and proposes it.
+    pub(super) async fn propose_when_due(&self) -> Result<(), RpcError> {
         loop {
-            let due = self.inner.recorder.with(|batcher| batcher.due());
-            let alarm = async {
-                match due {
-                    Some(due) => tokio::time::sleep_until(due.into()).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = cancel.cancelled() => return,
-                () = self.inner.recorder.pushed.notified() => continue,
-                () = alarm => {}
-            }
-            let events = self
-                .inner
-                .recorder
-                .with(|batcher| batcher.take(Instant::now()));
-            if let Err(error) = self.apply(Command::RecordEvents { events: events }).await {
-                tracing::info!(%error, "events were not recorded");
+            let due = self.batcher.lock().due();
+            match due {
+                Some(due) => tokio::select! {
+                    biased;
+                    () = tokio::time::sleep_until(due.into()) => return self.flush().await,
+                    // A new event may move the deadline.
+                    () = self.pushed.notified() => {}
+                },
+                None => self.pushed.notified().await,
             }
         }
     }
@@ -244,10 +224,10 @@ mod tests {
             batcher.push(bad(n), t0 + Duration::from_millis(5));
         }
         assert_eq!(batcher.due(), Some(t0 + ENTRY_GAP));
-        let facts = batcher.take(t0 + ENTRY_GAP);
-        assert_eq!(facts.len(), QUEUE_MAX + 1);
+        let batch = batcher.take(t0 + ENTRY_GAP);
+        assert_eq!(batch.len(), QUEUE_MAX + 1);
         assert_eq!(
-            facts.last(),
+            batch.last(),
             Some(&EventKind::EventsDropped {
                 events: 600 - QUEUE_MAX as u64
             })

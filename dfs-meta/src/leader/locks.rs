@@ -1,125 +1,213 @@
-//! File locks, as the leader knows them.
+//! File locks (`flock` and `fcntl`).
 //!
-//! They are soft state, like the pins of sessions: after a change of leader, each client sends its locks with its next
-//! renewal. Until every live session has done so or has ended, no lock is granted, because another client may already
-//! have it. Locks that are released in the meantime are remembered, because the set that their session sends may be
-//! older.
+//! Locks are not replicated. After a failover, each client reports its locks with its next full
+//! renewal. No lock is granted until every live session has done so or has ended, because another
+//! client may already hold it. Unlocks during that time are remembered, because the set that their
+//! session reports may be older.
+
+use std::{collections::HashSet, pin::pin, sync::Arc, time::Duration};
 
 use dfs_common::{
     InodeId, SessionId,
-    lock::{LockClass, Lock, LockTable},
+    lock::{Lock, LockClass, LockTable},
 };
+use dfs_proto::status::RpcError;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, futures::Notified};
 
-/// Most locks of all sessions together. A lock takes about 100 bytes.
+use super::{LeaderError, term::LeaderTerm};
+
+/// Maximum number of locks over all sessions. A lock takes about 100 bytes.
 const LOCKS_MAX: usize = 1 << 20;
+/// Number of wait queues; far more than the number of files that are contended at one time.
+const WAIT_QUEUES: usize = 256;
 
-/// Many more than files whose locks are waited for at the same time.
-const SIGNALS: usize = 256;
-
-/// Wakes those who wait for a lock when locks of their file are released. Files with the same signal wake each other's
-/// waiters too, who then look again and go on waiting.
+/// Wait queues, hashed by inode. A waiter that is woken for another inode retries and waits again.
 #[derive(Debug)]
-pub(super) struct Releases([Notify; SIGNALS]);
+struct WaitQueues([Notify; WAIT_QUEUES]);
 
-impl Default for Releases {
-    fn default() -> Self {
+impl WaitQueues {
+    fn new() -> Self {
         Self(std::array::from_fn(|_| Notify::new()))
     }
-}
 
-impl Releases {
-    fn signal(&self, ino: InodeId) -> &Notify {
-        &self.0[(ino.0 % SIGNALS as u64) as usize]
+    fn queue(&self, ino: InodeId) -> &Notify {
+        &self.0[(ino.0 % WAIT_QUEUES as u64) as usize]
     }
 
-    /// Ends when locks of this file are released.
-    pub(super) fn next(&self, ino: InodeId) -> Notified<'_> {
-        self.signal(ino).notified()
+    /// Returns a future that completes when a lock on `ino` is released.
+    fn wait(&self, ino: InodeId) -> Notified<'_> {
+        self.queue(ino).notified()
     }
 
-    /// Locks of one file were released.
-    pub(super) fn of(&self, ino: InodeId) {
-        self.signal(ino).notify_waiters();
+    fn wake(&self, ino: InodeId) {
+        self.queue(ino).notify_waiters();
     }
 
-    /// Locks of any files were released.
-    pub(super) fn of_any(&self) {
+    fn wake_all(&self) {
         self.0.iter().for_each(Notify::notify_waiters);
     }
 }
 
-/// The locks of all sessions.
 #[derive(Debug, Default)]
-pub(super) struct SessionLocks {
-    held: LockTable,
-    /// Locks released by sessions that have not sent their set yet.
-    given_up: Vec<(InodeId, Lock)>,
-    /// Whether all sessions from the time of earlier leaders have sent their sets or have ended. This stays true,
-    /// because new sessions have no locks.
-    pub(super) is_complete: bool,
+struct LockState {
+    table: LockTable,
+    /// Sessions that have reported their locks to this leader.
+    recovered: HashSet<SessionId>,
+    /// Unlocks by sessions that have not reported their locks yet.
+    early_unlocks: Vec<(InodeId, Lock)>,
+    /// Whether all sessions from earlier terms have reported their locks or ended. This stays true,
+    /// because new sessions hold no locks.
+    is_complete: bool,
 }
 
-impl SessionLocks {
-    /// Whether there is no room for another lock.
-    pub(super) fn is_full(&self) -> bool {
-        self.held.len() >= LOCKS_MAX
-    }
-
-    /// A session sends its locks for the first time under this leader. Returns those that other sessions have taken:
-    /// the client was cut off for so long that the previous leader had ended its session.
-    pub(super) fn claim(
+impl LockState {
+    /// Adds the locks that a session reports, and returns those that another session holds. Only the
+    /// first report counts, because this leader has seen every change since.
+    fn recover(
         &mut self,
         session: SessionId,
-        locks: Vec<(InodeId, Lock)>,
+        mut locks: Vec<(InodeId, Lock)>,
     ) -> Vec<(InodeId, Lock)> {
-        let refused = locks
-            .into_iter()
-            .filter(|(ino, lock)| self.held.try_lock(*ino, *lock).is_err())
-            .collect();
-        let (own, others) = std::mem::take(&mut self.given_up)
-            .into_iter()
-            .partition(|(_, l)| l.owner.session == session);
-        self.given_up = others;
-        for (ino, lock) in own {
-            self.held
+        if !self.recovered.insert(session) {
+            return Vec::new();
+        }
+        locks.retain(|(ino, lock)| self.table.try_lock(*ino, *lock).is_err());
+        for (ino, lock) in self
+            .early_unlocks
+            .extract_if(.., |(_, lock)| lock.owner.session == session)
+        {
+            self.table
                 .unlock(ino, lock.class, lock.owner, lock.start, lock.end);
         }
-        refused
+        locks
     }
 
-    /// Takes a lock.
-    ///
-    /// # Errors
-    /// A conflicting lock.
-    pub(super) fn take(&mut self, ino: InodeId, wish: Lock) -> Result<(), Lock> {
-        self.held.try_lock(ino, wish)
-    }
-
-    /// Releases the lock on the whole file that the owner of `wish` has, if `wish` is such a lock: flock(2) does this
-    /// before it takes another.
-    pub(super) fn trade_in(&mut self, ino: InodeId, wish: &Lock) -> bool {
-        wish.class == LockClass::Flock && self.held.unlock(ino, wish.class, wish.owner, 0, u64::MAX)
-    }
-
-    /// Returns a lock that conflicts with `wish`, if there is one.
-    pub(super) fn conflict(&self, ino: InodeId, wish: &Lock) -> Option<Lock> {
-        self.held.conflict(ino, wish)
-    }
-
-    /// Releases what the owner of `lock` holds in its range. `is_heard` tells whether its session has sent its set.
-    pub(super) fn give_up(&mut self, ino: InodeId, lock: Lock, is_heard: bool) {
-        self.held
+    fn unlock(&mut self, ino: InodeId, lock: Lock) {
+        self.table
             .unlock(ino, lock.class, lock.owner, lock.start, lock.end);
-        if !is_heard && self.given_up.len() < LOCKS_MAX {
-            self.given_up.push((ino, lock));
+        if !self.recovered.contains(&lock.owner.session) && self.early_unlocks.len() < LOCKS_MAX {
+            self.early_unlocks.push((ino, lock));
         }
     }
 
-    /// Forgets the locks of sessions that are gone. Returns whether there were any.
-    pub(super) fn retain(&mut self, keep: impl Fn(SessionId) -> bool) -> bool {
-        self.given_up.retain(|(_, lock)| keep(lock.owner.session));
-        self.held.retain(keep)
+    /// Drops all other sessions. Returns whether any of them held a lock.
+    fn retain_sessions(&mut self, keep: impl Fn(SessionId) -> bool) -> bool {
+        self.recovered.retain(|session| keep(*session));
+        self.early_unlocks
+            .retain(|(_, lock)| keep(lock.owner.session));
+        self.table.retain(keep)
+    }
+}
+
+/// The file locks of all sessions.
+pub(crate) struct LockManager {
+    term: Arc<LeaderTerm>,
+    state: Mutex<LockState>,
+    waiters: WaitQueues,
+}
+
+impl LockManager {
+    pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
+        Self {
+            term: Arc::clone(term),
+            state: Mutex::default(),
+            waiters: WaitQueues::new(),
+        }
+    }
+
+    /// Acquires a lock, waiting up to `timeout`. Returns the conflicting lock if that fails.
+    pub(crate) async fn lock(
+        &self,
+        ino: InodeId,
+        request: Lock,
+        timeout: Duration,
+    ) -> Result<Option<Lock>, RpcError> {
+        let deadline = tokio::time::Instant::now() + timeout;
+        loop {
+            // Registered before the attempt, so that no release in between is missed.
+            let mut released = pin!(self.waiters.wait(ino));
+            released.as_mut().enable();
+            self.term.check_session(request.owner.session).await?;
+            let Some(conflict) = self.try_lock(ino, request)? else {
+                return Ok(None);
+            };
+            if tokio::time::timeout_at(deadline, released).await.is_err() {
+                return Ok(Some(conflict));
+            }
+        }
+    }
+
+    fn try_lock(&self, ino: InodeId, request: Lock) -> Result<Option<Lock>, LeaderError> {
+        let mut state = self.recovered_state()?;
+        if state.table.len() >= LOCKS_MAX {
+            return Err(LeaderError::TooManyLocks);
+        }
+        // flock(2) releases the owner's existing lock before it converts it.
+        if request.class == LockClass::Flock
+            && state
+                .table
+                .unlock(ino, request.class, request.owner, 0, u64::MAX)
+        {
+            self.waiters.wake(ino);
+        }
+        Ok(state.table.try_lock(ino, request).err())
+    }
+
+    /// Returns a lock that conflicts with `request`, if there is one.
+    pub(crate) async fn test(&self, ino: InodeId, request: Lock) -> Result<Option<Lock>, RpcError> {
+        self.term.check_session(request.owner.session).await?;
+        Ok(self.recovered_state()?.table.conflict(ino, &request))
+    }
+
+    /// Releases what the owner of `lock` holds in its range.
+    pub(crate) async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<(), RpcError> {
+        self.term.read_linearizable(|_| ()).await?;
+        self.state.lock().unlock(ino, lock);
+        self.waiters.wake(ino);
+        Ok(())
+    }
+
+    /// Locks the state, provided that the locks of all sessions are known.
+    fn recovered_state(&self) -> Result<MutexGuard<'_, LockState>, LeaderError> {
+        let mut state = self.state.lock();
+        if !state.is_complete {
+            state.is_complete = self.term.read_local(|metadata| {
+                metadata
+                    .sessions()
+                    .all(|session| state.recovered.contains(&session.id))
+            });
+        }
+        if state.is_complete {
+            Ok(state)
+        } else {
+            Err(LeaderError::LocksNotRecovered)
+        }
+    }
+
+    /// Restores the locks that `session` held under the previous leader.
+    pub(super) fn recover(&self, session: SessionId, locks: Vec<(InodeId, Lock)>) {
+        let conflicts = self.state.lock().recover(session, locks);
+        for (ino, lock) in conflicts {
+            tracing::warn!(%session, %ino, pid = lock.pid, "cannot restore a client's lock: another session holds it");
+        }
+    }
+
+    /// Releases the locks of all sessions for which `keep` returns false.
+    pub(super) fn retain_sessions(&self, keep: impl Fn(SessionId) -> bool) {
+        if self.state.lock().retain_sessions(keep) {
+            self.waiters.wake_all();
+        }
+    }
+
+    /// Releases the locks of sessions that are no longer in the metadata.
+    pub(super) fn tick(&self) {
+        let mut state = self.state.lock();
+        // Read under the lock, so that a session that was just opened is included.
+        let metadata = self.term.snapshot();
+        if state.retain_sessions(|session| metadata.session(session).is_some()) {
+            self.waiters.wake_all();
+        }
     }
 }
 
@@ -147,54 +235,58 @@ mod tests {
     }
 
     #[test]
-    fn only_those_who_wait_for_the_same_file_are_woken() {
-        let releases = Releases::default();
-        let mut waiting = std::pin::pin!(releases.next(FILE));
+    fn only_waiters_of_the_same_inode_are_woken() {
+        let waiters = WaitQueues::new();
+        let mut waiting = pin!(waiters.wait(FILE));
         assert!(!waiting.as_mut().enable());
         (1..7)
             .chain(8..99)
-            .for_each(|other| releases.of(InodeId(other)));
-        assert!(
-            !waiting.as_mut().enable(),
-            "woken by the locks of other files"
-        );
-        releases.of(FILE);
+            .for_each(|other| waiters.wake(InodeId(other)));
+        assert!(!waiting.as_mut().enable(), "woken for another inode");
+        waiters.wake(FILE);
         assert!(waiting.as_mut().enable());
-        let mut waiting = std::pin::pin!(releases.next(FILE));
+
+        let mut waiting = pin!(waiters.wait(FILE));
         waiting.as_mut().enable();
-        releases.of_any();
-        assert!(waiting.as_mut().enable(), "a session has ended");
+        waiters.wake_all();
+        assert!(waiting.as_mut().enable());
     }
 
     #[test]
-    fn what_a_session_holds_is_claimed_once() {
-        let mut locks = SessionLocks::default();
-        assert_eq!(locks.claim(SessionId(1), vec![(FILE, lock(1))]), []);
+    fn locks_of_a_session_are_recovered_once() {
+        let mut state = LockState::default();
+        assert_eq!(state.recover(SessionId(1), vec![(FILE, lock(1))]), []);
         assert_eq!(
-            locks.claim(SessionId(2), vec![(FILE, lock(2))]),
+            state.recover(SessionId(2), vec![(FILE, lock(2))]),
             [(FILE, lock(2))],
-            "somebody else has it"
+            "another session holds it"
         );
-        assert_eq!(locks.conflict(FILE, &lock(2)), Some(lock(1)));
-        assert!(locks.retain(|session| session == SessionId(2)));
-        assert_eq!(locks.take(FILE, lock(2)), Ok(()));
+        assert_eq!(state.table.conflict(FILE, &lock(2)), Some(lock(1)));
+        assert_eq!(state.recover(SessionId(1), vec![(InodeId(8), lock(1))]), []);
+        assert_eq!(
+            state.table.conflict(InodeId(8), &lock(2)),
+            None,
+            "a later report is ignored"
+        );
+        assert!(state.retain_sessions(|session| session == SessionId(2)));
+        assert_eq!(state.table.try_lock(FILE, lock(2)), Ok(()));
     }
 
     #[test]
-    fn what_was_given_up_does_not_come_back_with_an_older_set() {
-        let mut locks = SessionLocks::default();
-        locks.give_up(FILE, lock(1), false);
-        locks.give_up(FILE, lock(2), false);
+    fn stale_report_does_not_restore_released_lock() {
+        let mut state = LockState::default();
+        state.unlock(FILE, lock(1));
+        state.unlock(FILE, lock(2));
         assert_eq!(
-            locks.claim(SessionId(1), vec![(FILE, lock(1)), (InodeId(8), lock(1))]),
+            state.recover(SessionId(1), vec![(FILE, lock(1)), (InodeId(8), lock(1))]),
             []
         );
-        assert_eq!(locks.conflict(FILE, &lock(3)), None);
-        assert_eq!(locks.conflict(InodeId(8), &lock(3)), Some(lock(1)));
+        assert_eq!(state.table.conflict(FILE, &lock(3)), None);
+        assert_eq!(state.table.conflict(InodeId(8), &lock(3)), Some(lock(1)));
         assert_eq!(
-            locks.given_up.len(),
+            state.early_unlocks.len(),
             1,
-            "the other session has not been heard yet"
+            "the other session has not reported yet"
         );
     }
 }

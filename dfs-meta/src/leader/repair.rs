@@ -1,991 +1,542 @@
-//! The repair planner: chooses the source and target of each new replica. Pure: the caller passes
-//! the time, the chunks and the candidates.
-//!
-//! ```text
-//!   under-replicated chunk (from the replicated state, fewest replicas first)
-//!     │ plan: choose source and target within the limits
-//!     ▼
-//!   queued ──► issued in the source's heartbeat response ──► result ──► replica recorded, job removed
-//!     │             │ lease expired                            │ failed
-//!     └─────────────┴────────► job removed; backoff for ◄──────┘
-//!                              that chunk and node
-//! ```
-//!
-//! The planner keeps no backlog, only a bounded set of jobs in progress. The work is derived from
-//! the replicated state in every round, so losing a job, its result or the leader loses no work.
-//!
-//! A source is given more jobs than it runs concurrently, bounded in bytes and count, so that it
-//! never idles until the next heartbeat. Chunks with one replica left are *urgent*: they have their
-//! own queue and streams and bypass the throttle.
-//!
-//! If only busy nodes would keep a chunk's replicas in different failure domains, the chunk waits
-//! for one of them as long as they make progress and have free space. An urgent chunk does not
-//! wait.
+//! Re-replicates under-replicated chunks: scans the metadata, plans jobs and issues them in
+//! heartbeat responses.
 
-mod load;
-pub mod progress;
-mod redundancy;
-mod throttle;
+pub mod admin;
+pub mod planner;
+pub mod throughput;
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::HashSet,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, ErrorCode, NodeId, layout::Replicas, node::NodeState};
-use rand::Rng;
+use dfs_common::{
+    ChunkId, NodeId,
+    node::{NodeLiveness, NodeState},
+};
+use dfs_fsm::{EventKind, MetaState};
+use dfs_proto::status::RpcError;
+use parking_lot::Mutex;
+use rand::{SeedableRng, rngs::StdRng};
+use tokio::sync::{Notify, futures::Notified};
 
 use self::{
-    load::LoadTable,
-    progress::{Progress, effort_of},
-    redundancy::{Redundancy, can_send},
-    throttle::Throttle,
+    admin::ChunkRepairStatus,
+    planner::{
+        FailureCause, PlanOutcome, RepairJob, RepairPlanner, RepairRequest, ReplicationPolicy,
+    },
+    throughput::RepairSummary,
 };
 use super::{
-    placement::{self, Candidate, Availability},
-    settings::RepairSettings,
+    events::EventRecorder,
+    nanos,
+    placement::{ChunkAllocator, policy::Candidate},
+    term::LeaderTerm,
 };
-use crate::fsm::RepairLimits;
 
-/// Maximum number of backoff entries. Beyond that, the one that expires first is evicted.
-const BACKOFFS_MAX: usize = 16_384;
-/// Maximum number of chunks whose grace period is tracked. Further chunks get no grace period.
-const FIRST_SEEN_MAX: usize = 65_536;
-/// Rebalance moves get 1/N of the streams and bandwidth allowed for repair.
-const MOVE_DIVISOR: u32 = 4;
-/// Bandwidth for moves if repair is unthrottled. Moves are not urgent, so most of the network is
-/// left to applications.
-const MOVE_BYTES_PER_S: u64 = 100 << 20;
-/// Maximum number of times that a job's lease is doubled. A chunk of the default size then still
-/// completes at 35 KB/s.
-const LEASE_DOUBLINGS_MAX: u32 = 2;
-/// A chunk waits for a busy target until that node has completed nothing for 1/N of a job's lease.
-/// A node that accepts jobs but completes none is therefore skipped for most of the time that they
-/// take to expire.
-const WAIT_DIVISOR: u32 = 3;
-/// Chunks stop waiting for busy targets once a repair has run this long. Redundancy matters more
-/// than spread, which a rebalance can restore.
-const WAIT_MAX: Duration = Duration::from_secs(600);
-/// Maximum length of a stored error message, in characters.
-const CAUSE_MAX: usize = 200;
+/// Delay between a wakeup and planning, so that results that arrive together are planned together.
+const WAKEUP_DELAY: Duration = Duration::from_millis(25);
+/// Maximum number of chunks on suspect nodes that are scanned in one round.
+const SUSPECT_WINDOW: usize = 4096;
+/// Minimum interval between two such scans. Rounds may be milliseconds apart, and a scan takes
+/// several milliseconds.
+const SUSPECT_SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// A scan stops after this many consecutive chunks that wait for busy nodes, because the following
+/// ones probably wait for the same nodes.
+const BUSY_MAX: usize = 128;
 
-/// A chunk that may be under-replicated.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RepairRequest {
-    /// The chunk.
-    pub chunk: ChunkId,
-    /// Its length in bytes.
-    pub length: u32,
-    /// SHA-256 of its bytes.
-    pub sha256: [u8; 32],
-    /// Nodes with a recorded replica.
-    pub replicas: Replicas,
+/// A position in the index of under-replicated chunks: live replicas, then chunk id.
+type QueuePosition = (u32, ChunkId);
+
+/// The position after the chunks without a live replica, which cannot be repaired.
+const FIRST_REPAIRABLE: QueuePosition = (0, ChunkId([0xff; 32]));
+
+struct RepairState {
+    planner: RepairPlanner,
+    rng: StdRng,
+    /// Where the last round stopped among the under-replicated chunks.
+    queue_cursor: Option<QueuePosition>,
+    /// Where the last round stopped among the chunks of suspect nodes.
+    suspect_cursor: Option<(NodeId, ChunkId)>,
+    last_suspect_scan: Option<Instant>,
 }
 
-/// Requirements that apply to every chunk.
-#[derive(Clone, Copy, Debug)]
-pub struct ReplicationPolicy {
-    /// Target number of replicas.
-    pub replication: usize,
-    /// Bytes that stay free on every target.
-    pub reserve_bytes: u64,
+/// Owns all jobs that copy a replica, including the moves of a rebalance.
+pub(crate) struct RepairScheduler {
+    term: Arc<LeaderTerm>,
+    events: Arc<EventRecorder>,
+    placement: Arc<ChunkAllocator>,
+    state: Mutex<RepairState>,
+    /// Requests a round before the next tick.
+    wakeup: Arc<Notify>,
+    /// Signals the end of such a round to the rebalance, which uses the capacity that is left.
+    replanned: Notify,
+    /// Wakes the heartbeats that are waiting for jobs.
+    jobs_planned: Notify,
 }
 
-/// A job that creates one replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RepairJob {
-    /// Job id, unique across leaders.
-    pub id: u64,
-    /// The chunk.
-    pub chunk: ChunkId,
-    /// Its length in bytes.
-    pub length: u32,
-    /// SHA-256 of its bytes.
-    pub sha256: [u8; 32],
-    /// The node that sends its replica.
-    pub source: NodeId,
-    /// The node that receives it.
-    pub target: NodeId,
-    /// Number of replicas that counted when the job was planned.
-    pub replicas: usize,
-    /// Whether only one live replica is left.
-    pub urgent: bool,
-    /// Whether this is a rebalance move instead of a repair.
-    pub is_move: bool,
-    /// Whether the job was sent to the source. Until then it waits for the source's heartbeat.
-    pub issued: bool,
-    /// Whether its source has reported the copy as made, so that it is being recorded.
-    pub made: bool,
-    /// When it was planned or issued.
-    since: Instant,
-    /// Time after `since` within which the job must complete.
-    pub lease: Duration,
-}
-
-/// Why a job failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FailureCause {
-    /// Kind of the error.
-    pub code: ErrorCode,
-    /// Message of the node that reported it.
-    pub message: String,
-}
-
-#[derive(Clone, Debug)]
-struct Backoff {
-    until: Instant,
-    failures: u32,
-    last: Instant,
-    /// Whether the node was the source of the last failed job.
-    was_source: bool,
-    cause: FailureCause,
-}
-
-/// A failure that delays copying a chunk from or to a node.
-#[derive(Clone, Debug)]
-pub struct RepairFailure {
-    /// The chunk.
-    pub chunk: ChunkId,
-    /// The source or target node.
-    pub node: NodeId,
-    /// Whether the node was the source.
-    pub was_source: bool,
-    /// Number of consecutive failures.
-    pub failures: u32,
-    /// Time since the last failure.
-    pub ago: Duration,
-    /// Remaining backoff.
-    pub retry_in: Duration,
-    /// Cause of the last failure.
-    pub cause: FailureCause,
-}
-
-/// Result of planning a repair for one chunk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PlanOutcome {
-    /// A job was planned, or could be.
-    Planned,
-    /// The chunk has enough replicas.
-    Satisfied,
-    /// A job for the chunk is in progress.
-    Running,
-    /// The chunk is new, and its last replica is probably still being written.
-    Grace,
-    /// No live node has a replica.
-    NoSource,
-    /// No live node without a replica has free space.
-    NoTarget,
-    /// Every possible target, or the one in the best failure domain, is in backoff for this chunk.
-    Backoff,
-    /// All sources, all targets, or the target in the best failure domain are at their job limit.
-    Busy,
-    /// The bandwidth limit is exhausted.
-    Throttled,
-}
-
-/// Source and target chosen for a job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Route {
-    source: NodeId,
-    target: NodeId,
-    replicas: usize,
-    urgent: bool,
-    is_move: bool,
-}
-
-/// Jobs in progress, and backoffs from failed jobs.
-#[derive(Debug)]
-pub struct RepairPlanner {
-    settings: RepairSettings,
-    limits: RepairLimits,
-    /// Id of the last job.
-    counter: u64,
-    jobs: BTreeMap<u64, RepairJob>,
-    /// Number of jobs that are moves.
-    moves: usize,
-    by_chunk: HashMap<ChunkId, u64>,
-    loads: LoadTable,
-    throttle: Throttle,
-    /// Throttle for moves, at a fraction of the repair limit.
-    move_throttle: Throttle,
-    move_progress: Progress,
-    first_seen: HashMap<ChunkId, (Instant, Instant)>,
-    backoffs: BTreeMap<(ChunkId, NodeId), Backoff>,
-    /// When each node last rejected a replica for lack of space. Heartbeats report the sum over all
-    /// volumes, so a node may appear to have space for a chunk that fits on none of them.
-    no_space: BTreeMap<NodeId, Instant>,
-    progress: Progress,
-}
-
-impl RepairPlanner {
-    /// Creates a planner without jobs. Job ids start after `last`.
-    #[must_use]
-    pub fn new(settings: RepairSettings, last: u64, now: Instant) -> Self {
-        Self {
-            loads: LoadTable::new(settings.queue_jobs, settings.queue_bytes),
-            settings,
-            limits: RepairLimits::default(),
-            counter: last,
-            jobs: BTreeMap::new(),
-            moves: 0,
-            by_chunk: HashMap::new(),
-            throttle: Throttle::new(now),
-            move_throttle: Throttle::new(now),
-            move_progress: Progress::default(),
-            first_seen: HashMap::new(),
-            backoffs: BTreeMap::new(),
-            no_space: BTreeMap::new(),
-            progress: Progress::default(),
-        }
-    }
-
-    /// Applies the current limits and refills the throttles.
-    pub fn begin_round(&mut self, limits: RepairLimits, now: Instant) {
-        self.limits = limits;
-        self.throttle.refill(limits.bytes_per_s, now);
-        // A small limit must not be rounded down to 0, which would mean no limit.
-        let share = match limits.bytes_per_s {
-            0 => MOVE_BYTES_PER_S,
-            rate => rate.div_ceil(MOVE_DIVISOR.into()),
+impl RepairScheduler {
+    pub(super) fn new(
+        term: &Arc<LeaderTerm>,
+        events: &Arc<EventRecorder>,
+        placement: &Arc<ChunkAllocator>,
+        wakeup: Arc<Notify>,
+    ) -> Self {
+        let state = RepairState {
+            planner: RepairPlanner::new(
+                term.settings().repair.clone(),
+                term.incarnation(),
+                term.started(),
+            ),
+            rng: StdRng::from_os_rng(),
+            queue_cursor: None,
+            suspect_cursor: None,
+            last_suspect_scan: None,
         };
-        self.move_throttle.refill(share, now);
-    }
-
-    /// Returns the number of jobs in progress.
-    #[must_use]
-    pub fn active(&self) -> usize {
-        self.jobs.len()
-    }
-
-    /// Returns the throughput of repair jobs.
-    #[must_use]
-    pub fn progress(&self) -> &Progress {
-        &self.progress
-    }
-
-    /// Time until `chunks` more copies with `bytes` in total are made, including those under way; `None` if there is no
-    /// progress.
-    #[must_use]
-    pub fn time_left(&self, chunks: u64, bytes: u64, now: Instant) -> Option<Duration> {
-        let measured = self.progress.eta(chunks, bytes, now)?;
-        let planned = self.jobs.values().filter(|job| !job.is_move);
-        let (jobs, planned_bytes) = planned
-            .clone()
-            .fold((0, 0), |(n, sum), job| (n + 1, sum + u64::from(job.length)));
-        let rest = chunks.saturating_sub(jobs);
-        let rest_bytes = bytes.saturating_sub(planned_bytes);
-        // Copies that wait for the throttle come at its rate, whatever was measured before it was set or while saved
-        // tokens lasted. It does not hold up urgent ones.
-        if !self.throttle.is_empty() || planned.clone().any(|job| job.urgent) {
-            return Some(measured);
+        Self {
+            term: Arc::clone(term),
+            events: Arc::clone(events),
+            placement: Arc::clone(placement),
+            state: Mutex::new(state),
+            wakeup,
+            replanned: Notify::new(),
+            jobs_planned: Notify::new(),
         }
-        let last = self.progress.last_took();
-        // When the last ones are planned, nothing waits for the throttle any more.
-        Some(if rest == 0 {
-            measured.min(last)
-        } else {
-            self.throttle.wait(rest, rest_bytes, now) + last
+    }
+
+    /// Requests a round before the next tick, because there is new work or free capacity.
+    pub(super) fn wake(&self) {
+        self.wakeup.notify_one();
+    }
+
+    /// Waits for [`Self::wake`], and plans a round.
+    pub(super) async fn plan_when_woken(&self) -> Result<(), RpcError> {
+        self.wakeup.notified().await;
+        tokio::time::sleep(WAKEUP_DELAY).await;
+        self.plan();
+        self.replanned.notify_one();
+        Ok(())
+    }
+
+    /// Completes after the next round that [`Self::wake`] has requested.
+    pub(super) async fn replanned(&self) {
+        self.replanned.notified().await;
+    }
+
+    /// Returns a future that completes when there may be new jobs to issue.
+    pub(super) fn jobs_planned(&self) -> Notified<'_> {
+        self.jobs_planned.notified()
+    }
+
+    /// Expires jobs that timed out or depend on a failed node, and plans a round.
+    pub(super) fn tick(&self) {
+        let timed_out =
+            self.with_round(|round| round.state.planner.expire(round.now, &round.candidates));
+        for job in timed_out {
+            tracing::info!(chunk = %job.chunk, source = %job.source, target = %job.target, "repair job timed out");
+        }
+        self.plan();
+    }
+
+    /// Plans jobs for a bounded number of chunks, those with the fewest replicas first.
+    pub(super) fn plan(&self) {
+        let window = self.term.settings().repair.window;
+        let summary = self.with_round(|round| round.scan(window));
+        self.jobs_planned.notify_waiters();
+        if let Some(RepairSummary {
+            chunks,
+            bytes,
+            took,
+        }) = summary
+        {
+            tracing::info!(
+                replicas = chunks,
+                bytes,
+                ?took,
+                "repair complete: all chunks are fully replicated"
+            );
+            let to_ns = self.term.now_ns();
+            let from_ns = to_ns.saturating_sub(nanos(took));
+            self.events.record(EventKind::RepairDone {
+                chunks,
+                bytes,
+                from_ns,
+                to_ns,
+            });
+        }
+    }
+
+    /// Plans jobs for `chunks` ahead of all others.
+    pub(super) fn plan_chunks(&self, chunks: &[ChunkId]) {
+        self.with_round(|round| {
+            round
+                .state
+                .planner
+                .begin_round(round.metadata.repair_limits(), round.now);
+            for chunk in chunks {
+                if round
+                    .metadata
+                    .chunk(*chunk)
+                    .is_some_and(|record| record.is_current())
+                {
+                    round.plan_chunk(*chunk);
+                }
+            }
+        });
+    }
+
+    /// Returns the repair status of `chunks`, omitting unknown ones.
+    pub(super) fn explain(&self, chunks: &[ChunkId]) -> Vec<ChunkRepairStatus> {
+        self.with_round(|round| {
+            chunks
+                .iter()
+                .filter_map(|chunk| round.explain(*chunk))
+                .collect()
         })
     }
 
-    /// Returns the throughput of move jobs.
-    #[must_use]
-    pub fn move_progress(&self) -> &Progress {
-        &self.move_progress
+    fn with_round<R>(&self, f: impl FnOnce(&mut PlanningRound<'_>) -> R) -> R {
+        let mut state = self.state.lock();
+        // A job is removed only after its replica is recorded. A snapshot taken under the lock
+        // therefore contains the replica of every finished job, and no chunk is repaired twice.
+        let metadata = self.term.snapshot();
+        f(&mut PlanningRound {
+            state: &mut state,
+            candidates: self.placement.candidates(&metadata),
+            policy: self.policy(&metadata),
+            metadata: &metadata,
+            now: Instant::now(),
+        })
     }
 
-    /// Returns whether any job other than a move is in progress.
-    #[must_use]
-    pub fn is_repairing(&self) -> bool {
-        self.jobs.len() > self.moves
-    }
-
-    /// Returns whether no repair has completed for several seconds.
-    #[must_use]
-    pub fn is_idle(&self, now: Instant) -> bool {
-        self.progress.age(now).is_none()
-    }
-
-    /// Returns whether non-urgent repairs are waiting for the bandwidth limit.
-    #[must_use]
-    pub fn is_throttled(&self) -> bool {
-        self.throttle.is_empty()
-    }
-
-    /// Returns whether another move fits within the limits for moves, in a cluster of `nodes`
-    /// nodes.
-    #[must_use]
-    pub fn can_move(&self, nodes: usize) -> bool {
-        let streams = usize::try_from(self.limits.streams_per_node)
-            .unwrap_or(usize::MAX)
-            .saturating_mul(nodes);
-        let streams = streams.min(usize::try_from(self.limits.streams_total).unwrap_or(usize::MAX));
-        self.moves < (streams / MOVE_DIVISOR as usize).max(1)
-            && !self.move_throttle.is_empty()
-            && self.has_capacity()
-    }
-
-    /// Returns the job with this id, if it is in progress.
-    #[must_use]
-    pub fn job(&self, id: u64) -> Option<&RepairJob> {
-        self.jobs.get(&id)
-    }
-
-    /// Plans an additional replica on `target` for a fully replicated chunk. Returns `false` if no
-    /// source is available, or the target is busy or in backoff.
-    pub fn plan_move<R: Rng>(
-        &mut self,
-        request: &RepairRequest,
-        target: NodeId,
-        candidates: &[Candidate],
-        policy: ReplicationPolicy,
-        now: Instant,
-        rng: &mut R,
-    ) -> bool {
-        let redundancy = Redundancy::of(request, candidates, policy);
-        let is_free =
-            self.loads.can_receive(target, false) && !self.is_backed_off(request.chunk, target, now);
-        if self.has_job(request.chunk) || !is_free {
-            return false;
-        }
-        let Some(source) = self.source(request.chunk, &redundancy, rng) else {
-            return false;
-        };
-        self.move_throttle.spend(request.length);
-        self.insert(
-            request,
-            Route {
-                source,
-                target,
-                replicas: redundancy.replicas,
-                urgent: false,
-                is_move: true,
-            },
-            now,
-        );
-        true
-    }
-
-    /// Ends the current repair and returns its summary, once. Call this when no repairable chunk is
-    /// under-replicated.
-    pub fn end_of_repair(&mut self) -> Option<progress::RepairSummary> {
-        if self.is_repairing() {
-            None
-        } else {
-            self.progress.end()
+    fn policy(&self, metadata: &MetaState) -> ReplicationPolicy {
+        ReplicationPolicy {
+            replication: metadata.settings().replication as usize,
+            reserve_bytes: self.term.settings().reserve_bytes,
         }
     }
 
-    /// Returns whether the total job limit allows another job.
-    #[must_use]
-    pub fn has_capacity(&self) -> bool {
-        self.jobs.len() < self.settings.total
+    /// Runs a short query on the planner.
+    pub(super) fn inspect<R>(&self, f: impl FnOnce(&RepairPlanner) -> R) -> R {
+        f(&self.state.lock().planner)
     }
 
-    /// Returns whether a job for `chunk` is in progress.
-    #[must_use]
-    pub fn has_job(&self, chunk: ChunkId) -> bool {
-        self.by_chunk.contains_key(&chunk)
+    /// Returns the chunks that have a move job.
+    pub(super) fn moving_chunks(&self) -> HashSet<ChunkId> {
+        self.inspect(|planner| {
+            planner
+                .jobs()
+                .filter(|job| job.is_move)
+                .map(|job| job.chunk)
+                .collect()
+        })
     }
 
-    /// Returns the job in progress for `chunk`.
-    #[must_use]
-    pub fn job_of(&self, chunk: ChunkId) -> Option<&RepairJob> {
-        self.by_chunk.get(&chunk).and_then(|id| self.jobs.get(id))
-    }
-
-    /// Whether `source` has jobs, issued or not.
-    #[must_use]
-    pub fn has_jobs(&self, source: NodeId) -> bool {
-        self.loads.has_jobs(source)
-    }
-
-    /// Returns how many jobs of each priority a source may run concurrently: its share of the
-    /// total.
-    #[must_use]
-    pub fn streams(&self) -> u32 {
-        let sources = u32::try_from(self.loads.sources().max(1)).unwrap_or(u32::MAX);
-        (self.limits.streams_total / sources).clamp(1, self.limits.streams_per_node)
-    }
-
-    /// Removes jobs whose lease has expired or whose source or target is no longer alive, so that
-    /// they are planned again. Returns the jobs that timed out.
-    pub fn expire(&mut self, now: Instant, candidates: &[Candidate]) -> Vec<RepairJob> {
-        let alive = |node: NodeId| {
-            placement::find(candidates, node).is_some_and(|c| c.state == NodeState::Alive)
-        };
-        let usable = |job: &RepairJob| {
-            alive(job.target)
-                && placement::find(candidates, job.source).is_some_and(|c| can_send(c.state))
-        };
-        let gone: Vec<(u64, bool)> = self
-            .jobs
-            .values()
-            .filter_map(|job| {
-                let late = now.saturating_duration_since(job.since) > job.lease;
-                (late || !usable(job)).then_some((job.id, late && job.issued))
-            })
-            .collect();
-        let mut late = Vec::new();
-        for (id, timed_out) in gone {
-            let Some(job) = self.remove(id) else { continue };
-            if timed_out {
-                let message = format!("no result within {:?}", job.lease);
-                let cause = FailureCause {
-                    code: ErrorCode::TimedOut,
-                    message,
-                };
-                self.loads.shrink(job.source, job.length);
-                self.loads.record_target_failure(job.target, now);
-                self.back_off(job.chunk, job.target, &cause, now);
-                self.back_off(job.chunk, job.source, &cause, now);
-                late.push(job);
-            }
-        }
-        self.backoffs
-            .retain(|_, backoff| backoff.until + self.settings.backoff_max > now);
-        let forget = self.settings.grace * 12;
-        self.first_seen
-            .retain(|_, (_, last)| now.saturating_duration_since(*last) <= forget);
-        late
-    }
-
-    /// Plans a job for one chunk if it needs one and the limits allow it.
-    pub fn plan<R: Rng>(
-        &mut self,
-        request: &RepairRequest,
-        candidates: &mut [Candidate],
-        policy: ReplicationPolicy,
-        now: Instant,
-        rng: &mut R,
-    ) -> PlanOutcome {
-        match self.route(request, candidates, policy, now, rng) {
-            Ok(route) => {
-                if !route.urgent {
-                    self.throttle.spend(request.length);
-                }
-                if let Ok(at) = candidates.binary_search_by_key(&route.target, |c| c.id) {
-                    candidates[at].outstanding_bytes += u64::from(request.length);
-                }
-                self.insert(request, route, now);
-                PlanOutcome::Planned
-            }
-            Err(PlanOutcome::Running) => {
-                self.escalate(request, candidates, policy);
-                PlanOutcome::Running
-            }
-            Err(PlanOutcome::Grace) => {
-                self.record_under_replicated(request.chunk, now, now);
-                PlanOutcome::Grace
-            }
-            Err(verdict) => verdict,
-        }
-    }
-
-    /// Returns what planning this chunk would yield, without creating a job.
-    pub fn explain<R: Rng>(
+    /// Plans an additional replica of `chunk` on `target` for a rebalance. Returns `false` if the
+    /// chunk cannot be copied there now.
+    pub(super) fn plan_move(
         &self,
-        request: &RepairRequest,
+        chunk: ChunkId,
+        target: NodeId,
+        metadata: &MetaState,
         candidates: &[Candidate],
-        policy: ReplicationPolicy,
-        now: Instant,
-        rng: &mut R,
-    ) -> PlanOutcome {
-        self.route(request, candidates, policy, now, rng)
-            .err()
-            .unwrap_or(PlanOutcome::Planned)
+    ) -> bool {
+        let Some(request) = repair_request(metadata, chunk) else {
+            return false;
+        };
+        if metadata.is_pending_delete(target, chunk) {
+            return false;
+        }
+        let RepairState { planner, rng, .. } = &mut *self.state.lock();
+        let is_planned = planner.plan_move(
+            &request,
+            target,
+            candidates,
+            self.policy(metadata),
+            Instant::now(),
+            rng,
+        );
+        if is_planned {
+            self.jobs_planned.notify_waiters();
+        }
+        is_planned
     }
 
-    /// The latest failure to copy `chunk`.
-    #[must_use]
-    pub fn failure(&self, chunk: ChunkId, now: Instant) -> Option<RepairFailure> {
-        let of_chunk = self
-            .backoffs
-            .range((chunk, NodeId(0))..=(chunk, NodeId(u32::MAX)));
-        // A failed job backs off both nodes. Prefer the target's entry, because there are other
-        // sources.
-        of_chunk
-            .max_by_key(|(_, backoff)| (backoff.last, !backoff.was_source))
-            .map(|(key, backoff)| failure(*key, backoff, now))
-    }
-
-    /// The failures that delay repairs, latest first.
-    #[must_use]
-    pub fn failures(&self, limit: usize, now: Instant) -> Vec<RepairFailure> {
-        let mut all: Vec<_> = self
-            .backoffs
-            .iter()
-            .filter(|(_, backoff)| backoff.until > now)
-            .collect();
-        all.sort_unstable_by_key(|(key, backoff)| (std::cmp::Reverse(backoff.last), **key));
-        all.into_iter()
-            .take(limit)
-            .map(|(key, backoff)| failure(*key, backoff, now))
+    /// Takes the jobs that are queued for `source`, each with the address of its target.
+    pub(super) fn issue(&self, source: NodeId) -> Vec<(RepairJob, String)> {
+        let mut state = self.state.lock();
+        let metadata = self.term.snapshot();
+        let jobs = state
+            .planner
+            .issue(source, Instant::now(), |job| is_needed(&metadata, job));
+        jobs.into_iter()
+            .filter_map(|job| {
+                let address = metadata.node(job.target)?.address.clone();
+                Some((job, address))
+            })
             .collect()
     }
 
-    /// Clears the backoffs of `chunks`, or of all chunks if the slice is empty, except those for
-    /// which `keep` returns true. Returns the number cleared.
-    pub fn clear_backoffs(
-        &mut self,
+    /// Ends jobs, each given by its id and the cause of its failure, if any. The replica of a
+    /// successful job must already be recorded.
+    pub(super) fn finish<'a>(
+        &self,
+        results: impl Iterator<Item = (u64, Option<&'a FailureCause>)>,
+    ) {
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        for (job, failure) in results {
+            state.planner.finish(job, failure, now);
+        }
+    }
+
+    /// Lets `chunks` be repaired without a grace period, because each has lost a replica.
+    pub(super) fn end_grace(&self, chunks: &[ChunkId]) {
+        self.state.lock().planner.end_grace(chunks, Instant::now());
+    }
+
+    /// Excludes `node` as a target for `chunks`, because it is about to delete its replicas.
+    pub(super) fn block_target(&self, node: NodeId, chunks: &[ChunkId]) {
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        for chunk in chunks {
+            state
+                .planner
+                .block_target(*chunk, node, "an excess replica is being deleted", now);
+        }
+    }
+
+    pub(super) fn unblock_target(&self, node: NodeId, chunks: &[ChunkId]) {
+        if chunks.is_empty() {
+            return;
+        }
+        let mut state = self.state.lock();
+        for chunk in chunks {
+            state.planner.unblock_target(*chunk, node);
+        }
+    }
+
+    /// See [`RepairPlanner::clear_backoffs`].
+    pub(super) fn clear_backoffs(
+        &self,
         chunks: &[ChunkId],
-        now: Instant,
         keep: impl Fn(ChunkId, NodeId) -> bool,
     ) -> usize {
-        let before = self.backoffs.len();
-        let is_selected = |chunk: &ChunkId| chunks.is_empty() || chunks.contains(chunk);
-        self.backoffs
-            .retain(|(chunk, node), _| !is_selected(chunk) || keep(*chunk, *node));
-        for chunk in chunks {
-            self.record_under_replicated(
-                *chunk,
-                now.checked_sub(self.settings.grace).unwrap_or(now),
-                now,
-            );
-        }
-        before - self.backoffs.len()
+        self.state
+            .lock()
+            .planner
+            .clear_backoffs(chunks, Instant::now(), keep)
     }
 
-    /// Ends the grace period of `chunks`, because each has lost a replica.
-    pub fn end_grace(&mut self, chunks: &[ChunkId], now: Instant) {
-        let Some(long_ago) = now.checked_sub(self.settings.grace) else {
-            return;
-        };
-        for chunk in chunks {
-            self.record_under_replicated(*chunk, long_ago, now);
-        }
+    #[cfg(test)]
+    pub(super) fn stall(&self) -> impl Sized + '_ {
+        self.state.lock()
     }
+}
 
-    /// Issues the jobs queued for `source`. Jobs for which the predicate returns false are dropped,
-    /// for example because the replica was reported in the meantime.
-    pub fn issue(
-        &mut self,
-        source: NodeId,
-        now: Instant,
-        is_needed: impl Fn(&RepairJob) -> bool,
-    ) -> Vec<RepairJob> {
-        let mut issued = Vec::new();
-        for id in self.loads.take_waiting(source) {
-            let Some(job) = self.jobs.get_mut(&id) else {
-                continue;
-            };
-            if is_needed(job) {
-                job.issued = true;
-                job.since = now;
-                issued.push(job.clone());
-            } else {
-                self.remove(id);
-            }
-        }
-        issued.sort_by_key(|job| (!job.urgent, job.id));
-        issued
-    }
+/// The planner together with one consistent view of the cluster.
+struct PlanningRound<'a> {
+    state: &'a mut RepairState,
+    metadata: &'a MetaState,
+    candidates: Vec<Candidate>,
+    policy: ReplicationPolicy,
+    now: Instant,
+}
 
-    /// `source` reports that it has made the copies of these jobs, and how many bytes of others have arrived. To be
-    /// called before [`RepairPlanner::finish`].
-    pub fn hear(
-        &mut self,
-        source: NodeId,
-        made: impl Iterator<Item = u64>,
-        arrived_bytes: u64,
-        now: Instant,
-    ) {
-        let mut effort = 0;
-        let mut bytes = 0;
-        let mut since = None::<Instant>;
-        for id in made {
-            if let Some(job) = self
-                .jobs
-                .get_mut(&id)
-                .filter(|job| job.source == source && !job.is_move)
-            {
-                job.made = true;
-                effort += effort_of(1, job.length.into());
-                bytes += u64::from(job.length);
-                since = Some(since.map_or(job.since, |since| since.min(job.since)));
-            }
+impl PlanningRound<'_> {
+    /// Scans for chunks to repair. Returns the summary of the repair if it has just completed.
+    fn scan(&mut self, window: usize) -> Option<RepairSummary> {
+        let metadata = self.metadata;
+        self.state
+            .planner
+            .begin_round(metadata.repair_limits(), self.now);
+
+        let suspects: Vec<NodeId> = metadata
+            .nodes()
+            .filter(|node| node.state() == NodeState::Suspect)
+            .map(|node| node.id)
+            .collect();
+        let may_be_endangered = suspects_may_endanger_chunks(metadata, &suspects);
+        let is_suspect_scan_due = self
+            .state
+            .last_suspect_scan
+            .is_none_or(|at| self.now.saturating_duration_since(at) >= SUSPECT_SCAN_INTERVAL);
+        if may_be_endangered && is_suspect_scan_due {
+            self.state.last_suspect_scan = Some(self.now);
+            // Chunks with one replica come before those with one replica on a responsive node.
+            self.scan_queue(FIRST_REPAIRABLE, 1, window);
+            self.scan_suspects(&suspects);
         }
-        // The source does not report bytes of moves separately.
-        let others = if self.moves == 0 {
-            self.loads.sending(source).saturating_sub(bytes)
+
+        // A second window continues where the last round stopped, so that chunks that cannot be
+        // repaired now do not starve those behind them.
+        if let Some(end) = self.scan_queue(FIRST_REPAIRABLE, u32::MAX, window) {
+            let start = self
+                .state
+                .queue_cursor
+                .map_or(end, |cursor| cursor.max(end));
+            self.state.queue_cursor = self.scan_queue(start, u32::MAX, window);
+        }
+
+        // The counter is also zero while no node is alive, and it omits the replicas that are made
+        // because of suspect nodes. Neither means that the repair is complete.
+        let is_complete = metadata.counters().missing_replicas == 0
+            && metadata
+                .nodes()
+                .any(|node| node.health == NodeLiveness::Alive)
+            && !metadata.is_reclassifying()
+            && (!may_be_endangered || self.state.planner.is_idle(self.now));
+        if is_complete {
+            self.state.planner.end_of_repair()
         } else {
-            0
-        };
-        self.progress
-            .arrived(source, effort + arrived_bytes.min(others), since, now);
-    }
-
-    /// Ends a job with its result. Returns `None` if the job is no longer known.
-    pub fn finish(&mut self, id: u64, failure: Option<&FailureCause>, now: Instant) -> Option<RepairJob> {
-        let job = self.remove(id)?;
-        if let Some(cause) = failure {
-            // The source aborts a job when its lease expires, usually before the leader notices.
-            if now.saturating_duration_since(job.since) >= job.lease {
-                self.loads.shrink(job.source, job.length);
-            }
-            // These errors concern the source replica, not the target.
-            if !matches!(cause.code, ErrorCode::Corrupt | ErrorCode::ChunkMissing) {
-                self.loads.record_target_failure(job.target, now);
-            }
-            if cause.code == ErrorCode::NoSpace {
-                self.no_space.insert(job.target, now);
-            }
-            self.back_off(job.chunk, job.target, cause, now);
-            self.back_off(job.chunk, job.source, cause, now);
-            if let Some(backoff) = self.backoffs.get_mut(&(job.chunk, job.source)) {
-                backoff.was_source = true;
-            }
-        } else {
-            self.loads.grow(job.source, job.length);
-            self.loads.received(job.target, now);
-            let progress = if job.is_move {
-                &mut self.move_progress
-            } else {
-                &mut self.progress
-            };
-            progress.note(
-                job.source,
-                job.length,
-                now.saturating_duration_since(job.since),
-                now,
-            );
-            self.backoffs.remove(&(job.chunk, job.target));
-        }
-        Some(job)
-    }
-
-    /// Blocks `node` as a target for `chunk`, because it has a replica that is about to be deleted.
-    /// The block lasts for the maximum backoff or until [`RepairPlanner::unblock_target`].
-    pub fn block_target(&mut self, chunk: ChunkId, node: NodeId, reason: &str, now: Instant) {
-        self.back_off(
-            chunk,
-            node,
-            &FailureCause {
-                code: ErrorCode::Corrupt,
-                message: reason.to_owned(),
-            },
-            now,
-        );
-        if let Some(backoff) = self.backoffs.get_mut(&(chunk, node)) {
-            backoff.until = now + self.settings.backoff_max;
+            None
         }
     }
 
-    /// Cancels the job just planned for `chunk` and blocks its target, which has a pending delete
-    /// for that chunk.
-    pub fn cancel_and_block_target(&mut self, chunk: ChunkId, now: Instant) {
-        if let Some(job) = self
-            .by_chunk
-            .get(&chunk)
-            .copied()
-            .and_then(|id| self.remove(id))
+    /// Plans up to `window` chunks after `start` that have at most `live_max` live replicas. Returns
+    /// the last position, or `None` if the scan reached the end.
+    fn scan_queue(
+        &mut self,
+        start: QueuePosition,
+        live_max: u32,
+        window: usize,
+    ) -> Option<QueuePosition> {
+        let queue = self.metadata.under_replicated(Some(start));
+        let mut busy = 0;
+        for (index, position) in queue
+            .take_while(|(live, _)| *live <= live_max)
+            .take(window)
+            .enumerate()
         {
-            self.block_target(
-                chunk,
-                job.target,
-                "an earlier replica on this node is still being deleted",
-                now,
-            );
+            match self.plan_chunk(position.1) {
+                Some(PlanOutcome::Busy | PlanOutcome::Throttled) => busy += 1,
+                Some(PlanOutcome::Planned) => busy = 0,
+                Some(_) | None => {}
+            }
+            if busy >= BUSY_MAX || index + 1 == window {
+                return Some(position);
+            }
+        }
+        None
+    }
+
+    /// Plans chunks with only one replica outside `suspects`, which must not be empty. The metadata
+    /// counts replicas on suspect nodes as live, so these chunks are not in its index.
+    fn scan_suspects(&mut self, suspects: &[NodeId]) {
+        let metadata = self.metadata;
+        let start = self
+            .state
+            .suspect_cursor
+            .filter(|(node, _)| suspects.contains(node));
+        let node = start.map_or(suspects[0], |(node, _)| node);
+        let mut last = None;
+        for chunk in metadata
+            .chunks_on(node, start.map(|(_, chunk)| chunk))
+            .take(SUSPECT_WINDOW)
+        {
+            if !self.state.planner.has_capacity() {
+                return;
+            }
+            let is_endangered = metadata.chunk(chunk).is_some_and(|record| {
+                let on_suspects = record
+                    .replicas
+                    .iter()
+                    .filter(|node| suspects.contains(node))
+                    .count();
+                record.is_acknowledged()
+                    && (record.live() as usize).saturating_sub(on_suspects) == 1
+            });
+            if is_endangered {
+                self.plan_chunk(chunk);
+            }
+            last = Some((node, chunk));
+        }
+        self.state.suspect_cursor = last.or_else(|| {
+            let next = suspects
+                .iter()
+                .find(|id| **id > node)
+                .unwrap_or(&suspects[0]);
+            Some((*next, ChunkId([0; 32])))
+        });
+    }
+
+    /// Plans a job for `chunk` if it needs one. Returns `None` if the chunk is unknown.
+    fn plan_chunk(&mut self, chunk: ChunkId) -> Option<PlanOutcome> {
+        let request = repair_request(self.metadata, chunk)?;
+        let RepairState { planner, rng, .. } = &mut *self.state;
+        loop {
+            let outcome = planner.plan(&request, &mut self.candidates, self.policy, self.now, rng);
+            // A pending delete on the target would remove the new replica too. Only the chosen
+            // target is checked, because there may be thousands of nodes.
+            let would_be_deleted = outcome == PlanOutcome::Planned
+                && planner
+                    .job_of(chunk)
+                    .is_some_and(|job| self.metadata.is_pending_delete(job.target, chunk));
+            if !would_be_deleted {
+                return Some(outcome);
+            }
+            planner.cancel_and_block_target(chunk, self.now);
         }
     }
 
-    /// Allows `node` as a target for `chunk` again.
-    pub fn unblock_target(&mut self, chunk: ChunkId, node: NodeId) {
-        self.backoffs.remove(&(chunk, node));
-    }
-
-    /// Returns the jobs in progress.
-    pub fn jobs(&self) -> impl Iterator<Item = &RepairJob> {
-        self.jobs.values()
-    }
-
-    /// Chooses source and target, or returns why the chunk must wait.
-    fn route<R: Rng>(
-        &self,
-        request: &RepairRequest,
-        candidates: &[Candidate],
-        policy: ReplicationPolicy,
-        now: Instant,
-        rng: &mut R,
-    ) -> Result<Route, PlanOutcome> {
-        if self.has_job(request.chunk) {
-            return Err(PlanOutcome::Running);
-        }
-        let redundancy = Redundancy::of(request, candidates, policy);
-        if redundancy.sources.is_empty() {
-            return Err(PlanOutcome::NoSource);
-        }
-        if redundancy.is_satisfied(policy) {
-            return Err(PlanOutcome::Satisfied);
-        }
-        let Redundancy { replicas: copies, urgent, .. } = redundancy;
-        let none_lost = copies == request.replicas.len() && copies == redundancy.sources.len();
-        if none_lost && self.is_in_grace(request.chunk, now) {
-            return Err(PlanOutcome::Grace);
-        }
-        if !urgent && self.throttle.is_empty() {
-            return Err(PlanOutcome::Throttled);
-        }
-        if !urgent && !self.has_capacity() {
-            return Err(PlanOutcome::Busy);
-        }
-        let source = self
-            .source(request.chunk, &redundancy, rng)
-            .ok_or(PlanOutcome::Busy)?;
-        let target = self.target(request, candidates, policy, urgent, now, rng)?;
-        Ok(Route {
-            source,
-            target,
-            replicas: copies,
-            urgent,
-            is_move: false,
+    fn explain(&mut self, chunk: ChunkId) -> Option<ChunkRepairStatus> {
+        let live = self.metadata.chunk(chunk)?.live();
+        let request = repair_request(self.metadata, chunk)?;
+        let RepairState { planner, rng, .. } = &mut *self.state;
+        Some(ChunkRepairStatus {
+            chunk,
+            length: request.length,
+            live,
+            target: self.metadata.settings().replication,
+            outcome: planner.explain(&request, &self.candidates, self.policy, self.now, rng),
+            replicas: request.replicas,
+            route: planner.job_of(chunk).map(|job| (job.source, job.target)),
+            failure: planner.failure(chunk, self.now),
         })
     }
-
-    /// Chooses the best target, or returns why there is none.
-    fn target<R: Rng>(
-        &self,
-        request: &RepairRequest,
-        candidates: &[Candidate],
-        policy: ReplicationPolicy,
-        urgent: bool,
-        now: Instant,
-        rng: &mut R,
-    ) -> Result<NodeId, PlanOutcome> {
-        let bytes = u64::from(request.length);
-        let mut find = |ready: &dyn Fn(NodeId) -> Availability| {
-            let best = placement::target(
-                candidates,
-                &request.replicas,
-                bytes,
-                policy.reserve_bytes,
-                ready,
-                rng,
-            );
-            best.map(|(node, ready)| (node.id, ready))
-        };
-        let is_free = |node: NodeId| self.loads.can_receive(node, urgent);
-        let best = find(
-            &|node| match is_free(node) && !self.is_backed_off(request.chunk, node, now) {
-                true => Availability::Now,
-                false if !urgent && self.is_soon_ready(request, node, now) => Availability::Soon,
-                false => Availability::No,
-            },
-        );
-        let free = |node| if is_free(node) { Availability::Now } else { Availability::No };
-        match best {
-            Some((target, Availability::Now)) => Ok(target),
-            Some((target, _)) if is_free(target) => Err(PlanOutcome::Backoff),
-            Some(_) => Err(PlanOutcome::Busy),
-            None if find(&free).is_some() => Err(PlanOutcome::Backoff),
-            None if find(&|_| Availability::Now).is_some() => Err(PlanOutcome::Busy),
-            None => Err(PlanOutcome::NoTarget),
-        }
-    }
-
-    /// Makes a chunk's job urgent if the chunk is now down to one replica. An issued job is issued
-    /// again, because it may be queued behind many others at the source.
-    fn escalate(&mut self, request: &RepairRequest, candidates: &[Candidate], policy: ReplicationPolicy) {
-        let Some(id) = self.by_chunk.get(&request.chunk) else {
-            return;
-        };
-        let Some(job) = self.jobs.get_mut(id).filter(|job| !job.urgent) else {
-            return;
-        };
-        if Redundancy::of(request, candidates, policy).urgent {
-            self.loads.remove(job);
-            job.urgent = true;
-            job.issued = false;
-            self.loads.add(job);
-        }
-    }
-
-    fn insert(&mut self, request: &RepairRequest, route: Route, now: Instant) {
-        self.counter += 1;
-        let id = self.counter;
-        let RepairRequest {
-            chunk,
-            length,
-            sha256,
-            ..
-        } = *request;
-        let Route {
-            source,
-            target,
-            replicas: copies,
-            urgent,
-            is_move: moving,
-        } = route;
-        let issued = false;
-        let made = false;
-        let lease = self.lease(request, target);
-        let job = RepairJob {
-            id,
-            chunk,
-            length,
-            sha256,
-            source,
-            target,
-            replicas: copies,
-            urgent,
-            is_move: moving,
-            issued,
-            made,
-            since: now,
-            lease,
-        };
-        self.loads.add(&job);
-        self.jobs.insert(id, job);
-        self.by_chunk.insert(chunk, id);
-        self.first_seen.remove(&chunk);
-        self.moves += usize::from(moving);
-        let progress = if moving {
-            &mut self.move_progress
-        } else {
-            &mut self.progress
-        };
-        progress.begin(now);
-    }
-
-    /// Returns the lease for a job to `target`. It doubles with each timeout, because the only
-    /// route may be a slow link between sites.
-    fn lease(&self, request: &RepairRequest, target: NodeId) -> Duration {
-        let too_slow = self
-            .backoffs
-            .get(&(request.chunk, target))
-            .filter(|backoff| backoff.cause.code == ErrorCode::TimedOut);
-        let doublings = too_slow.map_or(0, |backoff| backoff.failures.min(LEASE_DOUBLINGS_MAX));
-        self.settings.lease_of(request.length) * (1 << doublings)
-    }
-
-    fn remove(&mut self, id: u64) -> Option<RepairJob> {
-        let job = self.jobs.remove(&id)?;
-        self.by_chunk.remove(&job.chunk);
-        self.moves -= usize::from(job.is_move);
-        self.loads.remove(&job);
-        if !self.loads.has_jobs(job.source) {
-            self.progress.forget(job.source);
-        }
-        Some(job)
-    }
-
-    /// Chooses the source with the fewest failures for this chunk, then with the fewest queued
-    /// bytes. Failures count beyond their backoff, because the link from one source to the only
-    /// target may be down permanently. When all streams are in use, only urgent jobs may add a
-    /// source.
-    fn source<R: Rng>(
-        &self,
-        chunk: ChunkId,
-        redundancy: &Redundancy<'_>,
-        rng: &mut R,
-    ) -> Option<NodeId> {
-        let urgent = redundancy.urgent;
-        let no_more = !urgent && self.loads.sources() >= self.limits.streams_total as usize;
-        redundancy
-            .sources
-            .iter()
-            .filter(|c| {
-                self.loads.can_send(c.id, urgent) && (!no_more || self.loads.has_jobs(c.id))
-            })
-            .map(|c| {
-                let failures = self
-                    .backoffs
-                    .get(&(chunk, c.id))
-                    .map_or(0, |backoff| backoff.failures);
-                (
-                    failures,
-                    self.loads.sending(c.id),
-                    rng.random::<u32>(),
-                    c.id,
-                )
-            })
-            .min()
-            .map(|(.., id)| id)
-    }
-
-    fn is_in_grace(&self, chunk: ChunkId, now: Instant) -> bool {
-        match self.first_seen.get(&chunk) {
-            Some((first, _)) => now.saturating_duration_since(*first) < self.settings.grace,
-            None => self.first_seen.len() < FIRST_SEEN_MAX,
-        }
-    }
-
-    fn record_under_replicated(&mut self, chunk: ChunkId, since: Instant, now: Instant) {
-        if self.first_seen.len() < FIRST_SEEN_MAX || self.first_seen.contains_key(&chunk) {
-            let (first, last) = self.first_seen.entry(chunk).or_insert((since, now));
-            *first = (*first).min(since);
-            *last = now;
-        }
-    }
-
-    fn is_backed_off(&self, chunk: ChunkId, node: NodeId, now: Instant) -> bool {
-        self.backoffs
-            .get(&(chunk, node))
-            .is_some_and(|backoff| backoff.until > now)
-    }
-
-    /// Returns whether a busy or backed-off `node` will probably accept this chunk soon: it is
-    /// completing other jobs, has not run out of space recently, and has failed for this chunk at
-    /// most once, just now.
-    fn is_soon_ready(&self, request: &RepairRequest, node: NodeId, now: Instant) -> bool {
-        let wait_max = self.settings.lease_of(request.length) / WAIT_DIVISOR;
-        let is_recent = |at: Instant| now.saturating_duration_since(at) < wait_max;
-        let backoff = self
-            .backoffs
-            .get(&(request.chunk, node))
-            .filter(|backoff| backoff.until > now);
-        self.progress.lasts(now) < WAIT_MAX
-            && !self.no_space.get(&node).copied().is_some_and(is_recent)
-            && self.loads.receives_since(node).is_none_or(is_recent)
-            && backoff.is_none_or(|backoff| backoff.failures == 1 && is_recent(backoff.last))
-    }
-
-    fn back_off(&mut self, chunk: ChunkId, node: NodeId, cause: &FailureCause, now: Instant) {
-        if self.backoffs.len() >= BACKOFFS_MAX
-            && let Some(key) = self
-                .backoffs
-                .iter()
-                .min_by_key(|(_, backoff)| backoff.until)
-                .map(|(key, _)| *key)
-        {
-            self.backoffs.remove(&key);
-        }
-        let cause = FailureCause {
-            code: cause.code,
-            message: cause.message.chars().take(CAUSE_MAX).collect(),
-        };
-        let fresh = || Backoff {
-            until: now,
-            failures: 0,
-            last: now,
-            was_source: false,
-            cause: cause.clone(),
-        };
-        let backoff = self.backoffs.entry((chunk, node)).or_insert_with(fresh);
-        let wait: Duration = self
-            .settings
-            .backoff
-            .saturating_mul(1 << backoff.failures.min(16));
-        backoff.failures += 1;
-        backoff.until = now + wait.min(self.settings.backoff_max);
-        backoff.last = now;
-        backoff.was_source = false;
-        backoff.cause = cause;
-    }
 }
 
-fn failure((chunk, node): (ChunkId, NodeId), backoff: &Backoff, now: Instant) -> RepairFailure {
-    RepairFailure {
+/// Returns the first `limit` under-replicated chunks that have a live replica.
+pub(super) fn most_endangered(metadata: &MetaState, limit: usize) -> Vec<ChunkId> {
+    metadata
+        .under_replicated(Some(FIRST_REPAIRABLE))
+        .take(limit)
+        .map(|(_, chunk)| chunk)
+        .collect()
+}
+
+/// Returns whether some chunk may have all but one of its replicas on `suspects`.
+fn suspects_may_endanger_chunks(metadata: &MetaState, suspects: &[NodeId]) -> bool {
+    let replication = metadata.settings().replication as usize;
+    if replication < 2 || suspects.is_empty() {
+        return false;
+    }
+    suspects.len() + 1 >= replication
+        || metadata
+            .under_replicated(Some(FIRST_REPAIRABLE))
+            .next()
+            .is_some()
+}
+
+fn repair_request(metadata: &MetaState, chunk: ChunkId) -> Option<RepairRequest> {
+    let record = metadata.chunk(chunk)?;
+    Some(RepairRequest {
         chunk,
-        node,
-        was_source: backoff.was_source,
-        failures: backoff.failures,
-        ago: now.saturating_duration_since(backoff.last),
-        retry_in: backoff.until.saturating_duration_since(now),
-        cause: backoff.cause.clone(),
-    }
+        length: record.length,
+        sha256: record.sha256,
+        replicas: record.replicas.iter().copied().collect(),
+    })
 }
 
-#[cfg(test)]
-#[path = "repair/tests.rs"]
-mod tests;
+/// Returns whether the replica that `job` would create is still needed.
+fn is_needed(metadata: &MetaState, job: &RepairJob) -> bool {
+    metadata.chunk(job.chunk).is_some_and(|record| {
+        let is_being_moved = job.is_move && metadata.rebalance().running && record.is_current();
+        let is_missing = record.counted() < metadata.settings().replication || job.urgent;
+        (is_missing || is_being_moved)
+            && record.is_acknowledged()
+            && record.replicas.contains(&job.source)
+            && !record.replicas.contains(&job.target)
+    })
+}

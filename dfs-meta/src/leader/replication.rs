@@ -3,11 +3,13 @@
 //! The state machine accepts every consistent setting. This module rejects those that would harm
 //! the cluster in its current state.
 
-use dfs_common::{ErrorCode, NodeId, node::NodeState};
+use dfs_common::{NodeId, node::NodeState};
+use dfs_fsm::{self as fsm, ChunkTotals, ClusterCounters, Command, MetaState};
 use dfs_proto::status::RpcError;
 
-use super::{Controller, LeaderSettings, placement::Candidate};
-use crate::fsm::{self, Command, ClusterCounters, ChunkTotals, StorageNode};
+use super::{
+    Leader, LeaderError, LeaderSettings, error::nodes_in_service, placement::policy::Candidate,
+};
 
 /// The effects of a replication change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,67 +22,55 @@ pub struct ReplicationPreview {
     pub warnings: Vec<String>,
 }
 
-impl Controller {
-    /// Changes the number of copies and the write quorum, unless `dry_run` is set. Returns the settings in force.
-    ///
-    /// # Errors
-    /// `InvalidArgument`; `NotPermitted` if all writes would fail or the copies do not fit; the errors of
-    /// [`crate::raft::Handle::read_linearizable`] and [`crate::raft::Handle::propose`].
-    pub async fn change_replication(
-        &self,
-        replication: u32,
-        write_quorum: u32,
-        dry_run: bool,
-    ) -> Result<(fsm::ClusterSettings, ReplicationPreview), RpcError> {
-        let read = self.inner.raft.read_linearizable(|state| {
-            (
-                state.settings(),
-                state.counters(),
-                state.nodes().cloned().collect::<Vec<StorageNode>>(),
-            )
-        });
-        let (before, counters, nodes) = read.await?;
-        let after = before
-            .with_replication(replication, write_quorum)
-            .map_err(|refusal| RpcError::new(refusal.code, refusal.message))?;
-        let window = self.settings().placement_valid;
-        let candidates = self.lead(|soft, now| soft.candidates(&nodes, window, now))?;
-        let held = |id| {
-            nodes
-                .iter()
-                .find(|node| node.id == id)
-                .map_or(0, |node| node.chunk_bytes)
-        };
-        let preview = preview(before, after, &counters, &candidates, held, self.settings())?;
-        if dry_run || after == before {
-            return Ok((before, preview));
-        }
-        self.apply(Command::SetReplication {
+/// Changes the replication factor and the write quorum, unless `dry_run` is set. Returns the settings
+/// now in effect and the preview of the change.
+pub(crate) async fn change(
+    leader: &Leader,
+    replication: u32,
+    write_quorum: u32,
+    dry_run: bool,
+) -> Result<(fsm::ClusterSettings, ReplicationPreview), RpcError> {
+    let metadata = leader.term.read_linearizable(MetaState::clone).await?;
+    let before = metadata.settings();
+    let after = before
+        .with_replication(replication, write_quorum)
+        .map_err(LeaderError::Rejected)?;
+    let preview = preview(
+        before,
+        after,
+        &metadata.counters(),
+        &leader.placement.candidates(&metadata),
+        |id| metadata.node(id).map_or(0, |node| node.chunk_bytes),
+        leader.term.settings(),
+    )?;
+    if dry_run || after == before {
+        return Ok((before, preview));
+    }
+    leader
+        .term
+        .apply(Command::SetReplication {
             replication,
             write_quorum,
         })
         .await?;
-        tracing::info!(
-            replication,
-            write_quorum,
-            "replication factor or write quorum changed"
-        );
-        // Plan the copies now, not in the next round.
-        self.inner.finished.notify_one();
-        Ok((after, preview))
-    }
+    tracing::info!(
+        replication,
+        write_quorum,
+        "replication factor or write quorum changed"
+    );
+    leader.repair.wake();
+    Ok((after, preview))
 }
 
-/// `held` returns the bytes of all chunks on a node.
+/// `stored_on` returns the bytes of all chunks on a node.
 fn preview(
     before: fsm::ClusterSettings,
     after: fsm::ClusterSettings,
     counters: &ClusterCounters,
     candidates: &[Candidate],
-    held: impl Fn(NodeId) -> u64,
+    stored_on: impl Fn(NodeId) -> u64,
     settings: &LeaderSettings,
-) -> Result<ReplicationPreview, RpcError> {
-    let refused = |message| Err(RpcError::new(ErrorCode::NotPermitted, message));
+) -> Result<ReplicationPreview, LeaderError> {
     let fsm::ClusterSettings {
         replication,
         write_quorum,
@@ -88,38 +78,41 @@ fn preview(
     } = after;
     let in_service = || candidates.iter().filter(|c| c.state == NodeState::Alive);
     let nodes = in_service().count();
-    let are_there = match nodes {
-        1 => "1 storage node is alive and in service".to_owned(),
-        _ => format!("{nodes} storage nodes are alive and in service"),
-    };
     if write_quorum > before.write_quorum && write_quorum as usize > nodes {
-        return refused(format!(
-            "{are_there}: with a write quorum of {write_quorum}, every write would fail"
-        ));
+        return Err(LeaderError::QuorumTooHigh {
+            nodes,
+            write_quorum,
+        });
     }
-    let room = |c: &Candidate| {
+    let free_space = |c: &Candidate| {
         let spare = c.capacity_bytes / 1000 * settings.trash_spare + settings.reserve_bytes;
         c.capacity_bytes
             .saturating_sub(c.used_bytes)
             .saturating_sub(spare)
     };
-    let free_bytes = in_service().map(room).fold(0, u64::saturating_add);
+    let free_bytes = in_service().map(free_space).fold(0, u64::saturating_add);
     // Excess replicas may remain from an earlier setting, so check whether the final state fits. A
     // node holds at most one replica of each chunk.
-    let one_copy = counters.file_bytes + counters.trash_bytes + counters.garbage_bytes;
-    let takes = |c: &Candidate| room(c).saturating_add(held(c.id)).min(one_copy);
-    let fits = in_service().map(takes).fold(0, u64::saturating_add);
-    let needed = one_copy.saturating_mul(nodes.min(replication as usize) as u64);
+    let logical_bytes = counters.file_bytes + counters.trash_bytes + counters.garbage_bytes;
+    let usable_space = |c: &Candidate| {
+        free_space(c)
+            .saturating_add(stored_on(c.id))
+            .min(logical_bytes)
+    };
+    let fits = in_service().map(usable_space).fold(0, u64::saturating_add);
+    let needed = logical_bytes.saturating_mul(nodes.min(replication as usize) as u64);
     if replication > before.replication && needed > fits {
-        return refused(format!(
-            "{replication} replicas do not fit: they need {needed} bytes, but the storage \
-             nodes in service can hold {fits} with one replica of each chunk per node"
-        ));
+        return Err(LeaderError::ReplicasDoNotFit {
+            replication,
+            needed_bytes: needed,
+            available_bytes: fits,
+        });
     }
     let mut warnings = Vec::new();
     if replication as usize > nodes {
         warnings.push(format!(
-            "{are_there}: chunks stay under-replicated until there are {replication}"
+            "{}: chunks stay under-replicated until there are {replication}",
+            nodes_in_service(nodes)
         ));
     }
     if write_quorum > 1 && write_quorum as usize == nodes {
@@ -128,10 +121,7 @@ fn preview(
         ));
     }
     if replication == 1 {
-        warnings.push(
-            "every chunk has a single replica: a disk failure loses data"
-                .to_owned(),
-        );
+        warnings.push("every chunk has a single replica: a disk failure loses data".to_owned());
     }
     Ok(ReplicationPreview {
         copy_bytes: bytes_to_copy(replication, counters),
@@ -142,16 +132,16 @@ fn preview(
 
 /// Returns the bytes to copy until every chunk has this many replicas.
 fn bytes_to_copy(replicas: u32, counters: &ClusterCounters) -> u64 {
-    let lacks = |(live, figure): (u64, &ChunkTotals)| {
+    let missing = |(live, totals): (u64, &ChunkTotals)| {
         u64::from(replicas)
             .saturating_sub(live)
-            .saturating_mul(figure.bytes)
+            .saturating_mul(totals.bytes)
     };
     // Chunks without a live replica cannot be copied.
     let current = (0..)
         .zip(&counters.by_live)
         .skip(1)
-        .map(lacks)
+        .map(missing)
         .fold(0, u64::saturating_add);
     let trash = counters
         .trash_bytes
@@ -162,6 +152,8 @@ fn bytes_to_copy(replicas: u32, counters: &ClusterCounters) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use dfs_common::ErrorCode;
+
     use super::*;
 
     /// Nodes with room for 950 bytes each.
@@ -181,11 +173,11 @@ mod tests {
         (1..=count).map(node).collect()
     }
 
-    /// A change while each node holds `held` bytes of `stored`.
+    /// A change while each node holds `stored_on` bytes of `stored`.
     fn change_with(
         from: (u32, u32),
         to: (u32, u32),
-        (stored, held): (u64, u64),
+        (stored, stored_on): (u64, u64),
         nodes: &[Candidate],
     ) -> Result<ReplicationPreview, ErrorCode> {
         let settings = |(replication, write_quorum)| fsm::ClusterSettings {
@@ -202,10 +194,10 @@ mod tests {
             settings(to),
             &counters,
             nodes,
-            |_| held,
+            |_| stored_on,
             &LeaderSettings::default(),
         );
-        preview.map_err(|error| error.code)
+        preview.map_err(|error| error.code())
     }
 
     fn change(

@@ -1,16 +1,16 @@
-//! Reports of storage nodes and clients: finished uploads, finished repairs, bad copies.
+//! Reports that arrive outside heartbeats: replica acks, repair results and bad replicas.
 
-use std::collections::BTreeSet;
+use std::time::Instant;
 
 use dfs_common::{ChunkId, ErrorCode, NodeId};
-use dfs_daemon::{clock::unix_now_ns, failpoint::{self, Failpoint}};
+use dfs_daemon::{
+    clock::unix_now_ns,
+    failpoint::{self, Failpoint},
+};
+use dfs_fsm::{Command, CommandReply, EventKind, ReplicaAck};
 use dfs_proto::status::RpcError;
 
-use super::{
-    Controller,
-    repair::{FailureCause, RepairJob},
-};
-use crate::fsm::{Command, EventKind, ReplicaAck, CommandReply};
+use super::{Leader, repair::planner::FailureCause};
 
 /// Outcome of a repair job as its source reports it.
 #[derive(Clone, Debug)]
@@ -38,208 +38,172 @@ pub struct BadReplicaReport {
     pub missing: bool,
 }
 
-impl Controller {
-    /// Records finished uploads, which primaries report.
-    ///
-    /// # Errors
-    /// The errors of [`crate::raft::Handle::propose`].
-    pub async fn commit_chunks(&self, receipts: Vec<ReplicaAck>) -> Result<(), RpcError> {
-        if receipts.is_empty() {
-            return Ok(());
-        }
-        let (holders, files): (Vec<_>, Vec<_>) = receipts
-            .iter()
-            .map(|r| ((r.chunk, r.replicas.clone()), (r.chunk, r.file)))
-            .unzip();
-        let reply = self.apply(Command::CommitChunks { acks: receipts }).await?;
-        failpoint::hit(Failpoint::ReplicaAcksApplied);
-        let CommandReply::Chunks { skipped } = reply else {
-            return Ok(());
-        };
-        // Their version is neither pending nor published: a writer that gave up has left them behind.
-        self.lead(|soft, now| {
-            for ((chunk, replicas), (_, file)) in holders
-                .iter()
-                .zip(&files)
-                .filter(|((c, _), _)| skipped.contains(c))
-            {
-                replicas
-                    .iter()
-                    .for_each(|node| soft.unknown.insert(*node, *chunk, *file, now));
-            }
-        })
+/// Records the replicas of finished uploads, which primaries report.
+pub(crate) async fn record_replica_acks(
+    leader: &Leader,
+    acks: Vec<ReplicaAck>,
+) -> Result<(), RpcError> {
+    if acks.is_empty() {
+        return Ok(());
     }
-
-    /// Processes the results of repair jobs of `source`, and `arrived_bytes` of its other jobs. One command records all
-    /// new copies.
-    ///
-    /// # Errors
-    /// The errors of [`crate::raft::Handle::propose`]. The jobs are then repeated when their lease ends.
-    pub async fn repair_results(
-        &self,
-        source: NodeId,
-        results: Vec<RepairResult>,
-        arrived_bytes: u64,
-    ) -> Result<(), RpcError> {
-        self.lead(|soft, now| {
-            let made = results.iter().filter(|result| result.failure.is_none());
-            soft.planner
-                .hear(source, made.map(|result| result.job), arrived_bytes, now);
-        })?;
-        // This includes jobs that this leader does not know, because their copies exist. If a chunk is no longer
-        // referenced, the inventory finds its new copy.
-        let replicas: Vec<_> = results
-            .iter()
-            .filter(|r| r.failure.is_none())
-            .map(|r| (r.chunk, r.target))
-            .collect();
-        if !replicas.is_empty() {
-            let before = self.copies_before(&results, &replicas)?;
-            self.lead(|soft, _| {
-                replicas
-                    .iter()
-                    .for_each(|(chunk, target)| soft.lost.remove(*target, *chunk))
-            })?;
-            failpoint::hit(Failpoint::RepairReported);
-            self.apply(Command::ReplicasAdded { replicas }).await?;
-            let now_ns = unix_now_ns();
-            for (live, bytes) in before {
-                self.record_event(EventKind::RepairProgress {
-                    live,
-                    chunks: 1,
-                    bytes,
-                    from_ns: now_ns,
-                    to_ns: now_ns,
-                });
-            }
-            // After the events, because the last job also reports the end of the repair. Before anything that takes
-            // time, because copies that are no longer missing must count as made.
-            self.finish_jobs(results.iter().filter(|result| result.failure.is_none()))?;
-        }
-        for result in &results {
-            if let Some(cause) = &result.failure {
-                self.repair_failed(source, result, cause).await?;
-            }
-        }
-        self.finish_jobs(results.iter().filter(|result| result.failure.is_some()))?;
-        self.inner.finished.notify_one();
-        Ok(())
+    let mut replicas = Vec::new();
+    for ack in &acks {
+        replicas.extend(ack.replicas.iter().map(|node| (*node, ack.chunk, ack.file)));
     }
-
-    /// Number of live copies that each chunk had before its new copy in `replicas`, and its length in bytes. Chunks that
-    /// were only moved are left out.
-    fn copies_before(
-        &self,
-        results: &[RepairResult],
-        replicas: &[(ChunkId, NodeId)],
-    ) -> Result<Vec<(u32, u64)>, RpcError> {
-        let (moved, urgent) = self.lead(|soft, _| {
-            let of = |is_one: fn(&RepairJob) -> bool| -> BTreeSet<ChunkId> {
-                let of_these = results
-                    .iter()
-                    .filter(|result| soft.planner.job(result.job).is_some_and(is_one));
-                of_these.map(|result| result.chunk).collect()
-            };
-            (of(|job| job.is_move), of(|job| job.urgent))
-        })?;
-        Ok(self.inner.raft.read_local(|state| {
-            // An urgent chunk has at most one copy that is certain to be readable, however many copies silent nodes
-            // have.
-            let left = |chunk: &ChunkId, live: u32| {
-                if urgent.contains(chunk) {
-                    live.min(1)
-                } else {
-                    live
-                }
-            };
-            let record = |(chunk, target): &(ChunkId, NodeId)| {
-                // The target may already have reported the new copy itself.
-                let before = |c: &crate::fsm::ChunkRecord| {
-                    c.live()
-                        .saturating_sub(u32::from(c.replicas.contains(target)))
-                };
-                state
-                    .chunk(*chunk)
-                    .map(|c| (left(chunk, before(c)), u64::from(c.length)))
-            };
-            // Moves are recorded when the old copy is gone.
-            replicas
-                .iter()
-                .filter(|(chunk, _)| !moved.contains(chunk))
-                .filter_map(record)
-                .collect()
-        }))
+    let reply = leader.term.apply(Command::CommitChunks { acks }).await?;
+    failpoint::hit(Failpoint::ReplicaAcksApplied);
+    if let CommandReply::Chunks { skipped } = reply {
+        // Their version has no write lease and is not committed, so their writer has aborted.
+        replicas.retain(|(_, chunk, _)| skipped.contains(chunk));
+        leader.orphans.notify_abandoned(replicas);
     }
+    Ok(())
+}
 
-    async fn repair_failed(
-        &self,
-        source: NodeId,
-        result: &RepairResult,
-        cause: &FailureCause,
-    ) -> Result<(), RpcError> {
-        let RepairResult { chunk, target, .. } = *result;
-        let FailureCause { code, message } = cause;
-        if *code == ErrorCode::ChunkMissing {
-            let recorded = |c: &crate::fsm::ChunkRecord| c.replicas.contains(&source);
-            if self
-                .inner
-                .raft
-                .read_local(|state| state.chunk(chunk).is_some_and(recorded))
-            {
-                self.lose(source, vec![chunk], "a repair job found its source replica missing")
-                    .await?;
-            }
-            return Ok(());
+/// Applies the results of the repair jobs of `source`. After an error, the jobs are planned again
+/// when their lease expires.
+pub(crate) async fn record_repair_results(
+    leader: &Leader,
+    source: NodeId,
+    results: Vec<RepairResult>,
+) -> Result<(), RpcError> {
+    let succeeded: Vec<&RepairResult> = results
+        .iter()
+        .filter(|result| result.failure.is_none())
+        .collect();
+    if !succeeded.is_empty() {
+        record_new_replicas(leader, &succeeded).await?;
+    }
+    for result in &results {
+        if let Some(cause) = &result.failure {
+            record_failure(leader, source, result, cause).await?;
         }
-        tracing::info!(%chunk, %source, %target, %code, message, "repair job failed and will be retried");
-        let reason = format!("{code}: {message}");
-        self.record_event(EventKind::RepairFailed {
-            chunk,
-            source,
-            target,
-            reason,
-            failures: 1,
+    }
+    let failed = results.iter().filter(|result| result.failure.is_some());
+    leader
+        .repair
+        .finish(failed.map(|result| (result.job, result.failure.as_ref())));
+    leader.repair.wake();
+    Ok(())
+}
+
+/// Records the replicas of successful jobs, including jobs that this leader does not know. If a chunk
+/// is no longer referenced, a full chunk report finds its new replica.
+async fn record_new_replicas(leader: &Leader, results: &[&RepairResult]) -> Result<(), RpcError> {
+    let progress = repair_progress(leader, results);
+    for result in results {
+        leader
+            .lost_replicas
+            .replicas_found(result.target, [result.chunk]);
+    }
+    failpoint::hit(Failpoint::RepairReported);
+    let replicas = results
+        .iter()
+        .map(|result| (result.chunk, result.target))
+        .collect();
+    leader
+        .term
+        .apply(Command::ReplicasAdded { replicas })
+        .await?;
+
+    let now_ns = unix_now_ns();
+    for (live, bytes) in progress {
+        leader.events.record(EventKind::RepairProgress {
+            live,
+            chunks: 1,
+            bytes,
+            from_ns: now_ns,
+            to_ns: now_ns,
         });
-        Ok(())
     }
+    // After the events, because finishing the last job lets the scheduler report the end of the repair.
+    leader
+        .repair
+        .finish(results.iter().map(|result| (result.job, None)));
+    Ok(())
+}
 
-    fn finish_jobs<'a>(
-        &self,
-        results: impl Iterator<Item = &'a RepairResult>,
-    ) -> Result<(), RpcError> {
-        self.lead(|soft, now| {
-            for result in results {
-                soft.planner
-                    .finish(result.job, result.failure.as_ref(), now);
+/// Returns, for each repaired chunk, its number of live replicas before the repair and its length in
+/// bytes. Moves are omitted; they are recorded when the old replica is gone.
+fn repair_progress(leader: &Leader, results: &[&RepairResult]) -> Vec<(u32, u64)> {
+    let metadata = leader.term.snapshot();
+    let mut progress = Vec::new();
+    leader.repair.inspect(|planner| {
+        for result in results {
+            let job = planner.job(result.job);
+            let Some(record) = metadata.chunk(result.chunk) else {
+                continue;
+            };
+            if job.is_some_and(|job| job.is_move) {
+                continue;
             }
-        })
-    }
-
-    /// A client could not use a copy. Its node is asked to read it in full, and only the node's answer changes the
-    /// record.
-    ///
-    /// # Errors
-    /// The errors of [`crate::raft::Handle::read_linearizable`].
-    pub async fn bad_copy(&self, bad: BadReplicaReport) -> Result<(), RpcError> {
-        let BadReplicaReport {
-            chunk,
-            node,
-            reason,
-            missing,
-        } = bad;
-        let is_recorded = |c: &crate::fsm::ChunkRecord| c.replicas.contains(&node);
-        // A copy that is not recorded was reported before, or by a client with an outdated layout.
-        if self
-            .inner
-            .raft
-            .read_linearizable(|state| state.chunk(chunk).is_some_and(is_recorded))
-            .await?
-        {
-            let is_news = self.lead(|soft, now| soft.checks.report(node, chunk, &reason, now))?;
-            if is_news {
-                tracing::info!(%chunk, %node, reason, missing, "a client reported a bad replica; asking its node to verify it");
+            // The target may already have reported the new replica itself.
+            let mut live = record
+                .live()
+                .saturating_sub(u32::from(record.replicas.contains(&result.target)));
+            // An urgent chunk had one readable replica, however many are on unresponsive nodes.
+            if job.is_some_and(|job| job.urgent) {
+                live = live.min(1);
             }
+            progress.push((live, u64::from(record.length)));
         }
-        Ok(())
+    });
+    progress
+}
+
+async fn record_failure(
+    leader: &Leader,
+    source: NodeId,
+    result: &RepairResult,
+    cause: &FailureCause,
+) -> Result<(), RpcError> {
+    let RepairResult { chunk, target, .. } = *result;
+    let FailureCause { code, message } = cause;
+    if *code == ErrorCode::ChunkMissing {
+        let reason = "a repair job found its source replica missing";
+        return leader
+            .lost_replicas
+            .drop_replicas(source, vec![chunk], reason)
+            .await;
     }
+    tracing::info!(%chunk, %source, %target, %code, message, "repair job failed and will be retried");
+    leader.events.record(EventKind::RepairFailed {
+        chunk,
+        source,
+        target,
+        reason: format!("{code}: {message}"),
+        failures: 1,
+    });
+    Ok(())
+}
+
+/// Asks a node to verify a replica that a client could not read. Only the node's result changes the
+/// metadata.
+pub(crate) async fn record_bad_replica(
+    leader: &Leader,
+    report: BadReplicaReport,
+) -> Result<(), RpcError> {
+    let BadReplicaReport {
+        chunk,
+        node,
+        reason,
+        missing,
+    } = report;
+    // An unrecorded replica was reported before, or by a client with a stale layout.
+    let is_recorded = leader
+        .term
+        .read_linearizable(|metadata| {
+            metadata
+                .chunk(chunk)
+                .is_some_and(|record| record.replicas.contains(&node))
+        })
+        .await?;
+    if is_recorded
+        && leader
+            .verify_queue
+            .report(node, chunk, &reason, Instant::now())
+    {
+        tracing::info!(%chunk, %node, reason, missing, "a client reported a bad replica; asking its node to verify it");
+    }
+    Ok(())
 }

@@ -1,385 +1,153 @@
-//! Renewal times and pins (open versions) of client sessions. Pure.
-//!
-//! Pins are not replicated. After a failover, each client sends its full set with its next renewal
-//! (`need_full`). Until every live session has done so, the leader does not know which versions are
-//! open and releases nothing.
+//! Renews and expires client sessions, and tracks the versions that they have open.
 
-use std::{
-    collections::{HashMap, HashSet},
-    time::{Duration, Instant},
+pub mod table;
+
+use std::{sync::Arc, time::Instant};
+
+use dfs_common::{FileId, InodeId, SessionId, lock::Lock};
+use dfs_fsm::{Command, MetaState};
+use dfs_proto::status::RpcError;
+use parking_lot::{Mutex, MutexGuard};
+
+use self::table::{PinReport, PinSnapshot, SessionTable};
+use super::{
+    LeaderError, locks::LockManager, orphans::OrphanCollector, pause::PauseDetector,
+    term::LeaderTerm,
 };
 
-use dfs_common::{ErrorCode, FileId, SessionId};
-use dfs_proto::status::RpcError;
-
-/// Maximum number of pins per session. A mount has about one per open file.
-const PINS_MAX: usize = 1 << 20;
-
-#[derive(Debug)]
-struct SessionEntry {
-    renewed: Instant,
-    /// When the client captured its last pin report.
-    reported: Instant,
-    /// Whether this leader has received its full set of pins.
-    has_full_pins: bool,
-    pins: HashSet<FileId>,
+struct SessionState {
+    table: SessionTable,
+    pauses: PauseDetector,
 }
 
-/// The pin report in a session renewal.
-#[derive(Debug, Default, Clone)]
-pub struct PinReport {
-    /// Whether `pins` replaces all earlier pins.
-    pub full: bool,
-    /// Versions opened since the last renewal, or all open versions if `full` is set.
-    pub pins: Vec<FileId>,
-    /// Versions closed since the last renewal.
-    pub unpins: Vec<FileId>,
-    /// Age of this report; the client may have been retrying for a while.
-    pub age: Duration,
+/// The leases and pins of all sessions.
+pub(crate) struct SessionManager {
+    term: Arc<LeaderTerm>,
+    locks: Arc<LockManager>,
+    orphans: Arc<OrphanCollector>,
+    state: Mutex<SessionState>,
 }
 
-/// Renewal times and pins of all sessions.
-#[derive(Debug)]
-pub struct SessionTable {
-    leader_since: Instant,
-    lease: Duration,
-    sessions: HashMap<SessionId, SessionEntry>,
-    pinned: HashMap<FileId, u32>,
-}
-
-impl SessionTable {
-    /// Creates an empty table whose leases start at `leader_since`.
-    #[must_use]
-    pub fn new(lease: Duration, leader_since: Instant) -> Self {
+impl SessionManager {
+    pub(super) fn new(
+        term: &Arc<LeaderTerm>,
+        locks: &Arc<LockManager>,
+        orphans: &Arc<OrphanCollector>,
+    ) -> Self {
+        let state = SessionState {
+            table: SessionTable::new(term.settings().session_lease, term.started()),
+            pauses: PauseDetector::new(term.settings(), term.started()),
+        };
         Self {
-            leader_since,
-            lease,
-            sessions: HashMap::new(),
-            pinned: HashMap::new(),
+            term: Arc::clone(term),
+            locks: Arc::clone(locks),
+            orphans: Arc::clone(orphans),
+            state: Mutex::new(state),
         }
     }
 
-    /// Restarts all leases at `now`, because this process was suspended.
-    pub fn reset_timers(&mut self, now: Instant) {
-        self.leader_since = now;
-    }
-
-    /// Adds a new session with its initial pins.
-    ///
-    /// # Errors
-    /// As [`Self::renew`].
-    pub fn opened(
-        &mut self,
-        session: SessionId,
-        pins: Vec<FileId>,
-        now: Instant,
-    ) -> Result<(), RpcError> {
-        // If the client retried, it may have renewed the session before its first request arrives
-        // here.
-        if self.has_full_pins(session) {
-            return Ok(());
+    fn lock(&self) -> (MutexGuard<'_, SessionState>, Instant) {
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        if let Some(pause) = state.pauses.observe(now) {
+            tracing::info!(
+                ?pause,
+                "this process was suspended; restarting the session leases"
+            );
+            state.table.reset_timers(now);
         }
-        self.renew(
-            session,
-            PinReport {
-                full: true,
-                pins,
-                ..PinReport::default()
-            },
-            now,
-        )
-        .map(drop)
+        (state, now)
     }
 
-    /// Renews a session that a new client process has resumed, but only if its pins are known.
-    /// Garbage collection and locks wait for them, so the lease must expire if no process lives
-    /// long enough to report them.
-    pub fn resumed(&mut self, session: SessionId, now: Instant) {
-        if let Some(entry) = self.sessions.get_mut(&session).filter(|entry| entry.has_full_pins) {
-            entry.renewed = now;
-        }
+    /// Adds a new session whose client has the versions `pins` open. It holds no locks.
+    pub(crate) fn opened(&self, session: SessionId, pins: Vec<FileId>) -> Result<(), LeaderError> {
+        let (mut state, now) = self.lock();
+        state.table.opened(session, pins, now)?;
+        drop(state);
+        self.locks.recover(session, Vec::new());
+        Ok(())
     }
 
-    /// Renews a session. Returns whether the next renewal must contain the full set of pins.
-    ///
-    /// # Errors
-    /// The session would have too many pins. Its pins are unchanged.
-    pub fn renew(
-        &mut self,
+    /// Records that a new client process has resumed `session`.
+    pub(crate) fn resumed(&self, session: SessionId) {
+        let (mut state, now) = self.lock();
+        state.table.resumed(session, now);
+    }
+
+    /// Releases the pins and locks of a session that was removed from the metadata.
+    pub(crate) fn closed(&self, session: SessionId) {
+        self.lock().0.table.closed(session);
+        self.locks.retain_sessions(|other| other != session);
+    }
+
+    /// Renews a session. Returns whether the next renewal must contain the full set of pins and
+    /// locks.
+    pub(crate) async fn renew(
+        &self,
         session: SessionId,
         report: PinReport,
-        now: Instant,
+        locks: Vec<(InodeId, Lock)>,
     ) -> Result<bool, RpcError> {
-        let entry = self.sessions.entry(session).or_insert(SessionEntry {
-            renewed: now,
-            reported: now,
-            has_full_pins: false,
-            pins: HashSet::new(),
-        });
-        let kept = if report.full { 0 } else { entry.pins.len() };
-        if kept + report.pins.len() > PINS_MAX {
-            return Err(RpcError::new(
-                ErrorCode::TooLarge,
-                format!("a session may have {PINS_MAX} versions open"),
-            ));
+        self.term.check_session(session).await?;
+        let is_full = report.full;
+        let (mut state, now) = self.lock();
+        let need_full = state.table.renew(session, report, now)?;
+        // Under the lock, so that the pins and the locks are recovered from the same renewal.
+        if is_full {
+            self.locks.recover(session, locks);
         }
-        entry.renewed = now;
-        entry.reported = now.checked_sub(report.age).unwrap_or(now);
-        if report.full {
-            entry.has_full_pins = true;
-            for file in std::mem::take(&mut entry.pins) {
-                release(&mut self.pinned, file);
-            }
-        }
-        // Incremental pins are kept even without the full set, because extra pins are safe.
-        for file in report.pins {
-            if entry.pins.insert(file) {
-                *self.pinned.entry(file).or_default() += 1;
-            }
-        }
-        for file in report.unpins {
-            if entry.pins.remove(&file) {
-                release(&mut self.pinned, file);
-            }
-        }
-        Ok(!entry.has_full_pins)
-    }
-
-    /// Forgets a session that has ended.
-    pub fn closed(&mut self, session: SessionId) {
-        let Some(entry) = self.sessions.remove(&session) else {
-            return;
-        };
-        for file in entry.pins {
-            release(&mut self.pinned, file);
-        }
-    }
-
-    /// Whether this leader has received the full set of pins of a session.
-    #[must_use]
-    pub fn has_full_pins(&self, session: SessionId) -> bool {
-        self.sessions.get(&session).is_some_and(|entry| entry.has_full_pins)
-    }
-
-    /// Whether any session has `file` open.
-    #[must_use]
-    pub fn is_pinned(&self, file: FileId) -> bool {
-        self.pinned.contains_key(&file)
+        Ok(need_full)
     }
 
     /// Returns the sessions that have `file` open, sorted by id.
-    #[must_use]
-    pub fn readers(&self, file: FileId) -> Vec<SessionId> {
-        let mut readers: Vec<_> = self
-            .sessions
-            .iter()
-            .filter(|(_, entry)| entry.pins.contains(&file))
-            .map(|(id, _)| *id)
-            .collect();
-        readers.sort_unstable();
-        readers
+    pub(crate) fn readers(&self, file: FileId) -> Vec<SessionId> {
+        self.state.lock().table.readers(file)
     }
 
-    /// Returns the `known` sessions whose lease has expired. A session that has not contacted this
-    /// leader gets a full lease from the start of the term.
-    pub fn expired(&self, known: impl Iterator<Item = SessionId>, now: Instant) -> Vec<SessionId> {
-        known
-            .filter(|session| {
-                let renewed = self
-                    .sessions
-                    .get(session)
-                    .map_or(self.leader_since, |entry| entry.renewed);
-                now.saturating_duration_since(renewed.max(self.leader_since)) > self.lease
-            })
-            .collect()
+    /// Captures the pins together with how complete and recent they are for the sessions in
+    /// `metadata`.
+    pub(super) fn pin_snapshot(&self, metadata: &MetaState) -> PinSnapshot {
+        let sessions: Vec<SessionId> = metadata.sessions().map(|session| session.id).collect();
+        let (state, now) = self.lock();
+        state.table.snapshot(&sessions, now)
     }
 
-    /// Whether this leader has received the full sets of pins of all `known` sessions.
-    pub fn all_pins_known(&self, mut known: impl Iterator<Item = SessionId>) -> bool {
-        known.all(|session| self.sessions.get(&session).is_some_and(|entry| entry.has_full_pins))
-    }
-
-    /// Returns the age of the oldest pin report among the `known` sessions. Versions opened since
-    /// then may be missing from the pins.
-    pub fn oldest_report_age(&self, known: impl Iterator<Item = SessionId>, now: Instant) -> Duration {
-        let told = |id| {
-            self.sessions
-                .get(&id)
-                .map_or(self.leader_since, |entry| entry.reported)
+    /// Expires the sessions whose lease has run out.
+    pub(super) async fn tick(&self) -> Result<(), RpcError> {
+        let (metadata, expired) = {
+            let (mut state, now) = self.lock();
+            // Read under the lock, so that a session that was just opened is included.
+            let metadata = self.term.snapshot();
+            state.table.retain(|id| metadata.session(id).is_some());
+            let expired = state
+                .table
+                .expired(metadata.sessions().map(|session| session.id), now);
+            (metadata, expired)
         };
-        known
-            .map(|id| now.saturating_duration_since(told(id)))
-            .max()
-            .unwrap_or_default()
-    }
-
-    /// Forgets sessions that are not in the replicated state.
-    pub fn retain(&mut self, keep: impl Fn(SessionId) -> bool) {
-        let gone: Vec<SessionId> = self
-            .sessions
-            .keys()
-            .copied()
-            .filter(|session| !keep(*session))
-            .collect();
-        gone.into_iter().for_each(|session| self.closed(session));
-    }
-}
-
-fn release(pinned: &mut HashMap<FileId, u32>, file: FileId) {
-    if let Some(count) = pinned.get_mut(&file) {
-        *count -= 1;
-        if *count == 0 {
-            pinned.remove(&file);
+        if expired.is_empty() {
+            return Ok(());
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    const LEASE: Duration = Duration::from_secs(60);
-
-    fn file(n: u8) -> FileId {
-        FileId([n; 16])
-    }
-
-    fn pins(full: bool, pins: &[u8], unpins: &[u8]) -> PinReport {
-        let files = |list: &[u8]| list.iter().copied().map(file).collect();
-        PinReport {
-            full,
-            pins: files(pins),
-            unpins: files(unpins),
-            age: Duration::ZERO,
+        let mut staged = Vec::new();
+        for session in &expired {
+            let client = metadata
+                .session(*session)
+                .map(|session| session.description.as_str());
+            tracing::info!(%session, client = client.unwrap_or_default(), "session expired");
+            staged.extend(metadata.staged_by_session(*session));
         }
-    }
-
-    #[test]
-    fn a_new_leader_asks_for_the_full_set() {
-        let t0 = Instant::now();
-        let mut sessions = SessionTable::new(LEASE, t0);
-        let s = SessionId(1);
-        assert!(!sessions.all_pins_known([s].into_iter()));
-        assert!(
-            sessions
-                .renew(s, pins(false, &[1], &[]), t0)
-                .expect("small"),
-            "needs the full set"
-        );
-        assert!(sessions.is_pinned(file(1)), "incremental pins count already");
-        assert!(!sessions.all_pins_known([s].into_iter()));
-        assert!(!sessions.renew(s, pins(true, &[2], &[]), t0).expect("small"));
-        assert!(sessions.all_pins_known([s].into_iter()));
-        assert!(!sessions.is_pinned(file(1)) && sessions.is_pinned(file(2)));
-    }
-
-    #[test]
-    fn new_leader_grants_full_lease_before_expiring_sessions() {
-        let t0 = Instant::now();
-        let mut sessions = SessionTable::new(LEASE, t0);
-        sessions.opened(SessionId(1), vec![], t0).expect("small");
-        let known = || [SessionId(1), SessionId(2)].into_iter();
-        assert!(sessions.expired(known(), t0 + LEASE).is_empty());
-        sessions
-            .renew(
-                SessionId(1),
-                PinReport::default(),
-                t0 + Duration::from_secs(30),
-            )
-            .expect("small");
-        let later = t0 + LEASE + Duration::from_secs(1);
-        assert_eq!(sessions.expired(known(), later), [SessionId(2)]);
-        sessions.resumed(SessionId(2), later);
-        assert_eq!(
-            sessions.expired(known(), later),
-            [SessionId(2)],
-            "it has not reported its pins"
-        );
-        sessions
-            .renew(SessionId(2), pins(true, &[], &[]), t0)
-            .expect("small");
-        assert_eq!(sessions.expired(known(), later), [SessionId(2)]);
-        sessions.resumed(SessionId(2), later);
-        assert!(
-            sessions.expired(known(), later).is_empty(),
-            "a new client process resumed it"
-        );
-        sessions.reset_timers(later);
-        assert!(
-            sessions.expired(known(), later + LEASE).is_empty(),
-            "the leader was suspended until then"
-        );
-    }
-
-    #[test]
-    fn a_session_that_ends_pins_nothing() {
-        let t0 = Instant::now();
-        let mut sessions = SessionTable::new(LEASE, t0);
-        sessions.opened(SessionId(1), vec![], t0).expect("small");
-        sessions
-            .renew(SessionId(1), pins(false, &[1, 1, 2], &[]), t0)
-            .expect("small");
-        sessions.retain(|_| false);
-        assert!(!sessions.is_pinned(file(1)) && !sessions.is_pinned(file(2)));
-        assert!(sessions.pinned.is_empty());
-    }
-
-    #[test]
-    fn new_session_carries_over_pins_of_expired_one() {
-        let t0 = Instant::now();
-        let mut sessions = SessionTable::new(LEASE, t0);
-        let lost = SessionId(1);
-        let new = SessionId(2);
-        sessions.opened(lost, vec![], t0).expect("small");
-        sessions
-            .renew(lost, pins(false, &[1, 2], &[]), t0)
-            .expect("small");
-        sessions.closed(lost);
-        sessions
-            .opened(new, vec![file(1), file(2)], t0)
-            .expect("small");
-        assert!(sessions.all_pins_known([new].into_iter()));
-        assert!(sessions.is_pinned(file(1)) && sessions.is_pinned(file(2)));
-        sessions
-            .renew(new, pins(false, &[3], &[1]), t0)
-            .expect("small");
-        sessions.opened(new, vec![file(1)], t0).expect("small");
-        assert!(
-            !sessions.is_pinned(file(1)) && sessions.is_pinned(file(3)),
-            "the renewal is newer"
-        );
-    }
-
-    proptest! {
-        #[test]
-        fn pinned_set_is_union_of_session_pins(
-            steps in proptest::collection::vec(
-                (0..3u64, any::<bool>(), proptest::collection::vec(0..6u8, 0..4), proptest::collection::vec(0..6u8, 0..4), 0..10u8),
-                1..60,
-            ),
-        ) {
-            let t0 = Instant::now();
-            let mut sessions = SessionTable::new(LEASE, t0);
-            let mut model: HashMap<u64, HashSet<u8>> = HashMap::new();
-            for (session, full, add, remove, closing) in steps {
-                if closing == 0 {
-                    sessions.closed(SessionId(session));
-                    model.remove(&session);
-                    continue;
-                }
-                sessions.renew(SessionId(session), pins(full, &add, &remove), t0).expect("small");
-                let open = model.entry(session).or_default();
-                if full {
-                    open.clear();
-                }
-                open.extend(add);
-                remove.iter().for_each(|f| { open.remove(f); });
-                for n in 0..6u8 {
-                    prop_assert_eq!(sessions.is_pinned(file(n)), model.values().any(|open| open.contains(&n)));
-                }
-            }
+        drop(metadata);
+        self.term
+            .apply(Command::ExpireSessions {
+                sessions: expired.clone(),
+            })
+            .await?;
+        self.orphans.notify_abandoned(staged);
+        self.locks
+            .retain_sessions(|session| !expired.contains(&session));
+        let (mut state, _) = self.lock();
+        for session in expired {
+            state.table.closed(session);
         }
+        Ok(())
     }
 }

@@ -18,7 +18,10 @@ use crate::{
         AdminState, ChunkTotals, ClusterCounters, ClusterRisks, Command, NodeRisk,
         PendingDeleteStats, StorageNode, WriteLease,
     },
-    leader::{NodeStats, ReclaimableSpace},
+    leader::{
+        node_admin, repair,
+        stats::{self, NodeStats, ReclaimableSpace},
+    },
     raft::MemberStatus,
 };
 
@@ -55,29 +58,33 @@ impl MetaService {
                 )
             })
             .await?;
-        let arriving = self.control.arriving(&state)?;
+        let leader = self.control.try_leader()?;
+        let arriving = leader.pending_replicas().count(&state);
         let ClusterRisks {
             by_node,
             unreadable,
-        } = self.risks.risks(state).await;
+        } = leader.risks().risks(state).await;
         let risks: Vec<NodeRisk> = nodes
             .iter()
             .map(|node| by_node.get(&node.id).copied().unwrap_or_default())
             .collect();
-        let stats = self.control.figures(&nodes)?;
-        let disks = self.control.disks(&nodes)?;
+        let stats = stats::node_stats(&leader, &nodes);
+        let disks: Vec<_> = nodes
+            .iter()
+            .map(|node| leader.volumes().reports(node.id))
+            .collect();
         let drain_remaining = nodes
             .iter()
-            .map(|node| self.control.rests(node))
-            .collect::<Result<Vec<_>, _>>()?;
+            .map(|node| node_admin::drain_remaining(&leader, node))
+            .collect::<Vec<_>>();
         let members = self.raft.members();
-        let leader = members
+        let leader_name = members
             .iter()
             .find(|m| m.leader)
             .map(|m| m.member.name.clone())
             .unwrap_or_default();
         let tunables = self.control.settings();
-        let held = self.control.held()?;
+        let held = stats::reclaimable_space(&leader);
         let client = held.holder.and_then(|id| {
             self.raft
                 .read_local(|s| s.session(id).map(|s| s.description.clone()))
@@ -92,18 +99,18 @@ impl MetaService {
                 pending_deletes_to_wire(&pending_deletes, &nodes),
             )
         };
-        let repair = self.control.repair_figures(&counters)?;
+        let repair = repair::admin::stats(&leader, &counters);
         let repair_active = repair.active;
-        let no_room = self.control.no_room(&nodes)?.unwrap_or_default();
+        let no_room = leader.placement().out_of_space().unwrap_or_default();
         Ok(v1::ClusterStatusResponse {
             out_of_space: no_room,
-            misplaced: self.control.badly_spread()?.map(misplaced_to_wire),
+            misplaced: leader.rebalance().misplaced().map(misplaced_to_wire),
             restored: self.restored(),
             reclaimable: Some(space_held),
             cluster_id: cluster_id
                 .map(|id| id_bytes(id.as_bytes()))
                 .unwrap_or_default(),
-            leader,
+            leader: leader_name,
             members: members.into_iter().map(member_to_wire).collect(),
             nodes: nodes
                 .iter()
@@ -191,7 +198,17 @@ impl MetaService {
             .iter()
             .map(|id| convert::file_id(id))
             .collect::<Result<_, _>>()?;
-        let readers = self.control.readers(&versions)?;
+        let leader = self.control.try_leader()?;
+        let mut readers = Vec::new();
+        for file in versions {
+            readers.extend(
+                leader
+                    .sessions()
+                    .readers(file)
+                    .into_iter()
+                    .map(|session| (file, session)),
+            );
+        }
         let users = self.raft.read_linearizable(|state| {
             let client = |session| {
                 state
@@ -231,7 +248,10 @@ impl MetaService {
             done_ns: restored.done_ns,
             rescued: restored.rescued,
             // Only the leader tracks orphan chunks.
-            orphan_chunks: self.control.unknown_chunks().unwrap_or(0),
+            orphan_chunks: self
+                .control
+                .try_leader()
+                .map_or(0, |leader| leader.orphans().total()),
         })
     }
 

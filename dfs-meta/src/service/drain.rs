@@ -12,10 +12,9 @@ use super::{
     invalid,
 };
 use crate::leader::{
-    RebalanceStatus,
-    nodes::{NodeChange, NodeChangePreview},
-    rebalance::NodeUsage,
-    spread::MisplacedCount,
+    node_admin::{self, NodeChange, NodeChangePreview},
+    rebalance::{driver::RebalanceStatus, placement_audit::MisplacedCount, planner::NodeUsage},
+    stats,
 };
 
 impl MetaService {
@@ -37,10 +36,9 @@ impl MetaService {
                 force: request.force,
             },
         };
-        let preview = self
-            .control
-            .change_node(&request.node, action, request.dry_run)
-            .await?;
+        let leader = self.control.leader().await?;
+        let preview =
+            node_admin::change_node(&leader, &request.node, action, request.dry_run).await?;
         let id = preview.node.id;
         let (now, risk) = self
             .raft
@@ -48,13 +46,9 @@ impl MetaService {
             .await?;
         let risk = risk.unwrap_or_default();
         let now = now.unwrap_or_else(|| preview.node.clone());
-        let drain_remaining = self.control.rests(&now)?;
-        let stats = self.control.figures(std::slice::from_ref(&now))?;
-        let disks = self
-            .control
-            .disks(std::slice::from_ref(&now))?
-            .pop()
-            .unwrap_or_default();
+        let drain_remaining = node_admin::drain_remaining(&leader, &now);
+        let stats = stats::node_stats(&leader, std::slice::from_ref(&now));
+        let disks = leader.volumes().reports(id);
         let node = stats
             .into_iter()
             .next()
@@ -77,21 +71,22 @@ impl MetaService {
         &self,
         request: v1::RebalanceRequest,
     ) -> Result<v1::RebalanceResponse, RpcError> {
-        let run = match request.action() {
+        let leader = self.control.leader().await?;
+        match request.action() {
             v1::RebalanceAction::Unspecified => {
                 return Err(invalid("the rebalance action is not specified"));
             }
-            v1::RebalanceAction::Status => None,
-            v1::RebalanceAction::Start => Some(true),
-            v1::RebalanceAction::Stop => Some(false),
-        };
+            v1::RebalanceAction::Status => {}
+            v1::RebalanceAction::Start => leader.rebalance().start().await?,
+            v1::RebalanceAction::Stop => leader.rebalance().stop().await?,
+        }
         let RebalanceStatus {
             rebalance,
             nodes,
             active,
             rate,
             misplaced: badly_spread,
-        } = self.control.rebalance(run).await?;
+        } = leader.rebalance().status().await?;
         let name = |id: NodeId| {
             self.raft
                 .read_local(|state| state.node(id).map(|node| node.name.clone()))

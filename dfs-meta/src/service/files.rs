@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     fsm::{FileLayout, MetaState},
-    leader::reports::BadReplicaReport,
+    leader::reports::{self, BadReplicaReport},
 };
 
 /// Maximum number of placements per request.
@@ -100,6 +100,9 @@ impl MetaService {
         let session = SessionId(request.session_id);
         let allocated = self
             .control
+            .leader()
+            .await?
+            .placement()
             .allocate(session, request.count as usize, &avoid, &request.local_host)
             .await?;
         let (placements, write_quorum) = allocated;
@@ -174,7 +177,8 @@ impl MetaService {
             reason,
             missing: request.missing,
         };
-        self.control.bad_copy(bad).await?;
+        let leader = self.control.leader().await?;
+        reports::record_bad_replica(&leader, bad).await?;
         Ok(v1::ReportCorruptionResponse {})
     }
 }

@@ -20,14 +20,14 @@ impl MetaService {
             .lock
             .ok_or_else(|| invalid("the lock request has no lock"))?;
         let (ino, lock) = convert::lock(SessionId(request.session_id), &wire)?;
+        let leader = self.control.leader().await?;
+        let locks = leader.locks();
         let conflict = match convert::lock_action(request.action)? {
-            convert::LockAction::TryLock => {
-                self.control.take_lock(ino, lock, Duration::ZERO).await?
-            }
-            convert::LockAction::Wait => self.control.take_lock(ino, lock, LOCK_WAIT_MAX).await?,
-            convert::LockAction::Test => self.control.test_lock(ino, lock).await?,
+            convert::LockAction::TryLock => locks.lock(ino, lock, Duration::ZERO).await?,
+            convert::LockAction::Wait => locks.lock(ino, lock, LOCK_WAIT_MAX).await?,
+            convert::LockAction::Test => locks.test(ino, lock).await?,
             convert::LockAction::Unlock => {
-                self.control.give_up_lock(ino, lock).await?;
+                locks.unlock(ino, lock).await?;
                 None
             }
         };

@@ -161,7 +161,9 @@ impl MetaService {
                     .into_iter()
                     .for_each(|member| control.record_event(removed(member)));
                 // Flush now: the next membership change reads the join times from the event log.
-                if let Err(error) = control.enter_events().await {
+                if let Ok(leader) = control.try_leader()
+                    && let Err(error) = leader.events().flush().await
+                {
                     tracing::info!(%error, "cannot record the membership change in the event log");
                 }
             }

@@ -83,15 +83,16 @@ impl MetaService {
         };
         let reply = self.control.apply(command).await?;
         applied.into_iter().for_each(failpoint::hit);
-        self.control.left_behind(abandoned);
-        if let Some(file) = committed {
-            // Only an optimization, so errors are ignored.
-            let _ = self.control.writer_published(file);
-        }
-        if let Some(file) = released {
-            // If leadership was lost, the staged chunks are collected as orphans after the grace
-            // period.
-            let _ = self.control.writer_ended(file);
+        // If leadership was lost, the next leader finds the orphans in full chunk reports.
+        if let Ok(leader) = self.control.try_leader() {
+            let orphans = leader.orphans();
+            orphans.notify_abandoned(abandoned);
+            if let Some(file) = committed {
+                orphans.notify_committed(file);
+            }
+            if let Some(file) = released {
+                orphans.notify_lease_ended(file);
+            }
         }
         let now_ns = self.raft.now_ns();
         Ok(match reply {
@@ -149,7 +150,9 @@ impl MetaService {
             }
             self.check_batch_live(session, seq, some).await?;
             // Fails only on a follower, which rejects the mutation anyway.
-            let _ = self.control.expect_copies(some);
+            if let Ok(leader) = self.control.try_leader() {
+                leader.pending_replicas().track(some);
+            }
         }
         Ok(())
     }
@@ -163,7 +166,12 @@ impl MetaService {
         // Only the leader tracks lost replicas, and a follower rejects the mutation anyway.
         let mut gone = self
             .control
-            .lost_among(chunks.iter().map(|chunk| chunk.chunk))
+            .try_leader()
+            .map(|leader| {
+                leader
+                    .lost_replicas()
+                    .lost_among(chunks.iter().map(|chunk| chunk.chunk))
+            })
             .unwrap_or_default();
         // The local state may be outdated, so a hit is confirmed with a linearizable read.
         if self
@@ -189,8 +197,10 @@ impl MetaService {
         // The other chunks have a live replica.
         gone.retain(|chunk, _| lost.contains(chunk));
         for chunk in lost {
-            if !self.control.is_sighted(chunk)? {
-                self.control.look_for(&gone)?;
+            let leader = self.control.try_leader()?;
+            if !leader.orphans().is_on_live_node(chunk) {
+                // A node may not have reported yet that its replica is readable again.
+                leader.verify_queue().recheck_lost(&gone);
                 let message = format!(
                     "cannot commit the file: every replica of chunk {chunk} is lost or on a \
                      dead node"

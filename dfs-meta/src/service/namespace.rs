@@ -133,8 +133,9 @@ impl MetaService {
                 (nodes, state.counters(), state.settings().replication)
             })
             .await?;
-        let stats = self.control.figures(&nodes)?;
-        let sum = |of: fn(&crate::leader::NodeStats) -> u64| {
+        let leader = self.control.try_leader()?;
+        let stats = crate::leader::stats::node_stats(&leader, &nodes);
+        let sum = |of: fn(&crate::leader::stats::NodeStats) -> u64| {
             stats.iter().map(of).fold(0, u64::saturating_add)
         };
         let capacity = sum(|f| f.capacity_bytes);

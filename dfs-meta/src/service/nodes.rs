@@ -16,11 +16,12 @@ use super::{MetaService, invalid, session::millis};
 use crate::{
     fsm::ReplicaAck,
     leader::{
-        disks::QuarantinedReplica,
-        heartbeat::{Heartbeat, NodeCommands, NodeRegistration},
-        inventory::{ReportPage, ReportedReplica},
-        repair::FailureCause,
-        reports::RepairResult,
+        chunk_reports::schedule::{ReportPage, ReportedReplica},
+        heartbeat::{self, Heartbeat, NodeCommands},
+        registration::{self, NodeRegistration},
+        repair::planner::FailureCause,
+        reports::{self, RepairResult},
+        volumes::QuarantinedReplica,
     },
 };
 
@@ -63,7 +64,9 @@ impl MetaService {
                 ),
             ));
         }
-        let node = self.control.register(registration(request)?).await?;
+        let request = registration(request)?;
+        let leader = self.control.leader().await?;
+        let node = registration::register(&leader, request).await?;
         Ok(v1::RegisterNodeResponse {
             node_id: node.0,
             cluster_id: id_bytes(cluster_id.as_bytes()),
@@ -77,9 +80,8 @@ impl MetaService {
         &self,
         request: v1::DeregisterNodeRequest,
     ) -> Result<v1::DeregisterNodeResponse, RpcError> {
-        self.control
-            .deregister(NodeId(request.node_id), request.incarnation)
-            .await?;
+        let leader = self.control.leader().await?;
+        registration::deregister(&leader, NodeId(request.node_id), request.incarnation).await?;
         Ok(v1::DeregisterNodeResponse {})
     }
 
@@ -87,7 +89,9 @@ impl MetaService {
         &self,
         request: v1::NodeStartingRequest,
     ) -> Result<v1::NodeStartingResponse, RpcError> {
-        self.control.starting(node_uuid(&request.uuid)?)?;
+        let uuid = node_uuid(&request.uuid)?;
+        let leader = self.control.try_leader()?;
+        registration::announce_startup(&leader, uuid);
         Ok(v1::NodeStartingResponse {})
     }
 
@@ -95,7 +99,9 @@ impl MetaService {
         &self,
         request: v1::HeartbeatRequest,
     ) -> Result<v1::HeartbeatResponse, RpcError> {
-        let commands = self.control.heartbeat(heartbeat(request)?).await?;
+        let request = heartbeat(request)?;
+        let leader = self.control.leader().await?;
+        let commands = heartbeat::handle(&leader, request).await?;
         Ok(self.commands_to_wire(commands))
     }
 
@@ -108,7 +114,8 @@ impl MetaService {
             .into_iter()
             .map(replica_ack)
             .collect::<Result<_, _>>()?;
-        self.control.commit_chunks(acks).await?;
+        let leader = self.control.leader().await?;
+        reports::record_replica_acks(&leader, acks).await?;
         Ok(v1::CommitChunkResponse {})
     }
 
@@ -127,9 +134,8 @@ impl MetaService {
             .into_iter()
             .map(outcome)
             .collect::<Result<_, _>>()?;
-        self.control
-            .repair_results(NodeId(request.node_id), results, request.in_flight_bytes)
-            .await?;
+        let leader = self.control.leader().await?;
+        reports::record_repair_results(&leader, NodeId(request.node_id), results).await?;
         Ok(v1::ReportRepairResultResponse {})
     }
 
@@ -242,7 +248,7 @@ fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
             .into_iter()
             .map(quarantined)
             .collect::<Result<_, _>>()?,
-        notices: request
+        disk_events: request
             .disk_events
             .into_iter()
             .map(TryInto::try_into)

@@ -13,9 +13,11 @@ use super::{MetaService, admin::chunks_to_wire, invalid, session::millis};
 use crate::{
     fsm::{MetaState, RepairLimits, StorageNode},
     leader::{
-        patience::{FILE_SCAN_BUDGET, ScanBudget},
-        repair::{PlanOutcome, RepairFailure},
-        repairs::{ChunkRepairStatus, LimitChange, NodeRepairLoad, RepairStats},
+        repair::{
+            admin::{self, ChunkRepairStatus, LimitChange, NodeRepairLoad, RepairStats},
+            planner::{PlanOutcome, RepairFailure},
+        },
+        scan_budget::{FILE_SCAN_BUDGET, ScanBudget},
     },
 };
 
@@ -39,18 +41,16 @@ impl MetaService {
                 )
             })
             .await?;
-        let stats = self.control.repair_figures(&counters)?;
-        let failures = self
-            .control
-            .repair_failures((request.failures_limit as usize).min(FAILURES_MAX))?;
+        let leader = self.control.try_leader()?;
+        let stats = admin::stats(&leader, &counters);
+        let failures =
+            admin::failures(&leader, (request.failures_limit as usize).min(FAILURES_MAX));
         Ok(v1::RepairStatusResponse {
             limits: Some(limits_to_wire(limits)),
             progress: Some(repair_progress_to_wire(stats)),
             chunks: Some(chunks_to_wire(counters)),
             failures: failures.into_iter().map(failure_to_wire).collect(),
-            nodes: self
-                .control
-                .repair_loads(&nodes)?
+            nodes: admin::node_loads(&leader, &nodes)
                 .into_iter()
                 .map(load_to_wire)
                 .collect(),
@@ -77,9 +77,10 @@ impl MetaService {
             .iter()
             .map(|id| convert::chunk_id(id))
             .collect::<Result<_, _>>()?;
+        let leader = self.control.leader().await?;
         let (chunks, end) = match named.is_empty() {
-            true => self.control.repair_queue(after, limit).await?,
-            false => (self.control.chunks(&named).await?, true),
+            true => admin::queue(&leader, after, limit).await?,
+            false => (admin::chunk_status(&leader, &named).await?, true),
         };
         let wanted: BTreeSet<ChunkId> = chunks.iter().map(|queued| queued.chunk).collect();
         // Finding the paths scans all versions, so it runs on the blocking pool.
@@ -123,12 +124,13 @@ impl MetaService {
             .iter()
             .map(|id| convert::chunk_id(id))
             .collect::<Result<_, _>>()?;
-        let begun = self.control.repair_now(&chunks).await?;
+        let leader = self.control.leader().await?;
+        let begun = admin::repair_now(&leader, &chunks).await?;
         let counters = self
             .raft
             .read_linearizable(|state| state.counters())
             .await?;
-        let stats = self.control.repair_figures(&counters)?;
+        let stats = admin::stats(&leader, &counters);
         Ok(v1::RepairNowResponse {
             backoffs_cleared: begun.backoffs_cleared as u64,
             chunks: begun.chunks.into_iter().map(queued_to_wire).collect(),
@@ -151,7 +153,8 @@ impl MetaService {
             streams_total,
             bytes_per_s,
         };
-        let limits = self.control.change_repair_limits(change).await?;
+        let leader = self.control.leader().await?;
+        let limits = admin::change_limits(&leader, change).await?;
         Ok(v1::SetRepairLimitsResponse {
             limits: Some(limits_to_wire(limits)),
         })

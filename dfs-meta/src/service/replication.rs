@@ -3,7 +3,10 @@
 use dfs_proto::{status::RpcError, v1};
 
 use super::MetaService;
-use crate::{fsm::ClusterSettings, leader::replication::ReplicationPreview};
+use crate::{
+    fsm::ClusterSettings,
+    leader::{self, replication::ReplicationPreview},
+};
 
 impl MetaService {
     pub(super) async fn handle_set_replication(
@@ -16,10 +19,13 @@ impl MetaService {
             dry_run,
         } = request;
         let write_quorum = write_quorum.unwrap_or(replication / 2 + 1);
-        let (settings, prospect) = self
-            .control
-            .change_replication(replication, write_quorum, dry_run)
-            .await?;
+        let (settings, prospect) = leader::replication::change(
+            &*self.control.leader().await?,
+            replication,
+            write_quorum,
+            dry_run,
+        )
+        .await?;
         let ClusterSettings {
             replication,
             write_quorum,

@@ -9,7 +9,7 @@ use dfs_proto::{
 };
 
 use super::MetaService;
-use crate::{fsm::StorageNode, leader::disks::NodeScrubStatus};
+use crate::{fsm::StorageNode, leader::volumes::NodeScrubStatus};
 
 impl MetaService {
     pub(super) async fn handle_scrub_status(
@@ -20,11 +20,13 @@ impl MetaService {
             .raft
             .read_linearizable(|state| state.nodes().cloned().collect())
             .await?;
-        let scrubs = self.control.scrubs(&nodes)?;
+        let leader = self.control.try_leader()?;
         let nodes = nodes
             .iter()
-            .zip(scrubs)
-            .map(|(node, scrub)| node_to_wire(node, &scrub))
+            .map(|node| {
+                let scrub = leader.volumes().scrub_status(node.id);
+                node_to_wire(node, &scrub, leader.verify_queue().len_for(node.id))
+            })
             .collect();
         Ok(v1::ScrubStatusResponse {
             nodes,
@@ -38,7 +40,8 @@ impl MetaService {
     ) -> Result<v1::ControlScrubResponse, RpcError> {
         let action = scrub_action(request.action)?;
         let nodes: Vec<NodeId> = request.node_ids.into_iter().map(NodeId).collect();
-        let (number, notified) = self.control.order_scrub(action, &nodes).await?;
+        let leader = self.control.leader().await?;
+        let (number, notified) = leader.volumes().control_scrub(action, &nodes).await?;
         Ok(v1::ControlScrubResponse {
             seq: number,
             node_ids: notified.into_iter().map(|node| node.0).collect(),
@@ -46,7 +49,11 @@ impl MetaService {
     }
 }
 
-fn node_to_wire(node: &StorageNode, scrub: &NodeScrubStatus) -> v1::ScrubNode {
+fn node_to_wire(
+    node: &StorageNode,
+    scrub: &NodeScrubStatus,
+    pending_verifications: usize,
+) -> v1::ScrubNode {
     v1::ScrubNode {
         node_id: node.id.0,
         name: node.name.clone(),
@@ -54,6 +61,6 @@ fn node_to_wire(node: &StorageNode, scrub: &NodeScrubStatus) -> v1::ScrubNode {
         disks: scrub.disks.iter().map(Into::into).collect(),
         applied_command: scrub.executed_command,
         pending_command: scrub.pending_command,
-        pending_verifications: scrub.pending_verifications as u64,
+        pending_verifications: pending_verifications as u64,
     }
 }

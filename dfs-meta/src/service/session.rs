@@ -10,7 +10,7 @@ use dfs_proto::{
 use super::{MetaService, invalid};
 use crate::{
     fsm::{ClusterSettings, Command, CommandReply},
-    leader::sessions::PinReport,
+    leader::sessions::table::PinReport,
 };
 
 /// Maximum length of a client description in bytes.
@@ -53,9 +53,12 @@ impl MetaService {
         });
         // An existing session may have pins that this leader does not know.
         if opened_ns.is_some_and(|opened| opened >= asked_ns) {
-            self.control.session_opened(session, pins)?;
+            self.control
+                .try_leader()?
+                .sessions()
+                .opened(session, pins)?;
         } else {
-            self.control.session_reopened(session)?;
+            self.control.try_leader()?.sessions().resumed(session);
         }
         Ok(v1::OpenSessionResponse {
             session_id: session.0,
@@ -83,7 +86,8 @@ impl MetaService {
             .iter()
             .map(|wire| convert::lock(session, wire))
             .collect::<Result<_, _>>()?;
-        let need_full = self.control.renew(session, renewal, locks).await?;
+        let leader = self.control.leader().await?;
+        let need_full = leader.sessions().renew(session, renewal, locks).await?;
         Ok(v1::RenewSessionResponse {
             leader_term: self.control.term(),
             need_full,
@@ -104,8 +108,9 @@ impl MetaService {
         self.control
             .apply(Command::CloseSession { session })
             .await?;
-        self.control.left_behind(left);
-        self.control.session_closed(session)?;
+        let leader = self.control.try_leader()?;
+        leader.orphans().notify_abandoned(left);
+        leader.sessions().closed(session);
         Ok(v1::CloseSessionResponse {})
     }
 

@@ -3,6 +3,7 @@
 mod backups;
 mod cluster;
 mod files;
+mod leader;
 mod locks;
 mod members;
 mod nodes;

@@ -117,8 +117,13 @@ impl MetaService {
             self.control
                 .apply(Command::SetTrashRetention { retention_ns })
                 .await?;
-            self.control
-                .setting_changed("trash-retention-ms", old_ms, request.retention_ms);
+            if let Ok(leader) = self.control.try_leader() {
+                leader.events().record_setting_change(
+                    "trash-retention-ms",
+                    old_ms,
+                    request.retention_ms,
+                );
+            }
             tracing::info!(
                 retention_ms = request.retention_ms,
                 "trash retention changed"

@@ -63,6 +63,7 @@ pub(super) fn fast_failure_detection() -> LeaderSettings {
 
 /// A running metadata node.
 pub(super) struct TestCluster {
+    controller: leader::Controller,
     node: RaftNode,
     address: SocketAddr,
     cancel: CancellationToken,
@@ -126,8 +127,12 @@ impl TestCluster {
                 .await
                 .expect("serves");
         });
-        let tasks = vec![serve, tokio::spawn(leader::run(control, cancel.clone()))];
+        let tasks = vec![
+            serve,
+            tokio::spawn(leader::run(control.clone(), cancel.clone())),
+        ];
         let cluster = Self {
+            controller: control,
             node,
             address,
             cancel,
@@ -147,6 +152,10 @@ impl TestCluster {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         panic!("the cluster is not formed: {:?}", handle.status());
+    }
+
+    pub(super) fn controller(&self) -> &leader::Controller {
+        &self.controller
     }
 
     pub(super) fn raft(&self) -> raft::RaftHandle {

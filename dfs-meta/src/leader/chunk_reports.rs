@@ -1,0 +1,182 @@
+//! Decides when storage nodes send full chunk reports, and when they are rescanned for lost
+//! replicas.
+
+pub mod schedule;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use dfs_common::{ChunkId, NodeId};
+use parking_lot::Mutex;
+
+use self::schedule::{PageDiff, PageRequest, ReportPage, ReportSchedule};
+use super::{LeaderError, term::LeaderTerm};
+
+/// Time until a node that lost a volume is rescanned again, while write leases from before the loss
+/// are still open. It doubles with each rescan.
+const RESCAN_INTERVAL_FIRST: Duration = Duration::from_secs(600);
+
+/// A lost volume. Files that were being written at the time may still be committed with replicas
+/// that were on it, which an earlier rescan could not detect.
+#[derive(Clone, Copy, Debug)]
+struct VolumeLoss {
+    /// Nanoseconds since the Unix epoch.
+    at_ns: i64,
+    next_rescan: Instant,
+    interval: Duration,
+}
+
+struct SchedulerState {
+    schedule: ReportSchedule,
+    losses: BTreeMap<NodeId, VolumeLoss>,
+}
+
+/// The full chunk reports of all storage nodes.
+pub(super) struct ChunkReportScheduler {
+    term: Arc<LeaderTerm>,
+    state: Mutex<SchedulerState>,
+}
+
+impl ChunkReportScheduler {
+    pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
+        let state = SchedulerState {
+            schedule: ReportSchedule::new(term.incarnation()),
+            losses: BTreeMap::new(),
+        };
+        Self {
+            term: Arc::clone(term),
+            state: Mutex::new(state),
+        }
+    }
+
+    /// Schedules an immediate report of a node that has registered.
+    pub(super) fn registered(&self, node: NodeId) {
+        self.state.lock().schedule.registered(node, Instant::now());
+    }
+
+    /// Starts a new report of `node` immediately, cancelling the current one.
+    pub(super) fn restart(&self, node: NodeId) {
+        self.state.lock().schedule.restart(node, Instant::now());
+    }
+
+    /// Schedules a report of `node` now, or after the current one.
+    pub(super) fn repeat(&self, node: NodeId) {
+        self.state.lock().schedule.repeat(node, Instant::now());
+    }
+
+    /// Moves the next report of `node` forward to now, unless one is in progress.
+    pub(super) fn expedite(&self, node: NodeId) {
+        self.state.lock().schedule.expedite(node, Instant::now());
+    }
+
+    /// Returns whether `node` has completed a report to this leader. If not, expedites it.
+    pub(super) fn ensure_reported(&self, node: NodeId) -> bool {
+        self.state
+            .lock()
+            .schedule
+            .ensure_reported(node, Instant::now())
+    }
+
+    pub(super) fn rescan(&self, node: NodeId) {
+        self.state.lock().schedule.rescan(node);
+    }
+
+    /// Starts a rescan because `node` has lost a volume.
+    pub(super) fn volume_lost(&self, node: NodeId) {
+        let loss = VolumeLoss {
+            at_ns: self.term.now_ns(),
+            next_rescan: Instant::now() + RESCAN_INTERVAL_FIRST,
+            interval: RESCAN_INTERVAL_FIRST * 2,
+        };
+        let mut state = self.state.lock();
+        state.schedule.volume_lost(node);
+        state.losses.insert(node, loss);
+    }
+
+    /// Returns whether `node` has lost a volume whose replicas may still be recorded.
+    pub(super) fn is_rescan_pending(&self, node: NodeId) -> bool {
+        self.state.lock().schedule.is_rescan_pending(node)
+    }
+
+    /// Returns the nodes whose full report is in progress.
+    pub(super) fn nodes_in_progress(&self) -> BTreeSet<NodeId> {
+        self.state.lock().schedule.nodes_in_progress().collect()
+    }
+
+    /// Returns the page to request from `node`, if any, and whether it starts a full report.
+    pub(super) fn next_request(&self, node: NodeId) -> (Option<PageRequest>, bool) {
+        let schedule = &mut self.state.lock().schedule;
+        let was_in_progress = schedule.is_in_progress(node);
+        let limit = self.term.settings().full_report_page;
+        let request = schedule.request(node, Instant::now(), limit, |after, limit| {
+            self.term
+                .snapshot()
+                .chunks_on(node, after)
+                .take(limit)
+                .collect()
+        });
+        (request, !was_in_progress && schedule.is_in_progress(node))
+    }
+
+    /// Compares a page with the metadata. Returns `None` if its request was superseded.
+    pub(super) fn compare_page(
+        &self,
+        node: NodeId,
+        page: ReportPage,
+    ) -> Result<Option<PageDiff>, LeaderError> {
+        self.state
+            .lock()
+            .schedule
+            .compare_page(node, page, self.next_regular_report())
+    }
+
+    /// Advances the report after the differences of a page have been applied.
+    pub(super) fn complete_page(&self, node: NodeId, request_id: u64, end: Option<ChunkId>) {
+        self.state
+            .lock()
+            .schedule
+            .complete_page(node, request_id, end, self.next_regular_report());
+    }
+
+    fn next_regular_report(&self) -> Instant {
+        Instant::now() + self.term.settings().full_report_interval
+    }
+
+    /// Schedules the first report of each node, and repeats rescans after the loss of a volume.
+    pub(super) fn tick(&self) {
+        let SchedulerState { schedule, losses } = &mut *self.state.lock();
+        // Read under the lock, so that a node that is just registering is included.
+        let metadata = self.term.snapshot();
+        let delay = self.term.settings().full_report_delay;
+        for node in metadata.nodes() {
+            schedule.ensure_scheduled(
+                node.id,
+                schedule::first_due(self.term.started(), delay, node.id),
+            );
+        }
+        schedule.retain(|node| metadata.node(node).is_some());
+        losses.retain(|node, _| metadata.node(*node).is_some());
+        if losses.is_empty() {
+            return;
+        }
+
+        let now = Instant::now();
+        let oldest_lease_ns = metadata.oldest_lease_ns();
+        losses.retain(|node, loss| {
+            // Restarting a rescan in progress could keep it from ever completing.
+            if schedule.is_rescanning(*node) {
+                return true;
+            }
+            let has_older_lease = oldest_lease_ns.is_some_and(|opened_ns| opened_ns <= loss.at_ns);
+            if !has_older_lease || loss.next_rescan <= now {
+                schedule.rescan(*node);
+                loss.next_rescan = now + loss.interval;
+                loss.interval *= 2;
+            }
+            has_older_lease
+        });
+    }
+}

@@ -1,0 +1,770 @@
+//! Schedules full chunk reports, which are fetched in pages and compared with the metadata. Pure.
+//!
+//! A page may be older than the metadata it is compared with, so that a chunk stored after the node
+//! listed its volumes would look lost. Each request therefore has an id, and the replicas recorded
+//! for its range are captured when the request is *created*. Only those can be found missing,
+//! because they were durable before the node began to list.
+//!
+//! A node that has lost a volume is first *rescanned* for chunk ids only. This finds the lost
+//! replicas within minutes, whereas a full report reads every chunk's footer and may take hours.
+//! The first report of each node under a leader also starts with a rescan, in case the previous
+//! leader did not finish one.
+//!
+//! ```text
+//!   leader: capture replicas in (after, ...]  ── request(after, id) ──►  node: list chunks
+//!   leader: captured, not listed, still recorded => lost  ◄── page(id) ──┘
+//! ```
+
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    time::{Duration, Instant},
+};
+
+use dfs_common::{ChunkId, FileId, NodeId};
+
+use crate::leader::LeaderError;
+
+/// Size of an ids-only page relative to a full page; a few hundred KiB.
+const ID_PAGE_FACTOR: u32 = 8;
+
+/// Minimum average interval between page requests over all nodes, which bounds the leader's CPU
+/// use. It does not slow down four nodes, because each sends at most one page per 20 ms.
+const PAGE_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The same for the larger ids-only pages. It does not slow down a single node.
+const ID_PAGE_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Burst size in full pages. The burst of ids-only pages is a quarter of this.
+const PAGE_BURST: u32 = 20;
+
+/// A request for one page.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PageRequest {
+    /// List chunks after this one; `None` starts at the beginning.
+    pub after: Option<ChunkId>,
+    /// Maximum number of entries in the page.
+    pub limit: u32,
+    /// Request id, which the page echoes.
+    pub id: u64,
+    /// Whether to list only chunk ids, without reading footers.
+    pub ids_only: bool,
+}
+
+/// A replica in a chunk report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReportedReplica {
+    /// The chunk.
+    pub chunk: ChunkId,
+    /// The version id in the replica's footer.
+    pub file: FileId,
+    /// Its length in bytes.
+    pub length: u32,
+}
+
+/// One page of a full chunk report.
+#[derive(Clone, Debug)]
+pub struct ReportPage {
+    /// Id of the request.
+    pub request_id: u64,
+    /// Chunks in ascending order.
+    pub chunks: Vec<ReportedReplica>,
+    /// Whether there are no more chunks after this page.
+    pub last: bool,
+}
+
+/// Result of comparing a page with the metadata.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PageDiff {
+    /// Chunks that were recorded when the page was requested, but are not on it.
+    pub missing: Vec<ChunkId>,
+    /// Chunks on the page.
+    pub present: Vec<ReportedReplica>,
+    /// Last chunk that was compared; `None` if the report is complete.
+    pub end: Option<ChunkId>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum ReportPurpose {
+    /// Find lost replicas. Only chunk ids are listed.
+    Rescan,
+    /// Compare ids, lengths and version ids.
+    Full,
+}
+
+#[derive(Debug, Default)]
+struct ReportProgress {
+    after: Option<ChunkId>,
+    outstanding: Option<OutstandingRequest>,
+    /// When the next report is due, if earlier than the regular interval.
+    again_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct OutstandingRequest {
+    id: u64,
+    expected: BTreeSet<ChunkId>,
+    /// Whether the metadata has more replicas after `expected`.
+    truncated: bool,
+}
+
+/// Full chunk reports that are scheduled or in progress.
+#[derive(Debug, Default)]
+pub struct ReportSchedule {
+    counter: u64,
+    /// Start times of scheduled reports.
+    due: HashMap<NodeId, Instant>,
+    /// A rescan preempts the full report of the same node, which resumes afterwards.
+    runs: HashMap<(NodeId, ReportPurpose), ReportProgress>,
+    /// Nodes that have lost a volume and have not completed a rescan since.
+    rescan_pending: HashSet<NodeId>,
+    /// Nodes that have completed a full report since they registered.
+    completed: HashSet<NodeId>,
+    /// Theoretical arrival time of the next page request (the rate limiter's state).
+    next_page: Option<Instant>,
+}
+
+impl ReportSchedule {
+    /// Creates an empty schedule. Request ids start after `last`, so that two leaders never use the
+    /// same ids.
+    #[must_use]
+    pub fn new(last: u64) -> Self {
+        Self {
+            counter: last,
+            ..Self::default()
+        }
+    }
+
+    /// Cancels the full report of `node`, if any, and schedules a new one at `at`.
+    pub fn restart(&mut self, node: NodeId, at: Instant) {
+        self.runs.remove(&(node, ReportPurpose::Full));
+        self.due.insert(node, at);
+    }
+
+    /// Schedules another full report of `node`: now, or after the current one, which might never
+    /// finish if it were restarted repeatedly.
+    pub fn repeat(&mut self, node: NodeId, now: Instant) {
+        match self.runs.get_mut(&(node, ReportPurpose::Full)) {
+            Some(run) => run.again_at = Some(now),
+            None => drop(self.due.insert(node, now)),
+        }
+    }
+
+    /// Starts or restarts a rescan of `node`.
+    pub fn rescan(&mut self, node: NodeId) {
+        self.runs
+            .insert((node, ReportPurpose::Rescan), ReportProgress::default());
+        // The page that the node is preparing may list replicas that it deletes before the full
+        // report resumes.
+        if let Some(full) = self.runs.get_mut(&(node, ReportPurpose::Full)) {
+            full.outstanding = None;
+        }
+    }
+
+    /// Starts a rescan of `node` after the loss of a volume.
+    pub fn volume_lost(&mut self, node: NodeId) {
+        self.rescan_pending.insert(node);
+        self.rescan(node);
+    }
+
+    /// Returns whether `node` has lost a volume whose replicas may still be recorded in the
+    /// metadata.
+    #[must_use]
+    pub fn is_rescan_pending(&self, node: NodeId) -> bool {
+        self.rescan_pending.contains(&node)
+    }
+
+    /// Returns whether a rescan of `node` is in progress.
+    #[must_use]
+    pub fn is_rescanning(&self, node: NodeId) -> bool {
+        self.runs.contains_key(&(node, ReportPurpose::Rescan))
+    }
+
+    /// Schedules an immediate full report of a node that has registered.
+    pub fn registered(&mut self, node: NodeId, now: Instant) {
+        self.completed.remove(&node);
+        self.restart(node, now);
+    }
+
+    /// Returns whether `node` has completed a full report to this leader. If not, expedites it.
+    pub fn ensure_reported(&mut self, node: NodeId, now: Instant) -> bool {
+        let is_known = self.completed.contains(&node);
+        if !is_known {
+            self.expedite(node, now);
+        }
+        is_known
+    }
+
+    /// Moves the next full report of `node` forward to `now`. Does nothing while one is in
+    /// progress.
+    pub fn expedite(&mut self, node: NodeId, now: Instant) {
+        if let Some(due) = self.due.get_mut(&node) {
+            *due = now.min(*due);
+        }
+    }
+
+    /// Schedules a full report at `at`, unless one is already scheduled or in progress.
+    pub fn ensure_scheduled(&mut self, node: NodeId, at: Instant) {
+        if !self.is_in_progress(node) {
+            self.due.entry(node).or_insert(at);
+        }
+    }
+
+    /// Returns the page to request from `node`, if any. `limit` is the size of a full page.
+    /// `recorded(after, count)` returns up to `count` chunks that the metadata has for the node, in
+    /// order. An outstanding request is repeated unchanged, because the node may still be preparing
+    /// the page.
+    ///
+    /// A node that is rate-limited gets its request with a later heartbeat. The rescan after the
+    /// loss of a volume is exempt.
+    pub fn request(
+        &mut self,
+        node: NodeId,
+        now: Instant,
+        limit: u32,
+        recorded: impl FnOnce(Option<ChunkId>, usize) -> Vec<ChunkId>,
+    ) -> Option<PageRequest> {
+        let is_due = !self.is_rescanning(node) && self.due.get(&node).is_some_and(|at| *at <= now);
+        let names_only = self.is_rescanning(node) || is_due && !self.completed.contains(&node);
+        let (purpose, limit, interval) = if names_only {
+            (
+                ReportPurpose::Rescan,
+                limit.saturating_mul(ID_PAGE_FACTOR),
+                ID_PAGE_INTERVAL,
+            )
+        } else {
+            (ReportPurpose::Full, limit, PAGE_INTERVAL)
+        };
+        let is_new = is_due || self.runs.get(&(node, purpose))?.outstanding.is_none();
+        if is_new && !self.is_rescan_pending(node) && !self.may_request(now, interval) {
+            return None;
+        }
+        if is_due {
+            self.due.remove(&node);
+            self.runs
+                .insert((node, ReportPurpose::Full), ReportProgress::default());
+            self.runs.insert((node, purpose), ReportProgress::default());
+        }
+        let run = self.runs.get_mut(&(node, purpose))?;
+        let after = run.after;
+        let outstanding = run.outstanding.get_or_insert_with(|| {
+            self.counter += 1;
+            let recorded = recorded(after, limit as usize);
+            let truncated = recorded.len() >= limit as usize;
+            OutstandingRequest {
+                id: self.counter,
+                expected: recorded.into_iter().collect(),
+                truncated,
+            }
+        });
+        Some(PageRequest {
+            after,
+            limit,
+            id: outstanding.id,
+            ids_only: names_only,
+        })
+    }
+
+    /// Takes a slot of length `interval` from the rate limiter. Limiting the page rate instead of
+    /// the number of concurrent reports keeps slow nodes from blocking the others.
+    fn may_request(&mut self, now: Instant, interval: Duration) -> bool {
+        let next = self.next_page.map_or(now, |next| next.max(now));
+        let may = next < now + PAGE_INTERVAL * PAGE_BURST;
+        if may {
+            self.next_page = Some(next + interval);
+        }
+        may
+    }
+
+    /// Returns the purpose of an outstanding request; `None` if the id is not outstanding.
+    fn purpose(&self, node: NodeId, number: u64) -> Option<ReportPurpose> {
+        let is_outstanding = |purpose: &ReportPurpose| {
+            let asked = self
+                .runs
+                .get(&(node, *purpose))
+                .and_then(|run| run.outstanding.as_ref());
+            asked.is_some_and(|asked| asked.id == number)
+        };
+        [ReportPurpose::Rescan, ReportPurpose::Full]
+            .into_iter()
+            .find(is_outstanding)
+    }
+
+    /// Compares a page with the replicas captured for its request. Returns `None` if the request
+    /// was superseded. The request stays outstanding until [`ReportSchedule::completed`] is called,
+    /// because applying the differences may be cancelled.
+    ///
+    /// # Errors
+    /// The page is out of order, or empty without being the last. The report then restarts.
+    pub fn compare_page(
+        &mut self,
+        node: NodeId,
+        page: ReportPage,
+        again_at: Instant,
+    ) -> Result<Option<PageDiff>, LeaderError> {
+        let Some(purpose) = self.purpose(node, page.request_id) else {
+            return Ok(None);
+        };
+        let Some(run) = self.runs.get(&(node, purpose)) else {
+            return Ok(None);
+        };
+        let Some(asked) = run.outstanding.as_ref() else {
+            return Ok(None);
+        };
+        let mut expected = asked.expected.clone();
+        let truncated = asked.truncated;
+        let after = run.after;
+        if !is_ordered(&page, after) {
+            match purpose {
+                ReportPurpose::Rescan => self.rescan(node),
+                ReportPurpose::Full => self.restart(node, again_at),
+            }
+            return Err(LeaderError::MalformedReportPage { node });
+        }
+        let page_end = if page.last {
+            None
+        } else {
+            page.chunks.last().map(|replica| replica.chunk)
+        };
+        let record_end = if truncated {
+            expected.last().copied()
+        } else {
+            None
+        };
+        let end = match (page_end, record_end) {
+            (Some(a), Some(b)) => Some(a.min(b)),
+            (a, b) => a.or(b),
+        };
+        let within = |chunk: &ChunkId| end.is_none_or(|end| *chunk <= end);
+        let present: Vec<_> = page
+            .chunks
+            .into_iter()
+            .filter(|replica| within(&replica.chunk))
+            .collect();
+        for replica in &present {
+            expected.remove(&replica.chunk);
+        }
+        let missing = expected.into_iter().filter(within).collect();
+        // Unrecorded replicas cannot be classified without their footers. The full report does
+        // that.
+        let present = if purpose == ReportPurpose::Full {
+            present
+        } else {
+            vec![]
+        };
+        Ok(Some(PageDiff {
+            missing,
+            present,
+            end,
+        }))
+    }
+
+    /// Advances the report to `end`, or completes it, after the differences of a page have been
+    /// applied.
+    pub fn complete_page(
+        &mut self,
+        node: NodeId,
+        run: u64,
+        end: Option<ChunkId>,
+        again_at: Instant,
+    ) {
+        let Some(purpose) = self.purpose(node, run) else {
+            return;
+        };
+        let Some(of) = self.runs.get_mut(&(node, purpose)) else {
+            return;
+        };
+        match (end, purpose) {
+            (Some(end), _) => (of.after, of.outstanding) = (Some(end), None),
+            (None, ReportPurpose::Rescan) => {
+                self.runs.remove(&(node, purpose));
+                self.rescan_pending.remove(&node);
+            }
+            (None, ReportPurpose::Full) => {
+                let again_at = of.again_at.unwrap_or(again_at);
+                self.completed.insert(node);
+                self.restart(node, again_at);
+            }
+        }
+    }
+
+    /// Returns whether a full report of `node` is in progress.
+    #[must_use]
+    pub fn is_in_progress(&self, node: NodeId) -> bool {
+        self.runs.contains_key(&(node, ReportPurpose::Full))
+    }
+
+    /// Returns the nodes whose full report is in progress, in no particular order.
+    pub fn nodes_in_progress(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.runs
+            .keys()
+            .filter(|(_, purpose)| *purpose == ReportPurpose::Full)
+            .map(|(node, _)| *node)
+    }
+
+    /// Forgets nodes that are no longer registered.
+    pub fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
+        self.runs.retain(|(node, _), _| keep(*node));
+        self.rescan_pending.retain(|node| keep(*node));
+        self.due.retain(|node, _| keep(*node));
+        self.completed.retain(|node| keep(*node));
+    }
+}
+
+/// Returns when the first full report of `node` under a new leader is due: between `delay` and
+/// twice `delay` after `since`, so that nodes do not all list their volumes at once.
+#[must_use]
+pub fn first_due(since: Instant, delay: Duration, node: NodeId) -> Instant {
+    since + delay + delay.mul_f64(f64::from(node.0 % 16) / 16.0)
+}
+
+fn is_ordered(page: &ReportPage, after: Option<ChunkId>) -> bool {
+    let ascending = page
+        .chunks
+        .windows(2)
+        .all(|pair| pair[0].chunk < pair[1].chunk);
+    let behind = page
+        .chunks
+        .first()
+        .is_none_or(|first| after.is_none_or(|after| first.chunk > after));
+    ascending && behind && (page.last || !page.chunks.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
+
+    fn chunk(n: u8) -> ChunkId {
+        ChunkId([n; 32])
+    }
+
+    fn replica(chunk: ChunkId) -> ReportedReplica {
+        ReportedReplica {
+            chunk,
+            file: FileId([9; 16]),
+            length: 1,
+        }
+    }
+
+    /// A schedule in which the node has completed its first report.
+    fn after_first_report(last: u64) -> ReportSchedule {
+        ReportSchedule {
+            completed: HashSet::from([NODE]),
+            ..ReportSchedule::new(last)
+        }
+    }
+
+    fn behind(set: &BTreeSet<u8>, after: Option<ChunkId>, limit: usize) -> Vec<ChunkId> {
+        set.iter()
+            .map(|n| chunk(*n))
+            .filter(|c| after.is_none_or(|after| *c > after))
+            .take(limit)
+            .collect()
+    }
+
+    proptest! {
+            #[test]
+            fn pages_find_exactly_the_differences(
+                disk in proptest::collection::btree_set(any::<u8>(), 0..60),
+                record in proptest::collection::btree_set(any::<u8>(), 0..60),
+                limit in 1..20u32,
+                late in proptest::collection::btree_set(any::<u8>(), 0..20),
+            ) {
+                let now = Instant::now();
+                let mut disk = disk;
+                let mut record = record;
+                let disk_before = disk.clone();
+    let record_before = record.clone();
+                let mut schedule = after_first_report(7 << 32);
+                schedule.ensure_scheduled(NODE, now);
+                let mut missing = BTreeSet::new();
+    let mut present = BTreeSet::new();
+                let mut late = late.into_iter();
+                for round in 0.. {
+                    prop_assert!(round < 200, "ends");
+                    let now = now + PAGE_INTERVAL * round;
+                    let ask = |schedule: &mut ReportSchedule| {
+                        schedule.request(NODE, now, limit, |after, limit| behind(&record, after, limit))
+                    };
+                    let Some(request) = ask(&mut schedule) else { break };
+                    let again = ask(&mut schedule);
+                    prop_assert_eq!(again.as_ref(), Some(&request), "repeated until the page arrives");
+                    let listed = behind(&disk, request.after, limit as usize);
+                    let last = listed.len() < limit as usize;
+                    // Stored and recorded after the node listed its chunks.
+                    if let Some(n) = late.next() {
+                        disk.insert(n);
+                        record.insert(n);
+                    }
+                    let chunks = listed.into_iter().map(replica).collect();
+                    let page = ReportPage { request_id: request.id, chunks, last };
+                    let stale = ReportPage { request_id: request.id - 1, chunks: vec![], last: true };
+                    prop_assert_eq!(schedule.compare_page(NODE, stale, now).ok(), Some(None));
+                    let later = now + Duration::from_secs(1);
+                    let number = page.request_id;
+                    let diff = schedule.compare_page(NODE, page.clone(), later).expect("well formed").expect("expected");
+                    // Applying the differences was cancelled, so the node sends the page again.
+                    let unanswered = schedule.request(NODE, now, limit, |_, _| vec![]);
+                    prop_assert_eq!(unanswered.as_ref(), Some(&request));
+                    prop_assert_eq!(schedule.compare_page(NODE, page, later).ok(), Some(Some(diff.clone())));
+                    schedule.complete_page(NODE, number, diff.end, later);
+                    missing.extend(diff.missing.iter().map(|c| c.0[0]));
+                    present.extend(diff.present.iter().map(|replica| replica.chunk.0[0]));
+                    if diff.end.is_none() {
+                        break;
+                    }
+                }
+                for n in &missing {
+                    prop_assert!(record_before.contains(n) && !disk_before.contains(n), "{n} is not lost");
+                }
+                for n in record_before.difference(&disk) {
+                    prop_assert!(missing.contains(n), "{n} was lost");
+                }
+                for n in &disk_before {
+                    prop_assert!(present.contains(n), "{n} was there");
+                }
+            }
+        }
+
+    fn asked(
+        schedule: &mut ReportSchedule,
+        now: Instant,
+        recorded: &[ChunkId],
+    ) -> Option<PageRequest> {
+        schedule.request(NODE, now, 10, |_, _| recorded.to_vec())
+    }
+
+    #[test]
+    fn malformed_pages_are_rejected() {
+        let now = Instant::now();
+        let h = |n| replica(chunk(n));
+        for (chunks, last) in [
+            (vec![h(2), h(1)], true),
+            (vec![], false),
+            (vec![h(7)], false),
+        ] {
+            let mut schedule = after_first_report(0);
+            schedule.ensure_scheduled(NODE, now);
+            let run = asked(&mut schedule, now, &[]).expect("due").id;
+            let first = ReportPage {
+                request_id: run,
+                chunks: vec![h(7)],
+                last: false,
+            };
+            let diff = schedule
+                .compare_page(NODE, first, now)
+                .expect("well formed")
+                .expect("expected");
+            assert_eq!(diff.end, Some(chunk(7)));
+            schedule.complete_page(NODE, run, diff.end, now);
+            let run = asked(&mut schedule, now, &[]).expect("in progress").id;
+            assert!(
+                schedule
+                    .compare_page(
+                        NODE,
+                        ReportPage {
+                            request_id: run,
+                            chunks,
+                            last
+                        },
+                        now
+                    )
+                    .is_err()
+            );
+            assert_eq!(
+                asked(&mut schedule, now, &[]).expect("starts over").after,
+                None
+            );
+        }
+    }
+
+    #[test]
+    fn expedited_report_starts_immediately_and_only_once() {
+        let now = Instant::now();
+        let mut schedule = after_first_report(0);
+        schedule.ensure_scheduled(NODE, now + Duration::from_secs(3600));
+        assert_eq!(asked(&mut schedule, now, &[]), None);
+        schedule.expedite(NODE, now);
+        let request = asked(&mut schedule, now, &[]).expect("due");
+        schedule.expedite(NODE, now);
+        assert_eq!(
+            asked(&mut schedule, now, &[]),
+            Some(request),
+            "the report in progress continues"
+        );
+    }
+
+    #[test]
+    fn restart_cancels_report_in_progress() {
+        let now = Instant::now();
+        let mut schedule = after_first_report(0);
+        schedule.ensure_scheduled(NODE, now);
+        let run = asked(&mut schedule, now, &[chunk(1)]).expect("due").id;
+        schedule.restart(NODE, now);
+        let page = ReportPage {
+            request_id: run,
+            chunks: vec![],
+            last: true,
+        };
+        assert_eq!(schedule.compare_page(NODE, page, now).ok(), Some(None));
+        assert!(asked(&mut schedule, now, &[]).is_some_and(|request| request.after.is_none()));
+    }
+
+    #[test]
+    fn rescan_preempts_full_report_which_then_resumes() {
+        let now = Instant::now();
+        let mut schedule = after_first_report(0);
+        schedule.ensure_scheduled(NODE, now);
+        let first = asked(&mut schedule, now, &[chunk(1)]).expect("due").id;
+        schedule.complete_page(NODE, first, Some(chunk(1)), now);
+        let full = asked(&mut schedule, now, &[chunk(2)]).expect("in progress");
+        schedule.volume_lost(NODE);
+        assert!(schedule.is_rescan_pending(NODE));
+        let search = asked(&mut schedule, now, &[chunk(1), chunk(2)]).expect("at once");
+        assert_eq!(
+            (search.after, search.ids_only, search.limit),
+            (None, true, 80)
+        );
+        let page = ReportPage {
+            request_id: search.id,
+            chunks: vec![replica(chunk(1)), replica(chunk(3))],
+            last: true,
+        };
+        let found = schedule
+            .compare_page(NODE, page, now)
+            .expect("well formed")
+            .expect("expected");
+        assert_eq!(
+            found,
+            PageDiff {
+                missing: vec![chunk(2)],
+                present: vec![],
+                end: None
+            }
+        );
+        schedule.complete_page(NODE, search.id, None, now);
+        assert!(!schedule.is_rescan_pending(NODE));
+        let next = asked(&mut schedule, now, &[]).expect("in progress");
+        assert_eq!(
+            (next.after, next.ids_only),
+            (full.after, false),
+            "not from the start"
+        );
+        assert_ne!(
+            next.id, full.id,
+            "a response to the preempted request is stale"
+        );
+    }
+
+    #[test]
+    fn first_report_starts_with_rescan() {
+        let (now, later) = (Instant::now(), Instant::now() + Duration::from_secs(3600));
+        let mut schedule = ReportSchedule::new(0);
+        schedule.ensure_scheduled(NODE, now);
+        let search = asked(&mut schedule, now, &[chunk(1), chunk(2)]).expect("due");
+        assert!(
+            search.ids_only && schedule.is_in_progress(NODE) && !schedule.is_rescan_pending(NODE)
+        );
+        let page = ReportPage {
+            request_id: search.id,
+            chunks: vec![replica(chunk(2))],
+            last: true,
+        };
+        let found = schedule
+            .compare_page(NODE, page, later)
+            .expect("well formed")
+            .expect("expected");
+        assert_eq!(found.missing, [chunk(1)]);
+        schedule.complete_page(NODE, search.id, None, later);
+        let full = asked(&mut schedule, now, &[chunk(2)]).expect("it follows at once");
+        assert_eq!((full.after, full.ids_only), (None, false));
+        schedule.complete_page(NODE, full.id, None, later);
+        assert!(
+            asked(&mut schedule, later, &[]).is_some_and(|next| !next.ids_only),
+            "only the first one"
+        );
+    }
+
+    #[test]
+    fn repeated_report_waits_for_report_in_progress() {
+        let (now, later) = (Instant::now(), Instant::now() + Duration::from_secs(3600));
+        let mut schedule = after_first_report(0);
+        schedule.ensure_scheduled(NODE, now);
+        let first = asked(&mut schedule, now, &[]).expect("due");
+        schedule.repeat(NODE, now);
+        assert_eq!(
+            asked(&mut schedule, now, &[]),
+            Some(first.clone()),
+            "the report in progress continues"
+        );
+        schedule.complete_page(NODE, first.id, None, later);
+        let second = asked(&mut schedule, now, &[]).expect("due at once");
+        schedule.complete_page(NODE, second.id, None, later);
+        assert_eq!(asked(&mut schedule, now, &[]), None, "once");
+    }
+
+    /// Lets `nodes` poll for full pages every 20 ms for one second. A node that gets no request
+    /// stops polling, as it would until its next regular heartbeat. Returns the number of pages
+    /// that each node sent.
+    fn pages_in_a_second(nodes: u32, is_stuck: impl Fn(u32) -> bool) -> Vec<u32> {
+        let start = Instant::now();
+        let mut schedule = ReportSchedule {
+            completed: (0..nodes).map(NodeId).collect(),
+            ..ReportSchedule::new(0)
+        };
+        (0..nodes).for_each(|node| schedule.ensure_scheduled(NodeId(node), start));
+        let mut pages = vec![0; nodes as usize];
+        let mut away = HashSet::new();
+        for now in (0..50).map(|n| start + Duration::from_millis(20) * n) {
+            for node in 0..nodes {
+                if away.contains(&node) {
+                    continue;
+                }
+                match schedule.request(NodeId(node), now, 10, |_, _| vec![]) {
+                    Some(_) if is_stuck(node) => {}
+                    Some(request) => {
+                        pages[node as usize] += 1;
+                        schedule.complete_page(NodeId(node), request.id, Some(chunk(1)), now);
+                    }
+                    None => drop(away.insert(node)),
+                }
+            }
+        }
+        pages
+    }
+
+    #[test]
+    fn full_pages_are_rate_limited_only_for_many_nodes() {
+        assert_eq!(pages_in_a_second(4, |_| false), [50; 4]);
+        let many: u32 = pages_in_a_second(60, |_| false).iter().sum();
+        assert!((150..=220).contains(&many), "{many}");
+        let beside_stuck_ones = pages_in_a_second(14, |node| node < 10);
+        assert_eq!(beside_stuck_ones[10..], [50; 4]);
+    }
+
+    #[test]
+    fn id_pages_are_rate_limited_only_for_many_nodes() {
+        let start = Instant::now();
+        let mut schedule = ReportSchedule::new(0);
+        (0..60).for_each(|node| schedule.ensure_scheduled(NodeId(node), start));
+        let mut ask = |node, now| schedule.request(NodeId(node), now, 10, |_, _| vec![]);
+        let first: Vec<u32> = (0..60)
+            .filter(|node| ask(*node, start).is_some_and(|page| page.ids_only))
+            .collect();
+        assert_eq!(first, [0, 1, 2, 3, 4]);
+        assert_eq!(ask(5, start), None);
+        assert!(ask(5, start + ID_PAGE_INTERVAL).is_some());
+
+        let mut schedule = ReportSchedule::new(0);
+        schedule.ensure_scheduled(NODE, start);
+        for now in (0..50).map(|n| start + Duration::from_millis(20) * n) {
+            let page = asked(&mut schedule, now, &[])
+                .filter(|page| page.ids_only)
+                .expect("at once");
+            schedule.complete_page(NODE, page.id, Some(chunk(1)), now);
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Reasons why the leader rejects a request.
+
+use dfs_common::{ErrorCode, NodeId, SessionId};
+use dfs_fsm::ApplyError;
+use dfs_proto::status::RpcError;
+
+/// The leader has rejected a request.
+#[derive(Debug, thiserror::Error)]
+pub enum LeaderError {
+    /// The state machine rejected a command.
+    #[error("{}", .0.message)]
+    Rejected(ApplyError),
+    /// The session does not exist.
+    #[error("session {session} has ended")]
+    SessionExpired {
+        /// The session of the request.
+        session: SessionId,
+    },
+    /// A session has too many versions open.
+    #[error("cannot renew the session: it has more than {limit} versions open")]
+    TooManyPins {
+        /// Maximum number of pins per session.
+        limit: usize,
+    },
+    /// The lock table is full.
+    #[error("cannot grant the lock: too many locks are held")]
+    TooManyLocks,
+    /// Some sessions have not reported their locks since the failover.
+    #[error("cannot grant locks yet: some clients have not reported their locks to the new leader")]
+    LocksNotRecovered,
+    /// Fewer storage nodes than the write quorum are alive.
+    #[error("{alive} of {total} storage nodes are alive, but a write needs {write_quorum} of them")]
+    NotEnoughNodes {
+        /// Nodes that are alive and in service.
+        alive: usize,
+        /// Registered nodes.
+        total: usize,
+        /// Replicas that a write needs.
+        write_quorum: usize,
+    },
+    /// Fewer storage nodes than the write quorum have free space.
+    #[error(
+        "{usable} of {alive} live storage nodes have room for a chunk of {chunk_bytes} bytes, but \
+         a write needs {write_quorum}"
+    )]
+    NoSpace {
+        /// Live nodes with space for a chunk.
+        usable: usize,
+        /// Nodes that are alive and in service.
+        alive: usize,
+        /// Size of a chunk.
+        chunk_bytes: u64,
+        /// Replicas that a write needs.
+        write_quorum: usize,
+    },
+    /// There is no space now, but garbage collection is about to free some.
+    #[error("{source}; removed data is being deleted to make room")]
+    NoSpaceYet {
+        /// The failed placement.
+        source: Box<Self>,
+    },
+    /// A page of a full chunk report is out of order, or empty without being the last.
+    #[error("node {node} sent a malformed chunk report page")]
+    MalformedReportPage {
+        /// The sender.
+        node: NodeId,
+    },
+    /// A live node at another address already has the identity of a registering node.
+    #[error(
+        "node {node} ({name}) is running at {address} with the same identity: the data directory \
+         was copied, or its volumes were split between two machines; give each process its own \
+         data directories"
+    )]
+    DuplicateIdentity {
+        /// Id of the live node.
+        node: NodeId,
+        /// Its name.
+        name: String,
+        /// Its address.
+        address: String,
+    },
+    /// No storage node has this id.
+    #[error("node {node} is not registered")]
+    UnknownNodeId {
+        /// The requested id.
+        node: NodeId,
+    },
+    /// No storage node has this name.
+    #[error("no storage node is named {name}; there are {}", .known.join(", "))]
+    UnknownNodeName {
+        /// The requested name.
+        name: String,
+        /// Names of all members, sorted.
+        known: Vec<String>,
+    },
+    /// Several storage nodes have this name.
+    #[error(
+        "{} storage nodes are named {name}: numbers {}; select one by its number",
+        .matches.len(), .matches.join(", ")
+    )]
+    AmbiguousNodeName {
+        /// The requested name.
+        name: String,
+        /// Id and state of each match.
+        matches: Vec<String>,
+    },
+    /// The storage node is decommissioned.
+    #[error(
+        "storage node {name} was already removed from the cluster{}",
+        .other.as_ref().map(|other| format!("; node number {name} is named {other}")).unwrap_or_default()
+    )]
+    NodeRemoved {
+        /// The requested name.
+        name: String,
+        /// Name of the member whose id equals the requested name, if any.
+        other: Option<String>,
+    },
+    /// A node cannot be removed while replica counts are being updated.
+    #[error("replicas are still being reclassified after a node change: try again in a minute")]
+    Reclassifying,
+    /// A forced removal would discard data that is still readable.
+    #[error(
+        "storage node {name} (number {node}) is responding and has the only readable replicas of \
+         {chunks} chunks: drain it to keep them, or stop it first to discard them"
+    )]
+    RemovalLosesReadableData {
+        /// Id of the node.
+        node: NodeId,
+        /// Its name.
+        name: String,
+        /// Chunks that would be lost.
+        chunks: u64,
+    },
+    /// The new write quorum exceeds the number of usable nodes.
+    #[error("{}: with a write quorum of {write_quorum}, every write would fail", nodes_in_service(*.nodes))]
+    QuorumTooHigh {
+        /// Nodes that are alive and in service.
+        nodes: usize,
+        /// The requested write quorum.
+        write_quorum: u32,
+    },
+    /// The cluster has too little space for the new replication factor.
+    #[error(
+        "{replication} replicas do not fit: they need {needed_bytes} bytes, but the storage nodes \
+         in service can hold {available_bytes} with one replica of each chunk per node"
+    )]
+    ReplicasDoNotFit {
+        /// The requested replication factor.
+        replication: u32,
+        /// Total size of all replicas.
+        needed_bytes: u64,
+        /// Space that the nodes can use for them.
+        available_bytes: u64,
+    },
+    /// A scan on a blocking thread panicked or was cancelled.
+    #[error("cannot scan the metadata: {source}")]
+    ScanFailed {
+        /// Why the thread returned no result.
+        source: tokio::task::JoinError,
+    },
+    /// The state machine returned the wrong kind of reply.
+    #[error("cannot {action}: unexpected reply from the state machine")]
+    UnexpectedReply {
+        /// What the command was meant to do.
+        action: &'static str,
+    },
+}
+
+impl LeaderError {
+    /// Returns the code under which the error is sent to the client.
+    #[must_use]
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::Rejected(error) => error.code,
+            Self::SessionExpired { .. } => ErrorCode::SessionExpired,
+            Self::TooManyPins { .. } => ErrorCode::TooLarge,
+            Self::TooManyLocks | Self::LocksNotRecovered | Self::Reclassifying => {
+                ErrorCode::Overloaded
+            }
+            Self::NotEnoughNodes { .. } => ErrorCode::NotEnoughNodes,
+            Self::NoSpace { .. } => ErrorCode::NoSpace,
+            Self::NoSpaceYet { .. } => ErrorCode::NoSpaceYet,
+            Self::MalformedReportPage { .. } | Self::AmbiguousNodeName { .. } => {
+                ErrorCode::InvalidArgument
+            }
+            Self::DuplicateIdentity { .. } => ErrorCode::AlreadyExists,
+            Self::UnknownNodeId { .. } | Self::UnknownNodeName { .. } => ErrorCode::NotFound,
+            Self::NodeRemoved { .. }
+            | Self::RemovalLosesReadableData { .. }
+            | Self::QuorumTooHigh { .. }
+            | Self::ReplicasDoNotFit { .. } => ErrorCode::NotPermitted,
+            Self::ScanFailed { .. } | Self::UnexpectedReply { .. } => ErrorCode::Internal,
+        }
+    }
+}
+
+impl From<LeaderError> for RpcError {
+    fn from(error: LeaderError) -> Self {
+        Self::new(error.code(), error.to_string())
+    }
+}
+
+/// Formats the number of usable storage nodes as a clause.
+pub(super) fn nodes_in_service(nodes: usize) -> String {
+    match nodes {
+        1 => "1 storage node is alive and in service".to_owned(),
+        _ => format!("{nodes} storage nodes are alive and in service"),
+    }
+}

@@ -1,0 +1,427 @@
+//! Garbage collection: expires the trash, evicts it when space is low, and releases versions that
+//! nothing references and no client has open.
+//!
+//! Nothing is collected after a restore from a backup until the administrator has finished it,
+//! because the restored metadata may be missing later references.
+//!
+//! # Why a version that is in use is never released
+//!
+//! A round reads the cluster time, then a snapshot of the metadata, then a snapshot of the pins. A
+//! version that is unreferenced in the metadata snapshot cannot be opened by name any more, so only
+//! sessions in that snapshot can have opened it. It is released only if each of those sessions has
+//! captured a pin report well after the version became unreferenced, and none contains it. Reading
+//! in this order can only underestimate the version's age and overestimate the age of the reports.
+
+mod clock;
+pub mod policy;
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use dfs_common::{FileId, node::NodeLiveness};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_fsm::{
+    CLOCK_JUMP_MIN_NS, ClusterSettings, Command, CommandReply, EventKind, MetaState, ReleaseCost,
+};
+use dfs_proto::status::RpcError;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use self::{
+    clock::ClockMonitor,
+    policy::{ClusterTime, GcPolicy, PinnedGarbage},
+};
+use super::{
+    events::EventRecorder, liveness::LivenessMonitor, nanos, placement::ChunkAllocator,
+    sessions::SessionManager, term::LeaderTerm,
+};
+
+/// Maximum number of commands per step and round. This frees a million files within minutes.
+const BATCHES_MAX: usize = 8;
+/// Maximum number of chunks freed by one log entry: about 40 ms during which all other mutations
+/// wait.
+const ENTRY_CHUNKS_MAX: u64 = 10_000;
+/// Number of over-replicated chunks from which the size of all excess replicas is estimated.
+const EXCESS_SAMPLE: usize = 1024;
+/// Time from releasing a version until its space is reported as free: nodes receive the deletion
+/// with one heartbeat and report the space with the next.
+const SPACE_REPORT_DELAY: Duration = Duration::from_secs(15);
+/// The space of a removed file is free after this time, unless a client has the file open.
+const FREEING_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// What the garbage collector publishes for allocation and status requests.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct GcStatus {
+    /// As of the last round.
+    pub(super) pinned: PinnedGarbage,
+    /// Number of versions that were evicted from the trash early.
+    pub(super) trash_evicted: u64,
+    /// Until when released space is expected to appear in heartbeats.
+    freeing_until: Option<Instant>,
+}
+
+impl GcStatus {
+    /// Returns whether garbage collection is about to free space for a chunk, so that a writer
+    /// should retry.
+    pub(super) fn expects_free_space(
+        &self,
+        metadata: &MetaState,
+        now_ns: i64,
+        now: Instant,
+    ) -> bool {
+        if self.freeing_until.is_some_and(|until| now < until) {
+            return true;
+        }
+        if metadata.restored().is_some() {
+            return false;
+        }
+        let has_recent_garbage = metadata
+            .garbage()
+            .next_back()
+            .is_some_and(|(since_ns, _)| now_ns.saturating_sub(since_ns) < nanos(FREEING_TIME_MAX));
+        let garbage = if has_recent_garbage {
+            self.unpinned_garbage_bytes(metadata)
+        } else {
+            0
+        };
+        fits_one_write(
+            metadata.settings(),
+            metadata
+                .counters()
+                .trash_replica_bytes
+                .saturating_add(garbage),
+        )
+    }
+
+    /// Returns the replica bytes of unreferenced versions that no client has open.
+    fn unpinned_garbage_bytes(&self, metadata: &MetaState) -> u64 {
+        let pinned = self
+            .pinned
+            .bytes
+            .saturating_mul(metadata.settings().replication.into());
+        metadata
+            .counters()
+            .garbage_replica_bytes
+            .saturating_sub(pinned)
+    }
+}
+
+/// Frees the space of removed and replaced files.
+pub(super) struct GarbageCollector {
+    term: Arc<LeaderTerm>,
+    events: Arc<EventRecorder>,
+    liveness: Arc<LivenessMonitor>,
+    sessions: Arc<SessionManager>,
+    placement: Arc<ChunkAllocator>,
+    clock: Mutex<ClockMonitor>,
+    status: watch::Sender<GcStatus>,
+}
+
+impl GarbageCollector {
+    pub(super) fn new(
+        term: &Arc<LeaderTerm>,
+        events: &Arc<EventRecorder>,
+        liveness: &Arc<LivenessMonitor>,
+        sessions: &Arc<SessionManager>,
+        placement: &Arc<ChunkAllocator>,
+        status: watch::Sender<GcStatus>,
+    ) -> Self {
+        Self {
+            term: Arc::clone(term),
+            events: Arc::clone(events),
+            liveness: Arc::clone(liveness),
+            sessions: Arc::clone(sessions),
+            placement: Arc::clone(placement),
+            clock: Mutex::new(ClockMonitor::new(term.now_ns(), term.started())),
+            status,
+        }
+    }
+
+    pub(super) fn status(&self) -> GcStatus {
+        *self.status.borrow()
+    }
+
+    /// Runs all steps, even if one fails, and returns the first error.
+    pub(super) async fn tick(&self) -> Result<(), RpcError> {
+        let advanced = self.advance_cluster_time().await;
+        if self
+            .term
+            .read_local(|metadata| metadata.restored().is_some())
+        {
+            return advanced;
+        }
+        let expired = self.expire_trash().await;
+        let evicted = self.evict_trash().await;
+        let released = self.release_versions().await;
+        advanced.and(expired).and(evicted).and(released)
+    }
+
+    /// Proposes an empty entry if the log is idle while there is trash or garbage. The state machine
+    /// would otherwise treat the gap as a clock jump, which does not count towards their age.
+    async fn advance_cluster_time(&self) -> Result<(), RpcError> {
+        let idle_ns = self
+            .term
+            .now_ns()
+            .saturating_sub(self.term.raft().applied_ns());
+        if idle_ns > CLOCK_JUMP_MIN_NS / 2
+            && self.term.read_local(MetaState::oldest_removal_ns).is_some()
+        {
+            self.term
+                .apply(Command::RecordEvents { events: Vec::new() })
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the time against which ages are measured, so that a leader whose clock is a day
+    /// ahead does not expire everything. Returns `None` until most storage nodes have reported
+    /// their clocks.
+    fn cluster_time(&self) -> Option<ClusterTime> {
+        // The state machine does not know yet about a jump that has just happened.
+        let latest_ns = self
+            .term
+            .raft()
+            .applied_ns()
+            .saturating_add(CLOCK_JUMP_MIN_NS);
+        let now_ns = self.term.now_ns().min(latest_ns);
+        let mut clock = self.clock.lock();
+        clock.observe(self.term.now_ns(), Instant::now());
+        let offsets = self
+            .liveness
+            .clock_offsets(self.term.snapshot().nodes(), now_ns)?;
+        let skew_ns = policy::median_skew_ns(offsets);
+        if clock.should_warn_skew(skew_ns, Instant::now()) {
+            tracing::error!(
+                seconds = skew_ns / 1_000_000_000,
+                "cluster time is ahead of the storage nodes' clocks: correct the clocks of all \
+                 machines; removed data is still kept for its full retention"
+            );
+        }
+        Some(ClusterTime { now_ns, skew_ns })
+    }
+
+    async fn expire_trash(&self) -> Result<(), RpcError> {
+        for _ in 0..BATCHES_MAX {
+            let file_ids = self.expired_trash();
+            if file_ids.is_empty() {
+                break;
+            }
+            tracing::debug!(versions = file_ids.len(), "dropping expired trash");
+            self.term.apply(Command::DropTrash { file_ids }).await?;
+            failpoint::hit(Failpoint::TrashDropped);
+        }
+        Ok(())
+    }
+
+    fn expired_trash(&self) -> Vec<FileId> {
+        let Some(time) = self.cluster_time() else {
+            return Vec::new();
+        };
+        let metadata = self.term.snapshot();
+        let retention_ns = metadata.trash_retention_ns();
+        let aged = metadata.older_than(metadata.trash_by_age(), time.now_ns, retention_ns);
+        let expired = policy::expired(aged, retention_ns, time, self.term.settings().release_batch);
+        limit_to_one_entry(&metadata, expired)
+    }
+
+    /// Evicts the oldest trash while space is low.
+    async fn evict_trash(&self) -> Result<(), RpcError> {
+        let batch = self.term.settings().release_batch;
+        let mut needed = self.bytes_to_evict(&self.term.snapshot());
+        for _ in 0..BATCHES_MAX {
+            let (file_ids, bytes) = oldest_trash(&self.term.snapshot(), needed, batch);
+            if file_ids.is_empty() {
+                break;
+            }
+            tracing::warn!(
+                versions = file_ids.len(),
+                bytes,
+                "space is low: evicting the oldest trash before its retention ends"
+            );
+            // Before the trash shrinks, so that a writer never sees neither trash nor freed space.
+            self.expect_free_space();
+            let reply = self.term.apply(Command::DropTrash { file_ids }).await?;
+            if let CommandReply::TrashDropped { versions, bytes } = reply {
+                failpoint::hit(Failpoint::TrashDropped);
+                self.status
+                    .send_modify(|status| status.trash_evicted += versions);
+                self.events.record(EventKind::TrashEvicted {
+                    versions,
+                    bytes,
+                    reason: "space was low".to_owned(),
+                });
+            }
+            needed = needed.saturating_sub(bytes);
+        }
+        Ok(())
+    }
+
+    /// Returns the replica bytes to evict from the trash so that enough nodes have free space.
+    ///
+    /// Space that is already being freed counts as free, unless it is on a dead node or pinned.
+    /// Excess replicas, for example after a cancelled drain, count as free only while new chunks
+    /// still fit, because they are trimmed after a grace period that writers cannot wait for.
+    fn bytes_to_evict(&self, metadata: &MetaState) -> u64 {
+        if metadata.counters().trash_versions == 0 {
+            return 0;
+        }
+        let spare = self.term.settings().trash_spare;
+        // Suspect nodes count here because they also count in the shortage.
+        let pending_deletes: u64 = metadata
+            .pending_delete_stats()
+            .filter(|(node, _)| {
+                metadata
+                    .node(*node)
+                    .is_some_and(|node| node.health != NodeLiveness::Dead)
+            })
+            .map(|(_, stats)| stats.bytes)
+            .sum();
+        let needed = self
+            .shortage(metadata, spare)
+            .saturating_sub(self.status().unpinned_garbage_bytes(metadata))
+            .saturating_sub(pending_deletes);
+        if needed == 0 || self.shortage(metadata, spare / 5) > 0 {
+            return needed;
+        }
+        needed.saturating_sub(metadata.excess_bytes(EXCESS_SAMPLE))
+    }
+
+    /// Returns the replica bytes to free so that enough nodes have space for a few chunks plus
+    /// `spare` thousandths of their capacity.
+    fn shortage(&self, metadata: &MetaState, spare: u64) -> u64 {
+        let cluster = metadata.settings();
+        // At least two chunks, or a small node would be full before its space counts as low.
+        let reserve = self.term.settings().reserve_bytes + 2 * u64::from(cluster.chunk_size);
+        policy::shortage(
+            &self.placement.candidates(metadata),
+            cluster.replication as usize,
+            spare,
+            reserve,
+        )
+    }
+
+    fn expect_free_space(&self) {
+        let until = Instant::now() + SPACE_REPORT_DELAY;
+        self.status
+            .send_modify(|status| status.freeing_until = Some(until));
+    }
+
+    async fn release_versions(&self) -> Result<(), RpcError> {
+        for _ in 0..BATCHES_MAX {
+            let file_ids = self.releasable_versions();
+            if file_ids.is_empty() {
+                break;
+            }
+            tracing::debug!(versions = file_ids.len(), "releasing unreferenced versions");
+            self.term
+                .apply(Command::ReleaseVersions { file_ids })
+                .await?;
+            failpoint::hit(Failpoint::GarbageReleased);
+        }
+        Ok(())
+    }
+
+    fn releasable_versions(&self) -> Vec<FileId> {
+        // The order of the reads matters; see the module documentation.
+        let Some(time) = self.cluster_time() else {
+            return Vec::new();
+        };
+        let led_for = self.clock.lock().steady_for();
+        let metadata = self.term.snapshot();
+        if metadata.garbage().next().is_none() {
+            self.status
+                .send_modify(|status| status.pinned = PinnedGarbage::default());
+            return Vec::new();
+        }
+        let pins = self.sessions.pin_snapshot(&metadata);
+
+        let settings = self.term.settings();
+        let is_space_low = self.shortage(&metadata, settings.trash_spare) > 0;
+        let gc_policy = GcPolicy {
+            // When writers are waiting for the space, one renewal is enough to learn all pins.
+            grace: if is_space_low {
+                settings.gc_grace.min(settings.renewal)
+            } else {
+                settings.gc_grace
+            },
+            led_for,
+            warm_up: settings.renewal * 2,
+            all_pins_known: pins.is_complete(),
+            pin_report_age: pins.oldest_report_age(),
+        };
+        let mut pinned = PinnedGarbage::default();
+        let releasable = policy::releasable(
+            metadata.older_than(metadata.garbage(), time.now_ns, gc_policy.min_age_ns()),
+            gc_policy,
+            time,
+            |since_ns, file| {
+                let is_pinned = pins.is_pinned(file);
+                if is_pinned {
+                    pinned.add(since_ns, file, metadata.version_size(file).unwrap_or(0));
+                }
+                is_pinned
+            },
+            settings.release_batch,
+        );
+        self.status.send_modify(|status| status.pinned = pinned);
+
+        let cluster = metadata.settings();
+        let bytes: u64 = releasable
+            .iter()
+            .filter_map(|file| metadata.version_size(*file))
+            .sum();
+        if is_space_low && fits_one_write(cluster, bytes.saturating_mul(cluster.replication.into()))
+        {
+            self.expect_free_space();
+        }
+        limit_to_one_entry(&metadata, releasable)
+    }
+
+    #[cfg(test)]
+    pub(super) fn stall(&self) -> impl Sized + '_ {
+        self.clock.lock()
+    }
+}
+
+/// Returns whether `replica_bytes` of freed space hold a write quorum of one chunk.
+fn fits_one_write(cluster: ClusterSettings, replica_bytes: u64) -> bool {
+    replica_bytes >= u64::from(cluster.chunk_size) * u64::from(cluster.write_quorum)
+}
+
+/// Truncates `versions` to what one log entry may free, but keeps at least one.
+fn limit_to_one_entry(metadata: &MetaState, mut versions: Vec<FileId>) -> Vec<FileId> {
+    let mut cost = ReleaseCost::default();
+    let mut total = 0;
+    let count = versions
+        .iter()
+        .take_while(|id| {
+            let before = total;
+            total += metadata.cost_of_release(&mut cost, **id);
+            before == 0 || total <= ENTRY_CHUNKS_MAX
+        })
+        .count();
+    versions.truncate(count);
+    versions
+}
+
+/// Returns up to `limit` of the oldest trash entries whose replicas add up to `needed` bytes, and
+/// their total. Chunks shared with other files free less, which the next round corrects.
+fn oldest_trash(metadata: &MetaState, needed: u64, limit: usize) -> (Vec<FileId>, u64) {
+    let replication = u64::from(metadata.settings().replication);
+    let mut file_ids = Vec::new();
+    let mut bytes = 0_u64;
+    let mut cost = ReleaseCost::default();
+    let mut total_cost = 0;
+    for (_, id) in metadata.trash_by_age().take(limit) {
+        if bytes >= needed || total_cost >= ENTRY_CHUNKS_MAX {
+            break;
+        }
+        total_cost += metadata.cost_of_release(&mut cost, id);
+        let size = metadata.trashed(id).map_or(0, |(_, size)| size);
+        bytes = bytes.saturating_add(size.saturating_mul(replication));
+        file_ids.push(id);
+    }
+    (file_ids, bytes)
+}

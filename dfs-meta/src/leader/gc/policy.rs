@@ -1,0 +1,348 @@
+//! Decides which trash entries have expired and which unreferenced versions may be released. Pure.
+//!
+//! Releasing a version too early destroys data that a client is reading. A version must therefore
+//! be old enough and unpinned, and the leader must know the pins of all sessions.
+
+use std::time::Duration;
+
+use dfs_common::{FileId, node::NodeState};
+
+use crate::leader::placement::policy::Candidate;
+
+/// Conditions under which the leader may release an unreferenced version.
+#[derive(Clone, Copy, Debug)]
+pub struct GcPolicy {
+    /// Minimum time since the version became unreferenced.
+    pub grace: Duration,
+    /// Time since this leader's term began or the cluster clock last jumped.
+    pub led_for: Duration,
+    /// Minimum value of `led_for`: two renewal intervals, so that all clients have sent their pins.
+    pub warm_up: Duration,
+    /// Whether every live session has sent its full set of pins to this leader.
+    pub all_pins_known: bool,
+    /// Age of the oldest pin report among live sessions. That session may have opened a version
+    /// that was replaced since.
+    pub pin_report_age: Duration,
+}
+
+impl GcPolicy {
+    /// Returns the minimum age of a releasable version in nanoseconds: the grace period, extended
+    /// while any session is late with its pin report.
+    #[must_use]
+    pub fn min_age_ns(self) -> i64 {
+        let kept = self.grace.max(self.pin_report_age + OPEN_DELAY_MAX);
+        i64::try_from(kept.as_nanos()).unwrap_or(i64::MAX)
+    }
+}
+
+/// An open response may still be in flight when the client renews, so that the version is missing
+/// from its pins.
+const OPEN_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Unreferenced versions past their grace period that clients still have open.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PinnedGarbage {
+    /// Number of versions.
+    pub versions: u64,
+    /// Total size in bytes.
+    pub bytes: u64,
+    /// The oldest version, and when it became unreferenced (nanoseconds since the Unix epoch).
+    pub oldest: Option<(i64, FileId)>,
+}
+
+impl PinnedGarbage {
+    /// Adds a version. Versions must be added oldest first.
+    pub fn add(&mut self, since_ns: i64, file: FileId, bytes: u64) {
+        self.versions += 1;
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.oldest.get_or_insert((since_ns, file));
+    }
+}
+
+/// Cluster time, which all timestamps use, and its estimated skew.
+#[derive(Clone, Copy, Debug)]
+pub struct ClusterTime {
+    /// Nanoseconds since the Unix epoch.
+    pub now_ns: i64,
+    /// Nanoseconds by which cluster time is ahead of the true time; 0 without skew.
+    pub skew_ns: i64,
+}
+
+impl From<i64> for ClusterTime {
+    fn from(now_ns: i64) -> Self {
+        Self { now_ns, skew_ns: 0 }
+    }
+}
+
+impl ClusterTime {
+    /// Returns the age of a timestamp. One from before the clock jump is compared with the true
+    /// time, any other with cluster time.
+    fn age_ns(self, since_ns: i64) -> i64 {
+        let true_ns = self.now_ns.saturating_sub(self.skew_ns);
+        // A timestamp from right before the jump may be slightly ahead of the true time, which is only an estimate.
+        let is_right = self.skew_ns == 0 || since_ns <= true_ns.saturating_add(SKEW_MIN_NS);
+        if is_right {
+            true_ns.saturating_sub(since_ns)
+        } else {
+            self.now_ns.saturating_sub(since_ns)
+        }
+    }
+
+    /// Filters the `entries`, sorted by timestamp, that are at least `age_ns` old.
+    fn older<T>(
+        self,
+        entries: impl Iterator<Item = (i64, T)>,
+        age_ns: i64,
+    ) -> impl Iterator<Item = (i64, T)> {
+        // After a clock jump, old entries may follow younger ones, but no entry after `latest_ns`
+        // is old enough by either clock.
+        let latest_ns = self.now_ns.saturating_sub(age_ns);
+        entries
+            .take_while(move |(since_ns, _)| *since_ns <= latest_ns)
+            .filter(move |(since_ns, _)| self.age_ns(*since_ns) >= age_ns)
+    }
+}
+
+/// Returns up to `limit` versions that may be released now. `garbage` yields each version with the
+/// cluster time in nanoseconds at which it became unreferenced, oldest first.
+pub fn releasable(
+    garbage: impl Iterator<Item = (i64, FileId)>,
+    policy: GcPolicy,
+    time: impl Into<ClusterTime>,
+    mut is_pinned: impl FnMut(i64, FileId) -> bool,
+    limit: usize,
+) -> Vec<FileId> {
+    if policy.led_for < policy.warm_up.max(policy.pin_report_age + OPEN_DELAY_MAX)
+        || !policy.all_pins_known
+    {
+        return Vec::new();
+    }
+    time.into()
+        .older(garbage, policy.min_age_ns())
+        .filter(|(since, file)| !is_pinned(*since, *file))
+        .map(|(_, file)| file)
+        .take(limit)
+        .collect()
+}
+
+/// Returns up to `limit` trash entries older than `retention_ns`. `trash` yields each entry with
+/// its removal time in nanoseconds, oldest first.
+pub fn expired(
+    trash: impl Iterator<Item = (i64, FileId)>,
+    retention_ns: i64,
+    time: impl Into<ClusterTime>,
+    limit: usize,
+) -> Vec<FileId> {
+    time.into()
+        .older(trash, retention_ns)
+        .map(|(_, file)| file)
+        .take(limit)
+        .collect()
+}
+
+/// Minimum difference that counts as clock skew. Smaller ones arise from heartbeat latency and
+/// normal drift.
+const SKEW_MIN_NS: i64 = 10_000_000_000;
+
+/// Returns the median (the lower one for an even count) of the nanoseconds by which cluster time is
+/// ahead of each storage node's clock, or 0 if that is within the tolerance.
+#[must_use]
+pub fn median_skew_ns(mut each_ns: Vec<i64>) -> i64 {
+    each_ns.sort_unstable();
+    let median_ns = each_ns
+        .get(each_ns.len().saturating_sub(1) / 2)
+        .copied()
+        .unwrap_or(0);
+    if median_ns > SKEW_MIN_NS {
+        median_ns
+    } else {
+        0
+    }
+}
+
+/// Returns the replica bytes that must be freed so that each of the `replication` emptiest writable
+/// nodes has `reserve` bytes plus `spare` thousandths of its capacity free. Missing nodes are not
+/// counted, because evicting trash cannot replace them.
+#[must_use]
+pub fn shortage(candidates: &[Candidate], replication: usize, spare: u64, reserve: u64) -> u64 {
+    let mut deficits: Vec<u64> = candidates
+        .iter()
+        // A node without a working volume has no capacity, which evicting trash does not change.
+        .filter(|c| {
+            matches!(
+                c.state,
+                NodeState::Alive | NodeState::Suspect | NodeState::Maintenance
+            ) && !c.leaving
+        })
+        .filter(|c| c.capacity_bytes > 0)
+        .map(|c| {
+            let wanted = reserve.saturating_add(c.capacity_bytes / 1000 * spare);
+            wanted.saturating_sub(c.capacity_bytes.saturating_sub(c.used_bytes))
+        })
+        .collect();
+    deficits.sort_unstable();
+    deficits.into_iter().take(replication).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_common::NodeId;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const SECOND_NS: i64 = 1_000_000_000;
+
+    fn policy() -> GcPolicy {
+        GcPolicy {
+            grace: Duration::from_secs(60),
+            led_for: Duration::from_secs(100),
+            warm_up: Duration::from_secs(20),
+            all_pins_known: true,
+            pin_report_age: Duration::ZERO,
+        }
+    }
+
+    fn file(n: u8) -> FileId {
+        FileId([n; 16])
+    }
+
+    #[test]
+    fn nothing_is_released_until_all_pins_are_known() {
+        let garbage = || [(0, file(1))].into_iter();
+        let now = 1000 * SECOND_NS;
+        let release = |policy| releasable(garbage(), policy, now, |_, _| false, 10).len();
+        assert_eq!(release(policy()), 1);
+        assert_eq!(
+            release(GcPolicy {
+                led_for: Duration::from_secs(19),
+                ..policy()
+            }),
+            0
+        );
+        assert_eq!(
+            release(GcPolicy {
+                all_pins_known: false,
+                ..policy()
+            }),
+            0
+        );
+    }
+
+    fn candidate(n: u32, capacity_bytes: u64, used_bytes: u64) -> Candidate {
+        Candidate {
+            id: NodeId(n),
+            state: NodeState::Alive,
+            leaving: false,
+            rack: String::new(),
+            host: String::new(),
+            capacity_bytes,
+            used_bytes,
+            outstanding_bytes: 0,
+            active_streams: 0,
+            recently_failed: false,
+        }
+    }
+
+    #[test]
+    fn shortage_is_the_deficit_of_the_emptiest_nodes() {
+        let nodes = [
+            candidate(1, 1000, 500),
+            candidate(2, 1000, 990),
+            candidate(3, 1000, 960),
+            candidate(4, 1000, 999),
+        ];
+        assert_eq!(shortage(&nodes, 1, 50, 0), 0);
+        assert_eq!(shortage(&nodes, 2, 50, 0), 10);
+        assert_eq!(shortage(&nodes, 3, 50, 0), 50);
+        assert_eq!(shortage(&nodes, 3, 50, 10), 70);
+        let dead = nodes.map(|node| Candidate {
+            state: NodeState::Dead,
+            ..node
+        });
+        assert_eq!(shortage(&dead, 3, 50, 0), 0);
+        let broken = [
+            candidate(1, 1000, 500),
+            candidate(2, 1000, 500),
+            candidate(3, 0, 0),
+        ];
+        assert_eq!(
+            shortage(&broken, 3, 50, 10),
+            0,
+            "evicting trash does not help a node without volumes"
+        );
+    }
+
+    #[test]
+    fn skew_is_the_median_over_nodes() {
+        const DAY_NS: i64 = 86_400_000_000_000;
+        assert_eq!(median_skew_ns(vec![]), 0);
+        assert_eq!(median_skew_ns(vec![DAY_NS]), DAY_NS);
+        assert_eq!(
+            median_skew_ns(vec![DAY_NS, 5]),
+            0,
+            "the other one has a wrong clock"
+        );
+        assert_eq!(median_skew_ns(vec![DAY_NS, 5, DAY_NS + 1]), DAY_NS);
+        assert_eq!(
+            median_skew_ns(vec![-DAY_NS, -DAY_NS, 5]),
+            0,
+            "a clock that is behind ages nothing"
+        );
+        assert_eq!(
+            median_skew_ns(vec![3_000_000_000]),
+            0,
+            "small differences are tolerated"
+        );
+    }
+
+    #[test]
+    fn the_trash_expires_oldest_first() {
+        let trash = || [(10, file(1)), (20, file(2)), (30, file(3))].into_iter();
+        assert_eq!(expired(trash(), 100, 120, 10), [file(1), file(2)]);
+        assert_eq!(expired(trash(), 100, 130, 1), [file(1)]);
+        assert_eq!(expired(trash(), 100, 100, 10), []);
+        assert_eq!(expired(trash(), 0, 25, 10), [file(1), file(2)]);
+        // The clock was set ahead by 1000 s after the second entry came in, and the third entry has a timestamp of that
+        // clock.
+        let s = 1_000_000_000;
+        let trash = || [(10 * s, file(1)), (20 * s, file(2)), (1030 * s, file(3))].into_iter();
+        let expired_at = |now_s: i64| {
+            expired(
+                trash(),
+                100 * s,
+                ClusterTime {
+                    now_ns: now_s * s,
+                    skew_ns: 1000 * s,
+                },
+                10,
+            )
+        };
+        assert_eq!(expired_at(1050), []);
+        assert_eq!(expired_at(1110), [file(1)]);
+        assert_eq!(expired_at(1130), [file(1), file(2), file(3)]);
+    }
+
+    proptest! {
+        #[test]
+        fn only_old_unpinned_versions_are_released(
+            ages in proptest::collection::vec(0..200i64, 0..40),
+            pinned in proptest::collection::hash_set(0..40u8, 0..20),
+            limit in 0..50usize,
+        ) {
+            let now = 1_000_000 * SECOND_NS;
+            let mut garbage: Vec<(i64, FileId)> =
+                (0u8..).zip(&ages).map(|(n, age)| (now - age * SECOND_NS, file(n))).collect();
+            garbage.sort();
+            let is_pinned = |f: FileId| pinned.contains(&f.0[0]);
+            let released = releasable(garbage.iter().copied(), policy(), now, |_, f| is_pinned(f), limit);
+            let may: Vec<FileId> = garbage
+                .iter()
+                .filter(|(since, f)| now - since >= 60 * SECOND_NS && !is_pinned(*f))
+                .map(|(_, f)| *f)
+                .take(limit)
+                .collect();
+            prop_assert_eq!(released, may);
+        }
+    }
+}

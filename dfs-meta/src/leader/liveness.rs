@@ -1,0 +1,452 @@
+//! Tracks the heartbeats of storage nodes, and proposes changes of their liveness.
+
+pub mod detector;
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use dfs_common::{ErrorCode, NodeId, node::NodeLiveness};
+use dfs_fsm::{AdminAction, AdminState, Command, EventKind, StorageNode};
+use dfs_proto::status::RpcError;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
+
+use self::detector::{DetectorTimeouts, FailureDetector, FailureReporter};
+use super::{
+    LeaderSettings, chunk_reports::ChunkReportScheduler, events::EventRecorder, nanos,
+    pause::PauseDetector, term::LeaderTerm,
+};
+
+/// Utilization in percent from which a node is nearly full. The rest is needed for repairs after
+/// the loss of another node.
+const NEARLY_FULL_PERCENT: u64 = 90;
+/// Utilization in percent below which a node is no longer nearly full. The hysteresis prevents an
+/// event with every heartbeat of a node near the limit.
+const RECOVERED_PERCENT: u64 = 85;
+/// A node's clock reading is ignored once the node has been unresponsive for this long.
+pub(super) const CLOCK_REPORT_TTL: Duration = Duration::from_secs(60);
+
+/// The load of a storage node.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NodeLoad {
+    pub(super) capacity_bytes: u64,
+    pub(super) used_bytes: u64,
+    pub(super) chunk_count: u64,
+    pub(super) active_streams: u32,
+}
+
+/// What the leader currently knows about a storage node.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NodeObservation {
+    /// From the node's last report, or from the metadata if it has not reported to this leader.
+    pub(super) load: NodeLoad,
+    pub(super) last_seen: Duration,
+    /// Whether the node was recently reported unreachable, or is flapping.
+    pub(super) recently_failed: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct NodeReport {
+    load: NodeLoad,
+    source: ReportSource,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum ReportSource {
+    Registration,
+    Heartbeat {
+        /// The node's clock in nanoseconds since the Unix epoch, and when the reading arrived.
+        clock: Option<(i64, Instant)>,
+    },
+}
+
+#[derive(Debug)]
+struct LivenessState {
+    detector: FailureDetector,
+    pauses: PauseDetector,
+    reports: HashMap<NodeId, NodeReport>,
+    nearly_full: BTreeSet<NodeId>,
+}
+
+impl LivenessState {
+    fn new(settings: &LeaderSettings, now: Instant) -> Self {
+        let timeouts = DetectorTimeouts {
+            heartbeat: settings.heartbeat,
+            suspect: settings.suspect,
+            dead: settings.dead,
+        };
+        Self {
+            detector: FailureDetector::new(timeouts, now),
+            pauses: PauseDetector::new(settings, now),
+            reports: HashMap::new(),
+            nearly_full: BTreeSet::new(),
+        }
+    }
+
+    fn check_for_pause(&mut self, now: Instant) {
+        if let Some(pause) = self.pauses.observe(now) {
+            tracing::info!(
+                ?pause,
+                "this process was suspended; restarting the timeouts of storage nodes"
+            );
+            self.detector.reset_timers(now);
+        }
+    }
+
+    /// Returns whether `node` has sent a heartbeat to this leader since it last registered.
+    fn has_heartbeat(&self, node: NodeId) -> bool {
+        self.reports
+            .get(&node)
+            .is_some_and(|report| matches!(report.source, ReportSource::Heartbeat { .. }))
+    }
+}
+
+/// The failure detector and the last report of every storage node.
+pub(super) struct LivenessMonitor {
+    term: Arc<LeaderTerm>,
+    events: Arc<EventRecorder>,
+    chunk_reports: Arc<ChunkReportScheduler>,
+    repair_wakeup: Arc<Notify>,
+    state: Mutex<LivenessState>,
+}
+
+impl LivenessMonitor {
+    pub(super) fn new(
+        term: &Arc<LeaderTerm>,
+        events: &Arc<EventRecorder>,
+        chunk_reports: &Arc<ChunkReportScheduler>,
+        repair_wakeup: &Arc<Notify>,
+    ) -> Self {
+        Self {
+            term: Arc::clone(term),
+            events: Arc::clone(events),
+            chunk_reports: Arc::clone(chunk_reports),
+            repair_wakeup: Arc::clone(repair_wakeup),
+            state: Mutex::new(LivenessState::new(term.settings(), term.started())),
+        }
+    }
+
+    fn lock(&self) -> (MutexGuard<'_, LivenessState>, Instant) {
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        state.check_for_pause(now);
+        (state, now)
+    }
+
+    pub(super) fn record_registration(&self, node: NodeId, load: NodeLoad) {
+        let (mut state, now) = self.lock();
+        self.store_report(
+            &mut state,
+            node,
+            NodeReport {
+                load,
+                source: ReportSource::Registration,
+            },
+            now,
+        );
+    }
+
+    /// Records a heartbeat. `clock_ns` is the node's clock, or 0 if it was not reported. Returns
+    /// whether this is the node's first heartbeat to this leader since it registered.
+    pub(super) fn record_heartbeat(
+        &self,
+        node: NodeId,
+        load: NodeLoad,
+        clock_ns: i64,
+        unreachable: &[NodeId],
+    ) -> bool {
+        let (mut state, now) = self.lock();
+        let is_first = !state.has_heartbeat(node);
+        let source = ReportSource::Heartbeat {
+            clock: (clock_ns > 0).then_some((clock_ns, now)),
+        };
+        self.store_report(&mut state, node, NodeReport { load, source }, now);
+        state
+            .detector
+            .record_unreachable_peers(node, unreachable, now);
+        is_first
+    }
+
+    fn store_report(
+        &self,
+        state: &mut LivenessState,
+        node: NodeId,
+        report: NodeReport,
+        now: Instant,
+    ) {
+        state.detector.record_heartbeat(node, now);
+        state.reports.insert(node, report);
+
+        let NodeLoad {
+            capacity_bytes,
+            used_bytes,
+            ..
+        } = report.load;
+        if capacity_bytes == 0 {
+            // All its volumes have failed, which is a separate event.
+            return;
+        }
+        if state.nearly_full.contains(&node) {
+            if !is_used_to(RECOVERED_PERCENT, used_bytes, capacity_bytes) {
+                state.nearly_full.remove(&node);
+                tracing::info!(%node, used_bytes, capacity_bytes, "storage node is no longer nearly full");
+                self.events.record(EventKind::SpaceRecovered {
+                    node,
+                    used_bytes,
+                    capacity_bytes,
+                });
+            }
+        } else if is_used_to(NEARLY_FULL_PERCENT, used_bytes, capacity_bytes) {
+            state.nearly_full.insert(node);
+            tracing::info!(%node, used_bytes, capacity_bytes, "storage node is nearly full");
+            self.events.record(EventKind::SpaceLow {
+                node,
+                used_bytes,
+                capacity_bytes,
+            });
+        }
+    }
+
+    /// Records that `reporter` could not reach `node`.
+    pub(super) fn report_failure(&self, node: NodeId, reporter: FailureReporter) {
+        let (mut state, now) = self.lock();
+        state.detector.report_failure(node, reporter, now);
+    }
+
+    pub(super) fn record_shutdown(&self, node: NodeId) {
+        self.lock().0.detector.record_shutdown(node);
+    }
+
+    /// Restarts the dead timeout of a node that is about to return.
+    pub(super) fn expect_return(&self, node: NodeId) {
+        let (mut state, now) = self.lock();
+        state.detector.expect_return(node, now);
+    }
+
+    /// Records that a suspect or dead node is back, and reports it if it is flapping.
+    pub(super) fn record_return(&self, node: NodeId) {
+        let (mut state, now) = self.lock();
+        if let Some(times) = state.detector.record_return(node, now) {
+            tracing::warn!(%node, times, "storage node is flapping: placement avoids it for a while");
+            self.events.record(EventKind::NodeFlapping {
+                node,
+                times: times.into(),
+            });
+        }
+    }
+
+    /// Returns whether the heartbeats of `node` arrive on time.
+    pub(super) fn is_responsive(&self, node: NodeId) -> bool {
+        let (state, now) = self.lock();
+        state.detector.is_responsive(node, now)
+    }
+
+    /// Returns one observation for each of `nodes`, in the same order.
+    pub(super) fn observe<'a>(
+        &self,
+        nodes: impl IntoIterator<Item = &'a StorageNode>,
+    ) -> Vec<NodeObservation> {
+        let (state, now) = self.lock();
+        let detector = &state.detector;
+        nodes
+            .into_iter()
+            .map(|node| NodeObservation {
+                load: state.reports.get(&node.id).map_or(
+                    NodeLoad {
+                        capacity_bytes: node.capacity_bytes,
+                        used_bytes: node.chunk_bytes,
+                        chunk_count: node.chunk_count,
+                        active_streams: 0,
+                    },
+                    |report| report.load,
+                ),
+                last_seen: detector.last_seen(node.id, now),
+                recently_failed: detector.has_recent_failure_report(node.id, now)
+                    || detector.is_held_down(node.id, now),
+            })
+            .collect()
+    }
+
+    /// Returns the nanoseconds by which the cluster time `now_ns` is ahead of each storage node's
+    /// clock. Returns `None` until most live members have sent a heartbeat to this leader.
+    pub(super) fn clock_offsets<'a>(
+        &self,
+        nodes: impl Iterator<Item = &'a StorageNode>,
+        now_ns: i64,
+    ) -> Option<Vec<i64>> {
+        let members: Vec<&StorageNode> = nodes.filter(|node| node.is_member()).collect();
+        if members.is_empty() {
+            return Some(Vec::new());
+        }
+        let (state, now) = self.lock();
+        let alive = members
+            .iter()
+            .filter(|node| node.health == NodeLiveness::Alive);
+        let reporting = alive.clone().filter(|node| state.has_heartbeat(node.id));
+        if reporting.count() * 2 <= alive.count() {
+            return None;
+        }
+        let mut offsets = Vec::new();
+        for (node, report) in &state.reports {
+            if let ReportSource::Heartbeat {
+                clock: Some((clock_ns, received)),
+            } = report.source
+                && state.detector.last_seen(*node, now) < CLOCK_REPORT_TTL
+            {
+                let elapsed_ns = nanos(now.saturating_duration_since(received));
+                offsets.push(now_ns.saturating_sub(clock_ns.saturating_add(elapsed_ns)));
+            }
+        }
+        Some(offsets)
+    }
+
+    /// Ends expired maintenance periods and updates the liveness of all nodes.
+    pub(super) async fn tick(&self) -> Result<(), RpcError> {
+        let nodes: Vec<(NodeId, AdminState)> = self
+            .term
+            .read_local(|state| state.nodes().map(|node| (node.id, node.admin)).collect());
+        self.drop_unregistered_nodes();
+        let now_ns = self.term.now_ns();
+        let mut result = Ok(());
+        for (node, admin) in nodes {
+            // First, because the dead timeout applies again once maintenance is over.
+            if matches!(admin, AdminState::Maintenance { until_ns } if until_ns <= now_ns) {
+                result = result.and(self.end_maintenance(node).await);
+            }
+            result = result.and(self.evaluate(node).await);
+        }
+        result
+    }
+
+    fn drop_unregistered_nodes(&self) {
+        let (mut state, _) = self.lock();
+        // Read under the lock, so that a node that is just registering is included.
+        let metadata = self.term.snapshot();
+        state.detector.retain(|node| metadata.node(node).is_some());
+        state
+            .reports
+            .retain(|node, _| metadata.node(*node).is_some());
+        state
+            .nearly_full
+            .retain(|node| metadata.node(*node).is_some());
+    }
+
+    async fn end_maintenance(&self, node: NodeId) -> Result<(), RpcError> {
+        let action = AdminAction::EndMaintenance { expired: true };
+        match self.term.apply(Command::Administer { node, action }).await {
+            Ok(_) => tracing::info!(%node, "maintenance of a storage node has expired"),
+            // An administrator changed the node first.
+            Err(error) if error.code == ErrorCode::NodeStateConflict => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Proposes the liveness that the failure detector has determined for `node`, if it differs from
+    /// the replicated one.
+    pub(super) async fn evaluate(&self, node: NodeId) -> Result<(), RpcError> {
+        let now_ns = self.term.now_ns();
+        let current = self.term.read_local(|state| {
+            let node = state.node(node).filter(|node| node.is_member())?;
+            Some((node.health, node.is_in_maintenance(now_ns)))
+        });
+        let Some((from, in_maintenance)) = current else {
+            return Ok(());
+        };
+        let (health, last_seen) = {
+            let (state, now) = self.lock();
+            let Some(health) = state.detector.evaluate(node, from, in_maintenance, now) else {
+                return Ok(());
+            };
+            (health, state.detector.last_seen(node, now))
+        };
+        match self
+            .term
+            .apply(Command::SetNodeHealth { node, health, from })
+            .await
+        {
+            Ok(_) => {}
+            // An administrator or a concurrent heartbeat changed the node first.
+            Err(error) if error.code == ErrorCode::NodeStateConflict => return Ok(()),
+            Err(error) => return Err(error),
+        }
+        if health == NodeLiveness::Dead {
+            tracing::warn!(%node, %from, ?last_seen, "storage node is dead: re-replicating its chunks");
+        } else {
+            tracing::info!(%node, %from, to = %health, ?last_seen, "storage node changed state");
+        }
+        if health == NodeLiveness::Alive {
+            self.record_return(node);
+            if from == NodeLiveness::Dead {
+                self.chunk_reports.restart(node);
+            }
+        } else {
+            self.repair_wakeup.notify_one();
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether at least `percent` of the capacity is used.
+fn is_used_to(percent: u64, used_bytes: u64, capacity_bytes: u64) -> bool {
+    u128::from(used_bytes) * 100 >= u128::from(capacity_bytes) * u128::from(percent)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nearly_full_has_hysteresis() {
+        assert!(!is_used_to(NEARLY_FULL_PERCENT, 89, 100));
+        assert!(is_used_to(NEARLY_FULL_PERCENT, 90, 100));
+        assert!(is_used_to(RECOVERED_PERCENT, 85, 100));
+        assert!(!is_used_to(RECOVERED_PERCENT, 84, 100));
+        assert!(!is_used_to(NEARLY_FULL_PERCENT, 85, 100));
+        assert!(is_used_to(NEARLY_FULL_PERCENT, u64::MAX, u64::MAX));
+    }
+
+    #[test]
+    fn suspended_leader_suspects_no_node_even_with_short_timeouts() {
+        let node = NodeId(1);
+        let start = Instant::now();
+        let heartbeat = Duration::from_millis(300);
+        let suspect = Duration::from_millis(1500);
+        let settings = LeaderSettings {
+            heartbeat,
+            suspect,
+            dead: suspect * 2,
+            ..LeaderSettings::default()
+        };
+        for pause_ms in (0..5000).step_by(100) {
+            let mut state = LivenessState::new(&settings, start);
+            state.detector.record_heartbeat(node, start);
+            state.check_for_pause(start + heartbeat);
+            let now = start + heartbeat + Duration::from_millis(pause_ms);
+            state.check_for_pause(now);
+            assert_eq!(
+                state
+                    .detector
+                    .evaluate(node, NodeLiveness::Alive, false, now),
+                None,
+                "after {pause_ms} ms"
+            );
+        }
+
+        let mut state = LivenessState::new(&settings, start);
+        for tick in 1..=4 {
+            state.check_for_pause(start + settings.tick * tick);
+        }
+        let now = start + settings.tick * 4;
+        assert_eq!(
+            state
+                .detector
+                .evaluate(node, NodeLiveness::Alive, false, now),
+            Some(NodeLiveness::Suspect),
+            "regular ticks are not a pause"
+        );
+    }
+}

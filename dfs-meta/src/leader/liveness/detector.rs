@@ -1,0 +1,798 @@
+//! The failure detector: classifies storage nodes as alive, suspect or dead. Pure: the caller
+//! passes the time.
+//!
+//! ```text
+//!            suspect timeout, or failure reports         dead timeout
+//!   alive ────────────────────────────────► suspect ────────────────► dead
+//!     ▲                                        │                        │
+//!     └────────────────────────────────────────┴────────────────────────┘
+//!                                heartbeat
+//! ```
+//!
+//! A node becomes suspect early, so that reads and placement avoid it, if two other storage nodes
+//! have reported it unreachable since its last heartbeat, or if it has missed a heartbeat and
+//! anyone has reported it. Clients do not count towards the two reporters, because many of them may
+//! be behind the same broken switch or relay one storage node's error. Neither does a node that
+//! cannot reach most of its peers, because it is probably partitioned itself.
+//!
+//! Only the dead timeout makes a node dead: one broken link must not trigger the re-replication of
+//! a whole node. Timeouts start no earlier than this leader's term, because it does not know which
+//! heartbeats its predecessor received.
+//!
+//! A node that repeatedly fails and returns is *flapping*. Its replicas count and are read as
+//! usual, but placement avoids it for a hold-down period that doubles with every return and is
+//! reset after a long stable period. A flapping node that sends heartbeats but is unreachable for
+//! others stays suspect until the failure reports stop, instead of changing state with every
+//! heartbeat.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use dfs_common::{NodeId, node::NodeLiveness};
+
+/// Maximum number of failure reporters kept per node. Two make a node suspect.
+const REPORTERS_MAX: usize = 8;
+
+/// Number of returns within [`FLAP_RESET_TIME`] that cause no hold-down, such as a restart for an
+/// upgrade.
+const FLAPS_TOLERATED: u32 = 1;
+/// Length of the first hold-down, as a multiple of [`DetectorTimeouts::suspect`]. It doubles with each further return.
+const HOLD_FACTOR_FIRST: u32 = 2;
+/// Maximum hold-down period.
+const HOLD_MAX: Duration = Duration::from_secs(15 * 60);
+/// The return count of a node is reset if its last return is older than this.
+const FLAP_RESET_TIME: Duration = Duration::from_secs(30 * 60);
+
+/// Timeouts of the failure detector.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DetectorTimeouts {
+    /// Heartbeat interval.
+    pub heartbeat: Duration,
+    /// Time without a heartbeat after which a node is suspect.
+    pub suspect: Duration,
+    /// Time without a heartbeat after which a node is dead.
+    pub dead: Duration,
+}
+
+/// The source of a report that a node is unreachable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FailureReporter {
+    /// Another storage node.
+    Node(NodeId),
+    /// Any client.
+    Client,
+    /// A node that tried to register with the same address, on which only one process can listen.
+    Successor,
+}
+
+#[derive(Debug, Default)]
+struct NodeHistory {
+    last_heartbeat: Option<Instant>,
+    reporters: BTreeSet<FailureReporter>,
+    /// Peers that this node recently reported unreachable, with the time of the last report.
+    unreachable_peers: BTreeMap<NodeId, Instant>,
+    /// Whether it could not reach most of its peers at its last heartbeat.
+    is_partitioned: bool,
+    /// When it was last reported unreachable. Placement avoids it for a while, even if it sends
+    /// heartbeats.
+    last_failure_report: Option<Instant>,
+    /// Whether it announced a shutdown. It is suspect until its next heartbeat.
+    is_shut_down: bool,
+    /// When its return was last announced. The dead timeout restarts at this time.
+    return_announced: Option<Instant>,
+    /// Number of returns since its last long stable period.
+    returns: u32,
+    /// When it last returned.
+    last_return: Option<Instant>,
+    /// End of the hold-down period.
+    held_until: Option<Instant>,
+}
+
+/// Heartbeat times and failure reports of all storage nodes.
+#[derive(Debug)]
+pub struct FailureDetector {
+    timing: DetectorTimeouts,
+    leader_since: Instant,
+    nodes: BTreeMap<NodeId, NodeHistory>,
+}
+
+impl FailureDetector {
+    /// Creates a detector whose timeouts start at `leader_since`.
+    #[must_use]
+    pub fn new(timing: DetectorTimeouts, leader_since: Instant) -> Self {
+        Self {
+            timing,
+            leader_since,
+            nodes: BTreeMap::new(),
+        }
+    }
+
+    /// Restarts all timeouts at `now` and discards earlier heartbeats, because this process was
+    /// suspended.
+    pub fn reset_timers(&mut self, now: Instant) {
+        self.leader_since = now;
+        self.nodes
+            .values_mut()
+            .for_each(|history| history.last_heartbeat = None);
+    }
+
+    /// Records a heartbeat or registration of `node`.
+    pub fn record_heartbeat(&mut self, node: NodeId, now: Instant) {
+        let history = self.nodes.entry(node).or_default();
+        history.last_heartbeat = Some(now);
+        history.reporters.clear();
+        history.is_shut_down = false;
+    }
+
+    /// Records the `peers` that `node` could not reach since its previous heartbeat.
+    ///
+    /// `node` counts as partitioned if it recently failed to reach at least two, and most, of the
+    /// nodes that send heartbeats. Unresponsive peers are ignored, because no node can reach them.
+    pub fn record_unreachable_peers(&mut self, node: NodeId, peers: &[NodeId], now: Instant) {
+        let mut missed = std::mem::take(&mut self.nodes.entry(node).or_default().unreachable_peers);
+        missed.retain(|_, at| now.saturating_duration_since(*at) < self.timing.suspect);
+        missed.extend(peers.iter().map(|peer| (*peer, now)));
+        let is_responsive_peer =
+            |other: &&NodeId| **other != node && self.is_responsive(**other, now);
+        let count = missed.keys().filter(is_responsive_peer).count();
+        let is_cut_off = count > 1
+            && self
+                .nodes
+                .keys()
+                .filter(is_responsive_peer)
+                .nth(2 * count - 1)
+                .is_none();
+        let history = self.nodes.entry(node).or_default();
+        history.unreachable_peers = missed;
+        history.is_partitioned = is_cut_off;
+        peers
+            .iter()
+            .for_each(|peer| self.report_failure(*peer, FailureReporter::Node(node), now));
+    }
+
+    /// Records that `node` was reported unreachable. A node's report about itself is ignored.
+    pub fn report_failure(&mut self, node: NodeId, reporter: FailureReporter, now: Instant) {
+        if reporter == FailureReporter::Node(node) {
+            return;
+        }
+        let is_credible = !matches!(reporter, FailureReporter::Node(by) if self.is_partitioned(by));
+        let history = self.nodes.entry(node).or_default();
+        if is_credible {
+            history.last_failure_report = Some(now);
+        }
+        if history.reporters.len() < REPORTERS_MAX {
+            history.reporters.insert(reporter);
+        }
+    }
+
+    /// Records that `node` announced a shutdown.
+    pub fn record_shutdown(&mut self, node: NodeId) {
+        self.nodes.entry(node).or_default().is_shut_down = true;
+    }
+
+    /// Restarts the dead timeout of `node`, because it announced that it is starting or its
+    /// maintenance was ended.
+    pub fn expect_return(&mut self, node: NodeId, now: Instant) {
+        self.nodes.entry(node).or_default().return_announced = Some(now);
+    }
+
+    /// Records that a suspect or dead node is alive again. If the node is flapping, starts a
+    /// hold-down and returns the number of recent returns.
+    pub fn record_return(&mut self, node: NodeId, now: Instant) -> Option<u32> {
+        let suspect = self.timing.suspect;
+        let history = self.nodes.entry(node).or_default();
+        let was_stable = history
+            .last_return
+            .is_some_and(|at| now.saturating_duration_since(at) > FLAP_RESET_TIME);
+        history.returns = if was_stable {
+            1
+        } else {
+            history.returns.saturating_add(1)
+        };
+        history.last_return = Some(now);
+        let flaps = history.returns.checked_sub(FLAPS_TOLERATED + 1)?;
+        let hold = (suspect * HOLD_FACTOR_FIRST)
+            .saturating_mul(1 << flaps.min(16))
+            .min(HOLD_MAX);
+        history.held_until = Some(now + hold);
+        Some(history.returns)
+    }
+
+    /// Returns whether `node` is in a hold-down period, during which placement prefers other nodes.
+    #[must_use]
+    pub fn is_held_down(&self, node: NodeId, now: Instant) -> bool {
+        self.nodes
+            .get(&node)
+            .and_then(|history| history.held_until)
+            .is_some_and(|until| now < until)
+    }
+
+    /// Returns the time since the last heartbeat of `node`, or since the timeouts were last started
+    /// if that is shorter.
+    #[must_use]
+    pub fn last_seen(&self, node: NodeId, now: Instant) -> Duration {
+        let heard = self
+            .nodes
+            .get(&node)
+            .and_then(|history| history.last_heartbeat);
+        now.saturating_duration_since(
+            heard.map_or(self.leader_since, |heard| heard.max(self.leader_since)),
+        )
+    }
+
+    /// Returns whether this leader has received a heartbeat or registration of `node`.
+    #[must_use]
+    pub fn has_heartbeat(&self, node: NodeId) -> bool {
+        self.nodes
+            .get(&node)
+            .is_some_and(|history| history.last_heartbeat.is_some())
+    }
+
+    /// Returns whether heartbeats of `node` arrive on time. It may still be suspect if others
+    /// cannot reach it.
+    #[must_use]
+    pub fn is_responsive(&self, node: NodeId, now: Instant) -> bool {
+        let runs = self
+            .nodes
+            .get(&node)
+            .is_some_and(|history| history.last_heartbeat.is_some() && !history.is_shut_down);
+        runs && !self.has_missed_heartbeat(node, now)
+    }
+
+    /// Returns whether `node` was reported unreachable within [`DetectorTimeouts::suspect`].
+    #[must_use]
+    pub fn has_recent_failure_report(&self, node: NodeId, now: Instant) -> bool {
+        let accused = self
+            .nodes
+            .get(&node)
+            .and_then(|history| history.last_failure_report);
+        accused.is_some_and(|at| now.saturating_duration_since(at) < self.timing.suspect)
+    }
+
+    /// Returns the new health of `node` if it differs from the replicated one. A node in
+    /// maintenance can become suspect, but not dead.
+    #[must_use]
+    pub fn evaluate(
+        &self,
+        node: NodeId,
+        current: NodeLiveness,
+        in_maintenance: bool,
+        now: Instant,
+    ) -> Option<NodeLiveness> {
+        let last_seen = self.last_seen(node, now);
+        let is_expected = || {
+            let expected = self
+                .nodes
+                .get(&node)
+                .and_then(|history| history.return_announced);
+            expected.is_some_and(|at| now.saturating_duration_since(at) <= self.timing.dead)
+        };
+        let next = if last_seen > self.timing.dead && !in_maintenance && !is_expected() {
+            NodeLiveness::Dead
+        } else if last_seen > self.timing.suspect
+            || self.is_reported_down(node, now)
+            || (current == NodeLiveness::Suspect && self.is_unreachable(node, now))
+        {
+            // A new leader restarts the timeouts, which must not revive a dead node.
+            if current == NodeLiveness::Dead {
+                NodeLiveness::Dead
+            } else {
+                NodeLiveness::Suspect
+            }
+        } else if self.has_heartbeat(node) {
+            NodeLiveness::Alive
+        } else {
+            current
+        };
+        (next != current).then_some(next)
+    }
+
+    /// Forgets nodes that are no longer registered.
+    pub fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
+        self.nodes.retain(|node, _| keep(*node));
+    }
+
+    /// Returns whether a flapping node was reported unreachable after its last return. Reports
+    /// expire quickly, because it may be the only node left.
+    fn is_unreachable(&self, node: NodeId, now: Instant) -> bool {
+        let accused = self
+            .nodes
+            .get(&node)
+            .is_some_and(|history| history.last_failure_report > history.last_return);
+        accused && self.has_recent_failure_report(node, now) && self.is_held_down(node, now)
+    }
+
+    fn has_missed_heartbeat(&self, node: NodeId, now: Instant) -> bool {
+        self.last_seen(node, now) > self.timing.heartbeat + self.timing.heartbeat / 2
+    }
+
+    fn is_partitioned(&self, node: NodeId) -> bool {
+        self.nodes
+            .get(&node)
+            .is_some_and(|history| history.is_partitioned)
+    }
+
+    fn is_reported_down(&self, node: NodeId, now: Instant) -> bool {
+        let Some(history) = self.nodes.get(&node) else {
+            return false;
+        };
+        let counts = |reporter: &&FailureReporter| match reporter {
+            FailureReporter::Node(by) => !self.is_partitioned(*by),
+            FailureReporter::Successor => true,
+            FailureReporter::Client => false,
+        };
+        history.is_shut_down
+            || history.reporters.iter().filter(counts).count() >= 2
+            || (self.has_missed_heartbeat(node, now) && !history.reporters.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const N: NodeId = NodeId(1);
+    const TIMING: DetectorTimeouts = DetectorTimeouts {
+        heartbeat: Duration::from_secs(3),
+        suspect: Duration::from_secs(10),
+        dead: Duration::from_secs(30),
+    };
+
+    fn secs(n: u64) -> Duration {
+        Duration::from_secs(n)
+    }
+
+    #[test]
+    fn announced_return_restarts_dead_timeout() {
+        let t0 = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
+        for at in [29, 58] {
+            detector.expect_return(N, t0 + secs(at));
+            assert_eq!(
+                detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(at + 30)),
+                None
+            );
+        }
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(89)),
+            Some(NodeLiveness::Dead)
+        );
+        detector.expect_return(N, t0 + secs(90));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Dead, false, t0 + secs(91)),
+            None,
+            "an announcement does not revive a dead node"
+        );
+    }
+
+    #[test]
+    fn timeouts_make_node_suspect_then_dead_and_heartbeat_revives_it() {
+        let t0 = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0 + secs(1));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(11)),
+            None
+        );
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(12)),
+            Some(NodeLiveness::Suspect)
+        );
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(31)),
+            None
+        );
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(32)),
+            Some(NodeLiveness::Dead)
+        );
+        detector.record_heartbeat(N, t0 + secs(40));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Dead, false, t0 + secs(40)),
+            Some(NodeLiveness::Alive)
+        );
+    }
+
+    #[test]
+    fn failure_reports_make_node_suspect_but_never_dead() {
+        let t0 = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
+        detector.report_failure(N, FailureReporter::Node(NodeId(2)), t0 + secs(1));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(1)),
+            None,
+            "one reporter, no missed heartbeat"
+        );
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(5)),
+            Some(NodeLiveness::Suspect),
+            "one reporter and a missed heartbeat"
+        );
+        detector.report_failure(N, FailureReporter::Client, t0 + secs(1));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(1)),
+            None,
+            "a client may only be relaying the first report"
+        );
+        detector.report_failure(N, FailureReporter::Node(NodeId(3)), t0 + secs(1));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(1)),
+            Some(NodeLiveness::Suspect)
+        );
+        for i in 0..100 {
+            detector.report_failure(N, FailureReporter::Node(NodeId(100 + i)), t0 + secs(2));
+        }
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(2)),
+            None
+        );
+        detector.record_heartbeat(N, t0 + secs(3));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(3)),
+            Some(NodeLiveness::Alive)
+        );
+        assert!(
+            detector.has_recent_failure_report(N, t0 + secs(4))
+                && !detector.has_recent_failure_report(N, t0 + secs(13))
+        );
+    }
+
+    #[test]
+    fn reports_from_partitioned_minority_are_ignored() {
+        let long_ago = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, long_ago);
+        let t0 = long_ago + secs(60);
+        // Dead nodes do not count as reachable peers.
+        [NodeId(6), NodeId(7)]
+            .into_iter()
+            .for_each(|dead| detector.record_heartbeat(dead, long_ago));
+        let lost = [NodeId(2), NodeId(3)];
+        let others = [N, NodeId(4), NodeId(5)];
+        lost.iter()
+            .chain(&others)
+            .for_each(|node| detector.record_heartbeat(*node, t0));
+        lost.iter()
+            .for_each(|node| detector.record_unreachable_peers(*node, &others, t0));
+        others
+            .iter()
+            .for_each(|node| detector.record_unreachable_peers(*node, &lost, t0));
+        assert!(
+            !detector.has_recent_failure_report(N, t0),
+            "placement does not avoid it either"
+        );
+        let judge =
+            |node: &NodeId| detector.evaluate(*node, NodeLiveness::Alive, false, t0 + secs(1));
+        assert_eq!(others.each_ref().map(judge), [None; 3]);
+        assert_eq!(lost.each_ref().map(judge), [Some(NodeLiveness::Suspect); 2]);
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(5)),
+            Some(NodeLiveness::Suspect),
+            "a heartbeat was missed"
+        );
+
+        let later = t0 + secs(20);
+        lost.iter()
+            .chain(&others)
+            .for_each(|node| detector.record_heartbeat(*node, later));
+        lost.iter()
+            .for_each(|node| detector.record_unreachable_peers(*node, &[N], later));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, later),
+            Some(NodeLiveness::Suspect),
+            "their reports count again"
+        );
+    }
+
+    #[test]
+    fn unreachable_unresponsive_peers_do_not_imply_partition() {
+        let long_ago = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, long_ago);
+        let t0 = long_ago + secs(60);
+        let witnesses = [NodeId(2), NodeId(3)];
+        let silent = NodeId(4);
+        detector.record_heartbeat(silent, long_ago);
+        witnesses
+            .iter()
+            .chain([&N])
+            .for_each(|node| detector.record_heartbeat(*node, t0));
+        witnesses
+            .iter()
+            .for_each(|node| detector.record_unreachable_peers(*node, &[silent, N], t0));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(1)),
+            Some(NodeLiveness::Suspect)
+        );
+    }
+
+    #[test]
+    fn client_reports_alone_do_not_make_responsive_node_suspect() {
+        let t0 = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
+        for _ in 0..9 {
+            detector.report_failure(N, FailureReporter::Client, t0 + secs(1));
+        }
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(1)),
+            None
+        );
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(5)),
+            Some(NodeLiveness::Suspect),
+            "a heartbeat was missed"
+        );
+    }
+
+    #[test]
+    fn reset_timers_restarts_timeouts() {
+        let t0 = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
+        detector.reset_timers(t0 + secs(100));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Dead, false, t0 + secs(100)),
+            None,
+            "resetting the timers does not revive a dead node"
+        );
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(110)),
+            None
+        );
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(111)),
+            Some(NodeLiveness::Suspect)
+        );
+    }
+
+    #[test]
+    fn shut_down_node_is_suspect_until_next_heartbeat() {
+        let t0 = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
+        detector.record_shutdown(N);
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0),
+            Some(NodeLiveness::Suspect)
+        );
+        detector.record_heartbeat(N, t0 + secs(1));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(1)),
+            Some(NodeLiveness::Alive)
+        );
+    }
+
+    #[test]
+    fn new_leader_does_not_revive_dead_nodes() {
+        let t0 = Instant::now();
+        let detector = FailureDetector::new(TIMING, t0);
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Dead, false, t0 + secs(1)),
+            None
+        );
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(1)),
+            None,
+            "no heartbeat yet: unchanged"
+        );
+    }
+
+    #[test]
+    fn node_in_maintenance_is_not_dead_until_maintenance_ends() {
+        let t0 = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, true, t0 + secs(11)),
+            Some(NodeLiveness::Suspect)
+        );
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Suspect, true, t0 + secs(500)),
+            None
+        );
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Dead, true, t0 + secs(500)),
+            None,
+            "maintenance does not revive a dead node"
+        );
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(500)),
+            Some(NodeLiveness::Dead)
+        );
+        detector.record_heartbeat(N, t0 + secs(501));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Suspect, true, t0 + secs(501)),
+            Some(NodeLiveness::Alive)
+        );
+    }
+
+    #[test]
+    fn hold_down_doubles_and_resets_after_stable_period() {
+        let mut now = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, now);
+        let held = |detector: &FailureDetector, now: Instant| {
+            (0..2000)
+                .take_while(|s| detector.is_held_down(N, now + secs(*s)))
+                .count() as u64
+        };
+        detector.record_return(N, now);
+        assert_eq!(
+            held(&detector, now),
+            0,
+            "a single restart causes no hold-down"
+        );
+        for expected in [20, 40, 80, 160, 320, 640, 900, 900] {
+            now += secs(60);
+            detector.record_return(N, now);
+            assert_eq!(held(&detector, now), expected);
+        }
+        now += FLAP_RESET_TIME + secs(1);
+        detector.record_return(N, now);
+        assert_eq!(held(&detector, now), 0);
+        detector.record_return(N, now + secs(1));
+        assert_eq!(held(&detector, now + secs(1)), 20);
+    }
+
+    #[test]
+    fn unreachable_node_does_not_flap_with_every_heartbeat() {
+        let mut now = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, now);
+        let mut health = NodeLiveness::Alive;
+        let mut changes = 0;
+        for _ in 0..1200 {
+            // While the node counts as alive, others try to reach it every second and fail; a heartbeat arrives every
+            // third second.
+            now += secs(1);
+            if health == NodeLiveness::Alive {
+                detector.report_failure(N, FailureReporter::Node(NodeId(2)), now);
+                detector.report_failure(N, FailureReporter::Node(NodeId(3)), now);
+            }
+            if let Some(next) = detector.evaluate(N, health, false, now) {
+                health = next;
+                changes = changes + 1;
+            }
+            detector.record_heartbeat(N, now);
+            if let Some(next) = detector.evaluate(N, health, false, now) {
+                health = next;
+                changes = changes + 1;
+                detector.record_return(N, now);
+            }
+        }
+        assert!(
+            (100..=250).contains(&changes),
+            "{changes} changes in 20 minutes"
+        );
+    }
+
+    #[test]
+    fn address_conflict_makes_node_suspect_only_after_missed_heartbeat() {
+        let t0 = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
+        for _ in 0..9 {
+            detector.report_failure(N, FailureReporter::Successor, t0 + secs(1));
+        }
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(4)),
+            None
+        );
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(5)),
+            Some(NodeLiveness::Suspect)
+        );
+        detector.record_heartbeat(N, t0 + secs(5));
+        assert_eq!(
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(5)),
+            Some(NodeLiveness::Alive)
+        );
+    }
+
+    #[derive(Debug, Clone)]
+    enum Event {
+        Heartbeat(u32),
+        ReportFailure(u32, u32),
+        Shutdown(u32),
+        NewLeader,
+        Wait(u64),
+    }
+
+    fn event() -> impl Strategy<Value = Event> {
+        prop_oneof![
+            (0..4u32).prop_map(Event::Heartbeat),
+            (0..4u32, 0..4u32).prop_map(|(a, b)| Event::ReportFailure(a, b)),
+            (0..4u32).prop_map(Event::Shutdown),
+            Just(Event::NewLeader),
+            (0..12_000u64).prop_map(Event::Wait),
+        ]
+    }
+
+    proptest! {
+        /// However irregular heartbeats are, a node that sends one within each suspect time stays alive, even if
+        /// leaders change.
+        #[test]
+        fn timely_heartbeats_keep_node_alive(
+            gaps_ms in proptest::collection::vec(0..10_000u64, 1..100),
+            leader_changes in proptest::collection::vec(any::<bool>(), 100),
+        ) {
+            let mut now = Instant::now();
+            let mut detector = FailureDetector::new(TIMING, now);
+            detector.record_heartbeat(N, now);
+            for (gap, change) in gaps_ms.into_iter().zip(leader_changes) {
+                now += Duration::from_millis(gap);
+                prop_assert_eq!(detector.evaluate(N, NodeLiveness::Alive, false, now), None);
+                if change {
+                    detector = FailureDetector::new(TIMING, now);
+                    prop_assert_eq!(detector.evaluate(N, NodeLiveness::Alive, false, now), None);
+                }
+                detector.record_heartbeat(N, now);
+            }
+        }
+
+        /// A hold-down never exceeds its maximum, and never ends earlier because the node returned once more.
+        #[test]
+        fn hold_downs_grow_and_are_bounded(gaps_s in proptest::collection::vec(0..600u64, 1..40)) {
+            let mut now = Instant::now();
+            let mut detector = FailureDetector::new(TIMING, now);
+            let mut until = now;
+            for gap in gaps_s {
+                now += secs(gap);
+                detector.record_return(N, now);
+                prop_assert!(!detector.is_held_down(N, now + HOLD_MAX));
+                if until > now {
+                    prop_assert!(detector.is_held_down(N, until - Duration::from_millis(1)));
+                }
+                until = detector.nodes[&N].held_until.unwrap_or(now);
+            }
+        }
+
+        #[test]
+        fn only_dead_timeout_under_this_leader_makes_node_dead(events in proptest::collection::vec(event(), 1..80)) {
+            let mut now = Instant::now();
+            let mut detector = FailureDetector::new(TIMING, now);
+            let mut since = now;
+            let mut agreed = [NodeLiveness::Alive; 4];
+            let mut heard = [now; 4];
+            for event in events {
+                match event {
+                    Event::Heartbeat(n) => {
+                        detector.record_heartbeat(NodeId(n), now);
+                        heard[n as usize] = now;
+                    }
+                    Event::ReportFailure(n, by) => detector.report_failure(NodeId(n), FailureReporter::Node(NodeId(by)), now),
+                    Event::Shutdown(n) => detector.record_shutdown(NodeId(n)),
+                    Event::NewLeader => {
+                        detector = FailureDetector::new(TIMING, now);
+                        since = now;
+                    }
+                    Event::Wait(ms) => now += Duration::from_millis(ms),
+                }
+                for n in 0..4u32 {
+                    let i = n as usize;
+                    if let Some(next) = detector.evaluate(NodeId(n), agreed[i], false, now) {
+                        if next == NodeLiveness::Dead {
+                            prop_assert!(now - heard[i].max(since) > TIMING.dead);
+                            prop_assert!(now - since > TIMING.dead, "dead within the grace period of a new leader");
+                        }
+                        if next == NodeLiveness::Alive {
+                            prop_assert!(now - heard[i] <= TIMING.suspect);
+                            detector.record_return(NodeId(n), now);
+                        }
+                        agreed[i] = next;
+                    }
+                    prop_assert_eq!(detector.evaluate(NodeId(n), agreed[i], false, now), None, "the result is stable");
+                    let silence = now - heard[i].max(since);
+                    if silence > TIMING.dead {
+                        prop_assert_eq!(agreed[i], NodeLiveness::Dead, "the dead timeout always applies");
+                    } else if silence > TIMING.suspect {
+                        prop_assert!(agreed[i] != NodeLiveness::Alive, "the suspect timeout always applies");
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,325 @@
+//! Replicas that were lost before their chunks were committed.
+//!
+//! ```text
+//!   chunk stored on 1, 2, 3 ──► 1 reports its replica lost ──► file committed with replicas on 1, 2, 3
+//! ```
+//!
+//! The writer lists the nodes that stored a chunk when it commits, which may be hours later, so
+//! loss reports for uncommitted chunks must be kept. A commit is rejected if a chunk has no replica
+//! left; otherwise the lost replicas are removed from the metadata afterwards.
+//!
+//! Only a node's report about that exact chunk counts. Nodes repeat their reports to a new or
+//! restarted leader.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    num::NonZeroUsize,
+    sync::Arc,
+};
+
+use dfs_common::{ChunkId, NodeId};
+use dfs_fsm::{ChunkRecord, Command, EventKind, MetaState};
+use dfs_proto::status::RpcError;
+use lru::LruCache;
+use parking_lot::Mutex;
+
+use super::{
+    COMMAND_CHUNKS_MAX, events::EventRecorder, excess_replicas::ReplicaTrimmer,
+    orphans::OrphanCollector, repair::RepairScheduler, term::LeaderTerm,
+};
+
+/// Maximum number of tracked chunks. A full chunk report finds the lost replicas of evicted ones.
+const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
+
+/// Maximum number of chunks compared with the metadata in one round.
+const COMPARED_MAX: usize = 1000;
+
+#[derive(Debug)]
+struct LostChunk {
+    /// The nodes that have lost it. Never empty.
+    nodes: Vec<NodeId>,
+    /// Time of the first report, in nanoseconds since the Unix epoch.
+    since_ns: i64,
+}
+
+/// Lost replicas of uncommitted chunks.
+#[derive(Debug)]
+struct LostReplicaTable {
+    chunks: LruCache<ChunkId, LostChunk>,
+    /// Chunks that the current pass has yet to compare with the metadata.
+    unchecked: Vec<ChunkId>,
+    /// Start of the oldest write lease when the current pass began.
+    oldest_ns: i64,
+}
+
+impl Default for LostReplicaTable {
+    fn default() -> Self {
+        Self {
+            chunks: LruCache::new(CHUNKS_MAX),
+            unchecked: Vec::new(),
+            oldest_ns: 0,
+        }
+    }
+}
+
+impl LostReplicaTable {
+    /// Records that `node` has lost those of `chunks` that are not committed. Returns the number of
+    /// new entries.
+    fn insert(
+        &mut self,
+        state: &MetaState,
+        node: NodeId,
+        chunks: &[ChunkId],
+        now_ns: i64,
+    ) -> usize {
+        let mut added = 0;
+        for chunk in chunks
+            .iter()
+            .filter(|id| !state.chunk(**id).is_some_and(ChunkRecord::is_acknowledged))
+        {
+            let LostChunk { nodes, .. } = self.chunks.get_or_insert_mut(*chunk, || LostChunk {
+                nodes: Vec::new(),
+                since_ns: now_ns,
+            });
+            if !nodes.contains(&node) {
+                nodes.push(node);
+                added += 1;
+            }
+        }
+        added
+    }
+
+    /// Records that `node` has a replica of `chunk` again.
+    fn remove(&mut self, node: NodeId, chunk: ChunkId) {
+        if let Some(LostChunk { nodes, .. }) = self.chunks.peek_mut(&chunk) {
+            nodes.retain(|of| *of != node);
+            if nodes.is_empty() {
+                self.chunks.pop(&chunk);
+            }
+        }
+    }
+
+    /// Removes all entries of `node`.
+    fn remove_node(&mut self, node: NodeId) {
+        self.chunks.retain(|_, LostChunk { nodes, .. }| {
+            nodes.retain(|of| *of != node);
+            !nodes.is_empty()
+        });
+    }
+
+    /// Compares the next batch with the metadata. Returns the chunks that have been committed, each
+    /// with the lost replicas that the commit recorded. Drops chunks that can no longer be
+    /// committed, because all write leases that were open at the time of the loss have ended.
+    fn find_committed(&mut self, state: &MetaState, now_ns: i64) -> Vec<(ChunkId, Vec<NodeId>)> {
+        if self.unchecked.is_empty() && !self.chunks.is_empty() {
+            self.unchecked = self.chunks.iter().map(|(id, _)| *id).collect();
+            self.oldest_ns = state.oldest_lease_ns().unwrap_or(now_ns);
+        }
+        let mut committed = Vec::new();
+        for id in self
+            .unchecked
+            .split_off(self.unchecked.len().saturating_sub(COMPARED_MAX))
+        {
+            let Some(lost) = self.chunks.peek(&id) else {
+                continue;
+            };
+            if let Some(chunk) = state.chunk(id).filter(|chunk| chunk.is_acknowledged()) {
+                let recorded = lost
+                    .nodes
+                    .iter()
+                    .copied()
+                    .filter(|node| chunk.replicas.contains(node));
+                committed.push((id, recorded.collect()));
+            } else if lost.since_ns < self.oldest_ns {
+                self.chunks.pop(&id);
+            }
+        }
+        committed
+    }
+}
+
+/// Handles the loss of replicas, both before and after their chunks are committed.
+pub(crate) struct LostReplicaTracker {
+    term: Arc<LeaderTerm>,
+    events: Arc<EventRecorder>,
+    orphans: Arc<OrphanCollector>,
+    repair: Arc<RepairScheduler>,
+    trimmer: Arc<ReplicaTrimmer>,
+    /// Commits take this lock, so no other component may be called while it is held.
+    table: Mutex<LostReplicaTable>,
+}
+
+impl LostReplicaTracker {
+    pub(super) fn new(
+        term: &Arc<LeaderTerm>,
+        events: &Arc<EventRecorder>,
+        orphans: &Arc<OrphanCollector>,
+        repair: &Arc<RepairScheduler>,
+        trimmer: &Arc<ReplicaTrimmer>,
+    ) -> Self {
+        Self {
+            term: Arc::clone(term),
+            events: Arc::clone(events),
+            orphans: Arc::clone(orphans),
+            repair: Arc::clone(repair),
+            trimmer: Arc::clone(trimmer),
+            table: Mutex::default(),
+        }
+    }
+
+    /// Records that `node` has lost those of `chunks` that are not committed yet, and returns the
+    /// number of new entries. Call this before looking for the replicas in the metadata, so that a
+    /// concurrent commit is seen by one of the two.
+    pub(super) fn track_uncommitted(&self, node: NodeId, chunks: &[ChunkId]) -> usize {
+        let now_ns = self.term.now_ns();
+        let mut table = self.table.lock();
+        table.insert(&self.term.snapshot(), node, chunks, now_ns)
+    }
+
+    /// Records that `node` has readable replicas of `chunks` again.
+    pub(super) fn replicas_found(&self, node: NodeId, chunks: impl IntoIterator<Item = ChunkId>) {
+        let mut table = self.table.lock();
+        for chunk in chunks {
+            table.remove(node, chunk);
+        }
+    }
+
+    /// Discards the entries of a node whose volume has recovered. It reports again what is still lost.
+    pub(super) fn volume_recovered(&self, node: NodeId) {
+        self.table.lock().remove_node(node);
+    }
+
+    /// Returns the nodes that have lost a replica, for each of `chunks` that has lost any.
+    pub(crate) fn lost_among(
+        &self,
+        chunks: impl Iterator<Item = ChunkId>,
+    ) -> HashMap<ChunkId, Vec<NodeId>> {
+        let table = self.table.lock();
+        if table.chunks.is_empty() {
+            return HashMap::new();
+        }
+        chunks
+            .filter_map(|chunk| Some((chunk, table.chunks.peek(&chunk)?.nodes.clone())))
+            .collect()
+    }
+
+    /// Tells all components that the replicas of `chunks` on `node` are gone. The caller removes
+    /// them from the metadata.
+    pub(super) fn invalidate(&self, node: NodeId, chunks: &[ChunkId]) {
+        // First, so that no further trim relies on these replicas.
+        self.trimmer.cancel(chunks);
+        self.track_uncommitted(node, chunks);
+        self.orphans.remove(node, chunks);
+        self.repair.end_grace(chunks);
+    }
+
+    /// Removes from the metadata those replicas of `chunks` on `node` that it records, and starts
+    /// their repair.
+    pub(super) async fn drop_replicas(
+        &self,
+        node: NodeId,
+        mut chunks: Vec<ChunkId>,
+        reason: &str,
+    ) -> Result<(), RpcError> {
+        if !chunks.is_empty() {
+            let metadata = self.term.snapshot();
+            chunks.retain(|chunk| {
+                metadata
+                    .chunk(*chunk)
+                    .is_some_and(|record| record.replicas.contains(&node))
+            });
+        }
+        let Some(first) = chunks.first() else {
+            return Ok(());
+        };
+        tracing::warn!(%node, chunks = chunks.len(), %first, reason, "replicas are lost");
+        self.invalidate(node, &chunks);
+        for batch in chunks.chunks(COMMAND_CHUNKS_MAX) {
+            self.term
+                .apply(Command::ReplicasLost {
+                    node,
+                    chunks: batch.to_vec(),
+                })
+                .await?;
+            self.events.record(EventKind::ReplicasLost {
+                node,
+                replicas: batch.len() as u64,
+                reason: reason.to_owned(),
+            });
+        }
+        self.repair.wake();
+        Ok(())
+    }
+
+    /// Drops lost replicas that a commit has recorded in the meantime.
+    pub(super) async fn tick(&self) -> Result<(), RpcError> {
+        let now_ns = self.term.now_ns();
+        let committed = {
+            let mut table = self.table.lock();
+            table.find_committed(&self.term.snapshot(), now_ns)
+        };
+        let mut by_node: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
+        for (chunk, nodes) in &committed {
+            for node in nodes {
+                by_node.entry(*node).or_default().push(*chunk);
+            }
+        }
+        for (node, chunks) in by_node {
+            self.drop_replicas(
+                node,
+                chunks,
+                "they were lost before their file was committed",
+            )
+            .await?;
+        }
+        let mut table = self.table.lock();
+        for (chunk, _) in &committed {
+            table.chunks.pop(chunk);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_common::FileId;
+
+    use super::*;
+
+    #[test]
+    fn obsolete_entries_are_dropped_in_batches() {
+        let mut lost = LostReplicaTable::default();
+        let state = MetaState::default();
+        let ids: Vec<ChunkId> = (0..=2 * COMPARED_MAX as u64)
+            .map(|n| ChunkId::derive(FileId([1; 16]), n, 0))
+            .collect();
+        assert_eq!(lost.insert(&state, NodeId(1), &ids, 5), ids.len());
+        let left = |lost: &mut LostReplicaTable, now_ns| {
+            assert_eq!(lost.find_committed(&state, now_ns), []);
+            lost.chunks.len()
+        };
+        assert_eq!(
+            [6; 3].map(|now_ns| left(&mut lost, now_ns)),
+            [COMPARED_MAX + 1, 1, 0]
+        );
+    }
+
+    #[test]
+    fn chunk_without_lost_replicas_is_dropped() {
+        let mut lost = LostReplicaTable::default();
+        let state = MetaState::default();
+        let id = ChunkId([1; 32]);
+        lost.insert(&state, NodeId(1), &[id], 5);
+        lost.insert(&state, NodeId(2), &[id], 5);
+        lost.remove(NodeId(1), id);
+        assert_eq!(
+            lost.chunks.peek(&id).map(|lost| &lost.nodes[..]),
+            Some(&[NodeId(2)][..])
+        );
+        lost.remove_node(NodeId(2));
+        assert!(lost.chunks.is_empty());
+        lost.insert(&state, NodeId(1), &[id], 5);
+        lost.remove(NodeId(1), id);
+        assert!(lost.chunks.is_empty());
+    }
+}

@@ -1,0 +1,731 @@
+//! Drain, maintenance and removal of storage nodes, with a preview of their effects.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use dfs_common::{
+    ChunkId, ErrorCode, NodeId,
+    node::{NodeLiveness, NodeState},
+};
+use dfs_fsm::{
+    AdminAction, AdminState, ChunkTotals, Command, MetaState, NodeImpact, StorageNode,
+    check_admin_action,
+};
+use dfs_proto::status::RpcError;
+
+use super::{
+    Leader, LeaderError, nanos,
+    placement::policy::Candidate,
+    scan_budget::{CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET, ScanBudget},
+};
+
+/// Maximum number of listed paths of endangered files.
+const ENDANGERED_MAX: usize = 20;
+/// Maximum number of listed paths of files that would lose data. Higher, because the administrator
+/// must see them to accept the loss.
+const LOST_MAX: usize = 1000;
+/// Maximum number of chunks whose files are looked up.
+const CHUNKS_MAX: usize = 1 << 18;
+
+/// A change that an administrator requests for a storage node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeChange {
+    /// Copy all its chunks to other nodes.
+    Drain,
+    /// Cancel a drain and keep the node in service.
+    Undrain,
+    /// Do not declare it dead for this long.
+    Maintenance(Duration),
+    /// End maintenance, so that the dead timeout applies again.
+    EndMaintenance,
+    /// Remove it permanently.
+    Remove {
+        /// Whether to remove it even if data is endangered or, provided that the node is
+        /// unresponsive, lost.
+        force: bool,
+    },
+}
+
+/// The effects of a node change.
+#[derive(Clone, Debug)]
+pub struct NodeChangePreview {
+    /// The node before the change.
+    pub node: StorageNode,
+    /// What the absence of the node means for its chunks.
+    pub impact: NodeImpact,
+    /// Whether the scan of the node's chunks was cut short, so that most counts in `impact` are
+    /// lower bounds.
+    pub is_partial: bool,
+    /// Paths of some of the files that would lose data.
+    pub lost_paths: Vec<Arc<[u8]>>,
+    /// How many files would lose data.
+    pub lost_files: u64,
+    /// Paths of some of the files that would be endangered.
+    pub endangered_paths: Vec<Arc<[u8]>>,
+    /// Number of files with chunks that would have only one live replica left.
+    pub endangered_files: u64,
+    /// Whether both file counts are lower bounds, because there are too many chunks or files to
+    /// scan.
+    pub more_files: bool,
+    /// Free bytes on the nodes that could accept replicas.
+    pub free_bytes: u64,
+    /// Number of nodes that could accept replicas.
+    pub targets: usize,
+    /// Reasons why the change cannot be applied or completed.
+    pub blockers: Vec<String>,
+    /// Problems to expect without the node, such as rejected writes.
+    pub warnings: Vec<String>,
+    /// Whether the change was applied.
+    pub done: bool,
+}
+
+/// Previews `change` for the node called `name`, and applies it unless `dry_run` is set or an
+/// unforced removal has blockers.
+pub(crate) async fn change_node(
+    leader: &Leader,
+    name: &str,
+    change: NodeChange,
+    dry_run: bool,
+) -> Result<NodeChangePreview, RpcError> {
+    let term = &leader.term;
+    let metadata = term.read_linearizable(MetaState::clone).await?;
+    let node = find(&metadata, name)?.clone();
+    let id = node.id;
+    let is_removal = matches!(change, NodeChange::Remove { .. });
+    if is_removal && !dry_run && metadata.is_reclassifying() {
+        return Err(LeaderError::Reclassifying.into());
+    }
+    let action = action(change, term.now_ns());
+    check_admin_action(term.now_ns(), &node, action).map_err(LeaderError::Rejected)?;
+
+    let candidates = leader.placement.candidates(&metadata);
+    let reserve = term.settings().reserve_bytes;
+    let budgets = (CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET);
+    let mut preview = tokio::task::spawn_blocking(move || {
+        preview(&metadata, node, change, &candidates, reserve, budgets)
+    })
+    .await
+    .map_err(|source| LeaderError::ScanFailed { source })?;
+    // The scan may have taken seconds, and the checks below rely on this term's components.
+    term.ensure_active()?;
+    if is_removal && preview.blockers.is_empty() && preview.node.health != NodeLiveness::Dead {
+        preview
+            .blockers
+            .extend(uncommitted_chunks_blocker(leader, &preview.node));
+    }
+    match change {
+        NodeChange::Remove { force: true } => check_forced_removal(leader, &preview)?,
+        NodeChange::Remove { force: false } if !preview.blockers.is_empty() => return Ok(preview),
+        _ => {}
+    }
+    if dry_run {
+        return Ok(preview);
+    }
+
+    if change == NodeChange::EndMaintenance {
+        // Its process may have just started and not have sent a heartbeat yet.
+        leader.liveness.expect_return(id);
+    }
+    term.apply(Command::Administer { node: id, action }).await?;
+    tracing::info!(node = %id, name = preview.node.name, ?change, "storage node changed by an administrator");
+    preview.done = true;
+    leader.repair.wake();
+    Ok(preview)
+}
+
+/// Returns a blocker if `node` may hold chunks of files that are still being written.
+fn uncommitted_chunks_blocker(leader: &Leader, node: &StorageNode) -> Option<String> {
+    // A node whose drain is complete receives no such chunks any more.
+    if node.admin == AdminState::Draining && !leader.chunk_reports.ensure_reported(node.id) {
+        return Some(
+            "is not drained yet: it has not sent a full chunk report since it or the metadata \
+             leader started; try again in a few minutes"
+                .to_owned(),
+        );
+    }
+    let chunks = drain_remaining(leader, node).chunks;
+    (chunks > 0).then(|| {
+        format!(
+            "is not drained yet: {chunks} chunks on it are part of files that are being written: \
+             wait until these are closed"
+        )
+    })
+}
+
+/// Rejects a forced removal that would discard readable chunks. The node may have returned since the
+/// administrator accepted the loss.
+fn check_forced_removal(leader: &Leader, preview: &NodeChangePreview) -> Result<(), LeaderError> {
+    let node = preview.node.id;
+    let chunks = preview.impact.lost.chunks;
+    // Not taken from the preview, which may be seconds old.
+    let is_alive = leader.term.read_local(|metadata| {
+        metadata
+            .node(node)
+            .is_some_and(|node| node.health == NodeLiveness::Alive)
+    });
+    if chunks > 0 && (is_alive || leader.liveness.is_responsive(node)) {
+        return Err(LeaderError::RemovalLosesReadableData {
+            node,
+            name: preview.node.name.clone(),
+            chunks,
+        });
+    }
+    Ok(())
+}
+
+/// Returns what must still be copied before a draining node can be removed. This includes chunks of
+/// files that are being written, which are copied after their commit.
+pub(crate) fn drain_remaining(leader: &Leader, node: &StorageNode) -> ChunkTotals {
+    let orphan_files = if node.is_draining() && node.health != NodeLiveness::Dead {
+        leader.orphans.files_on(node.id)
+    } else {
+        Vec::new()
+    };
+    // After the orphans, so that one that is being recorded is counted at least once.
+    let metadata = leader.term.snapshot();
+    let recorded = metadata.drain_remaining(node.id);
+    let uncommitted = orphan_files
+        .iter()
+        .filter(|file| metadata.write_lease(**file).is_some())
+        .count() as u64;
+    ChunkTotals {
+        chunks: recorded.chunks + uncommitted,
+        bytes: recorded.bytes + uncommitted * u64::from(metadata.settings().chunk_size),
+    }
+}
+
+/// Marks draining nodes as drained once nothing depends on them.
+pub(super) async fn finish_drains(leader: &Leader) -> Result<(), RpcError> {
+    let term = &leader.term;
+    // Uploads to placements from before the drain may still be in progress.
+    let started_before_ns = term
+        .now_ns()
+        .saturating_sub(nanos(term.settings().placement_valid));
+    let emptied: Vec<StorageNode> = term.read_local(|metadata| {
+        metadata
+            .nodes()
+            .filter(|node| {
+                node.admin == AdminState::Draining
+                    && node.state() == NodeState::Draining
+                    && node.since_ns <= started_before_ns
+                    && !metadata.is_reclassifying()
+                    && metadata.drain_remaining(node.id) == ChunkTotals::default()
+            })
+            .cloned()
+            .collect()
+    });
+    for node in emptied {
+        // Uncommitted chunks are known only from a full chunk report.
+        if !leader.chunk_reports.ensure_reported(node.id)
+            || drain_remaining(leader, &node) != ChunkTotals::default()
+        {
+            continue;
+        }
+        match term
+            .apply(Command::Administer {
+                node: node.id,
+                action: AdminAction::FinishDrain,
+            })
+            .await
+        {
+            Ok(_) => tracing::info!(node = %node.id, "storage node is drained"),
+            // The node received another replica, or an administrator changed it first.
+            Err(error) if error.code == ErrorCode::NodeStateConflict => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+fn action(change: NodeChange, now_ns: i64) -> AdminAction {
+    match change {
+        NodeChange::Drain => AdminAction::Drain,
+        NodeChange::Undrain => AdminAction::Undrain,
+        NodeChange::Maintenance(time) => {
+            let span_ns = nanos(time);
+            AdminAction::StartMaintenance {
+                until_ns: now_ns.saturating_add(span_ns),
+            }
+        }
+        NodeChange::EndMaintenance => AdminAction::EndMaintenance { expired: false },
+        NodeChange::Remove { force } => AdminAction::Remove { force },
+    }
+}
+
+/// Finds a member by name, or else by id.
+fn find<'a>(state: &'a MetaState, name: &str) -> Result<&'a StorageNode, LeaderError> {
+    let named: Vec<&StorageNode> = state
+        .nodes()
+        .filter(|node| node.is_member() && node.name == name)
+        .collect();
+    match named[..] {
+        [node] => return Ok(node),
+        [] => {}
+        _ => {
+            let matches = named
+                .iter()
+                .map(|node| format!("{} ({})", node.id, node.state()))
+                .collect();
+            return Err(LeaderError::AmbiguousNodeName {
+                name: name.to_owned(),
+                matches,
+            });
+        }
+    }
+    // A retry after the node with this name was removed must not hit the node with this id.
+    let was_removed = state.nodes().any(|node| node.name == name);
+    match name.parse().ok().and_then(|id| state.node(NodeId(id))) {
+        Some(node) if node.is_member() && !was_removed => Ok(node),
+        None if !was_removed => {
+            let mut known: Vec<String> = state
+                .nodes()
+                .filter(|node| node.is_member())
+                .map(|node| node.name.clone())
+                .collect();
+            known.sort_unstable();
+            Err(LeaderError::UnknownNodeName {
+                name: name.to_owned(),
+                known,
+            })
+        }
+        by_id => Err(LeaderError::NodeRemoved {
+            name: name.to_owned(),
+            other: by_id
+                .filter(|node| node.is_member())
+                .map(|node| node.name.clone()),
+        }),
+    }
+}
+
+/// Result of scanning the chunks of a node.
+struct ChunkScan {
+    impact: NodeImpact,
+    /// Some of the chunks that would be lost.
+    lost: BTreeSet<ChunkId>,
+    /// Some of the chunks that would be endangered.
+    endangered: BTreeSet<ChunkId>,
+    /// Number of chunks whose other replicas are all on unresponsive nodes. Those replicas count
+    /// until their nodes are dead, so the risk is higher than `impact` shows.
+    peers_unresponsive: u64,
+    /// Whether the scan was cut short.
+    is_partial: bool,
+}
+
+fn scan_chunks(state: &MetaState, node: &StorageNode, time: Duration) -> ChunkScan {
+    let mut lost = BTreeSet::new();
+    let mut endangered = BTreeSet::new();
+    let mut peers_unresponsive = 0;
+    let mut budget = ScanBudget::new(time);
+    let mut impact = state.impact(node.id, || budget.try_step(), &mut |chunk, is_lost| {
+        let chunks = if is_lost { &mut lost } else { &mut endangered };
+        if chunks.len() < CHUNKS_MAX {
+            chunks.insert(chunk);
+        }
+        peers_unresponsive +=
+            u64::from(is_lost && state.chunk(chunk).is_some_and(|chunk| chunk.live() > 1));
+    });
+    let is_partial = budget.is_exhausted();
+    if is_partial {
+        // These totals are maintained without a scan. They are exact if no node is unresponsive,
+        // and decide whether a removal is allowed.
+        let known = state.removal_impact(node);
+        let larger = |a: ChunkTotals, b: ChunkTotals| if a.chunks > b.chunks { a } else { b };
+        impact.stored = ChunkTotals {
+            chunks: node.chunk_count,
+            bytes: node.chunk_bytes,
+        };
+        impact.lost = larger(impact.lost, known.lost);
+        impact.endangered = larger(impact.endangered, known.endangered);
+        impact.spare = larger(impact.spare, known.spare);
+        impact.to_copy = larger(impact.to_copy, known.to_copy);
+    }
+    ChunkScan {
+        impact,
+        lost,
+        endangered,
+        peers_unresponsive,
+        is_partial,
+    }
+}
+
+/// `times` has the budgets for scanning the node's chunks and for scanning all files.
+fn preview(
+    state: &MetaState,
+    node: StorageNode,
+    change: NodeChange,
+    candidates: &[Candidate],
+    reserve: u64,
+    budgets: (Duration, Duration),
+) -> NodeChangePreview {
+    let ChunkScan {
+        impact,
+        lost,
+        endangered,
+        peers_unresponsive,
+        is_partial,
+    } = scan_chunks(state, &node, budgets.0);
+    let targets = || {
+        candidates
+            .iter()
+            .filter(|c| c.state == NodeState::Alive && c.id != node.id)
+    };
+    let free_space = |c: &Candidate| {
+        c.capacity_bytes
+            .saturating_sub(c.used_bytes)
+            .saturating_sub(reserve)
+    };
+    let free_bytes = targets().map(free_space).fold(0, u64::saturating_add);
+    let targets = targets().count();
+    let blockers = match change {
+        NodeChange::Drain => drain_blockers(state, &impact, free_bytes, targets),
+        NodeChange::Remove { .. } => {
+            let partial_scan =
+                (is_partial && state.has_unresponsive_nodes()).then(|| partial_scan_blocker(state));
+            state
+                .removal_blocker(&node, &impact)
+                .into_iter()
+                .chain(partial_scan)
+                .collect()
+        }
+        NodeChange::Undrain | NodeChange::Maintenance(_) | NodeChange::EndMaintenance => Vec::new(),
+    };
+    let warnings = match change {
+        NodeChange::Undrain | NodeChange::EndMaintenance => Vec::new(),
+        NodeChange::Drain | NodeChange::Maintenance(_) | NodeChange::Remove { .. } => {
+            let settings = state.settings();
+            let writes = write_warning(
+                settings.replication as usize,
+                settings.write_quorum as usize,
+                targets,
+            );
+            writes
+                .into_iter()
+                .chain(
+                    (peers_unresponsive > 0)
+                        .then(|| unresponsive_warning(state, peers_unresponsive)),
+                )
+                .collect()
+        }
+    };
+    let mut budget = ScanBudget::new(budgets.1);
+    let (lost_files, lost_paths) = paths_of(state, &lost, LOST_MAX, &mut budget);
+    let (endangered_files, endangered_paths) =
+        paths_of(state, &endangered, ENDANGERED_MAX, &mut budget);
+    let more_files =
+        is_partial || budget.is_exhausted() || lost.len().max(endangered.len()) >= CHUNKS_MAX;
+    let done = false;
+    NodeChangePreview {
+        node,
+        impact,
+        is_partial,
+        lost_paths,
+        lost_files,
+        endangered_paths,
+        endangered_files,
+        more_files,
+        free_bytes,
+        targets,
+        blockers,
+        warnings,
+        done,
+    }
+}
+
+/// Warns about chunks whose other replicas are all on unresponsive nodes.
+fn unresponsive_warning(state: &MetaState, chunks: u64) -> String {
+    format!(
+        "{chunks} chunks on this node have their other replicas only on unresponsive nodes \
+         ({})",
+        unresponsive_nodes(state)
+    )
+}
+
+/// Without a complete scan, replicas on unresponsive nodes cannot be distinguished from others.
+fn partial_scan_blocker(state: &MetaState) -> String {
+    let unresponsive = unresponsive_nodes(state);
+    format!(
+        "holds too many chunks to scan, and some may have their other replicas only on \
+         unresponsive nodes ({unresponsive})"
+    )
+}
+
+fn unresponsive_nodes(state: &MetaState) -> String {
+    let unresponsive = state
+        .nodes()
+        .filter(|node| node.health == NodeLiveness::Suspect)
+        .map(|node| node.name.as_str());
+    unresponsive.collect::<Vec<_>>().join(", ")
+}
+
+/// Warns if writes will suffer with only `left` other nodes.
+fn write_warning(replication: usize, write_quorum: usize, left: usize) -> Option<String> {
+    let nodes = if left == 1 {
+        "1 other node is".to_owned()
+    } else {
+        format!("{left} other nodes are")
+    };
+    if left < write_quorum {
+        return Some(format!(
+            "{nodes} alive and in service: without this node, writes are rejected because the \
+             write quorum is {write_quorum}"
+        ));
+    }
+    let is_short = left < replication;
+    is_short.then(|| {
+        format!(
+            "{nodes} alive and in service: without this node, new chunks get {left} of \
+         {replication} replicas"
+        )
+    })
+}
+
+/// Reasons why a drain could not be completed.
+fn drain_blockers(
+    state: &MetaState,
+    impact: &NodeImpact,
+    free_bytes: u64,
+    targets: usize,
+) -> Vec<String> {
+    let mut blockers = Vec::new();
+    let replication = state.settings().replication as usize;
+    if impact.to_copy.chunks > 0 && targets < replication {
+        blockers.push(format!(
+            "every chunk needs {replication} replicas, but only {targets} other nodes are alive \
+             and in service"
+        ));
+    }
+    if impact.to_copy.bytes > free_bytes {
+        let deficit = impact.to_copy.bytes - free_bytes;
+        blockers.push(format!(
+            "the other nodes have {free_bytes} bytes free, {deficit} less than its replicas \
+             need"
+        ));
+    }
+    blockers
+}
+
+/// Returns the number of files that contain any of `chunks`, and up to `most` of their paths,
+/// sorted. Scans every version, within the budget.
+fn paths_of(
+    state: &MetaState,
+    chunks: &BTreeSet<ChunkId>,
+    limit: usize,
+    budget: &mut ScanBudget,
+) -> (u64, Vec<Arc<[u8]>>) {
+    if chunks.is_empty() {
+        return (0, Vec::new());
+    }
+    let mut files = 0;
+    let mut paths = Vec::new();
+    for id in state.versions_with(chunks, || budget.try_step()) {
+        files += 1;
+        if paths.len() < limit {
+            paths.extend(state.path_of_version(id));
+        }
+    }
+    paths.sort();
+    paths.dedup();
+    (files, paths)
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_common::{ClusterId, FileId, InodeId, SessionId, SetAttr, Uuid};
+
+    use super::*;
+    use dfs_fsm::{ClusterSettings, CommandBatch, CommittedChunk, FsOp};
+
+    /// One file of one chunk on the nodes 1, 2 and 3 of 4.
+    fn state() -> MetaState {
+        let mut state = MetaState::default();
+        let file_id = FileId([7; 16]);
+        let settings = ClusterSettings {
+            chunk_size: 100,
+            ..ClusterSettings::default()
+        };
+        let mut commands = vec![Command::InitCluster {
+            cluster_id: ClusterId([1; 16]),
+            settings,
+        }];
+        commands.extend((1..=4).map(|n| Command::RegisterNode {
+            uuid: Uuid([n; 16]),
+            name: format!("storage-{n}"),
+            address: format!("host-{n}:1"),
+            rack: String::new(),
+            capacity_bytes: 1000,
+            incarnation: 1,
+        }));
+        commands.push(Command::OpenSession {
+            client_id: Uuid([1; 16]),
+            description: String::new(),
+        });
+        let parent = InodeId::ROOT;
+        let name = b"f\xfc".to_vec();
+        let mode = 0o644;
+        let uid = 0;
+        let gid = 0;
+        let exclusive = true;
+        let replicas = [1, 2, 3].map(NodeId).into_iter().collect();
+        let chunk = CommittedChunk {
+            chunk: ChunkId([9; 32]),
+            length: 100,
+            sha256: [9; 32],
+            replicas,
+            hole_run: 1,
+        };
+        let ops = [
+            FsOp::Create {
+                parent,
+                name,
+                mode,
+                uid,
+                gid,
+                exclusive,
+                file_id,
+            },
+            FsOp::CommitFile {
+                file_id,
+                size: 100,
+                chunks: vec![chunk],
+                attrs: SetAttr::default(),
+                release_lease: true,
+            },
+        ];
+        let mutate = |(op, seq)| Command::Mutate {
+            session: SessionId(1),
+            seq,
+            acked: 0,
+            op,
+        };
+        commands.extend(ops.into_iter().zip(1..).map(mutate));
+        apply(&mut state, commands);
+        state
+    }
+
+    fn apply(state: &mut MetaState, commands: Vec<Command>) {
+        let outcomes = state.apply(&CommandBatch {
+            now_ns: 1,
+            entropy: 0,
+            commands,
+        });
+        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    }
+
+    fn suspect(node: u32) -> Command {
+        Command::SetNodeHealth {
+            node: NodeId(node),
+            health: NodeLiveness::Suspect,
+            from: NodeLiveness::Alive,
+        }
+    }
+
+    #[test]
+    fn exhausted_budget_yields_partial_preview() {
+        let mut state = state();
+        let look = |state: &MetaState, time| {
+            let node = state.node(NodeId(1)).cloned().expect("registered");
+            preview(
+                state,
+                node,
+                NodeChange::Remove { force: false },
+                &[],
+                0,
+                (time, time),
+            )
+        };
+        let full = look(&state, Duration::from_secs(3600));
+        assert!(!full.is_partial && !full.more_files);
+        assert_eq!(
+            (
+                full.impact.stored.chunks,
+                full.impact.under_replicated.chunks
+            ),
+            (1, 1)
+        );
+        let partial = look(&state, Duration::ZERO);
+        assert!(partial.is_partial && partial.more_files);
+        assert_eq!(
+            (
+                partial.impact.stored.chunks,
+                partial.impact.under_replicated.chunks
+            ),
+            (1, 0)
+        );
+        assert_eq!(partial.blockers, ["is in service: drain it first"]);
+
+        apply(&mut state, vec![suspect(2), suspect(3)]);
+        let full = look(&state, Duration::from_secs(3600));
+        assert_eq!((full.impact.lost.chunks, full.lost_files), (1, 1));
+        assert_eq!(
+            full.lost_paths,
+            [Arc::from(&b"/f\xfc"[..])],
+            "paths are raw bytes"
+        );
+        assert!(
+            full.warnings
+                .iter()
+                .any(|text| text.starts_with("1 chunks on this node")),
+            "{:?}",
+            full.warnings
+        );
+        let blockers = look(&state, Duration::ZERO).blockers;
+        assert!(
+            blockers
+                .iter()
+                .any(|text| text.contains("unresponsive nodes (storage-2, storage-3)")),
+            "{blockers:?}"
+        );
+    }
+
+    #[test]
+    fn numeric_name_of_removed_node_does_not_match_another_id() {
+        let mut state = state();
+        let register = Command::RegisterNode {
+            uuid: Uuid([5; 16]),
+            name: "2".into(),
+            address: "host-5:1".into(),
+            rack: String::new(),
+            capacity_bytes: 1000,
+            incarnation: 1,
+        };
+        apply(&mut state, vec![register]);
+        assert_eq!(find(&state, "2").ok().map(|node| node.id), Some(NodeId(5)));
+        assert_eq!(find(&state, "3").ok().map(|node| node.id), Some(NodeId(3)));
+        apply(
+            &mut state,
+            vec![Command::Administer {
+                node: NodeId(5),
+                action: AdminAction::Remove { force: true },
+            }],
+        );
+        for again in ["2", "5"] {
+            let error = find(&state, again).expect_err("it was removed");
+            assert_eq!(error.code(), ErrorCode::NotPermitted, "{error}");
+            assert_eq!(
+                error
+                    .to_string()
+                    .contains("node number 2 is named storage-2"),
+                again == "2",
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn file_scan_stops_when_budget_is_exhausted() {
+        let state = state();
+        let chunks = BTreeSet::from([ChunkId([9; 32])]);
+        assert_eq!(state.paths_of_chunks(&chunks, || true).len(), 1);
+        assert!(state.paths_of_chunks(&chunks, || false).is_empty());
+    }
+
+    #[test]
+    fn warns_about_writes_when_few_nodes_remain() {
+        assert_eq!(write_warning(3, 2, 3), None);
+        assert!(write_warning(3, 2, 2).is_some_and(|text| text.contains("2 of 3 replicas")));
+        assert!(
+            write_warning(3, 2, 1).is_some_and(|text| text.starts_with("1 other node is") && text.contains("refused"))
+        );
+        assert_eq!(write_warning(1, 1, 1), None);
+        assert!(write_warning(1, 1, 0).is_some_and(|text| text.starts_with("0 other nodes are")));
+    }
+}

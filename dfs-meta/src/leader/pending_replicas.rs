@@ -1,0 +1,96 @@
+//! Newly committed chunks whose last replicas are still being written.
+//!
+//! ```text
+//!   two replicas durable ──► file committed ──► third replica durable ──► third replica reported
+//!                            └──────── under-replicated, but nothing is wrong ────────┘
+//! ```
+//!
+//! A cluster that is being written to always has such chunks, so they must not count against its
+//! health. Only chunks committed under this leader are tracked, so that older under-replication is
+//! never mistaken for a write in progress.
+
+use std::{num::NonZeroUsize, sync::Arc, time::Instant};
+
+use dfs_common::ChunkId;
+use dfs_fsm::{ChunkRecord, CommittedChunk, MetaState};
+use lru::LruCache;
+use parking_lot::Mutex;
+
+use super::term::LeaderTerm;
+
+/// Maximum number of tracked chunks: a few seconds of commits on a busy cluster.
+const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
+
+/// A chunk that was committed with fewer replicas than the target.
+#[derive(Debug)]
+struct PendingChunk {
+    at: Instant,
+    /// Number of replicas that the writer listed in the commit.
+    replicas: u32,
+}
+
+/// Chunks that were recently committed with fewer replicas than the target.
+pub(crate) struct PendingReplicas {
+    term: Arc<LeaderTerm>,
+    /// Latest first.
+    chunks: Mutex<LruCache<ChunkId, PendingChunk>>,
+}
+
+impl PendingReplicas {
+    pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
+        Self {
+            term: Arc::clone(term),
+            chunks: Mutex::new(LruCache::new(CHUNKS_MAX)),
+        }
+    }
+
+    /// Tracks those of `chunks` that are about to be committed for the first time and have fewer
+    /// replicas than the target.
+    pub(crate) fn track(&self, chunks: &[&CommittedChunk]) {
+        let mut pending = self.chunks.lock();
+        let at = Instant::now();
+        self.term.read_local(|metadata| {
+            let replication = metadata.settings().replication as usize;
+            for CommittedChunk {
+                chunk, replicas, ..
+            } in chunks
+            {
+                if replicas.len() < replication
+                    && !metadata
+                        .chunk(*chunk)
+                        .is_some_and(ChunkRecord::is_acknowledged)
+                {
+                    pending.put(
+                        *chunk,
+                        PendingChunk {
+                            at,
+                            replicas: replicas.len() as u32,
+                        },
+                    );
+                }
+            }
+        });
+    }
+
+    /// Returns the number of chunks in `metadata` that are under-replicated only because they are
+    /// new. A chunk with fewer live replicas than its writer listed has lost one and does not count.
+    pub(crate) fn count(&self, metadata: &MetaState) -> u64 {
+        let grace = self.term.settings().repair.grace;
+        let now = Instant::now();
+        // Copied first, so that commits do not wait for the lookups.
+        let recent: Vec<(ChunkId, u32)> = self
+            .chunks
+            .lock()
+            .iter()
+            .take_while(|(_, pending)| now.saturating_duration_since(pending.at) < grace)
+            .map(|(chunk, pending)| (*chunk, pending.replicas))
+            .collect();
+        let replication = metadata.settings().replication;
+        let replicating = recent.into_iter().filter(|(chunk, listed)| {
+            metadata.chunk(*chunk).is_some_and(|record| {
+                record.is_current() && ((*listed).max(1)..replication).contains(&record.live())
+            })
+        });
+        replicating.count() as u64
+    }
+}

@@ -1,0 +1,590 @@
+//! The placement policy: chooses the nodes for new replicas. Pure: the caller passes candidates and
+//! randomness.
+//!
+//! The policy is the derived order of [`PlacementScore`]; the lowest score wins. [`OutstandingBytes`] counts
+//! bytes that were placed on a node but are not in its heartbeat yet, so that a burst of small
+//! files is spread over all nodes instead of hitting the one that was emptiest at its last
+//! heartbeat.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::{Duration, Instant},
+};
+
+use dfs_common::{NodeId, layout::Replicas, node::NodeState};
+use rand::Rng;
+
+use crate::leader::LeaderError;
+
+/// Resolution of the utilization score. Nodes within a thousandth of each other take turns.
+const UTILIZATION_STEPS: u128 = 1000;
+
+/// A storage node as input to placement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Candidate {
+    /// Node id.
+    pub id: NodeId,
+    /// Health and admin state combined.
+    pub state: NodeState,
+    /// Whether it is being drained: its replicas can be read, but do not count towards the target
+    /// replication.
+    pub leaving: bool,
+    /// Failure domain.
+    pub rack: String,
+    /// Host part of its address.
+    pub host: String,
+    /// Capacity in bytes.
+    pub capacity_bytes: u64,
+    /// Used bytes according to its last heartbeat.
+    pub used_bytes: u64,
+    /// Bytes recently placed on it.
+    pub outstanding_bytes: u64,
+    /// Active streams according to its last heartbeat.
+    pub active_streams: u32,
+    /// Whether it could not be reached recently, or is flapping.
+    pub recently_failed: bool,
+}
+
+impl Candidate {
+    /// Returns the number of failure domains shared with `other`: 1 for the same rack, plus 1 for
+    /// the same host.
+    #[must_use]
+    pub fn shared_domains(&self, other: &Self) -> usize {
+        usize::from(self.rack == other.rack) + usize::from(self.host == other.host)
+    }
+
+    /// Returns whether the node is dead or decommissioned, so that its replicas count as lost.
+    #[must_use]
+    pub fn is_gone(&self) -> bool {
+        matches!(self.state, NodeState::Dead | NodeState::Decommissioned)
+    }
+
+    /// Returns whether a replica of `bytes` fits with `reserve` bytes to spare. Outstanding bytes
+    /// are ignored: they greatly overestimate small files, and the node itself rejects what does
+    /// not fit.
+    #[must_use]
+    pub fn has_space(&self, bytes: u64, reserve: u64) -> bool {
+        self.capacity_bytes
+            .saturating_sub(self.used_bytes)
+            .saturating_sub(reserve)
+            >= bytes
+    }
+}
+
+/// Finds a candidate by id. `candidates` must be sorted by id.
+#[must_use]
+pub fn find(candidates: &[Candidate], id: NodeId) -> Option<&Candidate> {
+    candidates
+        .binary_search_by_key(&id, |candidate| candidate.id)
+        .ok()
+        .map(|at| &candidates[at])
+}
+
+/// Rank of a candidate for the next replica; the lowest score wins. The field order is the policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PlacementScore {
+    /// Whether it is on another host than the writer, if the writer's host is preferred.
+    pub remote: bool,
+    /// Failure domains shared with the other replicas, see [`Candidate::shared_domains`].
+    pub shared_domains: usize,
+    /// Whether the node is busy. Failure domains rank higher, so a replica waits for a busy node in
+    /// a better domain.
+    pub busy: bool,
+    /// Whether it could not be reached recently, or is flapping.
+    pub recently_failed: bool,
+    /// Utilization in thousandths, including outstanding bytes.
+    pub utilization: u64,
+    /// Outstanding bytes and streams, so that equally full nodes take turns.
+    pub load: u64,
+    /// Random tie-breaker.
+    pub tie: u32,
+}
+
+/// When a node can accept another replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Availability {
+    /// Immediately.
+    Now,
+    /// After a short wait.
+    Soon,
+    /// Not in the foreseeable future.
+    No,
+}
+
+/// Requirements for placements.
+#[derive(Clone, Copy, Debug)]
+pub struct PlacementRules<'a> {
+    /// Target number of replicas.
+    pub replication: usize,
+    /// Minimum number of replicas for a write to succeed.
+    pub write_quorum: usize,
+    /// Size of one replica in bytes.
+    pub chunk_bytes: u64,
+    /// Bytes that stay free on every node.
+    pub reserve_bytes: u64,
+    /// Nodes that have just failed for the caller, to be avoided if possible.
+    pub avoid: &'a [NodeId],
+    /// Host to prefer for the first replica; empty for none.
+    pub local_host: &'a str,
+}
+
+/// Chooses the nodes for `count` new chunks: the target number for each, or fewer if too few nodes
+/// are available, but at least the write quorum. Updates the candidates' outstanding bytes.
+///
+/// # Errors
+/// Fewer nodes than the write quorum are alive, or have free space.
+pub fn place<R: Rng>(
+    candidates: &mut [Candidate],
+    rules: PlacementRules<'_>,
+    count: usize,
+    rng: &mut R,
+) -> Result<Vec<Replicas>, LeaderError> {
+    let eligible = eligible(candidates, rules)?;
+    let mut placements = Vec::with_capacity(count);
+    for _ in 0..count {
+        let mut chosen: Vec<usize> = Vec::with_capacity(rules.replication);
+        while chosen.len() < rules.replication {
+            let local = if chosen.is_empty() {
+                rules.local_host
+            } else {
+                ""
+            };
+            let best = eligible
+                .iter()
+                .copied()
+                .filter(|i| !chosen.contains(i))
+                .min_by_key(|i| {
+                    score(
+                        &candidates[*i],
+                        chosen.iter().map(|c| &candidates[*c]),
+                        false,
+                        local,
+                        rng.random(),
+                    )
+                });
+            let Some(best) = best else { break };
+            chosen.push(best);
+        }
+        for i in &chosen {
+            candidates[*i].outstanding_bytes += rules.chunk_bytes;
+        }
+        placements.push(chosen.into_iter().map(|i| candidates[i].id).collect());
+    }
+    Ok(placements)
+}
+
+/// Checks that a new chunk could be placed.
+///
+/// # Errors
+/// As [`place`].
+pub fn has_space(candidates: &[Candidate], rules: PlacementRules<'_>) -> Result<(), LeaderError> {
+    eligible(candidates, rules).map(drop)
+}
+
+/// Returns the best target for an additional replica of a chunk, with its availability. The
+/// callback can exclude candidates.
+pub fn target<'a, R: Rng>(
+    candidates: &'a [Candidate],
+    holders: &[NodeId],
+    bytes: u64,
+    reserve: u64,
+    ready: &dyn Fn(NodeId) -> Availability,
+    rng: &mut R,
+) -> Option<(&'a Candidate, Availability)> {
+    let (having, others): (Vec<&Candidate>, Vec<&Candidate>) =
+        candidates.iter().partition(|c| holders.contains(&c.id));
+    let living = || {
+        having
+            .iter()
+            .copied()
+            .filter(|h| h.state != NodeState::Dead && !h.leaving)
+    };
+    others
+        .into_iter()
+        .filter(|c| c.state == NodeState::Alive && c.has_space(bytes, reserve))
+        .map(|c| (c, ready(c.id)))
+        .filter(|(_, ready)| *ready != Availability::No)
+        .min_by_key(|(c, ready)| score(c, living(), *ready == Availability::Soon, "", rng.random()))
+}
+
+/// Scores `candidate`, given the other nodes that have or will have a replica.
+fn score<'a>(
+    candidate: &Candidate,
+    others: impl Iterator<Item = &'a Candidate>,
+    later: bool,
+    local: &str,
+    tie: u32,
+) -> PlacementScore {
+    let bytes = u128::from(candidate.used_bytes) + u128::from(candidate.outstanding_bytes);
+    let fill = bytes * UTILIZATION_STEPS / u128::from(candidate.capacity_bytes.max(1));
+    PlacementScore {
+        remote: !local.is_empty() && candidate.host != local,
+        shared_domains: others.map(|other| candidate.shared_domains(other)).sum(),
+        busy: later,
+        recently_failed: candidate.recently_failed,
+        utilization: u64::try_from(fill).unwrap_or(u64::MAX),
+        // A stream counts as 1 MiB of outstanding bytes.
+        load: candidate
+            .outstanding_bytes
+            .saturating_add(u64::from(candidate.active_streams) << 20),
+        tie,
+    }
+}
+
+fn eligible(
+    candidates: &[Candidate],
+    rules: PlacementRules<'_>,
+) -> Result<Vec<usize>, LeaderError> {
+    let live = |c: &Candidate| c.state == NodeState::Alive;
+    let fits = |c: &Candidate| c.has_space(rules.chunk_bytes, rules.reserve_bytes);
+    let alive = candidates.iter().filter(|c| live(c)).count();
+    if alive < rules.write_quorum {
+        return Err(LeaderError::NotEnoughNodes {
+            alive,
+            total: candidates.len(),
+            write_quorum: rules.write_quorum,
+        });
+    }
+    let usable: Vec<usize> = (0..candidates.len())
+        .filter(|i| live(&candidates[*i]) && fits(&candidates[*i]))
+        .collect();
+    if usable.len() < rules.write_quorum {
+        return Err(LeaderError::NoSpace {
+            usable: usable.len(),
+            alive,
+            chunk_bytes: rules.chunk_bytes,
+            write_quorum: rules.write_quorum,
+        });
+    }
+    let wanted: Vec<usize> = usable
+        .iter()
+        .copied()
+        .filter(|i| !rules.avoid.contains(&candidates[*i].id))
+        .collect();
+    Ok(if wanted.len() < rules.write_quorum {
+        usable
+    } else {
+        wanted
+    })
+}
+
+/// Bytes recently placed on each node that its heartbeats do not reflect yet.
+#[derive(Debug, Default)]
+pub struct OutstandingBytes {
+    /// Per node, in buckets of one second.
+    placed: BTreeMap<NodeId, VecDeque<(Instant, u64)>>,
+}
+
+impl OutstandingBytes {
+    /// Records `bytes` placed on `node`.
+    pub fn add(&mut self, node: NodeId, bytes: u64, now: Instant) {
+        let placed = self.placed.entry(node).or_default();
+        match placed.back_mut() {
+            Some((at, sum)) if now.saturating_duration_since(*at) < Duration::from_secs(1) => {
+                *sum += bytes
+            }
+            _ => placed.push_back((now, bytes)),
+        }
+    }
+
+    /// Returns the bytes placed on `node` within `window`.
+    pub fn bytes(&mut self, node: NodeId, window: Duration, now: Instant) -> u64 {
+        let Some(placed) = self.placed.get_mut(&node) else {
+            return 0;
+        };
+        while placed
+            .front()
+            .is_some_and(|(at, _)| now.saturating_duration_since(*at) > window)
+        {
+            placed.pop_front();
+        }
+        placed.iter().map(|(_, bytes)| bytes).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeSet, HashMap};
+
+    use dfs_common::ErrorCode;
+    use proptest::prelude::*;
+    use rand::{SeedableRng, rngs::StdRng};
+
+    use super::*;
+
+    const CHUNK: u64 = 4 << 20;
+
+    fn node(id: u32, rack: &str) -> Candidate {
+        Candidate {
+            id: NodeId(id),
+            state: NodeState::Alive,
+            leaving: false,
+            rack: rack.into(),
+            host: format!("h{id}"),
+            capacity_bytes: 100 << 30,
+            used_bytes: 0,
+            outstanding_bytes: 0,
+            active_streams: 0,
+            recently_failed: false,
+        }
+    }
+
+    fn rules() -> PlacementRules<'static> {
+        PlacementRules {
+            replication: 3,
+            write_quorum: 2,
+            chunk_bytes: CHUNK,
+            reserve_bytes: 0,
+            avoid: &[],
+            local_host: "",
+        }
+    }
+
+    fn rng() -> StdRng {
+        StdRng::seed_from_u64(7)
+    }
+
+    #[test]
+    fn small_files_spread_evenly_over_equal_nodes() {
+        let mut nodes: Vec<_> = (1..=4).map(|i| node(i, "r")).collect();
+        let mut counts: HashMap<NodeId, usize> = HashMap::new();
+        for placement in place(&mut nodes, rules(), 256, &mut rng()).expect("room") {
+            placement
+                .iter()
+                .for_each(|n| *counts.entry(*n).or_default() += 1);
+        }
+        assert!(
+            counts.values().all(|c| (190..=194).contains(c)),
+            "{counts:?}"
+        );
+    }
+
+    #[test]
+    fn the_emptiest_node_is_in_every_placement() {
+        let mut nodes: Vec<_> = (1..=5)
+            .map(|i| Candidate {
+                used_bytes: 10 << 30,
+                ..node(i, "r")
+            })
+            .collect();
+        nodes[3].used_bytes = 0;
+        let placements = place(&mut nodes, rules(), 20, &mut rng()).expect("room");
+        assert!(placements.iter().all(|p| p.contains(&NodeId(4))));
+    }
+
+    #[test]
+    fn fewer_nodes_give_shorter_placements_down_to_the_quorum() {
+        let mut nodes = vec![
+            node(1, "r"),
+            node(2, "r"),
+            Candidate {
+                state: NodeState::Suspect,
+                ..node(3, "r")
+            },
+        ];
+        assert_eq!(
+            place(&mut nodes, rules(), 1, &mut rng()).expect("two live")[0].len(),
+            2
+        );
+        nodes[0].state = NodeState::Dead;
+        let error = place(&mut nodes, rules(), 1, &mut rng()).expect_err("one live");
+        assert_eq!(error.code(), ErrorCode::NotEnoughNodes);
+        assert_eq!(
+            error.to_string(),
+            "1 of 3 storage nodes are alive, but a write needs 2 of them"
+        );
+    }
+
+    #[test]
+    fn full_nodes_yield_no_space() {
+        let mut nodes: Vec<_> = (1..=3)
+            .map(|i| Candidate {
+                used_bytes: (100 << 30) - CHUNK + 1,
+                ..node(i, "r")
+            })
+            .collect();
+        assert_eq!(
+            place(&mut nodes, rules(), 1, &mut rng())
+                .expect_err("full")
+                .code(),
+            ErrorCode::NoSpace
+        );
+        nodes[0].used_bytes = 0;
+        nodes[1].used_bytes = 0;
+        let placements = place(&mut nodes, rules(), 1, &mut rng()).expect("two have room");
+        assert!(!placements[0].contains(&NodeId(3)));
+    }
+
+    #[test]
+    fn avoided_nodes_are_used_only_when_nothing_else_makes_a_quorum() {
+        let mut nodes: Vec<_> = (1..=4).map(|i| node(i, "r")).collect();
+        let avoid = [NodeId(1), NodeId(2)];
+        let placements = place(
+            &mut nodes,
+            PlacementRules {
+                avoid: &avoid,
+                ..rules()
+            },
+            8,
+            &mut rng(),
+        )
+        .expect("two left");
+        assert!(
+            placements
+                .iter()
+                .all(|p| p.iter().all(|n| !avoid.contains(n)) && p.len() == 2)
+        );
+        let avoid = [NodeId(1), NodeId(2), NodeId(3)];
+        let placements = place(
+            &mut nodes,
+            PlacementRules {
+                avoid: &avoid,
+                ..rules()
+            },
+            1,
+            &mut rng(),
+        )
+        .expect("falls back");
+        assert_eq!(placements[0].len(), 3);
+    }
+
+    #[test]
+    fn the_writer_gets_its_own_host_first() {
+        let mut nodes: Vec<_> = (1..=4)
+            .map(|i| Candidate {
+                used_bytes: u64::from(i) << 30,
+                ..node(i, "r")
+            })
+            .collect();
+        let placements = place(
+            &mut nodes,
+            PlacementRules {
+                local_host: "h4",
+                ..rules()
+            },
+            5,
+            &mut rng(),
+        )
+        .expect("room");
+        assert!(placements.iter().all(|p| p[0] == NodeId(4)));
+    }
+
+    #[test]
+    fn repair_target_has_no_replica_and_prefers_new_rack() {
+        let nodes = vec![
+            node(1, "a"),
+            node(2, "b"),
+            node(3, "a"),
+            Candidate {
+                used_bytes: 50 << 30,
+                ..node(4, "c")
+            },
+        ];
+        let best = |ready: &dyn Fn(NodeId) -> Availability| {
+            let best = target(&nodes, &[NodeId(1), NodeId(2)], CHUNK, 0, ready, &mut rng());
+            best.map(|(node, ready)| (node.id, ready))
+                .expect("a candidate")
+        };
+        assert_eq!(best(&|_| Availability::Now), (NodeId(4), Availability::Now));
+        let fourth = |ready| {
+            move |node: NodeId| {
+                if node == NodeId(4) {
+                    ready
+                } else {
+                    Availability::Now
+                }
+            }
+        };
+        assert_eq!(
+            best(&fourth(Availability::Soon)),
+            (NodeId(4), Availability::Soon),
+            "it is worth the wait"
+        );
+        assert_eq!(
+            best(&fourth(Availability::No)),
+            (NodeId(3), Availability::Now)
+        );
+    }
+
+    #[test]
+    fn outstanding_bytes_expire() {
+        let t0 = Instant::now();
+        let mut outstanding = OutstandingBytes::default();
+        outstanding.add(NodeId(1), 5, t0);
+        outstanding.add(NodeId(1), 6, t0 + Duration::from_secs(5));
+        let window = Duration::from_secs(10);
+        assert_eq!(
+            outstanding.bytes(NodeId(1), window, t0 + Duration::from_secs(6)),
+            11
+        );
+        assert_eq!(
+            outstanding.bytes(NodeId(1), window, t0 + Duration::from_secs(12)),
+            6
+        );
+        assert_eq!(outstanding.bytes(NodeId(2), window, t0), 0);
+    }
+
+    fn any_node(id: u32) -> impl Strategy<Value = Candidate> {
+        (0..4u8, 0..120u64, 0..4u8, any::<bool>()).prop_map(
+            move |(rack, used, state, recently_failed)| Candidate {
+                state: if state == 0 {
+                    NodeState::Suspect
+                } else {
+                    NodeState::Alive
+                },
+                used_bytes: used << 30,
+                recently_failed,
+                ..node(id, &format!("rack-{rack}"))
+            },
+        )
+    }
+
+    #[test]
+    fn replicas_are_on_different_hosts_if_possible() {
+        let mut nodes = [1, 2, 3, 4].map(|id| node(id, ""));
+        nodes[1].host = nodes[0].host.clone();
+        nodes[2].used_bytes = 90 << 30;
+        for placement in place(&mut nodes, rules(), 20, &mut rng()).expect("room") {
+            let distinct: BTreeSet<_> = placement
+                .iter()
+                .map(|id| &nodes[id.0 as usize - 1].host)
+                .collect();
+            assert_eq!(distinct.len(), 3, "{placement:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn replicas_are_on_distinct_usable_nodes_across_all_racks(
+            nodes in (1..9u32).prop_flat_map(|n| (1..=n).map(any_node).collect::<Vec<_>>()),
+            avoid in proptest::collection::vec((1..9u32).prop_map(NodeId), 0..4),
+            count in 1..20usize,
+            seed in any::<u64>(),
+        ) {
+            let mut nodes = nodes;
+            let before = nodes.clone();
+            let rules = PlacementRules { avoid: &avoid, ..rules() };
+            let usable: Vec<_> =
+                before.iter().filter(|n| n.state == NodeState::Alive && n.has_space(CHUNK, 0)).collect();
+            match place(&mut nodes, rules, count, &mut StdRng::seed_from_u64(seed)) {
+                Err(_) => prop_assert!(usable.len() < 2),
+                Ok(placements) => {
+                    prop_assert_eq!(placements.len(), count);
+                    let wanted = usable.iter().filter(|n| !avoid.contains(&n.id)).count();
+                    let pool: Vec<_> =
+                        usable.iter().filter(|n| wanted < 2 || !avoid.contains(&n.id)).collect();
+                    let racks: BTreeSet<_> = pool.iter().map(|n| &n.rack).collect();
+                    for placement in placements {
+                        let distinct: BTreeSet<_> = placement.iter().collect();
+                        prop_assert_eq!(distinct.len(), placement.len());
+                        prop_assert_eq!(placement.len(), pool.len().min(3));
+                        let chosen: Vec<_> = pool.iter().filter(|n| placement.contains(&n.id)).collect();
+                        prop_assert_eq!(chosen.len(), placement.len(), "only usable nodes");
+                        let used: BTreeSet<_> = chosen.iter().map(|n| &n.rack).collect();
+                        prop_assert_eq!(used.len(), racks.len().min(placement.len()));
+                    }
+                }
+            }
+        }
+    }
+}

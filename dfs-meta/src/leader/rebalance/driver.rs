@@ -1,0 +1,499 @@
+//! Runs the rebalance while the metadata says that one is in progress, and audits placement.
+
+use std::{sync::Arc, time::Instant};
+
+use dfs_common::{ChunkId, NodeId, node::NodeState};
+use dfs_daemon::clock::unix_now_ns;
+use dfs_fsm::{ChunkRecord, Command, EventKind, MetaState, RebalanceChange, RebalanceState};
+use dfs_proto::status::RpcError;
+use parking_lot::Mutex;
+
+use super::{
+    placement_audit::{MisplacedCount, PlacementAudit, Topology},
+    planner::{
+        ClusterUsage, NodeUsage, RebalancePlanner, ReplicaMove, destination, replica_states_known,
+    },
+};
+use crate::leader::{
+    events::EventRecorder,
+    excess_replicas::ReplicaTrimmer,
+    placement::{ChunkAllocator, policy::Candidate},
+    repair::{self, RepairScheduler, planner::PlanOutcome, throughput::Throughput},
+    term::LeaderTerm,
+};
+
+/// Maximum number of chunks scanned per round for moves to emptier nodes.
+const WINDOW_CHUNKS: usize = 2048;
+
+/// Maximum number of chunks audited per round. This takes a few milliseconds, twice a second, so
+/// that 100 million chunks take two hours.
+const AUDIT_CHUNKS: usize = 8192;
+
+/// Number of under-replicated chunks that are sampled to detect whether repair can make progress.
+const REPAIR_SAMPLE: usize = 16;
+
+/// Space usage of the nodes, and the progress of the rebalance.
+#[derive(Clone, Debug, Default)]
+pub struct RebalanceStatus {
+    /// The current rebalance, or the last one.
+    pub rebalance: RebalanceState,
+    /// The nodes in service, and whether each is within the tolerance.
+    pub nodes: Vec<(NodeUsage, bool)>,
+    /// Chunks that are being moved.
+    pub active: u64,
+    /// Recent throughput of moves.
+    pub rate: Throughput,
+    /// Misplaced chunks; `None` until the first audit is complete.
+    pub misplaced: Option<MisplacedCount>,
+}
+
+enum RoundOutcome {
+    Continue,
+    Balanced,
+    Stuck,
+}
+
+#[derive(Default)]
+struct DriverState {
+    planner: RebalancePlanner,
+    audit: PlacementAudit,
+}
+
+/// The cluster as seen by one round.
+struct ClusterView {
+    metadata: MetaState,
+    candidates: Vec<Candidate>,
+}
+
+impl ClusterView {
+    fn has_replica(&self, node: NodeId, chunk: ChunkId) -> bool {
+        self.metadata
+            .chunk(chunk)
+            .is_some_and(|record| record.replicas.contains(&node))
+    }
+
+    /// Returns the usage of the nodes in service after all moves in progress.
+    fn projected_usage(&self, planner: &RebalancePlanner) -> ClusterUsage {
+        let nodes = self
+            .metadata
+            .nodes()
+            .zip(&self.candidates)
+            .filter(|(_, candidate)| candidate.state == NodeState::Alive)
+            .map(|(node, candidate)| NodeUsage {
+                node: node.id,
+                bytes: node.chunk_bytes,
+                capacity_bytes: candidate.capacity_bytes,
+            });
+        planner.projected_usage(nodes, self.metadata.settings().chunk_size, |node, chunk| {
+            self.has_replica(node, chunk)
+        })
+    }
+
+    /// Returns whether a replica of the chunk can be moved. Only chunks of current versions are
+    /// trimmed afterwards, and only fully replicated ones without a draining node can spare one.
+    fn can_spare_replica(&self, record: &ChunkRecord) -> bool {
+        record.is_current()
+            && record.counted() == self.metadata.settings().replication
+            && record.live() == record.counted()
+    }
+}
+
+/// Plans moves and hands them to the repair scheduler.
+pub(crate) struct RebalanceDriver {
+    term: Arc<LeaderTerm>,
+    events: Arc<EventRecorder>,
+    placement: Arc<ChunkAllocator>,
+    repair: Arc<RepairScheduler>,
+    trimmer: Arc<ReplicaTrimmer>,
+    state: Mutex<DriverState>,
+}
+
+impl RebalanceDriver {
+    pub(in crate::leader) fn new(
+        term: &Arc<LeaderTerm>,
+        events: &Arc<EventRecorder>,
+        placement: &Arc<ChunkAllocator>,
+        repair: &Arc<RepairScheduler>,
+        trimmer: &Arc<ReplicaTrimmer>,
+    ) -> Self {
+        Self {
+            term: Arc::clone(term),
+            events: Arc::clone(events),
+            placement: Arc::clone(placement),
+            repair: Arc::clone(repair),
+            trimmer: Arc::clone(trimmer),
+            state: Mutex::default(),
+        }
+    }
+
+    pub(crate) async fn start(&self) -> Result<(), RpcError> {
+        self.change(RebalanceChange::Start).await
+    }
+
+    pub(crate) async fn stop(&self) -> Result<(), RpcError> {
+        self.end("stopped by an administrator").await
+    }
+
+    /// Ends the rebalance. An empty `reason` means that it has completed.
+    async fn end(&self, reason: &str) -> Result<(), RpcError> {
+        self.change(RebalanceChange::End {
+            reason: reason.to_owned(),
+        })
+        .await
+    }
+
+    async fn change(&self, change: RebalanceChange) -> Result<(), RpcError> {
+        // Queued progress events belong to the rebalance that is ending.
+        self.events.flush().await?;
+        self.term.apply(Command::Rebalance { change }).await?;
+        self.repair.wake();
+        Ok(())
+    }
+
+    pub(crate) async fn status(&self) -> Result<RebalanceStatus, RpcError> {
+        self.term.read_linearizable(|_| ()).await?;
+        let state = self.state.lock();
+        let view = self.view();
+        let usage = view.projected_usage(&state.planner);
+        Ok(RebalanceStatus {
+            rebalance: view.metadata.rebalance(),
+            nodes: usage
+                .nodes()
+                .iter()
+                .map(|node| (*node, usage.is_balanced(node)))
+                .collect(),
+            active: state.planner.active() as u64,
+            rate: self
+                .repair
+                .inspect(|planner| planner.move_meter().rate(Instant::now())),
+            misplaced: state.audit.count(),
+        })
+    }
+
+    /// Returns the result of the last complete placement audit.
+    pub(crate) fn misplaced(&self) -> Option<MisplacedCount> {
+        self.state.lock().audit.count()
+    }
+
+    /// Continues the audit, plans moves, and ends the rebalance if nothing is left to move.
+    pub(in crate::leader) async fn tick(&self) -> Result<(), RpcError> {
+        self.audit_placement();
+        let reason = match self.plan() {
+            RoundOutcome::Continue => return Ok(()),
+            RoundOutcome::Balanced => "",
+            RoundOutcome::Stuck => {
+                "no chunk can be moved: the targets are full, or would share a failure domain \
+                 with another replica"
+            }
+        };
+        tracing::info!(reason, "the rebalance has ended");
+        self.end(reason).await
+    }
+
+    /// Waits until repair has replanned between two ticks, and uses the capacity that it has left.
+    /// The next tick detects whether the rebalance is over.
+    pub(in crate::leader) async fn plan_after_repair(&self) -> Result<(), RpcError> {
+        self.repair.replanned().await;
+        self.plan();
+        Ok(())
+    }
+
+    fn view(&self) -> ClusterView {
+        let metadata = self.term.snapshot();
+        ClusterView {
+            candidates: self.placement.candidates(&metadata),
+            metadata,
+        }
+    }
+
+    /// Scans the next batch of chunks for misplaced ones.
+    fn audit_placement(&self) {
+        let DriverState { planner, audit } = &mut *self.state.lock();
+        let view = self.view();
+        let now = Instant::now();
+        let RebalanceState {
+            running,
+            started_ns,
+            ..
+        } = view.metadata.rebalance();
+        if !audit.resume(&view.candidates, running.then_some(started_ns), now) {
+            return;
+        }
+        let usage = view.projected_usage(planner);
+        let topology = Topology::new(&view.candidates, &usage, |node| self.has_space(&view, node));
+        let mut last = None;
+        let mut scanned = 0;
+        for (chunk, record) in view.metadata.chunks(audit.last()).take(AUDIT_CHUNKS) {
+            if view.can_spare_replica(record) && topology.improving_move(&record.replicas).is_some()
+            {
+                audit.record_misplaced(chunk);
+            }
+            last = Some(chunk);
+            scanned += 1;
+        }
+        if scanned < AUDIT_CHUNKS {
+            audit.end(self.term.now_ns(), now);
+        } else {
+            audit.pause(last);
+        }
+    }
+
+    /// Returns whether a replica fits on `node` without causing trash to be evicted.
+    fn has_space(&self, view: &ClusterView, node: &Candidate) -> bool {
+        let settings = self.term.settings();
+        let spare = node.capacity_bytes / 1000 * settings.trash_spare;
+        node.has_space(
+            view.metadata.settings().chunk_size.into(),
+            settings.reserve_bytes.max(spare),
+        )
+    }
+
+    /// Removes finished moves and plans new ones, unless repair needs the capacity.
+    fn plan(&self) -> RoundOutcome {
+        let mut state = self.state.lock();
+        // Before the snapshot: a job ends only after its replica is recorded, so every move is seen
+        // either as a job or as a new replica.
+        let copying = self.repair.moving_chunks();
+        let view = self.view();
+        self.remove_finished_moves(&mut state.planner, &view, |chunk| copying.contains(&chunk));
+
+        let metadata = &view.metadata;
+        let is_repair_busy = self.repair.inspect(|planner| {
+            planner.is_repairing()
+                || (metadata.counters().missing_replicas > 0 && planner.is_throttled())
+        });
+        // A move ends with a trim, and nothing is trimmed after a restore.
+        let outcome =
+            if metadata.rebalance().running && !is_repair_busy && metadata.restored().is_none() {
+                self.plan_moves(&mut state, &view)
+            } else {
+                RoundOutcome::Continue
+            };
+        self.trimmer.set_move_sources(state.planner.move_sources());
+        outcome
+    }
+
+    /// Removes moves whose old replica is gone or that can no longer complete, and records the former.
+    fn remove_finished_moves(
+        &self,
+        planner: &mut RebalancePlanner,
+        view: &ClusterView,
+        is_copying: impl Fn(ChunkId) -> bool,
+    ) {
+        let replication = view.metadata.settings().replication;
+        let completed = planner.remove_finished(
+            |chunk, moved| {
+                let awaits_trim = view.metadata.chunk(chunk).is_some_and(|record| {
+                    record.replicas.contains(&moved.to)
+                        && record.replicas.contains(&moved.from)
+                        && record.is_current()
+                        && record.counted() > replication
+                });
+                is_copying(chunk) || awaits_trim
+            },
+            |chunk, moved| {
+                view.has_replica(moved.to, chunk) && !view.has_replica(moved.from, chunk)
+            },
+        );
+        let now_ns = unix_now_ns();
+        for moved in completed {
+            self.events.record(EventKind::RebalanceProgress {
+                chunks: 1,
+                bytes: moved.length.into(),
+                from_ns: now_ns,
+                to_ns: now_ns,
+            });
+        }
+    }
+
+    fn plan_moves(&self, state: &mut DriverState, view: &ClusterView) -> RoundOutcome {
+        // Nodes that are suspect or in maintenance are not counted. The others may be balanced or
+        // stuck without them, so the rebalance continues until they are back.
+        let is_node_away = view
+            .candidates
+            .iter()
+            .any(|node| matches!(node.state, NodeState::Suspect | NodeState::Maintenance));
+        let is_spread = state.audit.is_done();
+        let mut usage = view.projected_usage(&state.planner);
+        if usage.all_balanced() && is_spread && state.planner.active() == 0 {
+            return if is_node_away {
+                RoundOutcome::Continue
+            } else {
+                RoundOutcome::Balanced
+            };
+        }
+        // Excess replicas from an earlier leader are trimmed first, because their source is unknown.
+        // That cannot happen while a node is away.
+        if !is_node_away && view.metadata.counters().over_replicated > state.planner.active() as u64
+        {
+            return RoundOutcome::Continue;
+        }
+
+        self.move_misplaced_chunks(state, view, &mut usage);
+        let planner = &mut state.planner;
+        if !usage.all_balanced() {
+            self.move_from_full_nodes(planner, view, &mut usage);
+        }
+        let is_exhausted = usage
+            .sources()
+            .iter()
+            .all(|source| planner.is_exhausted(*source));
+        if !is_spread || !is_exhausted || planner.active() > 0 {
+            return RoundOutcome::Continue;
+        }
+
+        // Nodes that recently failed are not used as targets, and under-replicated chunks are not
+        // moved. Both conditions are temporary.
+        let is_node_avoided = view
+            .candidates
+            .iter()
+            .any(|node| node.state == NodeState::Alive && node.recently_failed);
+        if is_node_away
+            || is_node_avoided
+            || view.metadata.is_reclassifying()
+            || self.can_repair_progress(view)
+        {
+            planner.invalidate_scans();
+            return RoundOutcome::Continue;
+        }
+        RoundOutcome::Stuck
+    }
+
+    /// Returns whether one of the most endangered chunks is waiting for a replica that can be made.
+    fn can_repair_progress(&self, view: &ClusterView) -> bool {
+        let chunks = self
+            .repair
+            .explain(&repair::most_endangered(&view.metadata, REPAIR_SAMPLE));
+        chunks.iter().any(|chunk| {
+            matches!(
+                chunk.outcome,
+                PlanOutcome::Planned
+                    | PlanOutcome::Running
+                    | PlanOutcome::Grace
+                    | PlanOutcome::Busy
+                    | PlanOutcome::Throttled
+            )
+        })
+    }
+
+    fn move_from_full_nodes(
+        &self,
+        planner: &mut RebalancePlanner,
+        view: &ClusterView,
+        usage: &mut ClusterUsage,
+    ) {
+        let reserve = self.term.settings().reserve_bytes;
+        let mut sources = usage.sources();
+        sources.retain(|source| !planner.is_exhausted(*source));
+        // Each node gets a share of the scan, or one whose chunks cannot move would block the others.
+        let window = (WINDOW_CHUNKS / sources.len().max(1)).max(1);
+        for source in sources {
+            let mut last = planner.resume_scan(source);
+            let mut scanned = 0;
+            for chunk in view.metadata.chunks_on(source, last).take(window) {
+                if !self.has_capacity(planner, usage) {
+                    planner.suspend_scan(source, last);
+                    return;
+                }
+                last = Some(chunk);
+                scanned += 1;
+                let Some(record) = self.movable(view, chunk) else {
+                    continue;
+                };
+                let Some(to) = destination(
+                    &record.replicas,
+                    record.length,
+                    source,
+                    usage,
+                    &view.candidates,
+                    reserve,
+                ) else {
+                    continue;
+                };
+                let moved = ReplicaMove {
+                    length: record.length,
+                    from: source,
+                    to,
+                };
+                if !self.start_move(planner, view, usage, chunk, moved) {
+                    // It may be possible later, for example after a pending delete on the target.
+                    planner.invalidate_scans();
+                }
+            }
+            if scanned < window {
+                planner.end_scan(source);
+            } else {
+                planner.suspend_scan(source, last);
+            }
+        }
+    }
+
+    fn move_misplaced_chunks(
+        &self,
+        state: &mut DriverState,
+        view: &ClusterView,
+        usage: &mut ClusterUsage,
+    ) {
+        let can_accept = |node: &Candidate| !node.recently_failed && self.has_space(view, node);
+        let mut topology = Topology::new(&view.candidates, usage, can_accept);
+        while self.has_capacity(&state.planner, usage) {
+            let Some(chunk) = state.audit.take_found() else {
+                return;
+            };
+            let Some(record) = self.movable(view, chunk) else {
+                continue;
+            };
+            let Some((from, to)) = topology.improving_move(&record.replicas) else {
+                continue;
+            };
+            let moved = ReplicaMove {
+                length: record.length,
+                from,
+                to,
+            };
+            if self.start_move(&mut state.planner, view, usage, chunk, moved) {
+                topology = Topology::new(&view.candidates, usage, can_accept);
+            }
+        }
+    }
+
+    fn has_capacity(&self, planner: &RebalancePlanner, usage: &ClusterUsage) -> bool {
+        planner.has_capacity()
+            && self
+                .repair
+                .inspect(|repair| repair.can_move(usage.nodes().len()))
+    }
+
+    /// Returns the chunk's record if one of its replicas can be moved now.
+    fn movable<'a>(&self, view: &'a ClusterView, chunk: ChunkId) -> Option<&'a ChunkRecord> {
+        view.metadata.chunk(chunk).filter(|record| {
+            view.can_spare_replica(record)
+                && replica_states_known(&record.replicas, &view.candidates)
+                && !self.trimmer.is_deleting(chunk, &record.replicas)
+        })
+    }
+
+    /// Returns `false` if the chunk cannot be copied now.
+    fn start_move(
+        &self,
+        planner: &mut RebalancePlanner,
+        view: &ClusterView,
+        usage: &mut ClusterUsage,
+        chunk: ChunkId,
+        moved: ReplicaMove,
+    ) -> bool {
+        let is_planned = self
+            .repair
+            .plan_move(chunk, moved.to, &view.metadata, &view.candidates);
+        if is_planned {
+            planner.begin(chunk, moved);
+            usage.apply_move(moved);
+        }
+        is_planned
+    }
+
+    #[cfg(test)]
+    pub(in crate::leader) fn stall(&self) -> impl Sized + '_ {
+        self.state.lock()
+    }
+}

@@ -1,0 +1,267 @@
+//! Finds misplaced chunks, whose replicas share more failure domains than necessary, and the moves
+//! that fix them. Pure.
+//!
+//! New replicas are spread as well as the nodes at that time allow, but racks may be labelled,
+//! added or replaced later. [`PlacementAudit`] therefore scans all chunks repeatedly and incrementally.
+//! `dfsctl` shows the count, and a running rebalance moves the misplaced chunks.
+//!
+//! Each such move lowers the sum of [`Candidate::shared_domains`] over all pairs of replicas, and moves
+//! that balance utilization never raise it. Neither kind undoes the other, so both terminate.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+    time::{Duration, Instant},
+};
+
+use dfs_common::{ChunkId, NodeId, node::NodeState};
+
+use super::planner::ClusterUsage;
+use crate::leader::placement::policy::Candidate;
+
+/// Interval between scans if the nodes do not change. The result can still change, for example if a
+/// chunk was repaired while a rack was down.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(600);
+/// The scan pauses while this many misplaced chunks are waiting to be moved.
+const FOUND_MAX: usize = 1024;
+
+/// The nodes in service, indexed by rack.
+#[derive(Debug)]
+pub struct Topology<'a> {
+    candidates: &'a [Candidate],
+    /// For each candidate, the number of emptier nodes.
+    ranks: Vec<usize>,
+    /// For each rack, the candidates that can accept a replica, emptiest first. The first node
+    /// usually decides, so the cost per chunk does not grow with the number of nodes.
+    racks: Vec<Vec<usize>>,
+}
+
+impl<'a> Topology<'a> {
+    /// Builds the index. `candidates` must be sorted by id. The predicate returns whether a live
+    /// node can accept a replica.
+    #[must_use]
+    pub fn new(
+        candidates: &'a [Candidate],
+        usage: &ClusterUsage,
+        can_accept: impl Fn(&Candidate) -> bool,
+    ) -> Self {
+        let mut ranks = vec![usize::MAX; candidates.len()];
+        let mut racks: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+        for (rank, node) in usage.emptiest_first().into_iter().enumerate() {
+            let Ok(at) = candidates.binary_search_by_key(&node, |c| c.id) else {
+                continue;
+            };
+            ranks[at] = rank;
+            if candidates[at].state == NodeState::Alive && can_accept(&candidates[at]) {
+                racks.entry(&candidates[at].rack).or_default().push(at);
+            }
+        }
+        Self {
+            candidates,
+            ranks,
+            racks: racks.into_values().collect(),
+        }
+    }
+
+    /// Returns the move (from, to) that best improves the spread of a chunk's replicas; `None` if
+    /// no move improves it. Replicas on dead nodes are ignored.
+    #[must_use]
+    pub fn improving_move(&self, replicas: &[NodeId]) -> Option<(NodeId, NodeId)> {
+        let at = |id: &NodeId| self.candidates.binary_search_by_key(id, |c| c.id).ok();
+        let is_there = |at: &usize| !self.candidates[*at].is_gone();
+        let held: Vec<usize> = replicas.iter().filter_map(at).filter(is_there).collect();
+        let moves = held.iter().filter_map(|from| {
+            let now = self.shared_domains(*from, *from, &held);
+            if now == 0 {
+                return None;
+            }
+            let (then, rank, to) = self
+                .racks
+                .iter()
+                .filter_map(|rack| self.best_in(rack, *from, &held))
+                .min()?;
+            (then < now).then(|| {
+                (
+                    Reverse(now - then),
+                    Reverse(self.ranks[*from]),
+                    rank,
+                    *from,
+                    to,
+                )
+            })
+        });
+        moves
+            .min()
+            .map(|(.., from, to)| (self.candidates[from].id, self.candidates[to].id))
+    }
+
+    /// Returns the best node in a rack for the replica on `from`, as (shared failure domains, rank,
+    /// index).
+    fn best_in(
+        &self,
+        rack: &[usize],
+        from: usize,
+        held: &[usize],
+    ) -> Option<(usize, usize, usize)> {
+        let name = &self.candidates[*rack.first()?].rack;
+        let least = held
+            .iter()
+            .filter(|other| **other != from && self.candidates[**other].rack == *name)
+            .count();
+        let mut best: Option<(usize, usize, usize)> = None;
+        for at in rack.iter().copied().filter(|at| !held.contains(at)) {
+            let shared = self.shared_domains(at, from, held);
+            if best.is_none_or(|(known, ..)| shared < known) {
+                best = Some((shared, self.ranks[at], at));
+            }
+            if shared == least {
+                break;
+            }
+        }
+        best
+    }
+
+    /// Returns the failure domains that `node` shares with the replicas other than the one on
+    /// `from`.
+    fn shared_domains(&self, node: usize, from: usize, held: &[usize]) -> usize {
+        let others = held.iter().filter(|other| **other != from);
+        others
+            .map(|other| self.candidates[node].shared_domains(&self.candidates[*other]))
+            .sum()
+    }
+}
+
+/// Result of a complete scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MisplacedCount {
+    /// Number of misplaced chunks.
+    pub chunks: u64,
+    /// When the scan ended, in nanoseconds since the Unix epoch.
+    pub at_ns: i64,
+}
+
+/// The properties of a node that affect spread: id, state, rack and host.
+type NodeLocation = (NodeId, NodeState, String, String);
+
+/// A scan in progress.
+#[derive(Clone, Copy, Debug, Default)]
+struct AuditScan {
+    /// The last chunk scanned.
+    last: Option<ChunkId>,
+    /// Misplaced chunks found so far.
+    chunks: u64,
+}
+
+/// The recurring scan of all chunks.
+#[derive(Debug, Default)]
+pub struct PlacementAudit {
+    scan: Option<AuditScan>,
+    /// The result of the last complete scan, and when it ended.
+    result: Option<(MisplacedCount, Instant)>,
+    /// The nodes when the last scan began.
+    nodes: Vec<NodeLocation>,
+    /// Whether the nodes have changed since then.
+    is_outdated: bool,
+    /// Start time of the running rebalance.
+    rebalance_ns: Option<i64>,
+    /// Whether a complete scan during that rebalance found no misplaced chunk.
+    is_done: bool,
+    /// Misplaced chunks that the rebalance has yet to process.
+    found: VecDeque<ChunkId>,
+}
+
+impl PlacementAudit {
+    /// Starts a scan if one is due. Returns whether the caller should scan more chunks now.
+    /// `rebalance_ns` is the start time of the running rebalance, if any.
+    pub fn resume(
+        &mut self,
+        candidates: &[Candidate],
+        rebalance_ns: Option<i64>,
+        now: Instant,
+    ) -> bool {
+        let position = |c: &Candidate| (c.id, c.state, c.rack.clone(), c.host.clone());
+        let nodes: Vec<NodeLocation> = candidates.iter().map(position).collect();
+        self.is_outdated = nodes != self.nodes;
+        if self.rebalance_ns != rebalance_ns {
+            self.rebalance_ns = rebalance_ns;
+            self.found.clear();
+            // A rebalance does not rely on results from before it began.
+            self.scan = self.scan.filter(|_| rebalance_ns.is_none());
+            self.is_done = false;
+        }
+        self.is_done &= !self.is_outdated;
+        if self.scan.is_none() {
+            let is_old = |ended: Instant| now.saturating_duration_since(ended) >= AUDIT_INTERVAL;
+            let is_due = self.is_outdated
+                || (rebalance_ns.is_some() && !self.is_done)
+                || self.result.is_none_or(|(_, ended)| is_old(ended));
+            if !is_due || !self.found.is_empty() {
+                return false;
+            }
+            self.nodes = nodes;
+            self.is_outdated = false;
+            self.scan = Some(AuditScan::default());
+        }
+        self.found.len() < FOUND_MAX
+    }
+
+    /// Returns the chunk after which the scan resumes; `None` for the beginning.
+    #[must_use]
+    pub fn last(&self) -> Option<ChunkId> {
+        self.scan.and_then(|scan| scan.last)
+    }
+
+    /// Records a misplaced chunk.
+    pub fn record_misplaced(&mut self, chunk: ChunkId) {
+        let Some(scan) = &mut self.scan else {
+            return;
+        };
+        scan.chunks += 1;
+        self.is_done = false;
+        if self.rebalance_ns.is_some() {
+            self.found.push_back(chunk);
+        }
+    }
+
+    /// Suspends the scan after `last`.
+    pub fn pause(&mut self, last: Option<ChunkId>) {
+        if let Some(scan) = &mut self.scan {
+            scan.last = last;
+        }
+    }
+
+    /// Completes the scan.
+    pub fn end(&mut self, now_ns: i64, now: Instant) {
+        let Some(AuditScan { chunks, .. }) = self.scan.take() else {
+            return;
+        };
+        self.result = Some((
+            MisplacedCount {
+                chunks,
+                at_ns: now_ns,
+            },
+            now,
+        ));
+        self.is_done = self.rebalance_ns.is_some() && chunks == 0 && !self.is_outdated;
+    }
+
+    /// Takes the next misplaced chunk for the rebalance.
+    pub fn take_found(&mut self) -> Option<ChunkId> {
+        self.found.pop_front()
+    }
+
+    /// Returns whether the running rebalance has no misplaced chunks left.
+    #[must_use]
+    pub fn is_done(&self) -> bool {
+        self.is_done
+    }
+
+    /// Returns the result of the last complete scan.
+    #[must_use]
+    pub fn count(&self) -> Option<MisplacedCount> {
+        self.result.map(|(count, _)| count)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,384 @@
+//! The rebalance planner: chooses replica moves until all nodes have about the same utilization.
+//! Pure. Moves that improve failure-domain spread are chosen by the placement audit.
+//!
+//! ```text
+//!   nodes in service, their recorded bytes, moves in progress
+//!     │ fullest above the mean, emptiest below it, one of them outside the tolerance
+//!     ▼
+//!   a chunk on the full node ──► copied like a repair ──► excess replica ──► trimmed on the full node
+//! ```
+//!
+//! A move only adds a replica. The trimmer deletes the old one after the other nodes have verified
+//! theirs, so an interrupted rebalance leaves excess replicas at worst. Utilization is taken from
+//! the metadata instead of heartbeats, because the metadata changes with each move and excludes
+//! pending deletes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_common::{ChunkId, NodeId, node::NodeState};
+
+use crate::leader::placement::policy::{self as placement, Candidate};
+
+/// Tolerated deviation from the mean utilization, in thousandths of the mean.
+const TOLERANCE_PER_MILLE: u128 = 100;
+/// Maximum number of moves between planning and trimming. Bounds memory and temporarily duplicated
+/// data.
+const MOVES_MAX: usize = 256;
+
+/// A replica move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicaMove {
+    /// Length of the chunk in bytes.
+    pub length: u32,
+    /// The node whose replica is deleted at the end.
+    pub from: NodeId,
+    /// The node that receives a replica.
+    pub to: NodeId,
+}
+
+/// Space usage of one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeUsage {
+    /// Node id.
+    pub node: NodeId,
+    /// Bytes of its recorded replicas, as if all moves in progress were complete.
+    pub bytes: u64,
+    /// Capacity in bytes.
+    pub capacity_bytes: u64,
+}
+
+/// Space usage of all nodes in service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterUsage {
+    nodes: Vec<NodeUsage>,
+    bytes: u128,
+    capacity: u128,
+    /// The chunk size: the minimum tolerance on the smallest node, because only whole chunks can be
+    /// moved.
+    chunk_size: u128,
+    /// Capacity of the smallest node.
+    smallest: u128,
+}
+
+impl ClusterUsage {
+    /// Creates the summary, ignoring nodes without capacity. `grain` is the chunk size in bytes.
+    #[must_use]
+    pub fn new(nodes: Vec<NodeUsage>, chunk_size: u32) -> Self {
+        let nodes: Vec<NodeUsage> = nodes
+            .into_iter()
+            .filter(|node| node.capacity_bytes > 0)
+            .collect();
+        let bytes = nodes.iter().map(|node| u128::from(node.bytes)).sum();
+        let capacity = nodes
+            .iter()
+            .map(|node| u128::from(node.capacity_bytes))
+            .sum();
+        let smallest = nodes
+            .iter()
+            .map(|node| u128::from(node.capacity_bytes))
+            .min()
+            .unwrap_or(1);
+        Self {
+            nodes,
+            bytes,
+            capacity,
+            chunk_size: chunk_size.into(),
+            smallest,
+        }
+    }
+
+    /// The nodes.
+    #[must_use]
+    pub fn nodes(&self) -> &[NodeUsage] {
+        &self.nodes
+    }
+
+    /// Returns the bytes that `node` would hold at the mean utilization.
+    fn share(&self, node: &NodeUsage) -> u128 {
+        self.bytes * u128::from(node.capacity_bytes) / self.capacity.max(1)
+    }
+
+    /// Returns the bytes above (positive) or below the mean utilization.
+    fn excess(&self, node: &NodeUsage) -> i128 {
+        i128::from(node.bytes) - i128::try_from(self.share(node)).unwrap_or(i128::MAX)
+    }
+
+    /// Whether a node is within the tolerance.
+    #[must_use]
+    pub fn is_balanced(&self, node: &NodeUsage) -> bool {
+        // Only whole chunks can be moved. So a node may be off by one chunk, and a larger node by the same share of its
+        // capacity.
+        let allowed = (self.share(node) * TOLERANCE_PER_MILLE / 1000)
+            .max(self.chunk_size * u128::from(node.capacity_bytes) / self.smallest);
+        self.excess(node).unsigned_abs() <= allowed
+    }
+
+    /// Whether all nodes are within the tolerance.
+    #[must_use]
+    pub fn all_balanced(&self) -> bool {
+        self.nodes.iter().all(|node| self.is_balanced(node))
+    }
+
+    /// Excess in billionths of the capacity, so that nodes of different sizes can be compared.
+    fn level(&self, node: &NodeUsage) -> i128 {
+        self.excess(node).saturating_mul(1_000_000_000) / i128::from(node.capacity_bytes.max(1))
+    }
+
+    /// All nodes, emptiest first.
+    #[must_use]
+    pub fn emptiest_first(&self) -> Vec<NodeId> {
+        let mut nodes: Vec<(i128, NodeId)> = self
+            .nodes
+            .iter()
+            .map(|node| (self.level(node), node.node))
+            .collect();
+        nodes.sort_unstable();
+        nodes.into_iter().map(|(_, node)| node).collect()
+    }
+
+    /// Returns the nodes above the mean, fullest first.
+    #[must_use]
+    pub fn sources(&self) -> Vec<NodeId> {
+        let mut sources: Vec<&NodeUsage> = self
+            .nodes
+            .iter()
+            .filter(|node| self.excess(node) > 0)
+            .collect();
+        sources.sort_by_key(|node| (std::cmp::Reverse(self.level(node)), node.node));
+        sources.into_iter().map(|node| node.node).collect()
+    }
+
+    /// Returns the nodes below the mean that may receive `length` bytes from `from`, emptiest
+    /// first. One of the two nodes must be outside the tolerance, and the move must reduce the sum
+    /// over all nodes of excess² / capacity, which guarantees termination.
+    #[must_use]
+    pub fn targets(&self, from: NodeId, length: u32) -> Vec<NodeId> {
+        let Some(source) = self.find(from) else {
+            return Vec::new();
+        };
+        let length = i128::from(length);
+        let given = 2 * self.excess(source) - length;
+        let takes = |node: &&NodeUsage| {
+            let taken = 2 * self.excess(node) + length;
+            let lessens = given.saturating_mul(node.capacity_bytes.into())
+                > taken.saturating_mul(source.capacity_bytes.into());
+            let is_below = self.excess(node) < 0;
+            node.node != from
+                && is_below
+                && lessens
+                && !(self.is_balanced(source) && self.is_balanced(node))
+        };
+        let mut targets: Vec<&NodeUsage> = self.nodes.iter().filter(takes).collect();
+        targets.sort_by_key(|node| (self.level(node), node.node));
+        targets.into_iter().map(|node| node.node).collect()
+    }
+
+    /// Accounts for a planned move as if it were complete.
+    pub fn apply_move(&mut self, moved: ReplicaMove) {
+        for node in &mut self.nodes {
+            if node.node == moved.from {
+                node.bytes = node.bytes.saturating_sub(moved.length.into());
+            } else if node.node == moved.to {
+                node.bytes = node.bytes.saturating_add(moved.length.into());
+            }
+        }
+    }
+
+    fn find(&self, node: NodeId) -> Option<&NodeUsage> {
+        self.nodes.iter().find(|node_usage| node_usage.node == node)
+    }
+}
+
+/// Moves in progress, and the state of the scans for more.
+#[derive(Debug, Default)]
+pub struct RebalancePlanner {
+    moves: BTreeMap<ChunkId, ReplicaMove>,
+    /// Unfinished scans of source nodes.
+    scans: BTreeMap<NodeId, SourceScan>,
+    /// Source nodes that have had no movable chunk since the last change.
+    exhausted: BTreeSet<NodeId>,
+    /// Number of moves started or ended. Each may enable other moves.
+    changes: u64,
+}
+
+/// A scan that spans several rounds.
+#[derive(Clone, Copy, Debug)]
+struct SourceScan {
+    /// The last chunk scanned.
+    last: Option<ChunkId>,
+    /// Value of [`RebalancePlanner::changes`] when the scan began.
+    since: u64,
+}
+
+impl RebalancePlanner {
+    /// Returns the number of moves in progress.
+    #[must_use]
+    pub fn active(&self) -> usize {
+        self.moves.len()
+    }
+
+    /// Whether another move may begin.
+    #[must_use]
+    pub fn has_capacity(&self) -> bool {
+        self.moves.len() < MOVES_MAX
+    }
+
+    /// Returns the source node of each move in progress.
+    #[must_use]
+    pub fn move_sources(&self) -> BTreeMap<ChunkId, NodeId> {
+        self.moves
+            .iter()
+            .map(|(chunk, moved)| (*chunk, moved.from))
+            .collect()
+    }
+
+    /// Adds a move.
+    pub fn begin(&mut self, chunk: ChunkId, moved: ReplicaMove) {
+        self.moves.insert(chunk, moved);
+        self.invalidate_scans();
+    }
+
+    /// Invalidates all scan results, because chunks that could not move before may be movable now.
+    pub fn invalidate_scans(&mut self) {
+        self.changes += 1;
+        self.exhausted.clear();
+    }
+
+    /// Returns whether a complete scan of the node found no movable chunk.
+    #[must_use]
+    pub fn is_exhausted(&self, source: NodeId) -> bool {
+        self.exhausted.contains(&source)
+    }
+
+    /// Returns the chunk after which the node's scan resumes; `None` for the beginning.
+    pub fn resume_scan(&mut self, source: NodeId) -> Option<ChunkId> {
+        self.scans
+            .entry(source)
+            .or_insert(SourceScan {
+                last: None,
+                since: self.changes,
+            })
+            .last
+    }
+
+    /// Suspends the node's scan after `last`.
+    pub fn suspend_scan(&mut self, source: NodeId, last: Option<ChunkId>) {
+        if let Some(scan) = self.scans.get_mut(&source) {
+            scan.last = last;
+        }
+    }
+
+    /// Ends the node's scan. If nothing changed while it ran, the node has no movable chunk.
+    pub fn end_scan(&mut self, source: NodeId) {
+        if self
+            .scans
+            .remove(&source)
+            .is_some_and(|scan| scan.since == self.changes)
+        {
+            self.exhausted.insert(source);
+        }
+    }
+
+    /// Removes the moves for which `goes_on` returns false, and returns those among them for which
+    /// `is_done` returns true.
+    pub fn remove_finished(
+        &mut self,
+        is_active: impl Fn(ChunkId, ReplicaMove) -> bool,
+        is_done: impl Fn(ChunkId, ReplicaMove) -> bool,
+    ) -> Vec<ReplicaMove> {
+        let over: Vec<(ChunkId, ReplicaMove)> = self
+            .moves
+            .iter()
+            .map(|(chunk, moved)| (*chunk, *moved))
+            .filter(|(c, m)| !is_active(*c, *m))
+            .collect();
+        for (chunk, _) in &over {
+            self.moves.remove(chunk);
+        }
+        if !over.is_empty() {
+            self.invalidate_scans();
+        }
+        over.into_iter()
+            .filter(|(chunk, moved)| is_done(*chunk, *moved))
+            .map(|(_, moved)| moved)
+            .collect()
+    }
+
+    /// Returns the usage of `nodes` after all moves in progress. `holds` returns whether a node has
+    /// a replica of a chunk.
+    #[must_use]
+    pub fn projected_usage(
+        &self,
+        nodes: impl Iterator<Item = NodeUsage>,
+        chunk_size: u32,
+        holds: impl Fn(NodeId, ChunkId) -> bool,
+    ) -> ClusterUsage {
+        let mut usage: Vec<NodeUsage> = nodes.collect();
+        for (chunk, moved) in &self.moves {
+            for node_usage in &mut usage {
+                let length = u64::from(moved.length);
+                if node_usage.node == moved.from && holds(moved.from, *chunk) {
+                    node_usage.bytes = node_usage.bytes.saturating_sub(length);
+                }
+                if node_usage.node == moved.to && !holds(moved.to, *chunk) {
+                    node_usage.bytes = node_usage.bytes.saturating_add(length);
+                }
+            }
+        }
+        ClusterUsage::new(usage, chunk_size)
+    }
+}
+
+/// Returns whether every replica is on a node that is either alive or definitely gone.
+#[must_use]
+pub fn replica_states_known(replicas: &[NodeId], candidates: &[Candidate]) -> bool {
+    let mut replicas = replicas
+        .iter()
+        .filter_map(|id| placement::find(candidates, *id));
+    replicas.all(|node| node.state == NodeState::Alive || node.is_gone())
+}
+
+/// Chooses the target for the replica on `from`: the emptiest node that has no replica, has free
+/// space, and shares no more failure domains with the other replicas than `from`. Returns `None` if
+/// there is none, or if any replica is on a node that is neither alive nor gone.
+#[must_use]
+pub fn destination(
+    replicas: &[NodeId],
+    length: u32,
+    from: NodeId,
+    usage: &ClusterUsage,
+    candidates: &[Candidate],
+    reserve: u64,
+) -> Option<NodeId> {
+    if !replica_states_known(replicas, candidates) {
+        return None;
+    }
+    let sure = |id: NodeId| placement::find(candidates, id).filter(|c| c.state == NodeState::Alive);
+    let others: Vec<&Candidate> = replicas
+        .iter()
+        .filter(|id| **id != from)
+        .filter_map(|id| sure(*id))
+        .collect();
+    let source = sure(from)?;
+    let shared_domains = |of: &Candidate| {
+        others
+            .iter()
+            .map(|other| of.shared_domains(other))
+            .sum::<usize>()
+    };
+    let fits = |target: &&Candidate| {
+        !replicas.contains(&target.id)
+            && !target.recently_failed
+            && target.has_space(length.into(), reserve)
+            && shared_domains(target) <= shared_domains(source)
+    };
+    usage
+        .targets(from, length)
+        .into_iter()
+        .filter_map(sure)
+        .find(fits)
+        .map(|target| target.id)
+}
+
+#[cfg(test)]
+mod tests;

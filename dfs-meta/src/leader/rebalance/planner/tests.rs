@@ -1,0 +1,242 @@
+//! Tests of the rebalance planner on simulated nodes.
+
+use proptest::prelude::*;
+
+use super::*;
+
+const LENGTH: u32 = 4 << 20;
+
+fn candidate(id: u32, rack: &str) -> Candidate {
+    Candidate {
+        id: NodeId(id),
+        state: NodeState::Alive,
+        leaving: false,
+        rack: rack.into(),
+        host: String::new(),
+        capacity_bytes: 1 << 40,
+        used_bytes: 0,
+        outstanding_bytes: 0,
+        active_streams: 0,
+        recently_failed: false,
+    }
+}
+
+fn fill(id: u32, chunks: u64, capacity: u64) -> NodeUsage {
+    NodeUsage {
+        node: NodeId(id),
+        bytes: chunks * u64::from(LENGTH),
+        capacity_bytes: capacity * u64::from(LENGTH),
+    }
+}
+
+fn ids(ids: &[u32]) -> Vec<NodeId> {
+    ids.iter().copied().map(NodeId).collect()
+}
+
+#[test]
+fn fullest_node_is_source_and_emptiest_is_target() {
+    let fills = ClusterUsage::new(
+        vec![
+            fill(1, 90, 1000),
+            fill(2, 100, 1000),
+            fill(3, 80, 1000),
+            fill(4, 0, 1000),
+        ],
+        LENGTH,
+    );
+    assert!(!fills.all_balanced());
+    assert_eq!(fills.sources(), ids(&[2, 1, 3]));
+    assert_eq!(fills.targets(NodeId(2), LENGTH), ids(&[4]));
+    let even = ClusterUsage::new(
+        vec![fill(1, 100, 1000), fill(2, 109, 1000), fill(3, 91, 1000)],
+        LENGTH,
+    );
+    assert!(
+        even.all_balanced() && even.targets(NodeId(2), LENGTH).is_empty(),
+        "nothing moves within the tolerance"
+    );
+}
+
+#[test]
+fn utilization_is_relative_to_capacity() {
+    let fills = ClusterUsage::new(
+        vec![fill(1, 100, 1000), fill(2, 200, 2000), fill(3, 50, 500)],
+        LENGTH,
+    );
+    assert!(fills.all_balanced());
+    let fills = ClusterUsage::new(vec![fill(1, 100, 1000), fill(2, 100, 2000)], LENGTH);
+    assert_eq!(
+        (fills.sources(), fills.targets(NodeId(1), LENGTH)),
+        (ids(&[1]), ids(&[2]))
+    );
+}
+
+#[test]
+fn difference_of_one_chunk_is_balanced() {
+    let fills = ClusterUsage::new(
+        vec![fill(1, 2, 1000), fill(2, 1, 1000), fill(3, 1, 1000)],
+        LENGTH,
+    );
+    assert!(fills.all_balanced());
+    assert!(ClusterUsage::new(Vec::new(), LENGTH).all_balanced());
+}
+
+#[test]
+fn source_is_exhausted_after_complete_scan_without_changes() {
+    let source = NodeId(1);
+    let chunk = ChunkId([7; 32]);
+    let mut rebalancer = RebalancePlanner::default();
+    assert_eq!(rebalancer.resume_scan(source), None);
+    rebalancer.suspend_scan(source, Some(chunk));
+    assert_eq!(
+        rebalancer.resume_scan(source),
+        Some(chunk),
+        "the scan resumes in the next round"
+    );
+    rebalancer.begin(
+        chunk,
+        ReplicaMove {
+            length: LENGTH,
+            from: NodeId(2),
+            to: NodeId(3),
+        },
+    );
+    rebalancer.end_scan(source);
+    assert!(
+        !rebalancer.is_exhausted(source),
+        "a move of another node may have made room"
+    );
+    assert_eq!(rebalancer.resume_scan(source), None);
+    rebalancer.suspend_scan(source, Some(chunk));
+    rebalancer.end_scan(source);
+    assert!(rebalancer.is_exhausted(source));
+    rebalancer.remove_finished(|_, _| false, |_, _| false);
+    assert!(!rebalancer.is_exhausted(source));
+}
+
+#[test]
+fn a_move_keeps_failure_domains_apart() {
+    let fills = ClusterUsage::new(
+        vec![
+            fill(1, 9, 100),
+            fill(2, 9, 100),
+            fill(3, 0, 100),
+            fill(4, 1, 100),
+        ],
+        LENGTH,
+    );
+    let mut nodes = [
+        candidate(1, "a"),
+        candidate(2, "b"),
+        candidate(3, "b"),
+        candidate(4, "c"),
+    ];
+    let holders = ids(&[1, 2]);
+    let to =
+        |nodes: &[Candidate], from| destination(&holders, LENGTH, NodeId(from), &fills, nodes, 0);
+    assert_eq!(
+        to(&nodes, 1),
+        Some(NodeId(4)),
+        "node 3 is in the rack of the other replica"
+    );
+    assert_eq!(
+        to(&nodes, 2),
+        Some(NodeId(3)),
+        "a move within a rack does not reduce the spread"
+    );
+    nodes[3].recently_failed = true;
+    assert_eq!(to(&nodes, 1), None);
+    nodes[3].recently_failed = false;
+    nodes[1].state = NodeState::Suspect;
+    assert_eq!(
+        to(&nodes, 1),
+        None,
+        "nothing moves while a replica is on a suspect node"
+    );
+    nodes[1].state = NodeState::Dead;
+    assert_eq!(
+        to(&nodes, 1),
+        Some(NodeId(3)),
+        "a lost replica occupies no failure domain"
+    );
+}
+
+#[test]
+fn moves_in_progress_count_as_complete() {
+    let mut rebalancer = RebalancePlanner::default();
+    let chunk = ChunkId([1; 32]);
+    let moved = ReplicaMove {
+        length: LENGTH,
+        from: NodeId(1),
+        to: NodeId(2),
+    };
+    rebalancer.exhausted.insert(NodeId(1));
+    rebalancer.begin(chunk, moved);
+    assert!(rebalancer.exhausted.is_empty());
+    let nodes = || [fill(1, 5, 100), fill(2, 3, 100)].into_iter();
+    let bytes = |fills: ClusterUsage| {
+        fills
+            .nodes()
+            .iter()
+            .map(|node| node.bytes / u64::from(LENGTH))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        bytes(rebalancer.projected_usage(nodes(), LENGTH, |node, _| node == NodeId(1))),
+        [4, 4],
+        "not copied yet"
+    );
+    assert_eq!(
+        bytes(rebalancer.projected_usage(nodes(), LENGTH, |_, _| true)),
+        [4, 3],
+        "copied, not trimmed yet"
+    );
+    assert_eq!(
+        bytes(rebalancer.projected_usage(nodes(), LENGTH, |node, _| node == NodeId(2))),
+        [5, 3],
+        "trimmed"
+    );
+    assert!(
+        rebalancer
+            .remove_finished(|_, _| true, |_, _| true)
+            .is_empty()
+    );
+    assert_eq!(
+        rebalancer.remove_finished(|_, _| false, |_, _| true),
+        [moved]
+    );
+    assert_eq!(rebalancer.active(), 0);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+
+    /// Every move reduces the imbalance, the moves terminate, and all nodes end up within the
+    /// tolerance.
+    #[test]
+    fn rebalance_converges(
+        sizes in proptest::collection::vec((0..400u64, 500..2000u64), 2..8),
+    ) {
+        let nodes: Vec<NodeUsage> = (1..).zip(&sizes).map(|(id, (chunks, capacity))| fill(id, *chunks, *capacity)).collect();
+        let total: u64 = nodes.iter().map(|node| node.bytes).sum();
+        let mut fills = ClusterUsage::new(nodes, LENGTH);
+        let distance = |fills: &ClusterUsage| {
+            let of = |node: &NodeUsage| (fills.excess(node) as f64).powi(2) / node.capacity_bytes as f64;
+            fills.nodes().iter().map(of).sum::<f64>()
+        };
+        let mut moves = 0;
+        loop {
+            let found = fills.sources().into_iter().find_map(|from| {
+                Some(ReplicaMove { length: LENGTH, from, to: *fills.targets(from, LENGTH).first()? })
+            });
+            let Some(moved) = found else { break };
+            let before = distance(&fills);
+            fills.apply_move(moved);
+            prop_assert!(distance(&fills) < before);
+            moves += 1;
+            prop_assert!(moves <= 8 * 400, "does not terminate");
+        }
+        prop_assert!(fills.all_balanced(), "{fills:?}");
+        prop_assert_eq!(fills.nodes().iter().map(|node| node.bytes).sum::<u64>(), total, "the total is preserved");
+    }
+}

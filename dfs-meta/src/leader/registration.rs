@@ -1,0 +1,159 @@
+//! Startup, registration and shutdown of storage nodes.
+
+use dfs_common::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_fsm::{Command, CommandReply, StorageNode};
+use dfs_proto::status::RpcError;
+
+use super::{
+    Leader, LeaderError,
+    liveness::{NodeLoad, detector::FailureReporter},
+};
+
+/// The registration request of a storage node.
+#[derive(Clone, Debug)]
+pub struct NodeRegistration {
+    /// Node identity, stored in its volumes.
+    pub uuid: Uuid,
+    /// Node name.
+    pub name: String,
+    /// `host:port`.
+    pub address: String,
+    /// Failure domain; may be empty.
+    pub rack: String,
+    /// Capacity in bytes.
+    pub capacity_bytes: u64,
+    /// Used bytes.
+    pub used_bytes: u64,
+    /// Number of stored replicas.
+    pub chunk_count: u64,
+    /// Random id of this run of the node's process.
+    pub incarnation: u64,
+}
+
+/// Records that a node is starting. It indexes its chunks before it registers, which takes minutes on
+/// a full volume. While it keeps announcing itself it is not declared dead, so that a restart causes
+/// no repair.
+pub(crate) fn announce_startup(leader: &Leader, uuid: Uuid) {
+    if let Some(node) = find_by_uuid(leader, uuid) {
+        leader.liveness.expect_return(node.id);
+    }
+}
+
+/// Registers a storage node and returns its id.
+pub(crate) async fn register(
+    leader: &Leader,
+    request: NodeRegistration,
+) -> Result<NodeId, RpcError> {
+    let NodeRegistration {
+        uuid,
+        name,
+        address,
+        rack,
+        capacity_bytes,
+        used_bytes,
+        chunk_count,
+        incarnation,
+    } = request;
+    let previous = find_by_uuid(leader, uuid);
+    let was_down = previous
+        .as_ref()
+        .is_some_and(|node| node.health != NodeLiveness::Alive);
+    if let Some(node) = previous
+        && node.is_member()
+        && node.health == NodeLiveness::Alive
+        && node.address != address
+        && node.incarnation != incarnation
+    {
+        report_conflict(leader, uuid, &address);
+        return Err(LeaderError::DuplicateIdentity {
+            node: node.id,
+            name: node.name,
+            address: node.address,
+        }
+        .into());
+    }
+
+    let command = Command::RegisterNode {
+        uuid,
+        name: name.clone(),
+        address: address.clone(),
+        rack: rack.clone(),
+        capacity_bytes,
+        incarnation,
+    };
+    let reply = leader.term.apply(command).await.inspect_err(|error| {
+        if error.code == ErrorCode::AlreadyExists {
+            report_conflict(leader, uuid, &address);
+        }
+    })?;
+    failpoint::hit(Failpoint::RegistrationApplied);
+    let CommandReply::Node { node, created } = reply else {
+        return Err(LeaderError::UnexpectedReply {
+            action: "register the node",
+        }
+        .into());
+    };
+    // If the term has ended, the node must register again so that the next leader scans it.
+    leader.term.ensure_active()?;
+
+    if was_down {
+        leader.liveness.record_return(node);
+    }
+    leader.liveness.record_registration(
+        node,
+        NodeLoad {
+            capacity_bytes,
+            used_bytes,
+            chunk_count,
+            active_streams: 0,
+        },
+    );
+    // The node's volumes may have changed, so only a full report can tell what it has. It is marked
+    // as unreported first, so that a drain does not complete while its orphans are unknown.
+    leader.chunk_reports.registered(node);
+    leader.orphans.remove_node(node);
+    let recorded = leader
+        .term
+        .read_local(|metadata| metadata.node(node).map_or(0, |node| node.chunk_count));
+    if chunk_count < recorded {
+        leader.chunk_reports.volume_lost(node);
+    }
+    tracing::info!(%node, name, address, rack, capacity_bytes, chunk_count, created, "storage node registered");
+    leader.liveness.evaluate(node).await?;
+    Ok(node)
+}
+
+/// Records the graceful shutdown of a storage node.
+pub(crate) async fn deregister(
+    leader: &Leader,
+    node: NodeId,
+    incarnation: u64,
+) -> Result<(), RpcError> {
+    leader
+        .term
+        .apply(Command::DeregisterNode { node, incarnation })
+        .await?;
+    tracing::info!(%node, "storage node stopped");
+    leader.liveness.record_shutdown(node);
+    Ok(())
+}
+
+fn find_by_uuid(leader: &Leader, uuid: Uuid) -> Option<StorageNode> {
+    leader
+        .term
+        .read_local(|metadata| metadata.nodes().find(|node| node.uuid == uuid).cloned())
+}
+
+/// Reports the nodes that have either the identity or the address of a rejected registration, for
+/// example the same machine before its disk was replaced. If such a node has missed a heartbeat it
+/// becomes suspect at once, and the next attempt to register replaces it.
+fn report_conflict(leader: &Leader, uuid: Uuid, address: &str) {
+    for node in leader.term.snapshot().nodes() {
+        if (node.uuid == uuid) != (node.address == address) {
+            leader
+                .liveness
+                .report_failure(node.id, FailureReporter::Successor);
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Statistics that only the leader can derive, for status requests and metrics.
+
+mod risk_cache;
+
+use std::time::Duration;
+
+use dfs_common::SessionId;
+use dfs_fsm::StorageNode;
+
+pub(super) use self::risk_cache::RiskCache;
+use super::{Leader, gc::policy::PinnedGarbage};
+
+/// Space that no file uses but that is not free yet, beyond what the metadata shows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReclaimableSpace {
+    /// Unreferenced versions that clients still have open.
+    pub pinned: PinnedGarbage,
+    /// A session that has the oldest pinned version open.
+    pub holder: Option<SessionId>,
+    /// Number of orphan replicas.
+    pub orphans: u64,
+    /// Number of versions that were evicted from the trash early because space was low.
+    pub trash_evicted: u64,
+}
+
+/// Statistics of a storage node from its last heartbeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeStats {
+    /// Capacity in bytes.
+    pub capacity_bytes: u64,
+    /// Used bytes.
+    pub used_bytes: u64,
+    /// Number of stored replicas.
+    pub chunk_count: u64,
+    /// Time since the last heartbeat.
+    pub last_seen: Duration,
+    /// Whether the node has lost a volume whose replicas may still be recorded in the metadata.
+    pub rescan_pending: bool,
+}
+
+/// Returns the statistics of `nodes`, in the same order.
+pub(crate) fn node_stats(leader: &Leader, nodes: &[StorageNode]) -> Vec<NodeStats> {
+    nodes
+        .iter()
+        .zip(leader.liveness.observe(nodes))
+        .map(|(node, observed)| NodeStats {
+            capacity_bytes: observed.load.capacity_bytes,
+            used_bytes: observed.load.used_bytes,
+            chunk_count: observed.load.chunk_count,
+            last_seen: observed.last_seen,
+            rescan_pending: leader.chunk_reports.is_rescan_pending(node.id),
+        })
+        .collect()
+}
+
+pub(crate) fn reclaimable_space(leader: &Leader) -> ReclaimableSpace {
+    let gc = leader.gc.status();
+    ReclaimableSpace {
+        pinned: gc.pinned,
+        holder: gc
+            .pinned
+            .oldest
+            .and_then(|(_, file)| leader.sessions.readers(file).first().copied()),
+        orphans: leader.orphans.tracked(),
+        trash_evicted: gc.trash_evicted,
+    }
+}

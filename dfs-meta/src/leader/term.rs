@@ -1,0 +1,139 @@
+//! The connection between the components of one leadership term and the Raft group.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Instant,
+};
+
+use dfs_common::SessionId;
+use dfs_fsm::{Command, CommandReply, MetaState};
+use dfs_proto::status::RpcError;
+use tokio::sync::watch;
+
+use super::{LeaderError, LeaderSettings};
+use crate::raft::{Leadership, RaftHandle};
+
+/// One uninterrupted period in which this node leads.
+///
+/// A request can outlive the term whose components it is using, and this node may be the leader
+/// again by then. Linearizable reads and proposals therefore fail once the term has ended, so that
+/// stale components can neither grant a lock nor decide a change.
+pub(super) struct LeaderTerm {
+    raft: RaftHandle,
+    leadership: watch::Receiver<Leadership>,
+    settings: LeaderSettings,
+    number: u64,
+    started_ns: i64,
+    started: Instant,
+    has_ended: AtomicBool,
+}
+
+impl LeaderTerm {
+    pub(super) fn new(raft: RaftHandle, settings: LeaderSettings, number: u64) -> Self {
+        Self {
+            leadership: raft.leadership(),
+            started_ns: raft.now_ns(),
+            started: Instant::now(),
+            has_ended: AtomicBool::new(false),
+            raft,
+            settings,
+            number,
+        }
+    }
+
+    pub(super) fn raft(&self) -> &RaftHandle {
+        &self.raft
+    }
+
+    pub(super) fn settings(&self) -> &LeaderSettings {
+        &self.settings
+    }
+
+    /// Returns the Raft term.
+    pub(super) fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Returns an id that, unlike the Raft term, also changes when the leader restarts within its
+    /// term. It is the start time in nanoseconds, so the ids of jobs, commands and requests count up
+    /// from it and are never reused by a later leader.
+    pub(super) fn incarnation(&self) -> u64 {
+        self.started_ns.unsigned_abs()
+    }
+
+    pub(super) fn started(&self) -> Instant {
+        self.started
+    }
+
+    /// Returns the cluster time in nanoseconds since the Unix epoch.
+    pub(super) fn now_ns(&self) -> i64 {
+        self.raft.now_ns()
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        let leadership = self.leadership.borrow();
+        leadership.is_leader
+            && leadership.term == self.number
+            && !self.has_ended.load(Ordering::Acquire)
+    }
+
+    /// Ends the term permanently, even if this node regains its quorum in the same Raft term.
+    pub(super) fn end(&self) {
+        self.has_ended.store(true, Ordering::Release);
+    }
+
+    /// Fails with `NotLeader` if the term has ended.
+    pub(super) fn ensure_active(&self) -> Result<(), RpcError> {
+        if self.is_active() {
+            Ok(())
+        } else {
+            Err(self.raft.not_leader())
+        }
+    }
+
+    /// Runs `f` under the read lock of the local state. That blocks commits, so `f` must be short.
+    pub(super) fn read_local<R>(&self, f: impl FnOnce(&MetaState) -> R) -> R {
+        self.raft.read_local(f)
+    }
+
+    /// Returns a copy-on-write snapshot of the local state, in constant time. Scanning it does not
+    /// block commits.
+    pub(super) fn snapshot(&self) -> MetaState {
+        self.raft.read_local(MetaState::clone)
+    }
+
+    pub(super) async fn read_linearizable<R>(
+        &self,
+        f: impl FnOnce(&MetaState) -> R,
+    ) -> Result<R, RpcError> {
+        let result = self.raft.read_linearizable(f).await?;
+        self.ensure_active()?;
+        Ok(result)
+    }
+
+    /// Checks linearizably that `session` exists.
+    pub(super) async fn check_session(&self, session: SessionId) -> Result<(), RpcError> {
+        if self
+            .read_linearizable(|state| state.session(session).is_some())
+            .await?
+        {
+            Ok(())
+        } else {
+            Err(LeaderError::SessionExpired { session }.into())
+        }
+    }
+
+    /// Proposes `command` and waits until it is applied. A rejection becomes an error.
+    pub(super) async fn apply(&self, command: Command) -> Result<CommandReply, RpcError> {
+        self.ensure_active()?;
+        apply(&self.raft, command).await
+    }
+}
+
+/// Proposes `command` in whichever term is current. A rejection becomes an error.
+pub(super) async fn apply(raft: &RaftHandle, command: Command) -> Result<CommandReply, RpcError> {
+    Ok(raft
+        .propose(command)
+        .await?
+        .map_err(LeaderError::Rejected)?)
+}

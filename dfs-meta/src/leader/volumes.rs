@@ -1,0 +1,313 @@
+//! Volume status reported by storage nodes, and scrub commands for them.
+//!
+//! A volume event is retransmitted if its heartbeat response was lost, and is deduplicated as long
+//! as the same leader receives both. A scrub command that a node has not executed yet is lost on
+//! failover; `dfsctl` waits for [`NodeScrubStatus::executed_command`] and retries.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use dfs_common::{
+    ChunkId, NodeId,
+    disk_report::{DiskEvent, DiskEventKind, DiskReport, ScrubAction, ScrubCommand},
+};
+use dfs_proto::status::RpcError;
+use parking_lot::Mutex;
+
+use super::{LeaderError, term::LeaderTerm};
+
+/// Maximum number of events kept per node for deduplication.
+const EVENTS_MAX: usize = 64;
+
+/// A corrupt replica that its node has quarantined.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QuarantinedReplica {
+    /// The chunk.
+    pub chunk: ChunkId,
+    /// Path of the volume.
+    pub disk: String,
+    /// The node's description of the corruption.
+    pub reason: String,
+}
+
+/// The volumes of one node.
+#[derive(Debug, Default)]
+struct NodeVolumes {
+    reports: Vec<DiskReport>,
+    events: VecDeque<DiskEvent>,
+    executed_command: u64,
+    command: Option<ScrubCommand>,
+    /// When a failed volume last recovered.
+    recovered: Option<Instant>,
+}
+
+/// The volumes of all nodes.
+#[derive(Debug, Default)]
+struct VolumeTable {
+    nodes: HashMap<NodeId, NodeVolumes>,
+    /// Highest scrub command id that was issued or reported.
+    last_command: u64,
+}
+
+/// The scrub status of a node.
+#[derive(Clone, Debug)]
+pub struct NodeScrubStatus {
+    /// Its volumes according to its last heartbeat; empty before the first one.
+    pub disks: Vec<DiskReport>,
+    /// Id of the last command that it has executed.
+    pub executed_command: u64,
+    /// Id of the command that it has not executed yet; 0 for none.
+    pub pending_command: u64,
+}
+
+impl VolumeTable {
+    /// Command ids start after `last`.
+    fn new(last: u64) -> Self {
+        Self {
+            nodes: HashMap::new(),
+            last_command: last,
+        }
+    }
+
+    /// Stores the volume status from a heartbeat. Returns whether a volume has failed since the
+    /// previous heartbeat to this leader.
+    fn update(&mut self, node: NodeId, reports: Vec<DiskReport>, executed_command: u64) -> bool {
+        let entry = self.nodes.entry(node).or_default();
+        let had_failed = |disk: &DiskReport| {
+            entry
+                .reports
+                .iter()
+                .any(|old| old.id == disk.id && old.failure.is_some())
+        };
+        let has_new_failure = reports
+            .iter()
+            .any(|disk| disk.failure.is_some() && !had_failed(disk));
+        entry.reports = reports;
+        entry.executed_command = executed_command;
+        self.last_command = self.last_command.max(executed_command);
+        if entry
+            .command
+            .is_some_and(|command| command.seq == executed_command)
+        {
+            entry.command = None;
+        }
+        has_new_failure
+    }
+
+    /// Queues a scrub command for `nodes`, and returns its id.
+    fn issue_command(&mut self, action: ScrubAction, nodes: &[NodeId]) -> u64 {
+        self.last_command += 1;
+        let seq = self.last_command;
+        for node in nodes {
+            self.nodes.entry(*node).or_default().command = Some(ScrubCommand { seq, action });
+        }
+        seq
+    }
+
+    /// Returns the events that were not received before.
+    fn deduplicate(&mut self, node: NodeId, events: Vec<DiskEvent>) -> Vec<DiskEvent> {
+        let entry = &mut self.nodes.entry(node).or_default().events;
+        let mut new_events = Vec::new();
+        for event in events {
+            if entry.contains(&event) {
+                continue;
+            }
+            // Every failure and recovery of a flapping volume is a new event.
+            if !matches!(event.kind, DiskEventKind::Pass(_)) {
+                entry
+                    .retain(|old| old.id != event.id || matches!(old.kind, DiskEventKind::Pass(_)));
+            }
+            entry.push_back(event.clone());
+            new_events.push(event);
+        }
+        entry.drain(..entry.len().saturating_sub(EVENTS_MAX));
+        new_events
+    }
+
+    /// Returns whether no volume of `node` has recovered within `grace`. A flapping volume must not
+    /// cause replicas elsewhere to be trimmed.
+    fn is_stable(&self, node: NodeId, grace: Duration, now: Instant) -> bool {
+        let recovered = self.nodes.get(&node).and_then(|entry| entry.recovered);
+        recovered.is_none_or(|at| now.saturating_duration_since(at) >= grace)
+    }
+
+    /// Returns the scrub command that `node` has not executed yet.
+    fn pending_command(&self, node: NodeId) -> Option<ScrubCommand> {
+        self.nodes.get(&node).and_then(|entry| entry.command)
+    }
+}
+
+/// The volumes and scrub commands of all storage nodes.
+pub(crate) struct VolumeMonitor {
+    term: Arc<LeaderTerm>,
+    table: Mutex<VolumeTable>,
+}
+
+impl VolumeMonitor {
+    pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
+        Self {
+            term: Arc::clone(term),
+            table: Mutex::new(VolumeTable::new(term.incarnation())),
+        }
+    }
+
+    /// Stores the volume status from a heartbeat. Returns whether a volume has failed since the
+    /// previous heartbeat to this leader.
+    pub(super) fn update(
+        &self,
+        node: NodeId,
+        reports: Vec<DiskReport>,
+        executed_command: u64,
+    ) -> bool {
+        self.table.lock().update(node, reports, executed_command)
+    }
+
+    /// Returns those of the events in a heartbeat that were not received before.
+    pub(super) fn accept_events(&self, node: NodeId, events: Vec<DiskEvent>) -> Vec<DiskEvent> {
+        let mut table = self.table.lock();
+        let events = table.deduplicate(node, events);
+        if events
+            .iter()
+            .any(|event| matches!(event.kind, DiskEventKind::Returned))
+        {
+            table.nodes.entry(node).or_default().recovered = Some(Instant::now());
+        }
+        events
+    }
+
+    /// Returns whether no volume of `node` has recovered within `grace`.
+    pub(super) fn is_stable(&self, node: NodeId, grace: Duration) -> bool {
+        self.table.lock().is_stable(node, grace, Instant::now())
+    }
+
+    pub(super) fn pending_scrub_command(&self, node: NodeId) -> Option<ScrubCommand> {
+        self.table.lock().pending_command(node)
+    }
+
+    /// Returns the volumes of `node` according to its last heartbeat.
+    pub(crate) fn reports(&self, node: NodeId) -> Vec<DiskReport> {
+        self.scrub_status(node).disks
+    }
+
+    pub(crate) fn scrub_status(&self, node: NodeId) -> NodeScrubStatus {
+        let table = self.table.lock();
+        let entry = table.nodes.get(&node);
+        NodeScrubStatus {
+            disks: entry.map(|entry| entry.reports.clone()).unwrap_or_default(),
+            executed_command: entry.map_or(0, |entry| entry.executed_command),
+            pending_command: table.pending_command(node).map_or(0, |command| command.seq),
+        }
+    }
+
+    /// Queues a scrub command for `nodes`, or for all nodes if the slice is empty. Returns its id and
+    /// the nodes that will receive it with their next heartbeat.
+    pub(crate) async fn control_scrub(
+        &self,
+        action: ScrubAction,
+        nodes: &[NodeId],
+    ) -> Result<(u64, Vec<NodeId>), RpcError> {
+        let registered: Vec<NodeId> = self
+            .term
+            .read_linearizable(|metadata| metadata.nodes().map(|node| node.id).collect())
+            .await?;
+        if let Some(node) = nodes.iter().find(|node| !registered.contains(node)) {
+            return Err(LeaderError::UnknownNodeId { node: *node }.into());
+        }
+        let recipients = if nodes.is_empty() {
+            registered
+        } else {
+            nodes.to_vec()
+        };
+        let seq = self.table.lock().issue_command(action, &recipients);
+        tracing::info!(
+            ?action,
+            seq,
+            nodes = recipients.len(),
+            "scrub command issued"
+        );
+        Ok((seq, recipients))
+    }
+
+    /// Drops nodes that are no longer registered.
+    pub(super) fn tick(&self) {
+        let mut table = self.table.lock();
+        let metadata = self.term.snapshot();
+        table.nodes.retain(|node, _| metadata.node(*node).is_some());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_common::{Uuid, disk_report::ScrubPass};
+
+    use super::*;
+
+    #[test]
+    fn retransmitted_events_are_deduplicated_but_repeated_failures_are_not() {
+        let mut disks = VolumeTable::default();
+        let node = NodeId(1);
+        let event = |what| DiskEvent {
+            id: Uuid([1; 16]),
+            path: "/d".into(),
+            kind: what,
+        };
+        let failed = || {
+            event(DiskEventKind::Failed {
+                reason: "EIO".into(),
+                replicas: 1,
+            })
+        };
+        let pass = || {
+            event(DiskEventKind::Pass(ScrubPass {
+                ended_ns: 5,
+                ..ScrubPass::default()
+            }))
+        };
+        assert_eq!(disks.deduplicate(node, vec![failed(), pass()]).len(), 2);
+        assert_eq!(disks.deduplicate(node, vec![failed(), pass()]).len(), 0);
+        assert_eq!(
+            disks
+                .deduplicate(node, vec![event(DiskEventKind::Returned)])
+                .len(),
+            1
+        );
+        assert_eq!(
+            disks.deduplicate(node, vec![failed(), pass()]).len(),
+            1,
+            "it failed again"
+        );
+        assert_eq!(
+            disks
+                .deduplicate(node, vec![event(DiskEventKind::Returned)])
+                .len(),
+            1
+        );
+        let both = vec![failed(), event(DiskEventKind::Returned)];
+        assert_eq!(
+            disks.deduplicate(node, both).len(),
+            2,
+            "it failed and recovered while there was no leader"
+        );
+    }
+
+    #[test]
+    fn scrub_command_is_repeated_until_executed() {
+        let mut disks = VolumeTable::new(6);
+        let node = NodeId(1);
+        let command = ScrubCommand {
+            seq: 7,
+            action: ScrubAction::Pause,
+        };
+        assert_eq!(disks.issue_command(command.action, &[node]), command.seq);
+        disks.update(node, vec![], 6);
+        assert_eq!(disks.pending_command(node), Some(command));
+        disks.update(node, vec![], 7);
+        assert_eq!(disks.pending_command(node), None);
+        // The node has executed a command of an earlier leader whose clock was ahead.
+        disks.update(node, vec![], 20);
+        assert_eq!(disks.issue_command(ScrubAction::Resume, &[node]), 21);
+    }
+}

@@ -1,0 +1,102 @@
+//! Isolation of the leader's components from each other, and from earlier terms.
+
+use std::{sync::mpsc, thread, time::Duration};
+
+use dfs_common::{ChunkId, ErrorCode};
+use dfs_proto::v1;
+
+use super::cluster::{TestClient, TestCluster, code, quick, unlink};
+use crate::leader::LeaderSettings;
+
+fn exclusive_lock(client: &TestClient) -> v1::LockRequest {
+    v1::LockRequest {
+        session_id: client.session,
+        lock: Some(v1::FileLock {
+            ino: 7,
+            owner: 1,
+            exclusive: true,
+            end: 99,
+            ..Default::default()
+        }),
+        action: v1::LockAction::TryLock.into(),
+    }
+}
+
+#[tokio::test]
+async fn client_requests_do_not_wait_for_planners() {
+    // This test's runtime has one thread, which a background round would block on its own lock.
+    let settings = LeaderSettings {
+        tick: Duration::from_secs(3600),
+        ..LeaderSettings::default()
+    };
+    let cluster = TestCluster::start(settings).await;
+    cluster.add_storage(3).await;
+    let leader = cluster.controller().try_leader().expect("leads");
+    let (stalled_sender, stalled) = mpsc::channel();
+    let (release, released) = mpsc::channel();
+    let planner = thread::spawn(move || {
+        let _locks = leader.stall_planners();
+        stalled_sender.send(()).expect("the test is waiting");
+        released.recv_timeout(Duration::from_secs(30))
+    });
+    stalled.recv().expect("the planners are stalled");
+
+    let mut client = TestClient::open(&cluster, 1).await;
+    let file = client.create("f").await;
+    let allocate = v1::AllocateChunksRequest {
+        session_id: client.session,
+        count: 1,
+        ..Default::default()
+    };
+    client
+        .meta
+        .allocate_chunks(allocate)
+        .await
+        .expect("allocates");
+    client
+        .commit(file, ChunkId::derive(file, 0, 0), &[1, 2])
+        .await;
+    client.renew(true, &[file], &[]).await;
+    let lock = exclusive_lock(&client);
+    client.meta.lock(lock).await.expect("locks");
+    client.mutate(unlink("f")).await.expect("unlinks");
+
+    let _ = release.send(());
+    assert_eq!(
+        planner.join().expect("does not panic"),
+        Ok(()),
+        "a request waited for a planner"
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn ended_term_rejects_requests_and_its_successor_starts_empty() {
+    let cluster = TestCluster::start(quick()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    assert!(!client.renew(false, &[], &[]).await.need_full);
+    let old = cluster.controller().try_leader().expect("leads");
+
+    old.end_term();
+
+    let session = dfs_common::SessionId(client.session);
+    let renewed = old
+        .sessions()
+        .renew(session, Default::default(), Vec::new())
+        .await;
+    assert_eq!(
+        renewed.map_err(|error| error.code),
+        Err(ErrorCode::NotLeader)
+    );
+    let lock = exclusive_lock(&client);
+    assert_eq!(code(client.meta.lock(lock).await), ErrorCode::Overloaded);
+    assert!(client.renew(false, &[], &[]).await.need_full);
+    client.renew(true, &[], &[]).await;
+    let lock = exclusive_lock(&client);
+    client
+        .meta
+        .lock(lock)
+        .await
+        .expect("all locks are recovered");
+    cluster.stop().await;
+}

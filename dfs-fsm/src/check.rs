@@ -25,6 +25,9 @@ pub fn check(state: &MetaState) -> Result<(), Vec<String>> {
         state,
         violations: Vec::new(),
     };
+    if let Some(cause) = state.gc_halt {
+        check.violations.push(cause.to_string());
+    }
     check.names();
     check.directories();
     check.uncommitted();

@@ -20,13 +20,13 @@
 //! [`State::version`]: crate::State::rules
 
 use dfs_common::{
-    Attr, ChunkId, ClusterId, ErrorCode, FileId, FileKind, InodeId, NodeId, SessionId, SetAttr,
-    Uuid,
+    Attr, ChunkId, ClusterId, FileId, FileKind, InodeId, NodeId, SessionId, SetAttr, Uuid,
     layout::{CHUNK_SIZE_DEFAULT, Replicas},
     node::NodeLiveness,
 };
 use serde::{Deserialize, Serialize};
 
+use crate::ApplyError;
 use crate::cluster::{admin::AdminAction, event::EventKind, rebalance::RebalanceChange};
 
 /// The highest feature version that this release supports.
@@ -77,12 +77,10 @@ impl ClusterSettings {
     /// Either value is out of range.
     pub fn with_replication(self, replication: u32, write_quorum: u32) -> Result<Self, ApplyError> {
         if replication > Self::REPLICATION_MAX || !(1..=replication).contains(&write_quorum) {
-            let message = format!(
-                "cannot set replication {replication} with write quorum {write_quorum}: \
-                 replication must be at most {}, and the quorum between 1 and the replication",
-                Self::REPLICATION_MAX
-            );
-            return Err(ApplyError::new(ErrorCode::InvalidArgument, message));
+            return Err(ApplyError::InvalidReplication {
+                replication,
+                write_quorum,
+            });
         }
         Ok(Self {
             replication,
@@ -566,62 +564,4 @@ pub enum CommandReply {
         /// Bytes of their content. Less space becomes free if other files share chunks with them.
         bytes: u64,
     },
-}
-
-/// Why a command was rejected. A rejected command changes nothing.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
-#[error("{code}: {message}")]
-pub struct ApplyError {
-    /// The error code that the client receives.
-    #[serde(with = "code_number")]
-    pub code: ErrorCode,
-    /// What was rejected, and for which object.
-    pub message: String,
-}
-
-impl ApplyError {
-    /// Creates an error. Long messages are cut, because a session stores its errors and a name in a
-    /// message may be as long as a request.
-    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        let mut message = message.into();
-        if message.len() > Self::MESSAGE_MAX {
-            let end = (0..=Self::MESSAGE_MAX)
-                .rev()
-                .find(|at| message.is_char_boundary(*at))
-                .unwrap_or(0);
-            message.truncate(end);
-            message.push_str("...");
-        }
-        Self { code, message }
-    }
-
-    /// Longest message in bytes.
-    const MESSAGE_MAX: usize = 8192;
-}
-
-impl From<ErrorCode> for ApplyError {
-    fn from(code: ErrorCode) -> Self {
-        Self::new(code, code.to_string())
-    }
-}
-
-/// Encodes error codes by their wire numbers, which are fixed, and not by variant position, which is not.
-mod code_number {
-    use dfs_common::ErrorCode;
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
-
-    pub(crate) fn serialize<S: Serializer>(
-        code: &ErrorCode,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.serialize_u32(*code as u32)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<ErrorCode, D::Error> {
-        let number = u32::deserialize(deserializer)?;
-        ErrorCode::from_wire(number)
-            .ok_or_else(|| D::Error::custom(format!("unknown error code {number}")))
-    }
 }

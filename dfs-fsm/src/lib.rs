@@ -47,6 +47,7 @@ mod apply_cost;
 mod chunks;
 mod cluster;
 mod content;
+mod error;
 mod namespace;
 mod query;
 mod record;
@@ -58,6 +59,7 @@ pub use apply_cost::ReleaseCost;
 pub use chunks::{
     reclassify::RECLASSIFY_STEP,
     redundancy_stats::{ChunkTotals, ClusterRisks, NodeRisk},
+    refcount::RefcountUnderflow,
     replica_index::ReplicaSet,
 };
 pub use cluster::{
@@ -67,10 +69,11 @@ pub use cluster::{
     restore::RestoreInfo,
 };
 pub use command::{
-    ApplyError, ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, CommittedChunk,
+    ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, CommittedChunk,
     FEATURE_VERSION_MAX, FsOp, RepairLimits, ReplicaAck, decode_exact,
 };
 pub use content::{clock_jump::CLOCK_JUMP_MIN_NS, trash::TrashCursor};
+pub use error::{ApplyError, InvalidChunk};
 pub use namespace::{dentry::EntryName, invalidation::Invalidation};
 pub use query::{DirEntry, DirPage, FileLayout, READDIR_MAX};
 pub use record::{

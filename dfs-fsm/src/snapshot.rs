@@ -19,6 +19,7 @@ use dfs_common::{ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, Uuid, l
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    RefcountUnderflow,
     chunks::replication::EarlierQuorum,
     cluster::{event::Event, rebalance::RebalanceState, restore::RestoreInfo},
     command::{ApplyResult, ClusterSettings, FEATURE_VERSION_MAX, RepairLimits},
@@ -32,7 +33,7 @@ use crate::{
 
 /// Version of the format. Members of two releases read each other's snapshots, so records change with the rules and not
 /// with this number.
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 /// Longest record in bytes. The longest ones are inodes with as many extended attributes as allowed; long lists are
 /// split.
 const RECORD_MAX: usize = 1 << 20;
@@ -194,8 +195,7 @@ pub(crate) enum SnapshotRecord {
     Backup {
         at_s: u32,
     },
-    /// The rules in force. Comes right after the header, because the records behind it may follow them. Not written for
-    /// the first rules.
+    /// Directly follows the header, because it determines which other records can occur.
     FeatureVersion(u32),
     /// Comes before the versions.
     Block {
@@ -217,6 +217,7 @@ pub(crate) enum SnapshotRecord {
         ranges: Vec<(u32, u32)>,
     },
     EarlierQuorum(EarlierQuorum),
+    GcHalt(RefcountUnderflow),
 }
 
 struct RecordWriter<W: Write> {
@@ -279,9 +280,7 @@ impl MetaState {
             next_node: self.next_node,
             trash_retention_ns: self.trash_retention_ns,
         })?;
-        if self.feature_version > 1 {
-            out.put(&SnapshotRecord::FeatureVersion(self.feature_version))?;
-        }
+        out.put(&SnapshotRecord::FeatureVersion(self.feature_version))?;
         out.put(&SnapshotRecord::RepairLimits(self.repair_limits))?;
         for node in self.nodes.values() {
             out.put(&SnapshotRecord::Node(Arc::clone(node)))?;
@@ -320,6 +319,9 @@ impl MetaState {
         }
         if let Some(restored) = self.restored {
             out.put(&SnapshotRecord::Restored(restored))?;
+        }
+        if let Some(cause) = self.gc_halt {
+            out.put(&SnapshotRecord::GcHalt(cause))?;
         }
         if let Some(at_s) = self.backup_s {
             out.put(&SnapshotRecord::Backup { at_s })?;

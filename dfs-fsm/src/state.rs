@@ -11,6 +11,7 @@ use dfs_common::{
 use imbl::{OrdMap, OrdSet};
 
 use crate::{
+    RefcountUnderflow,
     chunks::{
         reclassify::Reclassification,
         redundancy_stats::{ChunkTotals, NodeDependency, NodeRisk},
@@ -22,20 +23,24 @@ use crate::{
         restore::RestoreInfo,
     },
     command::{
-        ApplyError, ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FsOp,
-        RepairLimits,
+        ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FsOp, RepairLimits,
     },
     content::{
         chunk_map::{BLOCK_SLOTS, RefCountedBlock},
         trash::TrashCursor,
         version::{FullCommit, IncrementalCommit},
     },
+    error::ApplyError,
     namespace::{dentry::EntryName, invalidation::Invalidation},
     record::{
         ChunkRecord, ClusterCounters, FileVersion, Inode, InodeKind, PendingDeleteStats,
         SessionRecord, Shared, StorageNode, TrashEntry, TrashOrigin, UncommittedInode, WriteLease,
     },
 };
+
+/// Sessions cache errors, and a rejected name can be as long as a request, so errors keep only this
+/// many bytes of it.
+const ERROR_NAME_MAX: usize = 1024;
 
 /// The replicated metadata state. Cloning is O(1).
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -134,6 +139,8 @@ pub struct MetaState {
     /// Set after a restore or rescue. Orphan chunks are not deleted until an administrator finishes
     /// it.
     pub(crate) restored: Option<RestoreInfo>,
+    /// Set by the first reference count underflow; see `refcount`.
+    pub(crate) gc_halt: Option<RefcountUnderflow>,
 
     /// Derived stats, except for those that are just the length of a map.
     pub(crate) counters: ClusterCounters,
@@ -218,6 +225,7 @@ impl MetaState {
             events: EventLog::default(),
             rebalance: RebalanceState::default(),
             restored: None,
+            gc_halt: None,
             counters: ClusterCounters::default(),
             changes: Vec::new(),
         }
@@ -258,7 +266,12 @@ impl MetaState {
     ) -> Vec<ApplyResult> {
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         for command in &batch.commands {
+            let was_halted = self.gc_halt.is_some();
             outcomes.push(self.apply_one(batch.now_ns, command));
+            if !was_halted && let Some(cause) = self.gc_halt {
+                let reason = cause.to_string();
+                self.event(batch.now_ns, EventKind::GcHalted { reason });
+            }
             let session = match command {
                 Command::Mutate { session, .. } => Some(*session),
                 _ => None,
@@ -324,6 +337,7 @@ impl MetaState {
             Command::ReplicasAdded { replicas } => Ok(self.replicas_added(replicas)),
             Command::ReplicasLost { node, chunks } => Ok(self.replicas_lost(*node, chunks)),
             Command::ReleaseVersions { file_ids } => {
+                self.check_gc_running()?;
                 file_ids.iter().for_each(|id| self.release_version(*id));
                 Ok(CommandReply::Done)
             }
@@ -511,10 +525,7 @@ impl MetaState {
         let sane =
             settings.chunk_size > 0 && (1..=settings.replication).contains(&settings.write_quorum);
         if cluster_id.is_zero() || !sane {
-            return Err(ApplyError::new(
-                ErrorCode::InvalidArgument,
-                format!("cannot create a cluster with {settings:?}"),
-            ));
+            return Err(ApplyError::InvalidClusterSettings { settings });
         }
         self.cluster_id = Some(cluster_id);
         self.settings = settings;
@@ -624,14 +635,15 @@ impl MetaState {
 
     /// An error that names an inode.
     pub(crate) fn inode_error(code: ErrorCode, ino: InodeId) -> ApplyError {
-        ApplyError::new(code, format!("inode {ino}: {code}"))
+        ApplyError::Inode { ino, code }
     }
 
     /// An error that names an entry of a directory.
     pub(crate) fn name_error(code: ErrorCode, parent: InodeId, name: &[u8]) -> ApplyError {
-        ApplyError::new(
+        ApplyError::Entry {
+            parent,
+            name: name[..name.len().min(ERROR_NAME_MAX)].to_vec(),
             code,
-            format!("\"{}\" in directory {parent}: {code}", name.escape_ascii()),
-        )
+        }
     }
 }

@@ -13,6 +13,7 @@ mod nodes;
 mod properties;
 mod reclassify;
 mod recorded;
+mod refcounts;
 mod replication;
 mod sessions;
 mod snapshots;

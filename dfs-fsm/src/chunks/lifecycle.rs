@@ -5,11 +5,13 @@
 //! indexes, and schedules the replicas for deletion when the last reference is dropped. A pending
 //! delete is removed only when its node acknowledges it.
 
-use dfs_common::{ChunkId, ErrorCode, FileId, NodeId};
+use dfs_common::{ChunkId, FileId, NodeId};
 
 use crate::{
+    RefcountUnderflow,
     chunks::replica_index::ReplicaSet,
-    command::{ApplyError, ApplyResult, CommandReply, RepairLimits, ReplicaAck},
+    command::{ApplyResult, CommandReply, RepairLimits, ReplicaAck},
+    error::ApplyError,
     record::{ChunkRecord, ClusterCounters, ReplicaClass},
     state::MetaState,
 };
@@ -116,9 +118,19 @@ impl ChunkStats {
 
 /// Records.
 impl MetaState {
-    /// Changes the record of a chunk, if there is one, and everything that is derived from it.
-    pub(crate) fn change_chunk(&mut self, id: ChunkId, change: impl FnOnce(&mut ChunkRecord)) {
-        if self.edit_chunk(id, None, change) {
+    /// Changes the reference counts of a chunk, and schedules its deletion if none is left.
+    /// `change` returns `None` on underflow. That, or a missing record, halts garbage collection.
+    pub(crate) fn change_chunk(
+        &mut self,
+        id: ChunkId,
+        change: impl FnOnce(&mut ChunkRecord) -> Option<()>,
+    ) {
+        let mut counted = None;
+        let is_unreferenced = self.edit_chunk(id, None, |chunk| counted = change(chunk));
+        if counted.is_none() {
+            self.halt_gc(RefcountUnderflow::Chunk(id));
+        }
+        if is_unreferenced && self.gc_halt.is_none() {
             self.schedule_deletion(id);
         }
     }
@@ -364,13 +376,7 @@ impl MetaState {
         let sane = (1..=RepairLimits::STREAMS_PER_NODE_MAX).contains(&streams_per_node)
             && (1..=RepairLimits::STREAMS_TOTAL_MAX).contains(&streams_total);
         if !sane {
-            let message = format!(
-                "cannot set {streams_per_node} repair streams per node and {streams_total} in \
-                 total: the limits must be between 1 and {} and between 1 and {}",
-                RepairLimits::STREAMS_PER_NODE_MAX,
-                RepairLimits::STREAMS_TOTAL_MAX
-            );
-            return Err(ApplyError::new(ErrorCode::InvalidArgument, message));
+            return Err(ApplyError::InvalidRepairLimits { limits });
         }
         self.repair_limits = limits;
         Ok(CommandReply::Done)
@@ -427,7 +433,10 @@ impl MetaState {
             return;
         };
         if pending.staged.insert(chunk).is_none() {
-            self.change_chunk(chunk, |chunk| chunk.staged += 1);
+            self.change_chunk(chunk, |chunk| {
+                chunk.staged += 1;
+                Some(())
+            });
         }
     }
 
@@ -473,15 +482,11 @@ impl MetaState {
         chunks: &[(ChunkId, FileId)],
     ) -> ApplyResult {
         if !self.nodes.get(&node).is_some_and(|node| node.is_member()) {
-            return Err(ApplyError::new(
-                ErrorCode::NotFound,
-                format!("node {node} is not registered"),
-            ));
+            return Err(ApplyError::UnknownNode { node });
         }
+        self.check_gc_running()?;
         if self.restored.is_some() {
-            let message = "cannot delete orphan chunks after a metadata restore; run `dfsctl meta \
-             restore-finish` first";
-            return Err(ApplyError::new(ErrorCode::NotPermitted, message));
+            return Err(ApplyError::RestoreUnfinished);
         }
         let mut skipped = Vec::new();
         for (id, file_id) in chunks {

@@ -19,19 +19,21 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{ChunkId, ErrorCode, FileId, NodeId, node::NodeLiveness};
+use dfs_common::{ChunkId, FileId, NodeId, node::NodeLiveness};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     chunks::redundancy_stats::{ChunkTotals, NodeDependency},
     cluster::event::EventKind,
-    command::{ApplyError, ApplyResult, CommandReply},
+    command::{ApplyResult, CommandReply},
+    error::ApplyError,
     record::{AdminState, ChunkRecord, FileVersion, ReplicaClass, StorageNode},
     state::MetaState,
 };
 
 /// Longest maintenance. For a longer outage, it is better to drain the node or to repair its chunks.
-const MAINTENANCE_MAX_NS: i64 = 24 * 3600 * 1_000_000_000;
+pub(crate) const MAINTENANCE_HOURS_MAX: i64 = 24;
+const MAINTENANCE_MAX_NS: i64 = MAINTENANCE_HOURS_MAX * 3600 * 1_000_000_000;
 
 /// A transition of the administrative state of a storage node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -106,26 +108,24 @@ pub fn check_admin_action(
 ) -> Result<(), ApplyError> {
     match action {
         AdminAction::Drain if node.health == NodeLiveness::Dead && !node.is_draining() => {
-            let message =
-                "is dead and cannot be drained; remove it once repair has replaced its replicas";
-            Err(not_permitted(node, message))
+            Err(ApplyError::DrainOfDeadNode {
+                name: node.name.clone(),
+            })
         }
-        AdminAction::StartMaintenance { .. } if node.is_draining() => Err(not_permitted(
-            node,
-            "is draining; run `dfsctl node undrain` before starting maintenance",
-        )),
-        AdminAction::StartMaintenance { .. } if node.health == NodeLiveness::Dead => Err(
-            not_permitted(node, "is dead, and its replicas are already being replaced"),
-        ),
+        AdminAction::StartMaintenance { .. } if node.is_draining() => {
+            Err(ApplyError::MaintenanceOfDrainingNode {
+                name: node.name.clone(),
+            })
+        }
+        AdminAction::StartMaintenance { .. } if node.health == NodeLiveness::Dead => {
+            Err(ApplyError::MaintenanceOfDeadNode {
+                name: node.name.clone(),
+            })
+        }
         AdminAction::StartMaintenance { until_ns }
             if !(1..=MAINTENANCE_MAX_NS).contains(&until_ns.saturating_sub(now_ns)) =>
         {
-            let hours = MAINTENANCE_MAX_NS / 3_600_000_000_000;
-            let message = format!(
-                "maintenance must end in the future and within {hours} h; drain the node for \
-                 a longer outage"
-            );
-            Err(ApplyError::new(ErrorCode::InvalidArgument, message))
+            Err(ApplyError::InvalidMaintenanceWindow)
         }
         _ => Ok(()),
     }
@@ -140,7 +140,9 @@ impl MetaState {
     ) -> ApplyResult {
         let node = self.existing_node(id)?.clone();
         if !node.is_member() {
-            return Err(not_permitted(&node, "was already removed from the cluster"));
+            return Err(ApplyError::NodeRemoved {
+                name: node.name.clone(),
+            });
         }
         check_admin_action(now_ns, &node, action)?;
         match action {
@@ -153,10 +155,9 @@ impl MetaState {
             AdminAction::EndMaintenance { expired } => {
                 match node.admin {
                     AdminState::Maintenance { until_ns } if expired && now_ns < until_ns => {
-                        return Err(ApplyError::new(
-                            ErrorCode::NodeStateConflict,
-                            format!("maintenance of {} was extended", node.name),
-                        ));
+                        return Err(ApplyError::MaintenanceExtended {
+                            name: node.name.clone(),
+                        });
                     }
                     AdminState::Maintenance { .. } if expired => {
                         self.end_maintenance(now_ns, id, "the maintenance window expired")
@@ -231,10 +232,9 @@ impl MetaState {
             | AdminState::InService
             | AdminState::Maintenance { .. }
             | AdminState::Decommissioned => {
-                return Err(ApplyError::new(
-                    ErrorCode::NodeStateConflict,
-                    format!("{} is not drained yet", node.name),
-                ));
+                return Err(ApplyError::DrainIncomplete {
+                    name: node.name.clone(),
+                });
             }
         }
         self.change_node(now_ns, node.id, |node| node.admin = AdminState::Drained);
@@ -284,13 +284,14 @@ impl MetaState {
     /// Checks again what would be lost, because much may have happened since the administrator looked.
     fn remove_node(&mut self, now_ns: i64, node: &StorageNode, force: bool) -> ApplyResult {
         if self.is_reclassifying() {
-            let message =
-                "replicas are still being reclassified after a recent change; retry in a minute";
-            return Err(ApplyError::new(ErrorCode::Overloaded, message));
+            return Err(ApplyError::Reclassifying);
         }
         let impact = self.removal_impact(node);
         if !force && let Some(reason) = self.removal_blocker(node, &impact) {
-            return Err(not_permitted(node, &reason));
+            return Err(ApplyError::RemovalBlocked {
+                name: node.name.clone(),
+                blocker: reason,
+            });
         }
         if matches!(node.admin, AdminState::Maintenance { .. }) {
             self.end_maintenance(now_ns, node.id, "the node was removed");
@@ -527,11 +528,4 @@ fn removal_effect(others: PeerReplicas, class: ReplicaClass, wanted: u32) -> Rem
         _ if others.counted < wanted && counted >= wanted => RemovalEffect::UnderReplicated,
         _ => RemovalEffect::Same,
     }
-}
-
-fn not_permitted(node: &StorageNode, why: &str) -> ApplyError {
-    ApplyError::new(
-        ErrorCode::NotPermitted,
-        format!("storage node {} (id {}) {why}", node.name, node.id),
-    )
 }

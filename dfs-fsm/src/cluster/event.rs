@@ -250,6 +250,8 @@ event_kinds! {
     /// A reclassification that took several commands has finished. The counts are as in
     /// [`EventKind::NodeState`].
     ReplicasReclassified "replicas-reclassified" { endangered: u64, missing: u64 }
+    /// A reference count underflowed, and garbage collection was halted to protect the data.
+    GcHalted "gc-halted" { reason: String }
 }
 
 /// An entry of the log.

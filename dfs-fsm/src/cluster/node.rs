@@ -3,19 +3,20 @@
 use std::sync::Arc;
 
 use dfs_common::{
-    ErrorCode, NodeId, Uuid,
+    NodeId, Uuid,
     node::{NodeLiveness, NodeState},
 };
 
 use crate::{
     cluster::event::EventKind,
-    command::{ApplyError, ApplyResult, CommandReply},
+    command::{ApplyResult, CommandReply},
+    error::ApplyError,
     record::{AdminState, ClusterCounters, ReplicaClass, StorageNode},
     state::MetaState,
 };
 
 /// Longest name, address or rack in bytes: a host name has at most 253, plus a port.
-const TEXT_MAX: usize = 260;
+pub(crate) const TEXT_MAX: usize = 260;
 
 /// What a storage node says about itself when it starts.
 pub(crate) struct Registration<'a> {
@@ -88,41 +89,35 @@ impl MetaState {
             || request.address.is_empty()
             || texts.iter().any(|text| text.len() > TEXT_MAX)
         {
-            let message = format!(
-                "cannot register the node: a uuid, a name and an address of at most \
-                 {TEXT_MAX} bytes each are required"
-            );
-            return Err(ApplyError::new(ErrorCode::InvalidArgument, message));
+            return Err(ApplyError::InvalidRegistration);
         }
         if let Some(node) = known.and_then(|id| self.nodes.get(&id))
             && !node.is_member()
         {
-            let message = format!(
-                "storage node {} (id {}) was removed from the cluster and cannot rejoin with \
-                 this data directory; to reuse the machine, start it with an empty data \
-                 directory",
-                node.name, node.id
-            );
-            return Err(ApplyError::new(ErrorCode::NotPermitted, message));
+            return Err(ApplyError::RemovedNodeRejoined {
+                name: node.name.clone(),
+            });
         }
         if let Some(other) = self
             .conflicting_nodes(known, request)
             .find(|node| !may_replace(request, node))
         {
-            let advice = if other.address == request.address {
-                ""
+            let name = other.name.clone();
+            let address = other.address.clone();
+            let state = other.state();
+            return Err(if address == request.address {
+                ApplyError::NodeAddressInUse {
+                    name,
+                    address,
+                    state,
+                }
             } else {
-                "; choose another name, or wait until that node is dead (run `dfsctl node \
-                 maintenance NAME --end` if it is in maintenance)"
-            };
-            let message = format!(
-                "node {} ({} at {}) is {} and has this name or address{advice}",
-                other.id,
-                other.name,
-                other.address,
-                other.state()
-            );
-            return Err(ApplyError::new(ErrorCode::AlreadyExists, message));
+                ApplyError::NodeNameInUse {
+                    name,
+                    address,
+                    state,
+                }
+            });
         }
         Ok(())
     }
@@ -170,10 +165,9 @@ impl MetaState {
     ) -> ApplyResult {
         let node = self.existing_node(id)?;
         if node.incarnation != incarnation {
-            return Err(ApplyError::new(
-                ErrorCode::NodeStateConflict,
-                format!("node {id} has restarted in the meantime"),
-            ));
+            return Err(ApplyError::NodeRestarted {
+                name: node.name.clone(),
+            });
         }
         if node.health == NodeLiveness::Alive {
             self.change_health(now_ns, id, NodeLiveness::Suspect);
@@ -190,25 +184,23 @@ impl MetaState {
     ) -> ApplyResult {
         let node = self.existing_node(id)?;
         if !node.is_member() {
-            return Err(ApplyError::new(
-                ErrorCode::NotPermitted,
-                format!("node {id} was removed from the cluster"),
-            ));
+            return Err(ApplyError::NodeRemoved {
+                name: node.name.clone(),
+            });
         }
         if node.health != from {
-            return Err(ApplyError::new(
-                ErrorCode::NodeStateConflict,
-                format!("node {id} is {}, not {from}", node.health),
-            ));
+            return Err(ApplyError::LivenessChanged {
+                name: node.name.clone(),
+                expected: from,
+                actual: node.health,
+            });
         }
         self.change_health(now_ns, id, health);
         Ok(CommandReply::Done)
     }
 
     pub(crate) fn existing_node(&self, id: NodeId) -> Result<&StorageNode, ApplyError> {
-        self.node(id).ok_or_else(|| {
-            ApplyError::new(ErrorCode::NotFound, format!("node {id} is not registered"))
-        })
+        self.node(id).ok_or(ApplyError::UnknownNode { node: id })
     }
 
     fn change_health(&mut self, now_ns: i64, id: NodeId, health: NodeLiveness) {

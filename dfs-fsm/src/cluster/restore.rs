@@ -9,12 +9,13 @@
 //!   directories may still use ids that were assigned later.
 //! - All sessions end, because their clients have made changes that this state lacks.
 
-use dfs_common::{ErrorCode, SessionId};
+use dfs_common::SessionId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster::event::EventKind,
-    command::{ApplyError, ApplyResult, CommandReply},
+    command::{ApplyResult, CommandReply},
+    error::ApplyError,
     state::MetaState,
 };
 
@@ -45,6 +46,9 @@ impl MetaState {
     /// happens offline, so it is not a command. `clock_jump` (at least 1) scales the id jump and must
     /// differ between two restores of the same state, or both would assign the same ids.
     pub fn resume_from(&mut self, index: u64, restored: RestoreInfo, generation: u64) {
+        if self.gc_halt.is_some() {
+            self.rebuild_refcounts();
+        }
         // What the sessions were writing becomes orphan chunks. These are kept, because they may
         // have been committed since.
         let sessions: Vec<SessionId> = self.sessions.keys().copied().collect();
@@ -69,17 +73,14 @@ impl MetaState {
     pub(crate) fn finish_restore(&mut self) -> ApplyResult {
         match self.restored.take() {
             Some(_) => Ok(CommandReply::Done),
-            None => Err(ApplyError::new(
-                ErrorCode::NotFound,
-                "the cluster was not restored, or the restore is already finished",
-            )),
+            None => Err(ApplyError::NotRestored),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ChunkId, ClusterId, FileId, Uuid};
+    use dfs_common::{ChunkId, ClusterId, ErrorCode, FileId, Uuid};
 
     use super::*;
     use crate::{ClusterSettings, Command, CommandBatch, check};
@@ -168,11 +169,13 @@ mod tests {
             chunks: vec![(ChunkId([3; 32]), FileId([3; 16]))],
         };
         let error = apply(&mut state, doom()).unwrap_err();
-        assert_eq!(error.code, ErrorCode::NotPermitted);
+        assert_eq!(error.code(), ErrorCode::NotPermitted);
         assert!(!state.is_pending_delete(node, ChunkId([3; 32])));
         apply(&mut state, Command::FinishRestore).unwrap();
         assert_eq!(
-            apply(&mut state, Command::FinishRestore).unwrap_err().code,
+            apply(&mut state, Command::FinishRestore)
+                .unwrap_err()
+                .code(),
             ErrorCode::NotFound
         );
         apply(&mut state, doom()).unwrap();

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use dfs_common::{ErrorCode, FileId, SessionId, Uuid};
+use dfs_common::{FileId, SessionId, Uuid};
 use imbl::OrdMap;
 
 use crate::{
-    command::{ApplyError, ApplyResult, CommandReply, FsOp},
+    command::{ApplyResult, CommandReply, FsOp},
     content::version::ChunkDisposal,
+    error::ApplyError,
     record::SessionRecord,
     state::MetaState,
 };
@@ -74,39 +75,30 @@ impl MetaState {
         op: &FsOp,
     ) -> ApplyResult {
         let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) else {
-            return Err(ApplyError::new(
-                ErrorCode::SessionExpired,
-                format!("session {id} has expired"),
-            ));
+            return Err(ApplyError::SessionExpired { session: id });
         };
         if acked >= seq {
-            return Err(ApplyError::new(
-                ErrorCode::InvalidArgument,
-                format!("request {seq} acknowledges its own response"),
-            ));
+            return Err(ApplyError::SelfAcknowledged { seq });
         }
         session.acknowledge(acked);
         if seq <= session.acked {
             let acked = session.acked;
-            return Err(ApplyError::new(
-                ErrorCode::AlreadyAcknowledged,
-                format!(
-                    "request {seq} of session {id} is a duplicate: responses up to {acked} were \
-                 acknowledged"
-                ),
-            ));
+            return Err(ApplyError::AlreadyAcknowledged {
+                session: id,
+                seq,
+                acked,
+            });
         }
         if let Some(outcome) = session.outcomes.get(&seq) {
             return outcome.as_ref().clone();
         }
         if session.outcomes.len() >= OUTCOMES_MAX {
-            let message = format!("session {id} has {OUTCOMES_MAX} unacknowledged operations");
-            return Err(ApplyError::new(ErrorCode::Overloaded, message));
+            return Err(ApplyError::TooManyUnacknowledged { session: id });
         }
         let outcome = self.run(now_ns, id, op);
         let is_final = outcome
             .as_ref()
-            .map_or_else(|error| !error.code.is_retryable(), |_| true);
+            .map_or_else(|error| !error.code().is_retryable(), |_| true);
         if is_final && let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) {
             session.outcomes.insert(seq, Arc::new(outcome.clone()));
         }

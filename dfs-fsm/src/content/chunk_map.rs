@@ -18,7 +18,10 @@ use std::slice;
 
 use dfs_common::{ChunkId, FileId};
 
-use crate::{content::version::VersionState, record::Shared, state::MetaState};
+use crate::{
+    RefcountUnderflow, chunks::refcount::decrement, content::version::VersionState, record::Shared,
+    state::MetaState,
+};
 
 /// Slots of a page, and most slots of a version that has none. The larger it is, the more a changed slot costs; the
 /// smaller it is, the more an unchanged page does. Changes only with the rules: see the module `command`.
@@ -176,14 +179,16 @@ impl MetaState {
             .entry(page.id)
             .or_insert_with(|| RefCountedBlock::new(Shared::clone(page)));
         let before = listed.version_state();
-        if let Some(from) = from {
-            let versions = &mut listed.versions[from as usize];
-            *versions = versions.saturating_sub(1);
-        }
+        let counted = from.map_or(Some(()), |from| {
+            decrement(&mut listed.versions[from as usize])
+        });
         if let Some(to) = to {
             listed.versions[to as usize] += 1;
         }
         let after = listed.version_state();
+        if counted.is_none() {
+            self.halt_gc(RefcountUnderflow::Block(page.id));
+        }
         if after.is_none() {
             self.blocks.remove(&page.id);
         }
@@ -201,13 +206,10 @@ impl MetaState {
         }
         for chunk in chunks.iter().filter(|chunk| !chunk.is_zero()) {
             self.change_chunk(*chunk, |chunk| {
-                if let Some(from) = from {
-                    let count = chunk.slots_mut(from);
-                    *count = count.saturating_sub(1);
-                }
                 if let Some(to) = to {
                     *chunk.slots_mut(to) += 1;
                 }
+                from.map_or(Some(()), |from| decrement(chunk.slots_mut(from)))
             });
         }
     }

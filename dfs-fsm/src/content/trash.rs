@@ -19,12 +19,13 @@
 
 use std::{ops::Bound, sync::Arc};
 
-use dfs_common::{ErrorCode, FileId, InodeId};
+use dfs_common::{FileId, InodeId};
 
 use crate::{
     cluster::event::EventKind,
-    command::{ApplyError, ApplyResult, CommandReply},
+    command::{ApplyResult, CommandReply},
     content::version::{VersionState, seconds},
+    error::ApplyError,
     namespace::dentry::EntryName,
     record::{Inode, InodeKind, Shared, TrashEntry, TrashOrigin},
     state::MetaState,
@@ -162,10 +163,7 @@ impl MetaState {
 
     pub(crate) fn set_trash_retention(&mut self, retention_ns: i64) -> ApplyResult {
         if retention_ns < 0 {
-            return Err(ApplyError::new(
-                ErrorCode::InvalidArgument,
-                "the trash retention must not be negative",
-            ));
+            return Err(ApplyError::NegativeTrashRetention);
         }
         self.trash_retention_ns = retention_ns;
         Ok(CommandReply::Done)
@@ -180,14 +178,11 @@ impl MetaState {
         name: &[u8],
     ) -> ApplyResult {
         if !self.trash.contains_key(&id) {
-            return Err(ApplyError::new(
-                ErrorCode::NotFound,
-                format!("version {id} is not in the trash"),
-            ));
+            return Err(ApplyError::NotInTrash { file_id: id });
         }
         self.check_free(parent, name)?;
         let Some(entry) = self.leave_trash(id) else {
-            return Err(ErrorCode::Internal.into());
+            return Err(ApplyError::NotInTrash { file_id: id });
         };
         let ino = InodeId(self.next_ino);
         self.next_ino += 1;

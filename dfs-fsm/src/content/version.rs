@@ -19,9 +19,11 @@ use dfs_common::{
 use imbl::OrdSet;
 
 use crate::{
-    ChunkRecord,
-    command::{ApplyError, ApplyResult, CommandReply, CommittedChunk},
+    ChunkRecord, InvalidChunk,
+    chunks::refcount::decrement,
+    command::{ApplyResult, CommandReply, CommittedChunk},
     content::chunk_map::ChunkMap,
+    error::ApplyError,
     record::{FileVersion, InodeKind, Shared, TrashOrigin, TrashReason, WriteLease},
     state::MetaState,
 };
@@ -68,11 +70,7 @@ impl IncrementalCommit<'_> {
             let to = *index as usize + chunk.hole_run as usize;
             let changed = slots.get_mut(from..to).filter(|_| from >= next);
             let changed = changed.ok_or_else(|| {
-                chunk_error(
-                    u64::from(*index),
-                    chunk,
-                    "the slot is out of order or beyond the end of the file",
-                )
+                chunk_error(u64::from(*index), chunk, InvalidChunk::SlotOutOfRange)
             })?;
             changed.fill(chunk.chunk);
             next = to;
@@ -123,26 +121,19 @@ pub(crate) fn seconds(ns: i64) -> u32 {
 
 /// Number of slots of a file of `size` bytes.
 fn check_size(size: u64, chunk_size: u32) -> Result<usize, ApplyError> {
-    if i64::try_from(size).is_err() {
-        return Err(ApplyError::new(
-            ErrorCode::TooLarge,
-            format!("a file of {size} bytes is too large"),
-        ));
-    }
     let wanted = chunk_count(size, chunk_size);
-    if wanted > CHUNKS_MAX {
-        let message =
-            format!("a file of {size} bytes needs {wanted} chunks, but the limit is {CHUNKS_MAX}");
-        return Err(ApplyError::new(ErrorCode::TooLarge, message));
+    if i64::try_from(size).is_err() || wanted > CHUNKS_MAX {
+        return Err(ApplyError::FileTooLarge { size });
     }
     Ok(wanted as usize)
 }
 
-fn chunk_error(index: u64, chunk: &CommittedChunk, fault: &str) -> ApplyError {
-    ApplyError::new(
-        ErrorCode::InvalidArgument,
-        format!("chunk {index} ({}): {fault}", chunk.chunk),
-    )
+fn chunk_error(index: u64, chunk: &CommittedChunk, source: InvalidChunk) -> ApplyError {
+    ApplyError::InvalidChunk {
+        index,
+        chunk: chunk.chunk,
+        source,
+    }
 }
 
 /// Write leases.
@@ -153,10 +144,7 @@ impl MetaState {
             || self.write_leases.contains_key(&file_id)
             || self.versions.contains_key(&file_id)
         {
-            return Err(ApplyError::new(
-                ErrorCode::InvalidArgument,
-                format!("file id {file_id} is zero or in use"),
-            ));
+            return Err(ApplyError::InvalidFileId { file_id });
         }
         Ok(())
     }
@@ -244,12 +232,7 @@ impl MetaState {
         self.write_leases
             .get(&file_id)
             .filter(|pending| pending.session == session)
-            .ok_or_else(|| {
-                ApplyError::new(
-                    ErrorCode::NoWriteLease,
-                    format!("session {session} does not hold write lease {file_id}"),
-                )
-            })
+            .ok_or_else(|| ApplyError::NoWriteLease { session, file_id })
     }
 
     /// Forgets a write lease and what it held, and also its inode if that has neither names nor
@@ -264,14 +247,12 @@ impl MetaState {
             let is_last = self
                 .chunks
                 .get(chunk)
-                .is_some_and(|chunk| chunk.refs() == 1);
-            if is_last && disposal == ChunkDisposal::Orphan {
+                .is_some_and(|chunk| chunk.staged == 1 && chunk.refs() == 1);
+            if is_last && disposal == ChunkDisposal::Orphan && self.gc_halt.is_none() {
                 self.forget_chunk(*chunk);
                 continue;
             }
-            self.change_chunk(*chunk, |chunk| {
-                chunk.staged = chunk.staged.saturating_sub(1)
-            });
+            self.change_chunk(*chunk, |chunk| decrement(&mut chunk.staged));
         }
         self.reap(now_ns, pending.ino);
     }
@@ -292,6 +273,7 @@ impl MetaState {
         let slots = content.slots().copied().collect();
         self.commit(
             now_ns,
+            session,
             file_id,
             &ValidatedCommit {
                 size: content.size,
@@ -314,12 +296,9 @@ impl MetaState {
         let pending = self.own_lease(session, file_id)?;
         let ino = pending.ino;
         let chunk_size = pending.chunk_size;
-        let stale = || {
-            let message = format!(
-                "version {} is not the current version of inode {ino}",
-                changes.base
-            );
-            ApplyError::new(ErrorCode::VersionConflict, message)
+        let stale = || ApplyError::VersionConflict {
+            ino,
+            base: changes.base,
         };
         let base = (!changes.base.is_zero()).then_some(changes.base);
         let before = base.map(|id| {
@@ -348,11 +327,12 @@ impl MetaState {
         let mut new = BTreeMap::new();
         for (index, chunk) in changes.chunks {
             self.check_chunk(pending, chunk, &mut new)
-                .map_err(|fault| chunk_error(u64::from(*index), chunk, &fault))?;
+                .map_err(|fault| chunk_error(u64::from(*index), chunk, fault))?;
         }
         let new_chunks = changes.chunks.iter().map(|(_, chunk)| chunk).collect();
         self.commit(
             now_ns,
+            session,
             file_id,
             &ValidatedCommit {
                 size: changes.size,
@@ -367,13 +347,12 @@ impl MetaState {
     fn commit(
         &mut self,
         now_ns: i64,
+        session: SessionId,
         file_id: FileId,
         content: &ValidatedCommit<'_>,
         done: bool,
     ) -> ApplyResult {
-        let Some(pending) = self.write_leases.get(&file_id) else {
-            return Err(ErrorCode::Internal.into());
-        };
+        let pending = self.own_lease(session, file_id)?;
         let ino = pending.ino;
         let chunk_size = pending.chunk_size;
         let publications = pending.commits;
@@ -513,7 +492,7 @@ impl MetaState {
         };
         let dropped: Vec<ChunkId> = slots.iter().copied().filter(is_held).collect();
         for chunk in dropped {
-            self.change_chunk(chunk, |chunk| chunk.staged = chunk.staged.saturating_sub(1));
+            self.change_chunk(chunk, |chunk| decrement(&mut chunk.staged));
         }
     }
 
@@ -533,12 +512,11 @@ impl MetaState {
         let wanted = check_size(content.size, chunk_size)?;
         let given = content.slot_count();
         if wanted as u64 != given {
-            let message = format!(
-                "a file of {} bytes needs {wanted} chunks of {chunk_size} bytes, but the \
-                 commit lists {given}",
-                content.size
-            );
-            return Err(ApplyError::new(ErrorCode::InvalidArgument, message));
+            return Err(ApplyError::WrongChunkCount {
+                size: content.size,
+                expected: wanted as u64,
+                given,
+            });
         }
         let mut listed = self
             .slots_of(self.current_version(pending.ino))
@@ -559,7 +537,7 @@ impl MetaState {
                 continue;
             }
             self.check_chunk(pending, chunk, &mut new)
-                .map_err(|fault| chunk_error(index, chunk, &fault))?;
+                .map_err(|fault| chunk_error(index, chunk, fault))?;
             new_chunks.push(chunk);
         }
         Ok(new_chunks)
@@ -571,32 +549,32 @@ impl MetaState {
         pending: &WriteLease,
         chunk: &CommittedChunk,
         new: &mut BTreeMap<ChunkId, (u32, [u8; 32])>,
-    ) -> Result<(), String> {
+    ) -> Result<(), InvalidChunk> {
         if chunk.hole_run == 0 {
-            return Err("it stands for no slot".to_owned());
+            return Err(InvalidChunk::EmptyRun);
         }
         if chunk.chunk.is_zero() {
             return if chunk.length == 0 {
                 Ok(())
             } else {
-                Err("a hole has no bytes".to_owned())
+                Err(InvalidChunk::HoleWithData)
             };
         }
         if chunk.hole_run > 1 {
-            return Err("only holes come in rows".to_owned());
+            return Err(InvalidChunk::DataRun);
         }
         if chunk.length == 0 || chunk.length > pending.chunk_size {
-            return Err(format!(
-                "{} bytes do not fit a slot of {}",
-                chunk.length, pending.chunk_size
-            ));
+            return Err(InvalidChunk::InvalidLength {
+                length: chunk.length,
+                chunk_size: pending.chunk_size,
+            });
         }
         let known = self.chunks.get(&chunk.chunk);
         let facts = known
             .map(|known| (known.length, known.sha256))
             .or_else(|| new.get(&chunk.chunk).copied());
         if facts.is_some_and(|facts| facts != (chunk.length, chunk.sha256)) {
-            return Err("it is recorded with another length or SHA-256".to_owned());
+            return Err(InvalidChunk::ContentMismatch);
         }
         let is_safe =
             known.is_some_and(ChunkRecord::is_acknowledged) || new.contains_key(&chunk.chunk);
@@ -604,7 +582,7 @@ impl MetaState {
             return Ok(());
         }
         if known.is_none() && chunk.replicas.is_empty() {
-            return Err("it is unknown and names no nodes that hold it".to_owned());
+            return Err(InvalidChunk::Unknown);
         }
         // The replicas on a node that was removed are not forgotten all at once.
         let known = known
@@ -624,10 +602,10 @@ impl MetaState {
         copies.dedup();
         let quorum = self.quorum_of(pending) as usize;
         if copies.len() < quorum {
-            return Err(format!(
-                "{} known nodes hold it, {quorum} must",
-                copies.len()
-            ));
+            return Err(InvalidChunk::BelowQuorum {
+                replicas: copies.len(),
+                write_quorum: quorum,
+            });
         }
         new.insert(chunk.chunk, (chunk.length, chunk.sha256));
         Ok(())

@@ -13,8 +13,11 @@
 use dfs_common::{ErrorCode, FileId, FileKind, InodeId, SessionId, name};
 
 use crate::{
-    command::{ApplyError, ApplyResult, CommandReply},
+    RefcountUnderflow,
+    chunks::refcount::decrement,
+    command::{ApplyResult, CommandReply},
     content::{chunk_map::ChunkMap, version::seconds},
+    error::ApplyError,
     namespace::dentry::{EntryName, EntryRef},
     record::{
         FileVersion, Inode, InodeKind, ReservedName, Shared, TrashOrigin, TrashReason,
@@ -518,10 +521,14 @@ impl MetaState {
     }
 
     fn drop_name(&mut self, now_ns: i64, ino: InodeId) {
+        let mut counted = None;
         self.touch(ino, |inode| {
-            inode.names = inode.names.saturating_sub(1);
+            counted = decrement(&mut inode.names);
             inode.ctime_ns = now_ns;
         });
+        if counted.is_none() {
+            self.halt_gc(RefcountUnderflow::Inode(ino));
+        }
         self.reap(now_ns, ino);
     }
 
@@ -579,11 +586,7 @@ impl MetaState {
             return Ok(());
         };
         if is_empty && names.iter().all(|reserved| self.lost_create_race(reserved)) {
-            let message = format!(
-                "cannot commit empty inode {ino}: its name was removed or belongs to another \
-                 file"
-            );
-            return Err(ApplyError::new(ErrorCode::AlreadyExists, message));
+            return Err(ApplyError::LostCreateRace { ino });
         }
         match names.first() {
             Some(ReservedName { parent, name, .. })

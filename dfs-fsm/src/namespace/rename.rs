@@ -3,7 +3,8 @@
 use dfs_common::{ErrorCode, InodeId, SessionId};
 
 use crate::{
-    command::{ApplyError, ApplyResult, CommandReply},
+    command::{ApplyResult, CommandReply},
+    error::ApplyError,
     namespace::{dentry::EntryName, entries::ResolvedEntry},
     record::{Inode, InodeKind, ReservedName, TrashReason},
     state::MetaState,

@@ -133,7 +133,7 @@ impl MetaState {
                     return Err(fault("duplicate header"));
                 }
                 SnapshotRecord::FeatureVersion(_) if index != 1 => {
-                    return Err(fault("the rules are not behind the header"));
+                    return Err(fault("the feature version does not follow the header"));
                 }
                 SnapshotRecord::FeatureVersion(found) if found > FEATURE_VERSION_MAX => {
                     return Err(SnapshotError::FeatureVersion { found });
@@ -446,7 +446,7 @@ impl SnapshotLoader {
             }
             SnapshotRecord::FeatureVersion(rules) => {
                 state.feature_version = rules;
-                ensure(rules > 1, "the first rules, which are not written")
+                ensure(rules > 0, "the feature version is zero")
             }
             SnapshotRecord::Rebalance(rebalance) => {
                 state.rebalance = rebalance;
@@ -463,6 +463,10 @@ impl SnapshotLoader {
             SnapshotRecord::Event(event) => state.events.restore(event),
             SnapshotRecord::Restored(restored) => {
                 state.restored = Some(restored);
+                Ok(())
+            }
+            SnapshotRecord::GcHalt(cause) => {
+                state.gc_halt = Some(cause);
                 Ok(())
             }
             SnapshotRecord::Backup { at_s } => {
@@ -586,11 +590,15 @@ impl SnapshotLoader {
             (Some(_), false) => VersionState::Garbage,
             (Some(_), true) => return Err("a version is both trash and garbage"),
         };
-        version.chunks = match pages.is_empty() {
-            // Before there were pages, large versions were written like small ones.
-            true => state.new_chunk_map(chunks.iter(), None),
-            false => ChunkMap::from_blocks(pages, state.block_slots)
-                .ok_or("invalid sequence of chunk map blocks")?,
+        version.chunks = if pages.is_empty() {
+            ensure(
+                chunks.len() <= state.block_slots,
+                "too many slots outside of blocks",
+            )?;
+            ChunkMap::few(&chunks)
+        } else {
+            ChunkMap::from_blocks(pages, state.block_slots)
+                .ok_or("invalid sequence of chunk map blocks")?
         };
         let count = version.chunks.len() as u64;
         ensure(
@@ -676,7 +684,7 @@ impl SnapshotLoader {
             "missing root directory",
         )?;
         ensure(
-            state.chunks.values().all(|chunk| chunk.refs() > 0),
+            state.gc_halt.is_some() || state.chunks.values().all(|chunk| chunk.refs() > 0),
             "unreferenced chunk",
         )?;
         let mut current = 0;

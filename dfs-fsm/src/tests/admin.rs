@@ -16,8 +16,8 @@ const MINUTE_NS: i64 = 60_000_000_000;
 /// The reason given by the error.
 fn refused(fixture: &mut Fixture, node: u32, action: AdminAction) -> String {
     let error = fixture.administer(node, action).expect_err("refused");
-    assert_eq!(error.code, ErrorCode::NotPermitted);
-    error.message
+    assert_eq!(error.code(), ErrorCode::NotPermitted);
+    error.to_string()
 }
 
 fn kinds(fixture: &Fixture) -> Vec<&'static str> {
@@ -69,7 +69,7 @@ fn draining_replicas_are_live_but_need_replacement() {
         fixture
             .administer(1, AdminAction::FinishDrain)
             .expect_err("not yet")
-            .code,
+            .code(),
         ErrorCode::NodeStateConflict
     );
     copy(&mut fixture, 1, 4);
@@ -224,10 +224,10 @@ fn drained_node_can_be_removed_and_cannot_rejoin() {
         Some((3, 3))
     );
     let error = fixture.apply(fixture.register(1)).expect_err("for good");
-    assert_eq!(error.code, ErrorCode::NotPermitted);
+    assert_eq!(error.code(), ErrorCode::NotPermitted);
     assert!(
         error
-            .message
+            .to_string()
             .contains("start it with an empty data directory"),
         "{error}"
     );
@@ -448,7 +448,7 @@ fn garbage_blocks_node_removal_until_released() {
         fixture
             .administer(1, AdminAction::FinishDrain)
             .expect_err("not yet")
-            .code,
+            .code(),
         ErrorCode::NodeStateConflict
     );
     assert!(
@@ -470,7 +470,7 @@ fn maintenance_is_bounded_and_ends() {
         let error = fixture
             .administer(1, AdminAction::StartMaintenance { until_ns })
             .expect_err("no time for it");
-        assert_eq!(error.code, ErrorCode::InvalidArgument);
+        assert_eq!(error.code(), ErrorCode::InvalidArgument);
     }
     let until_ns = now + 30 * MINUTE_NS;
     fixture
@@ -484,7 +484,7 @@ fn maintenance_is_bounded_and_ends() {
     let early = fixture
         .administer(1, AdminAction::EndMaintenance { expired: true })
         .expect_err("not over");
-    assert_eq!(early.code, ErrorCode::NodeStateConflict);
+    assert_eq!(early.code(), ErrorCode::NodeStateConflict);
     let restored =
         MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]).expect("just written");
     assert_eq!(

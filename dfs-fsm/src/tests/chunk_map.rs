@@ -3,7 +3,7 @@
 use dfs_common::{ErrorCode, FileId, InodeId, SessionId};
 
 use super::fixture::*;
-use crate::{Command, CommittedChunk, FsOp, MetaState, ReleaseCost, check::check};
+use crate::{Command, CommittedChunk, FsOp, MetaState, ReleaseCost};
 
 const PAGE: usize = 2;
 
@@ -294,24 +294,6 @@ fn incremental_commit_requires_current_base() {
     }
     fixture.ok(s, commit_changes(writer, last, 3, &[(1, holes)]));
     assert_eq!(fixture.content(ino), [9, 0, 0]);
-}
-
-#[test]
-fn a_snapshot_from_before_there_were_pages_gets_them() {
-    let (mut fixture, s, ino, writer) = written(100);
-    fixture.publish(s, ROOT, "small", &[1, 2]);
-    assert!(fixture.state.blocks.is_empty());
-    let state = read(&bytes_of(&fixture.state), PAGE).expect("of an older program");
-    assert_eq!(check(&state), Ok(()));
-    assert_eq!(
-        (state.blocks.len(), state.layout(ino)),
-        (3, fixture.state.layout(ino))
-    );
-    let again = read(&bytes_of(&state), PAGE).expect("just written");
-    assert!(again == state);
-    fixture.state = state;
-    fixture.ok(s, publication(writer, &[1, 2, 3, 4, 6]));
-    assert_eq!(pages(&fixture, ino), [0, 1, 3]);
 }
 
 #[test]

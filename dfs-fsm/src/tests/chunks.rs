@@ -423,7 +423,7 @@ fn repair_limits_are_stored_and_validated() {
         let error = fixture
             .apply(Command::SetRepairLimits { limits })
             .expect_err("refused");
-        assert_eq!(error.code, ErrorCode::InvalidArgument);
+        assert_eq!(error.code(), ErrorCode::InvalidArgument);
     }
     assert_eq!(fixture.state.repair_limits(), limits);
     let restored =

@@ -541,9 +541,9 @@ fn commit_error_names_invalid_chunk() {
         let before = bytes_of(&fixture.state).len();
         let chunks = [vec![stored(9, &[1, 2])], chunks].concat();
         let error = fixture.run(a, commit(id, &chunks, true)).expect_err(what);
-        assert_eq!(error.code, ErrorCode::InvalidArgument, "{what}");
+        assert_eq!(error.code(), ErrorCode::InvalidArgument, "{what}");
         assert!(
-            error.message.starts_with("chunk 1 (") && error.message.contains(what),
+            error.to_string().starts_with("chunk 1 (") && error.to_string().contains(what),
             "{error}"
         );
         assert!(

@@ -262,7 +262,7 @@ impl Fixture {
     pub(super) fn code(&mut self, session: SessionId, op: FsOp) -> ErrorCode {
         let text = format!("{op:?}");
         match self.run(session, op) {
-            Err(error) => error.code,
+            Err(error) => error.code(),
             Ok(reply) => panic!("{text}: {reply:?}"),
         }
     }

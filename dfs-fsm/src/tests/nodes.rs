@@ -47,11 +47,11 @@ fn a_name_is_taken_over_only_from_a_node_that_is_not_alive() {
     let error = fixture
         .apply(register(9, "storage-1", "new:4000"))
         .expect_err("taken");
-    assert_eq!(error.code, ErrorCode::AlreadyExists);
+    assert_eq!(error.code(), ErrorCode::AlreadyExists);
     assert!(
         error
-            .message
-            .contains("node 1 (storage-1 at host-1:4000) is alive"),
+            .to_string()
+            .contains("storage-1 at host-1:4000 is alive"),
         "{error}"
     );
     assert!(fixture.apply(register(9, "new", "host-1:4000")).is_err());
@@ -76,8 +76,8 @@ fn suspect_node_keeps_its_name_until_dead() {
         let error = fixture
             .apply(register(9, &format!("storage-{node}"), "new:4000"))
             .expect_err("it may return");
-        assert_eq!(error.code, ErrorCode::AlreadyExists);
-        assert!(error.message.contains("choose another name"), "{error}");
+        assert_eq!(error.code(), ErrorCode::AlreadyExists);
+        assert!(error.to_string().contains("choose another name"), "{error}");
         assert_eq!(
             fixture.node(node).health,
             NodeLiveness::Suspect,
@@ -99,7 +99,7 @@ fn a_node_needs_a_uuid_a_name_and_an_address() {
         register(9, &"x".repeat(300), "a:1"),
     ] {
         assert_eq!(
-            fixture.apply(command).expect_err("refused").code,
+            fixture.apply(command).expect_err("refused").code(),
             ErrorCode::InvalidArgument
         );
     }
@@ -116,7 +116,7 @@ fn health_change_is_compare_and_swap() {
     let code = fixture
         .apply(set(NodeLiveness::Suspect, NodeLiveness::Dead))
         .expect_err("is alive")
-        .code;
+        .code();
     assert_eq!(code, ErrorCode::NodeStateConflict);
     fixture.must(set(NodeLiveness::Alive, NodeLiveness::Suspect));
     fixture.must(fixture.register(1));
@@ -135,7 +135,7 @@ fn deregistered_node_is_suspect_immediately() {
         incarnation,
     };
     assert_eq!(
-        fixture.apply(stop(9)).expect_err("another process").code,
+        fixture.apply(stop(9)).expect_err("another process").code(),
         ErrorCode::NodeStateConflict
     );
     fixture.must(stop(2));

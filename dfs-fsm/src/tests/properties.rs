@@ -429,7 +429,7 @@ impl Run {
         answer: &super::model::Answer,
     ) -> Result<(), TestCaseError> {
         match (outcome, answer) {
-            (Err(error), Err(code)) => prop_assert_eq!(error.code, *code, "{}", error),
+            (Err(error), Err(code)) => prop_assert_eq!(error.code(), *code, "{}", error),
             (
                 Ok(CommandReply::Mutated {
                     attr: Some(attr),

@@ -64,7 +64,7 @@ fn early_return_reclassifies_only_processed_range() {
         fixture
             .administer(2, AdminAction::FinishDrain)
             .expect_err("not counted")
-            .code,
+            .code(),
         ErrorCode::NodeStateConflict
     );
     finish(&mut fixture);
@@ -161,7 +161,7 @@ fn replicas_of_removed_node_are_dropped_incrementally() {
         fixture
             .administer(1, remove)
             .expect_err("not counted yet")
-            .code,
+            .code(),
         ErrorCode::Overloaded
     );
     finish(&mut fixture);

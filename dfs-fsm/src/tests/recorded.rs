@@ -55,7 +55,7 @@ fn result(state: &mut MetaState, last_ns: &mut i64, batch: &CommandBatch) -> Str
     let outcomes = state.apply(batch);
     match outcomes.iter().find_map(|outcome| outcome.as_ref().err()) {
         // Only the code: the text may change, although sessions store it until it is acknowledged.
-        Some(error) => format!("refused-{}", error.code as u32),
+        Some(error) => format!("refused-{}", error.code() as u32),
         None => format!("{:08x}", crc32c(&bytes_of(state))),
     }
 }
@@ -145,7 +145,8 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
         lacking::<EventKind>(facts.flatten()),
         (0..)
             .zip(variants::<SnapshotRecord>())
-            .filter(|(number, _)| !records.contains(number))
+            // Only a bug can halt garbage collection; `refcounts` tests that record.
+            .filter(|(number, name)| !records.contains(number) && **name != "GcHalt")
             .map(|(_, name)| *name)
             .collect(),
     ];
@@ -477,7 +478,10 @@ fn script() -> Vec<CommandBatch> {
     let error = fixture
         .administer(3, AdminAction::Remove { force: false })
         .expect_err("its chunks are not copied yet");
-    assert!(error.message.contains("still under-replicated"), "{error}");
+    assert!(
+        error.to_string().contains("still under-replicated"),
+        "{error}"
+    );
 
     fixture.ok(d, unlink(ROOT, "large"));
     fixture.now_ns += 2 * CLOCK_JUMP_MIN_NS;

@@ -24,7 +24,7 @@ fn invalid_replication_is_rejected() {
         let refused = fixture
             .apply(set(replication, write_quorum))
             .expect_err("impossible");
-        assert_eq!(refused.code, ErrorCode::InvalidArgument, "{refused}");
+        assert_eq!(refused.code(), ErrorCode::InvalidArgument, "{refused}");
     }
     assert_eq!(fixture.state.settings(), before);
 }

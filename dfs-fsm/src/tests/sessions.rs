@@ -37,7 +37,7 @@ fn acknowledged_sequence_number_is_rejected() {
         fixture
             .apply(mutate(s, seq, acked, "x"))
             .expect_err("refused")
-            .code
+            .code()
     };
     assert_eq!(code(&mut fixture, 1, 0), ErrorCode::AlreadyAcknowledged);
     assert_eq!(code(&mut fixture, 3, 3), ErrorCode::InvalidArgument);
@@ -60,7 +60,7 @@ fn full_result_cache_gives_retryable_error() {
     let code = fixture
         .apply(mutate(s, max + 1, 0, "b"))
         .expect_err("full")
-        .code;
+        .code();
     assert_eq!(code, ErrorCode::Overloaded);
     fixture.must(mutate(s, max + 1, 1, "b"));
 }
@@ -74,7 +74,10 @@ fn one_client_has_one_session_until_it_ends() {
     fixture.must(Command::CloseSession { session: s });
     fixture.must(Command::CloseSession { session: s });
     assert_eq!(
-        fixture.apply(mutate(s, 1, 0, "a")).expect_err("ended").code,
+        fixture
+            .apply(mutate(s, 1, 0, "a"))
+            .expect_err("ended")
+            .code(),
         ErrorCode::SessionExpired
     );
     let again = fixture.session(1);

@@ -8,7 +8,7 @@ use dfs_proto::status::RpcError;
 #[derive(Debug, thiserror::Error)]
 pub enum LeaderError {
     /// The state machine rejected a command.
-    #[error("{}", .0.message)]
+    #[error(transparent)]
     Rejected(ApplyError),
     /// The session does not exist.
     #[error("session {session} has ended")]
@@ -171,7 +171,7 @@ impl LeaderError {
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
-            Self::Rejected(error) => error.code,
+            Self::Rejected(error) => error.code(),
             Self::SessionExpired { .. } => ErrorCode::SessionExpired,
             Self::TooManyPins { .. } => ErrorCode::TooLarge,
             Self::TooManyLocks | Self::LocksNotRecovered | Self::Reclassifying => {

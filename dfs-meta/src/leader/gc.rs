@@ -2,7 +2,8 @@
 //! nothing references and no client has open.
 //!
 //! Nothing is collected after a restore from a backup until the administrator has finished it,
-//! because the restored metadata may be missing later references.
+//! because the restored metadata may be missing later references. A reference count underflow also
+//! stops garbage collection; see [`MetaState::gc_halt`].
 //!
 //! # Why a version that is in use is never released
 //!
@@ -16,7 +17,7 @@ mod clock;
 pub mod policy;
 
 use std::{
-    sync::Arc,
+    sync::{Arc, Once},
     time::{Duration, Instant},
 };
 
@@ -74,7 +75,7 @@ impl GcStatus {
         if self.freeing_until.is_some_and(|until| now < until) {
             return true;
         }
-        if metadata.restored().is_some() {
+        if !metadata.may_collect_garbage() {
             return false;
         }
         let has_recent_garbage = metadata
@@ -116,6 +117,7 @@ pub(super) struct GarbageCollector {
     sessions: Arc<SessionManager>,
     placement: Arc<ChunkAllocator>,
     clock: Mutex<ClockMonitor>,
+    halt_logged: Once,
     status: watch::Sender<GcStatus>,
 }
 
@@ -135,6 +137,7 @@ impl GarbageCollector {
             sessions: Arc::clone(sessions),
             placement: Arc::clone(placement),
             clock: Mutex::new(ClockMonitor::new(term.now_ns(), term.started())),
+            halt_logged: Once::new(),
             status,
         }
     }
@@ -146,10 +149,10 @@ impl GarbageCollector {
     /// Runs all steps, even if one fails, and returns the first error.
     pub(super) async fn tick(&self) -> Result<(), RpcError> {
         let advanced = self.advance_cluster_time().await;
-        if self
-            .term
-            .read_local(|metadata| metadata.restored().is_some())
-        {
+        if let Some(cause) = self.term.read_local(MetaState::gc_halt) {
+            self.halt_logged.call_once(|| { tracing::error!(%cause, "garbage collection is stopped to protect the data; this is a bug in dfs"); });
+        }
+        if !self.term.read_local(MetaState::may_collect_garbage) {
             return advanced;
         }
         let expired = self.expire_trash().await;

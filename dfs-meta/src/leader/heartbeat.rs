@@ -487,7 +487,8 @@ fn collect_commands(leader: &Leader, node: NodeId) -> Result<NodeCommands, RpcEr
     let delete_max = leader.term.settings().delete_page;
     let mut delete: Vec<ChunkId> = leader.term.read_local(|metadata| {
         // After a restore an older backup may still be needed, and it may reference these chunks.
-        let limit = if metadata.restored().is_none() {
+        // After a refcount underflow, a file may still reference them.
+        let limit = if metadata.may_collect_garbage() {
             delete_max
         } else {
             0

@@ -245,7 +245,7 @@ impl OrphanCollector {
     fn look_up(&self, due: Vec<DueOrphan>) -> LookupResult {
         let metadata = self.term.snapshot();
         // After a restore, the orphans may be chunks that were written since the backup.
-        let may_delete = metadata.restored().is_none();
+        let may_delete = metadata.may_collect_garbage();
         let mut result = LookupResult::default();
         for orphan in due {
             let DueOrphan {

@@ -64,7 +64,7 @@ pub(crate) async fn raise(core: &RaftNodeState) -> Result<u32, RpcError> {
     }
     propose(core, Command::SetFeatureVersion { version: rules })
         .await?
-        .map_err(|refusal| RpcError::new(refusal.code, refusal.message))?;
+        .map_err(|error| RpcError::new(error.code(), error.to_string()))?;
     tracing::info!(
         rules,
         was = current,
@@ -86,7 +86,10 @@ pub(super) fn check_peer(core: &RaftNodeState, peer: &HelloResponse) -> Result<(
 }
 
 /// Checks that a node being added supports the cluster's feature version.
-pub(super) fn check_candidate(core: &RaftNodeState, candidate: &HelloResponse) -> Result<(), RpcError> {
+pub(super) fn check_candidate(
+    core: &RaftNodeState,
+    candidate: &HelloResponse,
+) -> Result<(), RpcError> {
     let needed = core.state_machine.read_local(MetaState::feature_version);
     let known = candidate.rules_max.max(1);
     if known >= needed {

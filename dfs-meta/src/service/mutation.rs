@@ -256,7 +256,7 @@ fn op(wire: mutate_request::Op) -> Result<FsOp, RpcError> {
             uid,
             gid,
             exclusive,
-            nonce: draw,
+            nonce,
         }) => FsOp::Create {
             parent: InodeId(parent),
             name: name.into(),
@@ -264,7 +264,7 @@ fn op(wire: mutate_request::Op) -> Result<FsOp, RpcError> {
             uid,
             gid,
             exclusive,
-            file_id: lease_id(&draw)?,
+            file_id: lease_id(&nonce)?,
         },
         Wire::Mkdir(v1::Mkdir {
             parent,
@@ -342,9 +342,9 @@ fn op(wire: mutate_request::Op) -> Result<FsOp, RpcError> {
             ino: InodeId(ino),
             name: name.into(),
         },
-        Wire::OpenWrite(v1::OpenWrite { ino, nonce: draw }) => FsOp::OpenWrite {
+        Wire::OpenWrite(v1::OpenWrite { ino, nonce }) => FsOp::OpenWrite {
             ino: InodeId(ino),
-            file_id: lease_id(&draw)?,
+            file_id: lease_id(&nonce)?,
         },
         Wire::CommitFile(commit) => commit_file(commit)?,
         Wire::CommitChanges(commit) => commit_changes(commit)?,
@@ -373,14 +373,14 @@ fn op(wire: mutate_request::Op) -> Result<FsOp, RpcError> {
 }
 
 /// Derives the file id of a write lease from the client's nonce.
-fn lease_id(draw: &[u8]) -> Result<FileId, RpcError> {
-    match <[u8; FileId::LEN]>::try_from(draw) {
-        Ok(draw) => Ok(FileId::from_nonce(draw)),
-        Err(_) if draw.is_empty() => Ok(FileId::random()),
+fn lease_id(nonce: &[u8]) -> Result<FileId, RpcError> {
+    match <[u8; FileId::LEN]>::try_from(nonce) {
+        Ok(nonce) => Ok(FileId::from_nonce(nonce)),
+
         Err(_) => Err(invalid(format!(
             "the nonce must have {} bytes, not {}",
             FileId::LEN,
-            draw.len()
+            nonce.len()
         ))),
     }
 }
@@ -485,7 +485,7 @@ fn committed_chunk(wire: v1::CommittedChunk) -> Result<CommittedChunk, RpcError>
         length,
         sha256,
         replicas: convert::replicas(&replicas),
-        hole_run: slots.max(1),
+        hole_run: slots,
     })
 }
 

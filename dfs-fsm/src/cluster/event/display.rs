@@ -86,7 +86,7 @@ impl EventKind {
                     Severity::Info
                 }
             }
-            Self::DiskFailed { .. } => Severity::Error,
+            Self::DiskFailed { .. } | Self::GcHalted { .. } => Severity::Error,
             Self::NodeWiped { .. }
             | Self::NodeFlapping { .. }
             | Self::ReplicaQuarantined { .. }
@@ -484,6 +484,7 @@ impl EventKind {
                     size(*capacity_bytes)
                 )
             }
+            Self::GcHalted { reason } => format!("garbage collection is stopped: {reason}"),
             Self::EventsDropped { events } => {
                 format!(
                     "{} dropped because the event rate was too high",

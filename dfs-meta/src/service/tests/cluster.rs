@@ -419,7 +419,7 @@ pub(super) fn create(name: &str) -> mutate_request::Op {
         uid: 0,
         gid: 0,
         exclusive: true,
-        nonce: Bytes::new(),
+        nonce: id_bytes(FileId::random().as_bytes()),
     })
 }
 

@@ -6,7 +6,7 @@ use dfs_common::{ChunkId, NodeId, node::NodeLiveness};
 
 use super::cluster::{TestClient, TestCluster};
 use crate::{
-    fsm::{Command, MetaState, check::check},
+    fsm::{Command, MetaState, RECLASSIFY_STEP, check::check},
     leader::LeaderSettings,
 };
 
@@ -16,10 +16,15 @@ async fn leader_drives_reclassification_to_completion() {
     let raft = cluster.raft();
     cluster.add_storage(3).await;
     let mut client = TestClient::open(&cluster, 1).await;
-    for n in 0..10 {
-        let file = client.create(&format!("f{n}")).await;
-        client.commit(file, ChunkId([n + 1; 32]), &[1, 2, 3]).await;
-    }
+    let file = client.create("f").await;
+    let count = 2 * RECLASSIFY_STEP as u64 + 1;
+    let chunks: Vec<ChunkId> = (0..count)
+        .map(|index| ChunkId::derive(file, index as _, 0))
+        .collect();
+    client
+        .commit_chunks(file, &chunks, &[1, 2, 3], true)
+        .await
+        .expect("commits");
     let mut newest_event = raft.newest_event();
     let dies = Command::SetNodeHealth {
         node: NodeId(1),
@@ -30,7 +35,7 @@ async fn leader_drives_reclassification_to_completion() {
         replication: 2,
         write_quorum: 2,
     };
-    for (change, lacking) in [(dies, 10), (wants_fewer, 0)] {
+    for (change, lacking) in [(dies, count), (wants_fewer, 0)] {
         raft.propose(change)
             .await
             .expect("is applied")

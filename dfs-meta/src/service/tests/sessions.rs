@@ -153,6 +153,7 @@ async fn responses_include_parent_attributes() {
         name: "f".into(),
         mode: 0o600,
         exclusive: true,
+        nonce: vec![1; 16].into(),
         ..Default::default()
     };
     let created = a.mutate(Op::Create(create)).await.expect("creates");

@@ -1,0 +1,261 @@
+//! The reasons for rejecting a command, and their mapping to [`ErrorCode`].
+//!
+//! Sessions cache errors for retries, so errors are part of snapshots: variants may only be
+//! appended, and their fields never change.
+
+use dfs_common::{
+    ChunkId, ErrorCode, FileId, InodeId, NodeId, SessionId,
+    layout::CHUNKS_MAX,
+    node::{NodeLiveness, NodeState},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    ClusterSettings, RefcountUnderflow, RepairLimits,
+    cluster::{admin::MAINTENANCE_HOURS_MAX, node::TEXT_MAX, session::OUTCOMES_MAX},
+};
+
+/// Why a command was rejected. A rejected command changes nothing.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum ApplyError {
+    /// A POSIX error of an operation on an inode.
+    #[error("inode {ino}: {code}")]
+    Inode {
+        ino: InodeId,
+        #[serde(with = "code_number")]
+        code: ErrorCode,
+    },
+    /// A POSIX error of an operation on a directory entry. An overlong `name` is truncated.
+    #[error("\"{}\" in directory {parent}: {code}", name.escape_ascii())]
+    Entry {
+        parent: InodeId,
+        name: Vec<u8>,
+        #[serde(with = "code_number")]
+        code: ErrorCode,
+    },
+    #[error("cannot commit empty inode {ino}: its name was removed or belongs to another file")]
+    LostCreateRace { ino: InodeId },
+
+    #[error("file id {file_id} is zero or in use")]
+    InvalidFileId { file_id: FileId },
+    #[error("session {session} does not hold write lease {file_id}")]
+    NoWriteLease { session: SessionId, file_id: FileId },
+    #[error("version {base} is not the current version of inode {ino}")]
+    VersionConflict { ino: InodeId, base: FileId },
+    #[error("a file of {size} bytes is too large: the limit is {CHUNKS_MAX} chunks")]
+    FileTooLarge { size: u64 },
+    #[error("a file of {size} bytes needs {expected} chunks, but the commit lists {given}")]
+    WrongChunkCount {
+        size: u64,
+        expected: u64,
+        given: u64,
+    },
+    #[error("chunk {index} ({chunk}): {source}")]
+    InvalidChunk {
+        index: u64,
+        chunk: ChunkId,
+        source: InvalidChunk,
+    },
+    #[error("version {file_id} is not in the trash")]
+    NotInTrash { file_id: FileId },
+
+    #[error("session {session} has expired")]
+    SessionExpired { session: SessionId },
+    #[error("request {seq} acknowledges its own response")]
+    SelfAcknowledged { seq: u64 },
+    #[error(
+        "request {seq} of session {session} is a duplicate: responses up to {acked} were \
+         acknowledged"
+    )]
+    AlreadyAcknowledged {
+        session: SessionId,
+        seq: u64,
+        acked: u64,
+    },
+    #[error("session {session} has {OUTCOMES_MAX} unacknowledged operations")]
+    TooManyUnacknowledged { session: SessionId },
+
+    #[error(
+        "cannot register the node: a uuid, a name and an address of at most {TEXT_MAX} bytes each \
+         are required"
+    )]
+    InvalidRegistration,
+    #[error(
+        "storage node {name} was removed from the cluster and cannot rejoin with this data \
+         directory; to reuse the machine, start it with an empty data directory"
+    )]
+    RemovedNodeRejoined { name: String },
+    #[error("storage node {name} at {address} is {state} and has this name or address")]
+    NodeAddressInUse {
+        name: String,
+        address: String,
+        state: NodeState,
+    },
+    #[error(
+        "storage node {name} at {address} is {state} and has this name or address; choose another \
+         name, or wait until that node is dead (run `dfsctl node maintenance {name} --end` if it \
+         is in maintenance)"
+    )]
+    NodeNameInUse {
+        name: String,
+        address: String,
+        state: NodeState,
+    },
+    #[error("no storage node with id {node} is registered")]
+    UnknownNode { node: NodeId },
+    #[error("storage node {name} was already removed from the cluster")]
+    NodeRemoved { name: String },
+    #[error("storage node {name} has restarted in the meantime")]
+    NodeRestarted { name: String },
+    #[error("storage node {name} is {actual}, not {expected}")]
+    LivenessChanged {
+        name: String,
+        expected: NodeLiveness,
+        actual: NodeLiveness,
+    },
+    #[error(
+        "storage node {name} is dead and cannot be drained; remove it once repair has replaced \
+         its replicas"
+    )]
+    DrainOfDeadNode { name: String },
+    #[error("storage node {name} is not drained yet")]
+    DrainIncomplete { name: String },
+    #[error(
+        "storage node {name} is draining; run `dfsctl node undrain` before starting maintenance"
+    )]
+    MaintenanceOfDrainingNode { name: String },
+    #[error("storage node {name} is dead, and its replicas are already being replaced")]
+    MaintenanceOfDeadNode { name: String },
+    #[error(
+        "maintenance must end in the future and within {MAINTENANCE_HOURS_MAX} h; drain the node \
+         for a longer outage"
+    )]
+    InvalidMaintenanceWindow,
+    #[error("maintenance of {name} was extended")]
+    MaintenanceExtended { name: String },
+    /// `blocker` is the text of [`MetaState::removal_blocker`](crate::MetaState::removal_blocker).
+    #[error("storage node {name} {blocker}")]
+    RemovalBlocked { name: String, blocker: String },
+    #[error("replicas are still being reclassified after a recent change; retry in a minute")]
+    Reclassifying,
+
+    #[error("cannot create a cluster with {settings:?}")]
+    InvalidClusterSettings { settings: ClusterSettings },
+    #[error(
+        "cannot set replication {replication} with write quorum {write_quorum}: replication must \
+         be at most {}, and the quorum between 1 and the replication",
+        ClusterSettings::REPLICATION_MAX
+    )]
+    InvalidReplication { replication: u32, write_quorum: u32 },
+    #[error(
+        "cannot set {} repair streams per node and {} in total: the limits must be between 1 and \
+         {} and between 1 and {}",
+        limits.streams_per_node,
+        limits.streams_total,
+        RepairLimits::STREAMS_PER_NODE_MAX,
+        RepairLimits::STREAMS_TOTAL_MAX
+    )]
+    InvalidRepairLimits { limits: RepairLimits },
+    #[error("the trash retention must not be negative")]
+    NegativeTrashRetention,
+    #[error(
+        "cannot delete orphan chunks after a metadata restore; run `dfsctl meta restore-finish` \
+         first"
+    )]
+    RestoreUnfinished,
+    #[error("the cluster was not restored, or the restore is already finished")]
+    NotRestored,
+    #[error("garbage collection is stopped: {source}")]
+    GcHalted { source: RefcountUnderflow },
+}
+
+impl ApplyError {
+    /// Returns the code that the client receives.
+    #[must_use]
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::Inode { code, .. } | Self::Entry { code, .. } => *code,
+            Self::NotInTrash { .. } | Self::UnknownNode { .. } | Self::NotRestored => {
+                ErrorCode::NotFound
+            }
+            Self::LostCreateRace { .. }
+            | Self::NodeAddressInUse { .. }
+            | Self::NodeNameInUse { .. } => ErrorCode::AlreadyExists,
+            Self::InvalidFileId { .. }
+            | Self::WrongChunkCount { .. }
+            | Self::InvalidChunk { .. }
+            | Self::SelfAcknowledged { .. }
+            | Self::InvalidRegistration
+            | Self::InvalidMaintenanceWindow
+            | Self::InvalidClusterSettings { .. }
+            | Self::InvalidReplication { .. }
+            | Self::InvalidRepairLimits { .. }
+            | Self::NegativeTrashRetention => ErrorCode::InvalidArgument,
+            Self::RemovedNodeRejoined { .. }
+            | Self::NodeRemoved { .. }
+            | Self::DrainOfDeadNode { .. }
+            | Self::MaintenanceOfDrainingNode { .. }
+            | Self::MaintenanceOfDeadNode { .. }
+            | Self::RemovalBlocked { .. }
+            | Self::RestoreUnfinished
+            | Self::GcHalted { .. } => ErrorCode::NotPermitted,
+            Self::NodeRestarted { .. }
+            | Self::LivenessChanged { .. }
+            | Self::DrainIncomplete { .. }
+            | Self::MaintenanceExtended { .. } => ErrorCode::NodeStateConflict,
+            Self::TooManyUnacknowledged { .. } | Self::Reclassifying => ErrorCode::Overloaded,
+            Self::FileTooLarge { .. } => ErrorCode::TooLarge,
+            Self::NoWriteLease { .. } => ErrorCode::NoWriteLease,
+            Self::VersionConflict { .. } => ErrorCode::VersionConflict,
+            Self::SessionExpired { .. } => ErrorCode::SessionExpired,
+            Self::AlreadyAcknowledged { .. } => ErrorCode::AlreadyAcknowledged,
+        }
+    }
+}
+
+/// Why one chunk of a commit is invalid.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum InvalidChunk {
+    #[error("the slot is out of order or beyond the end of the file")]
+    SlotOutOfRange,
+    #[error("the entry covers no slot")]
+    EmptyRun,
+    #[error("a hole must have length 0")]
+    HoleWithData,
+    #[error("only a hole can cover several slots")]
+    DataRun,
+    #[error("{length} bytes do not fit a slot of {chunk_size}")]
+    InvalidLength { length: u32, chunk_size: u32 },
+    #[error("the chunk is recorded with another length or SHA-256")]
+    ContentMismatch,
+    #[error("the chunk is unknown, and the commit lists no replicas")]
+    Unknown,
+    #[error("{replicas} known nodes have a replica, but the write quorum is {write_quorum}")]
+    BelowQuorum {
+        replicas: usize,
+        write_quorum: usize,
+    },
+}
+
+/// Encodes error codes by their wire numbers, which are fixed, and not by variant position, which is not.
+mod code_number {
+    use dfs_common::ErrorCode;
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(crate) fn serialize<S: Serializer>(
+        code: &ErrorCode,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_u32(*code as u32)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<ErrorCode, D::Error> {
+        let number = u32::deserialize(deserializer)?;
+        ErrorCode::from_wire(number)
+            .ok_or_else(|| D::Error::custom(format!("unknown error code {number}")))
+    }
+}

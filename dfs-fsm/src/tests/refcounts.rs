@@ -1,0 +1,154 @@
+//! A reference count underflow halts garbage collection instead of deleting data. The tests
+//! simulate a counting bug by corrupting the state.
+
+use dfs_common::{InodeId, NodeId, SessionId};
+
+use super::fixture::*;
+use crate::{
+    ApplyError, ApplyResult, Command, CommandBatch, EventKind, FsOp, MetaState, RefcountUnderflow,
+    RestoreInfo, Severity, check::check,
+};
+
+/// Applies a command without the fixture's invariant check, which a corrupt state would fail.
+fn apply(state: &mut MetaState, command: Command) -> ApplyResult {
+    let batch = CommandBatch {
+        now_ns: 1_000_000,
+        entropy: 0,
+        commands: vec![command],
+    };
+    state.apply(&batch).remove(0)
+}
+
+fn mutate(state: &mut MetaState, session: SessionId, op: FsOp) {
+    let acked = state.session(session).expect("is open").acked + 100;
+    let command = Command::Mutate {
+        session,
+        seq: acked + 1,
+        acked,
+        op,
+    };
+    apply(state, command).expect("mutations still succeed");
+}
+
+fn release_all(state: &mut MetaState) -> ApplyResult {
+    let file_ids = state.garbage().map(|(_, id)| id).collect();
+    apply(state, Command::ReleaseVersions { file_ids })
+}
+
+fn halt_events(state: &MetaState) -> usize {
+    state
+        .events_after(0)
+        .filter(|event| matches!(event.kind, EventKind::GcHalted { .. }))
+        .inspect(|event| assert_eq!(event.kind.severity(), Severity::Error))
+        .count()
+}
+
+/// Two files share chunk 1, whose count is corrupted to zero. Then `a`, which also has chunk 2, is
+/// unlinked and released. Returns the state, the session and the inode of `b`.
+fn underflowed() -> (MetaState, SessionId, InodeId) {
+    let mut fixture = Fixture::new();
+    let session = fixture.session(1);
+    fixture.publish(session, ROOT, "a", &[1, 2]);
+    let survivor = fixture.publish(session, ROOT, "b", &[1]).ino;
+    fixture.ok(session, unlink(ROOT, "a"));
+    let mut state = fixture.state;
+    let shared = state.chunks.get_mut(&chunk_id(1)).expect("is recorded");
+    shared.current = 0;
+    shared.garbage = 0;
+    release_all(&mut state).expect("the underflow is not known yet");
+    (state, session, survivor)
+}
+
+#[test]
+fn chunk_underflow_raises_event_and_deletes_nothing() {
+    let (state, _, survivor) = underflowed();
+    assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Chunk(chunk_id(1))));
+    assert_eq!(halt_events(&state), 1);
+    assert_eq!(state.counters().pending_deletes, 0);
+    let dfs_common::Layout::Replicated { chunks, .. } =
+        state.layout(survivor).expect("is readable").layout;
+    assert_eq!(chunks[0].id, chunk_id(1));
+    assert!(!chunks[0].replicas.is_empty());
+}
+
+#[test]
+fn halt_rejects_deletions_but_not_mutations() {
+    let (mut state, session, _) = underflowed();
+    let halted = Err(ApplyError::GcHalted {
+        source: RefcountUnderflow::Chunk(chunk_id(1)),
+    });
+    mutate(&mut state, session, unlink(ROOT, "b"));
+    assert_eq!(release_all(&mut state), halted);
+    let orphans = Command::DeleteOrphans {
+        node: NodeId(1),
+        chunks: vec![(chunk_id(9), file_id(99))],
+    };
+    assert_eq!(apply(&mut state, orphans), halted);
+    assert_eq!(state.counters().pending_deletes, 0);
+    assert_eq!(
+        halt_events(&state),
+        1,
+        "only the first underflow is an event"
+    );
+}
+
+#[test]
+fn halt_survives_snapshot_and_is_lifted_by_restore() {
+    let (state, ..) = underflowed();
+    let loaded = MetaState::read_snapshot(&mut &bytes_of(&state)[..]).expect("loads");
+    assert_eq!(loaded.gc_halt(), state.gc_halt());
+    for mut state in [state, loaded] {
+        let restore = RestoreInfo {
+            as_of_ns: 1_000_000,
+            done_ns: 2_000_000,
+            rescued: true,
+        };
+        state.resume_from(1, restore, 1);
+        assert_eq!(check(&state), Ok(()));
+        assert_eq!(state.chunk(chunk_id(1)).map(|chunk| chunk.refs()), Some(1));
+        assert_eq!(state.chunk(chunk_id(2)), None, "it is an orphan now");
+        assert_eq!(state.counters().pending_deletes, 0);
+    }
+}
+
+#[test]
+fn block_underflow_halts_gc() {
+    let mut fixture = Fixture::new();
+    fixture.state.block_slots = 2;
+    let session = fixture.session(1);
+    fixture.publish(session, ROOT, "f", &[1, 2, 3]);
+    let mut state = fixture.state;
+    state.blocks.get_mut(&0).expect("is in use").versions = [0; 3];
+    mutate(&mut state, session, unlink(ROOT, "f"));
+    assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Block(0)));
+}
+
+#[test]
+fn staged_underflow_halts_gc() {
+    let mut fixture = Fixture::new();
+    let session = fixture.session(1);
+    let (_, file_id) = fixture.create(session, ROOT, "f");
+    fixture.must(Command::CommitChunks {
+        acks: vec![ack(1, &[1, 2], file_id)],
+    });
+    let mut state = fixture.state;
+    state
+        .chunks
+        .get_mut(&chunk_id(1))
+        .expect("is staged")
+        .staged = 0;
+    mutate(&mut state, session, FsOp::AbortFile { file_id });
+    assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Chunk(chunk_id(1))));
+    assert_eq!(state.counters().pending_deletes, 0);
+}
+
+#[test]
+fn link_count_underflow_halts_gc() {
+    let mut fixture = Fixture::new();
+    let session = fixture.session(1);
+    let ino = fixture.publish(session, ROOT, "f", &[1]).ino;
+    let mut state = fixture.state;
+    state.inode_mut(ino).expect("exists").names = 0;
+    mutate(&mut state, session, unlink(ROOT, "f"));
+    assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Inode(ino)));
+}

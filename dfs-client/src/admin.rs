@@ -41,10 +41,12 @@ impl AdminClient {
     /// # Errors
     /// The deadline expired.
     pub async fn cluster_status(&self) -> Result<v1::ClusterStatusResponse, Error> {
-        let operation = || "get the cluster status".to_owned();
-        let rpc = |c, q| async move { admin_service(c).cluster_status(q).await };
         self.meta
-            .call(&operation, v1::ClusterStatusRequest {}, rpc)
+            .call(
+                "get the cluster status",
+                v1::ClusterStatusRequest {},
+                |c, q| async move { admin_service(c).cluster_status(q).await },
+            )
             .await
     }
 
@@ -54,8 +56,10 @@ impl AdminClient {
     /// # Errors
     /// The node is unreachable or the RPC timed out.
     pub async fn meta_status(&self, address: &str) -> Result<v1::MetaStatusResponse, Error> {
-        let rpc = |c| async move { admin_service(c).meta_status(v1::MetaStatusRequest {}).await };
-        self.call_once("metadata node", address, rpc).await
+        self.call_once("metadata node", address, |c| async move {
+            admin_service(c).meta_status(v1::MetaStatusRequest {}).await
+        })
+        .await
     }
 
     /// Makes the metadata leader write a snapshot. Returns the index of the last log entry that it
@@ -64,11 +68,13 @@ impl AdminClient {
     /// # Errors
     /// The snapshot failed or the deadline expired.
     pub async fn trigger_snapshot(&self) -> Result<u64, Error> {
-        let operation = || "write a metadata snapshot".to_owned();
-        let rpc = |c, q| async move { admin_service(c).trigger_snapshot(q).await };
         Ok(self
             .meta
-            .call(&operation, v1::TriggerSnapshotRequest {}, rpc)
+            .call(
+                "write a metadata snapshot",
+                v1::TriggerSnapshotRequest {},
+                |c, q| async move { admin_service(c).trigger_snapshot(q).await },
+            )
             .await?
             .applied_index)
     }
@@ -85,14 +91,16 @@ impl AdminClient {
         after: Option<v1::TrashCursor>,
         limit: u32,
     ) -> Result<v1::ListTrashResponse, Error> {
-        let operation = || "list the trash".to_owned();
         let request = v1::ListTrashRequest {
             filter: Some(filter),
             after,
             limit,
         };
-        let rpc = |c, q| async move { admin_service(c).list_trash(q).await };
-        self.meta.call(&operation, request, rpc).await
+        self.meta
+            .call("list the trash", request, |c, q| async move {
+                admin_service(c).list_trash(q).await
+            })
+            .await
     }
 
     /// Permanently deletes one page of trash entries. With `dry_run`, only reports their size.
@@ -105,14 +113,16 @@ impl AdminClient {
         after: Option<v1::TrashCursor>,
         dry_run: bool,
     ) -> Result<v1::EmptyTrashResponse, Error> {
-        let operation = || "empty the trash".to_owned();
         let request = v1::EmptyTrashRequest {
             filter: Some(filter),
             after,
             dry_run,
         };
-        let rpc = |c, q| async move { admin_service(c).empty_trash(q).await };
-        self.meta.call(&operation, request, rpc).await
+        self.meta
+            .call("empty the trash", request, |c, q| async move {
+                admin_service(c).empty_trash(q).await
+            })
+            .await
     }
 
     /// Returns the trash retention period and the number of trash entries, after setting the period
@@ -124,7 +134,6 @@ impl AdminClient {
         &self,
         retention: Option<Duration>,
     ) -> Result<(Duration, u64), Error> {
-        let operation = || "access the trash retention period".to_owned();
         let retention_ms = retention.map_or(0, |time| {
             u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
         });
@@ -132,8 +141,14 @@ impl AdminClient {
             set: retention.is_some(),
             retention_ms,
         };
-        let rpc = |c, q| async move { admin_service(c).trash_retention(q).await };
-        let response = self.meta.call(&operation, request, rpc).await?;
+        let response = self
+            .meta
+            .call(
+                "access the trash retention period",
+                request,
+                |c, q| async move { admin_service(c).trash_retention(q).await },
+            )
+            .await?;
         Ok((
             Duration::from_millis(response.retention_ms),
             response.versions,
@@ -167,15 +182,13 @@ impl AdminClient {
     /// # Errors
     /// The deadline expired.
     pub async fn repair_status(&self, failures: u32) -> Result<v1::RepairStatusResponse, Error> {
-        let operation = || "get the repair status".to_owned();
-        let rpc = |c, q| async move { admin_service(c).repair_status(q).await };
         self.meta
             .call(
-                &operation,
+                "get the repair status",
                 v1::RepairStatusRequest {
                     failures_limit: failures,
                 },
-                rpc,
+                |c, q| async move { admin_service(c).repair_status(q).await },
             )
             .await
     }
@@ -190,7 +203,6 @@ impl AdminClient {
         limit: u32,
         after: Option<&v1::QueuedChunk>,
     ) -> Result<v1::RepairQueueResponse, Error> {
-        let operation = || "list the repair queue".to_owned();
         let after = after
             .map(|chunk| (chunk.chunk_id.clone(), chunk.live))
             .unwrap_or_default();
@@ -200,8 +212,11 @@ impl AdminClient {
             after_live: after.1,
             chunk_ids: vec![],
         };
-        let rpc = |c, q| async move { admin_service(c).repair_queue(q).await };
-        self.meta.call(&operation, request, rpc).await
+        self.meta
+            .call("list the repair queue", request, |c, q| async move {
+                admin_service(c).repair_queue(q).await
+            })
+            .await
     }
 
     /// Returns the replication state of `chunks`, whether or not they are queued for repair. Chunks
@@ -218,9 +233,10 @@ impl AdminClient {
             chunk_ids,
             ..Default::default()
         };
-        let rpc = |c, q| async move { admin_service(c).repair_queue(q).await };
         self.meta
-            .call(&|| "look up chunks".to_owned(), request, rpc)
+            .call("look up chunks", request, |c, q| async move {
+                admin_service(c).repair_queue(q).await
+            })
             .await
     }
 
@@ -229,14 +245,16 @@ impl AdminClient {
     /// # Errors
     /// The deadline expired.
     pub async fn repair_now(&self, chunks: &[ChunkId]) -> Result<v1::RepairNowResponse, Error> {
-        let operation = || "start an immediate repair".to_owned();
         let chunk_ids = chunks
             .iter()
             .map(|id| convert::id_bytes(id.as_bytes()))
             .collect();
-        let rpc = |c, q| async move { admin_service(c).repair_now(q).await };
         self.meta
-            .call(&operation, v1::RepairNowRequest { chunk_ids }, rpc)
+            .call(
+                "start an immediate repair",
+                v1::RepairNowRequest { chunk_ids },
+                |c, q| async move { admin_service(c).repair_now(q).await },
+            )
             .await
     }
 
@@ -248,11 +266,11 @@ impl AdminClient {
         &self,
         request: v1::SetRepairLimitsRequest,
     ) -> Result<v1::RepairLimits, Error> {
-        let operation = || "set the repair limits".to_owned();
-        let rpc = |c, q| async move { admin_service(c).set_repair_limits(q).await };
         Ok(self
             .meta
-            .call(&operation, request, rpc)
+            .call("set the repair limits", request, |c, q| async move {
+                admin_service(c).set_repair_limits(q).await
+            })
             .await?
             .limits
             .unwrap_or_default())
@@ -266,9 +284,11 @@ impl AdminClient {
         &self,
         request: v1::SetReplicationRequest,
     ) -> Result<v1::SetReplicationResponse, Error> {
-        let operation = || "set the replication factor".to_owned();
-        let rpc = |c, q| async move { admin_service(c).set_replication(q).await };
-        self.meta.call(&operation, request, rpc).await
+        self.meta
+            .call("set the replication factor", request, |c, q| async move {
+                admin_service(c).set_replication(q).await
+            })
+            .await
     }
 
     /// Returns the scrub progress of every storage node.
@@ -276,10 +296,12 @@ impl AdminClient {
     /// # Errors
     /// The deadline expired.
     pub async fn scrub_status(&self) -> Result<v1::ScrubStatusResponse, Error> {
-        let operation = || "get the scrub status".to_owned();
-        let rpc = |c, q| async move { admin_service(c).scrub_status(q).await };
         self.meta
-            .call(&operation, v1::ScrubStatusRequest {}, rpc)
+            .call(
+                "get the scrub status",
+                v1::ScrubStatusRequest {},
+                |c, q| async move { admin_service(c).scrub_status(q).await },
+            )
             .await
     }
 
@@ -289,14 +311,18 @@ impl AdminClient {
     /// # Errors
     /// `NotFound` for an unknown node, or the deadline expired.
     pub async fn control_scrub(&self, verb: ScrubAction, nodes: &[u32]) -> Result<u64, Error> {
-        let operation = || "send the scrub command".to_owned();
         let verb = convert::disk::scrub_action_to_wire(verb).into();
         let request = v1::ControlScrubRequest {
             action: verb,
             node_ids: nodes.to_vec(),
         };
-        let rpc = |c, q| async move { admin_service(c).control_scrub(q).await };
-        Ok(self.meta.call(&operation, request, rpc).await?.seq)
+        Ok(self
+            .meta
+            .call("send the scrub command", request, |c, q| async move {
+                admin_service(c).control_scrub(q).await
+            })
+            .await?
+            .seq)
     }
 
     /// Previews a state change of a storage node, and applies it unless it is a dry run or would
@@ -308,9 +334,11 @@ impl AdminClient {
         &self,
         request: v1::ChangeNodeRequest,
     ) -> Result<v1::ChangeNodeResponse, Error> {
-        let operation = || "change the storage node".to_owned();
-        let rpc = |c, q| async move { admin_service(c).change_node(q).await };
-        self.meta.call(&operation, request, rpc).await
+        self.meta
+            .call("change the storage node", request, |c, q| async move {
+                admin_service(c).change_node(q).await
+            })
+            .await
     }
 
     /// Starts or stops a rebalance, or only reports how evenly the storage nodes are filled.
@@ -321,15 +349,13 @@ impl AdminClient {
         &self,
         verb: v1::RebalanceAction,
     ) -> Result<v1::RebalanceResponse, Error> {
-        let operation = || "send the rebalance request".to_owned();
-        let rpc = |c, q| async move { admin_service(c).rebalance(q).await };
         self.meta
             .call(
-                &operation,
+                "send the rebalance request",
                 v1::RebalanceRequest {
                     action: verb.into(),
                 },
-                rpc,
+                |c, q| async move { admin_service(c).rebalance(q).await },
             )
             .await
     }
@@ -344,20 +370,18 @@ impl AdminClient {
         ino: InodeId,
         versions: &[FileId],
     ) -> Result<v1::FileUsersResponse, Error> {
-        let operation = || format!("list the users of inode {ino}");
-        let rpc = |c, q| async move { admin_service(c).file_users(q).await };
         let versions = versions
             .iter()
             .map(|id| convert::id_bytes(id.as_bytes()))
             .collect();
         self.meta
             .call(
-                &operation,
+                &format!("list the users of inode {ino}"),
                 v1::FileUsersRequest {
                     ino: ino.0,
                     versions,
                 },
-                rpc,
+                |c, q| async move { admin_service(c).file_users(q).await },
             )
             .await
     }
@@ -370,9 +394,11 @@ impl AdminClient {
         &self,
         request: v1::ListEventsRequest,
     ) -> Result<v1::ListEventsResponse, Error> {
-        let operation = || "list cluster events".to_owned();
-        let rpc = |c, q| async move { admin_service(c).list_events(q).await };
-        self.meta.call(&operation, request, rpc).await
+        self.meta
+            .call("list cluster events", request, |c, q| async move {
+                admin_service(c).list_events(q).await
+            })
+            .await
     }
 
     /// Returns the addresses of all known metadata nodes: those reported by the cluster, followed
@@ -400,7 +426,7 @@ impl AdminClient {
         replaces: Option<&str>,
         mut step: impl FnMut(&v1::MembershipProgress),
     ) -> Result<(), Error> {
-        let operation = || format!("add metadata node {name}");
+        let operation = format!("add metadata node {name}");
         let request = v1::AddMetaNodeRequest {
             name: name.to_owned(),
             address: address.to_owned(),
@@ -409,16 +435,19 @@ impl AdminClient {
 
         let deadline = tokio::time::Instant::now() + self.meta.options.deadline;
         loop {
-            let rpc = |c, q| async move { admin_service(c).add_meta_node(q).await };
-
-            let mut changes = self.meta.call(&operation, request.clone(), rpc).await?;
+            let mut changes = self
+                .meta
+                .call(&operation, request.clone(), |c, q| async move {
+                    admin_service(c).add_meta_node(q).await
+                })
+                .await?;
             let error = loop {
                 match changes.message().await {
                     Ok(Some(change)) if change.done => return Ok(()),
                     Ok(Some(change)) => step(&change),
                     Ok(None) => {
                         return Err(Error::Rpc {
-                            operation: operation(),
+                            operation: operation.clone(),
                             source: RpcError::new(
                                 ErrorCode::Indeterminate,
                                 "the progress stream ended early",
@@ -433,7 +462,7 @@ impl AdminClient {
             let is_retryable = matches!(error.code, ErrorCode::NotLeader | ErrorCode::Unavailable);
             if !is_retryable || tokio::time::Instant::now() >= deadline {
                 return Err(Error::Rpc {
-                    operation: operation(),
+                    operation: operation.clone(),
                     source: error,
                 });
             }
@@ -447,12 +476,18 @@ impl AdminClient {
     /// # Errors
     /// The cluster rejects the change, or the deadline expired.
     pub async fn remove_meta_node(&self, name: &str) -> Result<Vec<String>, Error> {
-        let operation = || format!("remove metadata node {name}");
-        let rpc = |c, q| async move { admin_service(c).remove_meta_node(q).await };
         let request = v1::RemoveMetaNodeRequest {
             name: name.to_owned(),
         };
-        Ok(self.meta.call(&operation, request, rpc).await?.voters)
+        Ok(self
+            .meta
+            .call(
+                &format!("remove metadata node {name}"),
+                request,
+                |c, q| async move { admin_service(c).remove_meta_node(q).await },
+            )
+            .await?
+            .voters)
     }
 
     /// Transfers leadership to the metadata node `to`, or to one that the leader chooses. Returns
@@ -461,12 +496,15 @@ impl AdminClient {
     /// # Errors
     /// The node cannot become leader, or the deadline expired.
     pub async fn transfer_leader(&self, to: Option<&str>) -> Result<(String, Duration), Error> {
-        let operation = || "transfer leadership".to_owned();
-        let rpc = |c, q| async move { admin_service(c).transfer_leader(q).await };
         let request = v1::TransferLeaderRequest {
             to: to.unwrap_or_default().to_owned(),
         };
-        let response = self.meta.call(&operation, request, rpc).await?;
+        let response = self
+            .meta
+            .call("transfer leadership", request, |c, q| async move {
+                admin_service(c).transfer_leader(q).await
+            })
+            .await?;
         Ok((response.leader, Duration::from_micros(response.pause_us)))
     }
 
@@ -479,16 +517,17 @@ impl AdminClient {
         &self,
         mut part: impl FnMut(&[u8]) -> std::io::Result<()>,
     ) -> Result<(), Error> {
-        let operation = || "back up the metadata".to_owned();
-        let rpc = |c, q| async move { admin_service(c).backup(q).await };
+        let operation = "back up the metadata".to_owned();
         let mut parts = self
             .meta
-            .call(&operation, v1::BackupRequest {}, rpc)
+            .call(&operation, v1::BackupRequest {}, |c, q| async move {
+                admin_service(c).backup(q).await
+            })
             .await?;
         loop {
             let next = tokio::time::timeout(BACKUP_STALL_TIMEOUT, parts.message()).await;
             let next = next.map_err(|_| Error::Rpc {
-                operation: operation(),
+                operation: operation.clone(),
                 source: RpcError::new(ErrorCode::TimedOut, "the backup stream stalled"),
             })?;
             match next {
@@ -499,7 +538,7 @@ impl AdminClient {
                 Err(status) => {
                     let error = RpcError::from(status);
                     return Err(Error::Rpc {
-                        operation: operation(),
+                        operation: operation.clone(),
                         source: error,
                     });
                 }
@@ -513,11 +552,13 @@ impl AdminClient {
     /// # Errors
     /// The deadline expired.
     pub async fn finish_restore(&self, dry_run: bool) -> Result<Option<v1::RestoreInfo>, Error> {
-        let operation = || "finish the restore".to_owned();
-        let rpc = |c, q| async move { admin_service(c).finish_restore(q).await };
         let response = self
             .meta
-            .call(&operation, v1::FinishRestoreRequest { dry_run }, rpc)
+            .call(
+                "finish the restore",
+                v1::FinishRestoreRequest { dry_run },
+                |c, q| async move { admin_service(c).finish_restore(q).await },
+            )
             .await?;
         Ok(response.restored.filter(|_| response.was_restored))
     }
@@ -528,12 +569,12 @@ impl AdminClient {
     /// # Errors
     /// The node is unreachable or the RPC timed out.
     pub async fn node_status(&self, address: &str) -> Result<v1::NodeStatusResponse, Error> {
-        let rpc = |c| async move {
+        self.call_once("storage node", address, |c| async move {
             StorageServiceClient::new(c)
                 .node_status(v1::NodeStatusRequest {})
                 .await
-        };
-        self.call_once("storage node", address, rpc).await
+        })
+        .await
     }
 
     /// Returns, for each chunk, whether the storage node at `address` has a replica. Not retried.
@@ -546,8 +587,12 @@ impl AdminClient {
         chunk_ids: Vec<bytes::Bytes>,
     ) -> Result<Vec<bool>, Error> {
         let request = v1::StatChunksRequest { chunk_ids };
-        let rpc = |c| async move { StorageServiceClient::new(c).stat_chunks(request).await };
-        Ok(self.call_once("storage node", address, rpc).await?.present)
+        Ok(self
+            .call_once("storage node", address, |c| async move {
+                StorageServiceClient::new(c).stat_chunks(request).await
+            })
+            .await?
+            .present)
     }
 
     async fn call_once<R, Fut>(

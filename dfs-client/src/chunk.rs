@@ -60,12 +60,6 @@ pub(crate) async fn put(
     put: PutRequest<'_>,
 ) -> Result<PutOutcome, RpcError> {
     let connection = nodes.connection(primary)?;
-    let forward = |id: &NodeId| {
-        nodes.address(*id).map(|at| v1::ForwardTo {
-            node_id: id.0,
-            address: at.to_string(),
-        })
-    };
     let length = u32::try_from(put.data.len()).expect("chunks are shorter than 4 GiB");
     let header = v1::PutChunkHeader {
         cluster_id: convert::id_bytes(put.cluster_id.as_bytes()),
@@ -74,7 +68,15 @@ pub(crate) async fn put(
         length,
         sha256: convert::id_bytes(&put.sums.sha256),
         block_crc32c: put.sums.block_crcs.clone(),
-        forward: others.iter().filter_map(forward).collect(),
+        forward: others
+            .iter()
+            .filter_map(|id: &NodeId| {
+                nodes.address(*id).map(|at| v1::ForwardTo {
+                    node_id: id.0,
+                    address: at.to_string(),
+                })
+            })
+            .collect(),
         write_quorum: put.write_quorum,
         capability: Bytes::new(),
         node_id: primary.id.0,
@@ -97,13 +99,16 @@ pub(crate) async fn put(
     if response.stored.len() >= put.write_quorum as usize {
         nodes.record_upload_time(in_flight.record_success());
     }
-    let failure = |f: v1::ReplicaFailure| {
-        let code = ErrorCode::from_wire(f.code).unwrap_or(ErrorCode::Internal);
-        (NodeId(f.node_id), RpcError::new(code, f.message))
-    };
     Ok(PutOutcome {
         nodes: response.stored.into_iter().map(NodeId).collect(),
-        failed: response.failed.into_iter().map(failure).collect(),
+        failed: response
+            .failed
+            .into_iter()
+            .map(|f: v1::ReplicaFailure| {
+                let code = ErrorCode::from_wire(f.code).unwrap_or(ErrorCode::Internal);
+                (NodeId(f.node_id), RpcError::new(code, f.message))
+            })
+            .collect(),
     })
 }
 
@@ -136,8 +141,9 @@ pub(crate) async fn get(
     );
     let mut channel = connection.channel.clone();
     let call = async {
-        let mut reader =
-            stream::ChunkStreamReader::<v1::GetChunkHeader>::new(stream::call(&mut channel, request).await?);
+        let mut reader = stream::ChunkStreamReader::<v1::GetChunkHeader>::new(
+            stream::call(&mut channel, request).await?,
+        );
         let header = reader.header().await?;
         // Start counting only after the header: bytes that a hung node never sends must not extend
         // the timeouts of other transfers.
@@ -178,7 +184,12 @@ pub(crate) async fn get(
         Ok(ChunkData { header, pieces })
     };
     let data = nodes
-        .within(transfer_timeout(rpc_timeout, length.into()), node, &connection, call)
+        .within(
+            transfer_timeout(rpc_timeout, length.into()),
+            node,
+            &connection,
+            call,
+        )
         .await?;
     Ok((data, in_flight.record_success()))
 }

@@ -269,7 +269,6 @@ impl Client {
     /// `NotFound`, `NotDirectory`, `NameTooLong`, or the deadline expired.
     pub async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
         check_name("look up", parent, name)?;
-        let operation = || format!("look up {}", EntryName(parent, name));
         let request = v1::LookupRequest {
             parent: parent.0,
             name: bytes(name),
@@ -278,9 +277,11 @@ impl Client {
         required_attr(
             self.inner
                 .meta
-                .call(&operation, request, |c, q| async move {
-                    metadata_service(c).lookup(q).await
-                })
+                .call(
+                    &format!("look up {}", EntryName(parent, name)),
+                    request,
+                    |c, q| async move { metadata_service(c).lookup(q).await },
+                )
                 .await?
                 .attr,
         )
@@ -297,7 +298,6 @@ impl Client {
         name: &[u8],
     ) -> Result<Option<Attr>, Error> {
         check_name("look up", parent, name)?;
-        let operation = || format!("look up {}", EntryName(parent, name));
         let request = v1::LookupRequest {
             parent: parent.0,
             name: bytes(name),
@@ -306,9 +306,11 @@ impl Client {
         match self
             .inner
             .meta
-            .call(&operation, request, |c, q| async move {
-                metadata_service(c).lookup(q).await
-            })
+            .call(
+                &format!("look up {}", EntryName(parent, name)),
+                request,
+                |c, q| async move { metadata_service(c).lookup(q).await },
+            )
             .await
         {
             Ok(found) => required_attr(found.attr).map(Some),
@@ -322,7 +324,6 @@ impl Client {
     /// # Errors
     /// `NotFound`, or the deadline expired.
     pub async fn getattr(&self, ino: InodeId) -> Result<Attr, Error> {
-        let operation = || format!("get the attributes of inode {ino}");
         let request = v1::GetAttrRequest {
             ino: ino.0,
             session_id: self.session_id(),
@@ -330,9 +331,11 @@ impl Client {
         required_attr(
             self.inner
                 .meta
-                .call(&operation, request, |c, q| async move {
-                    metadata_service(c).get_attr(q).await
-                })
+                .call(
+                    &format!("get the attributes of inode {ino}"),
+                    request,
+                    |c, q| async move { metadata_service(c).get_attr(q).await },
+                )
                 .await?
                 .attr,
         )
@@ -350,7 +353,6 @@ impl Client {
         limit: u32,
         with_attrs: bool,
     ) -> Result<DirPage, Error> {
-        let operation = || format!("list inode {ino}");
         let request = v1::ReadDirRequest {
             ino: ino.0,
             after: bytes(after),
@@ -361,22 +363,21 @@ impl Client {
         let page = self
             .inner
             .meta
-            .call(&operation, request, |c, q| async move {
+            .call(&format!("list inode {ino}"), request, |c, q| async move {
                 metadata_service(c).read_dir(q).await
             })
             .await?;
-        let entry = |wire: v1::DirEntry| {
-            Ok::<_, Error>(DirEntry {
-                ino: InodeId(wire.ino),
-                kind: convert::kind(wire.kind)?,
-                attr: wire.attr.map(TryInto::try_into).transpose()?,
-                name: wire.name.into(),
-            })
-        };
         let entries = page
             .entries
             .into_iter()
-            .map(entry)
+            .map(|wire: v1::DirEntry| {
+                Ok::<_, Error>(DirEntry {
+                    ino: InodeId(wire.ino),
+                    kind: convert::kind(wire.kind)?,
+                    attr: wire.attr.map(TryInto::try_into).transpose()?,
+                    name: wire.name.into(),
+                })
+            })
             .collect::<Result<_, _>>()?;
         Ok(DirPage {
             entries,
@@ -390,14 +391,15 @@ impl Client {
     /// # Errors
     /// `NotFound`, `InvalidArgument` if the inode is not a symbolic link, or the deadline expired.
     pub async fn readlink(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
-        let operation = || format!("read symbolic link {ino}");
         let request = v1::ReadLinkRequest { ino: ino.0 };
         let response = self
             .inner
             .meta
-            .call(&operation, request, |c, q| async move {
-                metadata_service(c).read_link(q).await
-            })
+            .call(
+                &format!("read symbolic link {ino}"),
+                request,
+                |c, q| async move { metadata_service(c).read_link(q).await },
+            )
             .await?;
         Ok(response.target.into())
     }
@@ -407,7 +409,6 @@ impl Client {
     /// # Errors
     /// `NotFound`, `NoAttribute`, or the deadline expired.
     pub async fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, Error> {
-        let operation = || format!("get attribute \"{}\" of inode {ino}", name.escape_ascii());
         let request = v1::GetXattrRequest {
             ino: ino.0,
             name: bytes(name),
@@ -415,9 +416,11 @@ impl Client {
         let response = self
             .inner
             .meta
-            .call(&operation, request, |c, q| async move {
-                metadata_service(c).get_xattr(q).await
-            })
+            .call(
+                &format!("get attribute \"{}\" of inode {ino}", name.escape_ascii()),
+                request,
+                |c, q| async move { metadata_service(c).get_xattr(q).await },
+            )
             .await?;
         Ok(response.value.into())
     }
@@ -427,14 +430,15 @@ impl Client {
     /// # Errors
     /// `NotFound`, or the deadline expired.
     pub async fn listxattr(&self, ino: InodeId) -> Result<Vec<Vec<u8>>, Error> {
-        let operation = || format!("list the extended attributes of inode {ino}");
         let request = v1::ListXattrRequest { ino: ino.0 };
         let response = self
             .inner
             .meta
-            .call(&operation, request, |c, q| async move {
-                metadata_service(c).list_xattr(q).await
-            })
+            .call(
+                &format!("list the extended attributes of inode {ino}"),
+                request,
+                |c, q| async move { metadata_service(c).list_xattr(q).await },
+            )
             .await?;
         Ok(response.names.into_iter().map(Into::into).collect())
     }
@@ -444,12 +448,11 @@ impl Client {
     /// # Errors
     /// The deadline expired.
     pub async fn statfs(&self) -> Result<StatFs, Error> {
-        let operation = || "get the space usage".to_owned();
         let request = v1::StatFsRequest {};
         let response = self
             .inner
             .meta
-            .call(&operation, request, |c, q| async move {
+            .call("get the space usage", request, |c, q| async move {
                 metadata_service(c).stat_fs(q).await
             })
             .await?;
@@ -481,19 +484,22 @@ impl Client {
             gid,
             exclusive,
         } = file;
-        let op = |nonce| {
-            Op::Create(v1::Create {
-                parent: parent.0,
-                name: bytes(name),
-                mode,
-                uid,
-                gid,
-                exclusive,
-                nonce: nonce,
-            })
-        };
         let operation = format!("create {}", EntryName(parent, name));
-        let (response, opened) = self.inner.meta.acquire_lease(None, operation, op).await?;
+        let (response, opened) = self
+            .inner
+            .meta
+            .acquire_lease(None, operation, |nonce| {
+                Op::Create(v1::Create {
+                    parent: parent.0,
+                    name: bytes(name),
+                    mode,
+                    uid,
+                    gid,
+                    exclusive,
+                    nonce: nonce,
+                })
+            })
+            .await?;
         failpoint::hit(Failpoint::CreateAcknowledged);
         let attr = required_attr(response.attr)?;
         let (session, file_id) = opened.claim();
@@ -769,29 +775,31 @@ impl Client {
         after: &[u8],
         limit: u32,
     ) -> Result<FilePage, Error> {
-        let operation = || format!("list files \"{}*\"", prefix.escape_ascii());
-        let prefix = prefix.to_vec().into();
-        let after = after.to_vec().into();
         let request = v1::ListFilesRequest {
-            prefix,
-            after,
+            prefix: bytes(prefix),
+            after: bytes(after),
             limit,
         };
         let page = self
             .inner
             .meta
-            .call(&operation, request, |c, q| async move {
-                metadata_service(c).list_files(q).await
-            })
+            .call(
+                &format!("list files \"{}*\"", prefix.escape_ascii()),
+                request,
+                |c, q| async move { metadata_service(c).list_files(q).await },
+            )
             .await?;
-        let file = |wire: v1::ListedFile| {
-            Ok::<_, Error>(ListedFile {
-                path: wire.path.into(),
-                attr: required_attr(wire.attr)?,
-            })
-        };
         Ok(FilePage {
-            files: page.files.into_iter().map(file).collect::<Result<_, _>>()?,
+            files: page
+                .files
+                .into_iter()
+                .map(|wire: v1::ListedFile| {
+                    Ok::<_, Error>(ListedFile {
+                        path: wire.path.into(),
+                        attr: required_attr(wire.attr)?,
+                    })
+                })
+                .collect::<Result<_, _>>()?,
             end: page.end,
         })
     }
@@ -805,7 +813,7 @@ impl Client {
     pub async fn layout(&self, ino: InodeId) -> Result<(Attr, Layout, Vec<NodeAddress>), Error> {
         let by = v1::get_file_request::By::Ino(ino.0);
         let (info, layout, nodes) = self
-            .get_file(by, &|| format!("get the layout of inode {ino}"))
+            .get_file(by, &format!("get the layout of inode {ino}"))
             .await?;
         Ok((required_attr(info)?, layout, nodes))
     }
@@ -813,7 +821,7 @@ impl Client {
     async fn get_file(
         &self,
         by: v1::get_file_request::By,
-        operation: &(dyn Fn() -> String + Sync),
+        operation: &str,
     ) -> Result<(Option<v1::Attr>, Layout, Vec<NodeAddress>), Error> {
         let request = v1::GetFileRequest { by: Some(by) };
         let response = self
@@ -825,7 +833,7 @@ impl Client {
             .await?;
         let layout = response
             .layout
-            .ok_or_else(|| Error::rejected(ErrorCode::NotFound, operation()))?;
+            .ok_or_else(|| Error::rejected(ErrorCode::NotFound, operation))?;
         let (layout, nodes) = convert::layout(layout)?;
         self.inner.storage.update_nodes(nodes.clone());
         self.inner.locations.update_from(&layout);
@@ -855,7 +863,7 @@ impl Client {
         let _pin = self.pin(file_id);
         let by = v1::get_file_request::By::FileId(convert::id_bytes(file_id.as_bytes()));
         let (info, layout, _) = self
-            .get_file(by, &|| format!("get the layout of version {file_id}"))
+            .get_file(by, &format!("get the layout of version {file_id}"))
             .await?;
         let layout = Arc::new(layout);
         let attr = info.map_or_else(
@@ -917,13 +925,16 @@ impl Client {
     /// `NotFound`, `IsDirectory`, or the deadline expired.
     pub async fn open_writer(&self, ino: InodeId, truncate: bool) -> Result<FileWriter, Error> {
         let operation = format!("open inode {ino} for writing");
-        let op = |draw| {
-            Op::OpenWrite(v1::OpenWrite {
-                ino: ino.0,
-                nonce: draw,
+        let (response, opened) = self
+            .inner
+            .meta
+            .acquire_lease(None, operation, |draw| {
+                Op::OpenWrite(v1::OpenWrite {
+                    ino: ino.0,
+                    nonce: draw,
+                })
             })
-        };
-        let (response, opened) = self.inner.meta.acquire_lease(None, operation, op).await?;
+            .await?;
         self.start_writer(opened, required_attr(response.attr)?, truncate)
             .await
     }
@@ -944,13 +955,13 @@ impl Client {
         let (session, file_id) = opened.claim_one()?;
         // A file that was never committed is deleted with its last write lease, so even an empty
         // file needs a commit.
-        let published = !truncate && attr.file_id.is_some();
+        let committed = !truncate && attr.file_id.is_some();
         let start = WriterInit {
             session,
             file_id,
             attr,
             base,
-            committed: published,
+            committed,
         };
         Ok(FileWriter::new(
             self.inner.clone(),
@@ -984,13 +995,16 @@ impl Client {
         };
         // Start time of the latest attempt.
         let sent_at = Mutex::new(std::time::Instant::now());
-        let operation = || "watch for changes".to_owned();
-        let rpc = |channel, request| {
-            *sent_at.lock() = std::time::Instant::now();
-            async move { metadata_service(channel).watch(request).await }
-        };
         let response = meta
-            .call_until(Instant::from_std(deadline), &operation, request, rpc)
+            .call_until(
+                Instant::from_std(deadline),
+                "watch for changes",
+                request,
+                |channel, request| {
+                    *sent_at.lock() = std::time::Instant::now();
+                    async move { metadata_service(channel).watch(request).await }
+                },
+            )
             .await?;
         *cursor = WatchCursor {
             epoch: response.epoch,

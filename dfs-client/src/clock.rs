@@ -82,10 +82,11 @@ impl ClusterClock {
         let min_offset = now_ns.saturating_sub(received_ns);
         let max_offset = now_ns.saturating_sub(sent_ns);
         // Keep the current offset if it is within the new bounds: it may be more precise.
-        let corrected = |offset_ns| (!(min_offset..=max_offset).contains(&offset_ns)).then_some(min_offset);
         let _ = self
             .offset_ns
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, corrected);
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |offset_ns| {
+                (!(min_offset..=max_offset).contains(&offset_ns)).then_some(min_offset)
+            });
     }
 }
 

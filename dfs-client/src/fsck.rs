@@ -174,20 +174,14 @@ impl NodeList {
             replication,
             since: Instant::now(),
         };
-        // A node whose disk was replaced registers as a new node at the same address.
-        let is_replaced = |node: &v1::NodeStatus| {
-            let other = |other: &&v1::NodeStatus| {
-                other.address == node.address && other.node_id > node.node_id
-            };
-            status.nodes.iter().any(|found| other(&found))
-        };
+
         for node in &status.nodes {
             let id = NodeId(node.node_id);
             let state = convert::state(node.state)?;
             if state == NodeState::Decommissioned {
                 continue;
             }
-            if state == NodeState::Dead && is_replaced(node) {
+            if state == NodeState::Dead && is_replaced(node, status) {
                 list.replaced.push(id);
                 continue;
             }
@@ -210,6 +204,15 @@ impl NodeList {
     fn has(&self, node: NodeId) -> bool {
         self.replaced.contains(&node) || self.nodes.iter().any(|probe| probe.id == node)
     }
+}
+
+/// Returns whether a newer node has the address of `node`. A node whose disk was replaced registers
+/// as a new node at the same address.
+fn is_replaced(node: &v1::NodeStatus, status: &v1::ClusterStatusResponse) -> bool {
+    status
+        .nodes
+        .iter()
+        .any(|other| other.address == node.address && other.node_id > node.node_id)
 }
 
 /// A consistency check of files. See the [module documentation](self).
@@ -366,22 +369,26 @@ impl Fsck {
     /// Returns the name, state and last error of each node whose results are incomplete.
     #[must_use]
     pub fn unreachable(&self) -> Vec<(String, NodeState, String)> {
-        let error = |node: &NodeProbe| node.liveness().error.clone();
         self.list()
             .nodes
             .iter()
-            .filter_map(|node| Some((node.name.clone(), node.state, error(node)?)))
+            .filter_map(|node| {
+                Some((
+                    node.name.clone(),
+                    node.state,
+                    node.liveness().error.clone()?,
+                ))
+            })
             .collect()
     }
 
     /// Returns the latency of each node's last successful `StatChunks` RPC.
     #[must_use]
     pub fn stat_latencies(&self) -> Vec<(NodeId, Duration)> {
-        let time = |node: &NodeProbe| node.liveness().latency;
         self.list()
             .nodes
             .iter()
-            .filter_map(|node| Some((node.id, time(node)?)))
+            .filter_map(|node| Some((node.id, node.liveness().latency?)))
             .collect()
     }
 
@@ -438,11 +445,10 @@ impl Fsck {
     /// scrubbed yet. Nodes without replicas are omitted.
     #[must_use]
     pub fn verified(&self) -> Vec<(NodeId, i64)> {
-        let since = |node: &NodeProbe| node.liveness().verified_ns;
         self.list()
             .nodes
             .iter()
-            .filter_map(|node| Some((node.id, since(node)?)))
+            .filter_map(|node| Some((node.id, node.liveness().verified_ns?)))
             .collect()
     }
 
@@ -486,11 +492,15 @@ impl Fsck {
         }
         self.check_window(files, window, &mut found, &mut progress)
             .await?;
-        let named = |(file, findings): (usize, Vec<ChunkFinding>)| FileFindings {
-            path: files[file].path.clone(),
-            findings,
-        };
-        Ok(found.into_iter().map(named).collect())
+        Ok(found
+            .into_iter()
+            .map(
+                |(file, findings): (usize, Vec<ChunkFinding>)| FileFindings {
+                    path: files[file].path.clone(),
+                    findings,
+                },
+            )
+            .collect())
     }
 
     /// Returns the committed layout, or `None` if the file has none or has been deleted.
@@ -789,12 +799,12 @@ impl Fsck {
                     reason: reason.to_owned(),
                     missing,
                 };
-                let operation = || "report a bad replica".to_owned();
-                let report = |c, q| async move { metadata_service(c).report_corruption(q).await };
                 self.dfs
                     .inner
                     .meta
-                    .call(&operation, request, report)
+                    .call("report a bad replica", request, |c, q| async move {
+                        metadata_service(c).report_corruption(q).await
+                    })
                     .await?;
             }
         }
@@ -814,11 +824,11 @@ fn evaluate(
         |map: &HashMap<ChunkId, Vec<NodeId>>| map.get(&chunk.id).cloned().unwrap_or_default();
     let present = nodes(&results.present);
     let corrupt = nodes(&results.corrupt);
-    let (unresponsive, answered): (Vec<NodeId>, Vec<NodeId>) = chunk
+    let (unresponsive, responsive): (Vec<NodeId>, Vec<NodeId>) = chunk
         .replicas
         .iter()
         .partition(|node| results.unresponsive.contains(node));
-    let missing: Vec<NodeId> = answered
+    let missing: Vec<NodeId> = responsive
         .into_iter()
         .filter(|node| !present.contains(node) && !corrupt.contains(node))
         .collect();

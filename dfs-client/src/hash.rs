@@ -9,8 +9,8 @@ use bytes::Bytes;
 use dfs_common::checksum::{self, Sha256};
 use tokio::sync::Semaphore;
 
-/// Inputs up to this size are hashed on the calling thread: SHA-256 takes 17 us for them, about as long as a thread
-/// switch.
+/// Inputs up to this size are hashed on the calling thread: SHA-256 takes 17 us for them, about as
+/// long as a thread switch.
 const INLINE_BYTES: usize = 32 << 10;
 
 /// Checksums of a chunk.
@@ -61,7 +61,10 @@ impl HashPool {
         self.run_blocking(move || work(&pieces)).await
     }
 
-    async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
         let permit = self
             .slots
             .clone()

@@ -124,14 +124,14 @@ impl HeldLocks {
     /// Applies `change` to the held and the releasing locks of `ino`, and checkpoints the result.
     fn change(
         &self,
-        ledger: &SessionCheckpoint,
+        checkpoint: &SessionCheckpoint,
         ino: InodeId,
         change: impl FnOnce(&mut LockTable, &mut LockTable),
     ) {
         let mut held = self.lock();
         let mut releasing = self.releasing();
         change(&mut held, &mut releasing);
-        ledger.set_locks(ino, &held, &releasing);
+        checkpoint.set_locks(ino, &held, &releasing);
     }
 
     fn lock(&self) -> MutexGuard<'_, LockTable> {
@@ -249,10 +249,9 @@ impl LockClient {
             lock: Some(convert::lock_to_wire(ino, &lock)),
             action: convert::lock_action_to_wire(action).into(),
         };
-        let operation = || format!("lock inode {ino}");
         let response = self
             .meta
-            .call(&operation, request, |c, q| async move {
+            .call(&format!("lock inode {ino}"), request, |c, q| async move {
                 metadata_service(c).lock(q).await
             })
             .await?;

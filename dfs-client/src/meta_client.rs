@@ -159,11 +159,11 @@ impl MetaClient {
         }))
     }
 
-    /// Calls `method` on the leader, retrying until the configured deadline. `operation` returns a
+    /// Calls `method` on the leader, retrying until the configured deadline. `operation` is a
     /// verb phrase for the error message.
     pub(crate) async fn call<Q, R, F, Fut>(
         &self,
-        operation: &(dyn Fn() -> String + Sync),
+        operation: &str,
         request: Q,
         method: F,
     ) -> Result<R, Error>
@@ -180,7 +180,7 @@ impl MetaClient {
     pub(crate) async fn call_until<Q, R, F, Fut>(
         &self,
         deadline: Instant,
-        operation: &(dyn Fn() -> String + Sync),
+        operation: &str,
         request: Q,
         method: F,
     ) -> Result<R, Error>
@@ -193,7 +193,7 @@ impl MetaClient {
             .call(deadline, |channel| method(channel, request.clone()))
             .await
             .map_err(|source| Error::Leader {
-                operation: operation(),
+                operation: operation.to_owned(),
                 source,
             })
     }
@@ -239,15 +239,19 @@ impl MetaClient {
             description: self.options.description.clone(),
             pins: vec![],
         };
-        let open = || "open a session".to_owned();
         let sent_ns = boot_now_ns();
         // Send the pins now: versions pinned in an expired session could be deleted before the
         // first renewal.
-        let method = |c, mut q: v1::OpenSessionRequest| {
-            q.pins = file_ids(&self.sessions.pins.delta(true).pins);
-            async move { metadata_service(c).open_session(q).await }
-        };
-        let response = self.call(&open, request, method).await?;
+        let response = self
+            .call(
+                "open a session",
+                request,
+                |c, mut q: v1::OpenSessionRequest| {
+                    q.pins = file_ids(&self.sessions.pins.delta(true).pins);
+                    async move { metadata_service(c).open_session(q).await }
+                },
+            )
+            .await?;
         self.leader.update_voters(&response.meta_addresses);
         self.clock.observe(sent_ns, response.now_ns);
         let settings = response.settings.unwrap_or_default();
@@ -394,13 +398,19 @@ impl MetaClient {
             },
             age_ms: 0,
         };
-        let operation = || format!("renew session {}", session.id);
         let deadline = Instant::now() + lease.min(self.options.deadline);
-        let renew = |c, mut q: v1::RenewSessionRequest| {
-            q.age_ms = u32::try_from(created.elapsed().as_millis()).unwrap_or(u32::MAX);
-            async move { metadata_service(c).renew_session(q).await }
-        };
-        match self.call_until(deadline, &operation, request, renew).await {
+        match self
+            .call_until(
+                deadline,
+                &format!("renew session {}", session.id),
+                request,
+                |c, mut q: v1::RenewSessionRequest| {
+                    q.age_ms = u32::try_from(created.elapsed().as_millis()).unwrap_or(u32::MAX);
+                    async move { metadata_service(c).renew_session(q).await }
+                },
+            )
+            .await
+        {
             Ok(response) => {
                 self.leader.update_voters(&response.meta_addresses);
                 self.clock.observe(sent_ns, response.now_ns);
@@ -451,10 +461,16 @@ impl MetaClient {
         let request = v1::CloseSessionRequest {
             session_id: session.id.0,
         };
-        let operation = || format!("close session {}", session.id);
         let deadline = Instant::now() + CLOSE_TIMEOUT.min(self.options.deadline);
-        let close = |c, q| async move { metadata_service(c).close_session(q).await };
-        if let Err(error) = self.call_until(deadline, &operation, request, close).await {
+        if let Err(error) = self
+            .call_until(
+                deadline,
+                &format!("close session {}", session.id),
+                request,
+                |c, q| async move { metadata_service(c).close_session(q).await },
+            )
+            .await
+        {
             tracing::info!(%error, "cannot close the session; it will expire with its lease");
         }
     }
@@ -562,19 +578,26 @@ impl MetaClient {
             acked: session.request_ids.acked(),
             op: Some(op),
         };
-        let name = || operation.to_owned();
         let sent_ns = boot_now_ns();
-        let attempt = |channel, request: MutateRequest| async move {
-            if request.op.as_ref().is_some_and(is_destructive) && cancellation::is_cancelled() {
-                return Err(RpcError::new(
-                    ErrorCode::NotPermitted,
-                    "the caller has cancelled the operation",
-                )
-                .into());
-            }
-            metadata_service(channel).mutate(request).await
-        };
-        let response = self.call_until(deadline, &name, request, attempt).await;
+        let response = self
+            .call_until(
+                deadline,
+                operation,
+                request,
+                |channel, request: MutateRequest| async move {
+                    if request.op.as_ref().is_some_and(is_destructive)
+                        && cancellation::is_cancelled()
+                    {
+                        return Err(RpcError::new(
+                            ErrorCode::NotPermitted,
+                            "the caller has cancelled the operation",
+                        )
+                        .into());
+                    }
+                    metadata_service(channel).mutate(request).await
+                },
+            )
+            .await;
         if let Ok(response) = &response {
             self.clock.observe(sent_ns, response.now_ns);
         }
@@ -650,8 +673,8 @@ impl MetaClient {
     }
 
     /// Releases a write lease in the background. First waits until all sequence numbers up to
-    /// `acquire_seq` are complete, so that the mutation that acquires the lease cannot be applied after
-    /// the release.
+    /// `acquire_seq` are complete, so that the mutation that acquires the lease cannot be applied
+    /// after the release.
     fn release_lease_after(
         self: &Arc<Self>,
         session: &Arc<Session>,

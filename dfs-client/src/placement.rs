@@ -62,26 +62,25 @@ impl PlacementQueue {
             // Some placements have expired, so the batch was too large.
             self.batch = (self.batch / 2).max(BATCH_MIN);
         }
-        let fits = |ready: &CachedPlacement| {
+        let at = self.ready.iter().position(|ready: &CachedPlacement| {
             !ready
                 .placement
                 .nodes
                 .iter()
                 .any(|node| avoid.contains(node))
-        };
-        let at = self.ready.iter().position(fits)?;
+        })?;
         self.ready.remove(at).map(|ready| ready.placement)
     }
 }
 
 impl PlacementCache {
-    pub(crate) fn new(cluster: Arc<MetaClient>, nodes: Arc<StoragePool>) -> Self {
+    pub(crate) fn new(meta: Arc<MetaClient>, nodes: Arc<StoragePool>) -> Self {
         let pool = Mutex::new(PlacementQueue {
             ready: VecDeque::new(),
             batch: BATCH_MIN,
         });
         Self {
-            meta: cluster,
+            meta,
             nodes,
             pool,
             fetching: tokio::sync::Mutex::new(()),
@@ -123,7 +122,8 @@ impl PlacementCache {
         })
     }
 
-    /// Fetches the next batch in the background when less than a quarter of the current one is left.
+    /// Fetches the next batch in the background when less than a quarter of the current one is
+    /// left.
     fn prefetch(self: &Arc<Self>) {
         let low = {
             let pool = self.pool();
@@ -157,16 +157,22 @@ impl PlacementCache {
             avoid: convert::replicas_to_wire(avoid),
             local_host: self.meta.options.local_host.clone().unwrap_or_default(),
         };
-        let operation = || "allocate storage nodes for new chunks".to_owned();
         // Retries accept all nodes: a node that failed recently is better than none.
         let attempts = AtomicU32::new(0);
-        let allocate = |c, mut q: v1::AllocateChunksRequest| {
-            if attempts.fetch_add(1, Ordering::Relaxed) > 0 {
-                q.avoid.clear();
-            }
-            async move { metadata_service(c).allocate_chunks(q).await }
-        };
-        let response = match self.meta.call(&operation, request, allocate).await {
+        let response = match self
+            .meta
+            .call(
+                "allocate storage nodes for new chunks",
+                request,
+                |c, mut q: v1::AllocateChunksRequest| {
+                    if attempts.fetch_add(1, Ordering::Relaxed) > 0 {
+                        q.avoid.clear();
+                    }
+                    async move { metadata_service(c).allocate_chunks(q).await }
+                },
+            )
+            .await
+        {
             Ok(response) => response,
             Err(error) => {
                 if error.code() == ErrorCode::SessionExpired {

@@ -96,13 +96,12 @@ impl FileReader {
             chunks,
             ..
         } = self.layout();
-        let is_hole = |index| {
+        seek(*size, (*chunk_size).into(), offset, whence, |index| {
             usize::try_from(index)
                 .ok()
                 .and_then(|index| chunks.get(index))
                 .is_none_or(ChunkRef::is_hole)
-        };
-        seek(*size, (*chunk_size).into(), offset, whence, is_hole)
+        })
     }
 
     /// Reads `len` verified bytes at `offset`, or fewer at the end of the file. Calls may run

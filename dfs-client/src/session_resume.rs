@@ -16,8 +16,11 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use dfs_common::{FileId, InodeId, SessionId, Uuid, lock::{LockClass, LockMode, Lock, LockTable, LockOwner}};
-use dfs_daemon::record_file::{RecordGuard, InheritedRecords, RecordFile, RECORD_BYTES, Record};
+use dfs_common::{
+    FileId, InodeId, SessionId, Uuid,
+    lock::{Lock, LockClass, LockMode, LockOwner, LockTable},
+};
+use dfs_daemon::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
 use parking_lot::{Mutex, MutexGuard};
 
 /// Record kinds below this value are reserved for the client. Users of this crate may store other
@@ -263,7 +266,11 @@ impl SessionCheckpoint {
                 .map(|entry| state.session = Some(entry)),
         };
         log_failure(outcome, "session");
-        let leases_to_release = if ended.is_some() { Vec::new() } else { leases_to_release };
+        let leases_to_release = if ended.is_some() {
+            Vec::new()
+        } else {
+            leases_to_release
+        };
         (inner.process * SEQS_PER_PROCESS, leases_to_release, ended)
     }
 
@@ -299,7 +306,9 @@ impl SessionCheckpoint {
                     of_file.map(move |(_, lock)| encode_lock(ino, lock, is_releasing))
                 });
         // Write the new records before removing the old ones, so that a crash never loses a lock.
-        let entries: Result<Vec<_>, _> = records.map(|record| inner.record_file.put(&record)).collect();
+        let entries: Result<Vec<_>, _> = records
+            .map(|record| inner.record_file.put(&record))
+            .collect();
         let outcome = entries.map(|entries| {
             let mut state = Self::state(inner);
             let _ = if entries.is_empty() {
@@ -319,9 +328,9 @@ impl SessionCheckpoint {
     }
 }
 
-fn log_failure(outcome: std::io::Result<()>, operation: &str) {
+fn log_failure(outcome: std::io::Result<()>, record: &str) {
     if let Err(error) = outcome {
-        tracing::warn!(%error, "cannot checkpoint a {operation}; it will not be recovered if this process crashes");
+        tracing::warn!(%error, "cannot checkpoint a {record}; it will not be recovered if this process crashes");
     }
 }
 
@@ -366,7 +375,10 @@ mod tests {
             SessionCheckpoint::new(SavedSession::new(Arc::clone(&record_file), &mut Vec::new()));
         let client_id = first.client_id();
         let (base, leases_to_release, ended) = first.session_opened(client_id, SessionId(5));
-        assert_eq!((base, leases_to_release.len(), ended), (SEQS_PER_PROCESS, 0, None));
+        assert_eq!(
+            (base, leases_to_release.len(), ended),
+            (SEQS_PER_PROCESS, 0, None)
+        );
         first.add_lease(FileId([1; 16]));
         first.add_lease(FileId([2; 16]));
         first.remove_lease(FileId([1; 16]));

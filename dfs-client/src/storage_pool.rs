@@ -11,14 +11,18 @@ use std::{
 
 use dfs_common::{ErrorCode, NodeId, node::NodeState};
 use dfs_proto::{convert::NodeAddress, status::RpcError};
-use dfs_rpc::{stall_timeout::{TimeoutError, StallTimeout, TrafficCounter}, transport::{self, Channel}};
+use dfs_rpc::{
+    stall_timeout::{StallTimeout, TimeoutError, TrafficCounter},
+    transport::{self, Channel},
+};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::Instant,
 };
 
-/// How long a node is avoided after a failure: about as long as the cluster takes to mark it suspect.
+/// How long a node is avoided after a failure: about as long as the cluster takes to mark it
+/// suspect.
 const AVOID_TIME: Duration = Duration::from_secs(10);
 /// A node that loses a hedged read after this long without a response counts as failed rather than
 /// slow.
@@ -166,8 +170,9 @@ impl StoragePool {
                 Some(node) => node.update(&address),
                 None => {
                     let mut map = self.map.write();
-                    map.entry(address.id)
-                        .or_insert_with(|| Arc::new(StorageNode::new(&address, self.traffic.child())));
+                    map.entry(address.id).or_insert_with(|| {
+                        Arc::new(StorageNode::new(&address, self.traffic.child()))
+                    });
                 }
             }
         }
@@ -436,8 +441,9 @@ mod tests {
             address(2, "there", NodeState::Alive),
         ]);
         let [local, remote] = [1, 2].map(|id| nodes.get(NodeId(id)).expect("learned"));
-        let took =
-            |node: &StorageNode, ms| node.lock().latency = Some(Latency::now(Duration::from_millis(ms)));
+        let took = |node: &StorageNode, ms| {
+            node.lock().latency = Some(Latency::now(Duration::from_millis(ms)))
+        };
         took(&local, 10);
         local.in_flight.store(4, Ordering::Relaxed);
         assert!(
@@ -458,7 +464,9 @@ mod tests {
             address(2, "yonder", NodeState::Alive),
         ]);
         let [usual, slow] = [1, 2].map(|id| nodes.get(NodeId(id)).expect("learned"));
-        let age = |node: &StorageNode, time| node.lock().latency.as_mut().expect("noted").sampled_at -= time;
+        let age = |node: &StorageNode, time| {
+            node.lock().latency.as_mut().expect("noted").sampled_at -= time
+        };
         usual.lock().latency = Some(Latency::now(Duration::from_millis(5)));
         slow.record_hedge_loss(Duration::from_millis(400));
         assert!(nodes.score(&usual) < nodes.score(&slow));

@@ -106,14 +106,15 @@ pub(crate) async fn fetch(
     };
     // The nodes may have been drained and shut down. Timing out on each in turn would cost seconds
     // per chunk, so refresh the locations first.
-    let is_avoided = |id: &NodeId| {
+    let all_failed = fetch.replicas.iter().all(|id| {
         shared
             .storage
             .get(*id)
             .is_none_or(|node| node.failed_recently())
-    };
-    if fetch.replicas.iter().all(is_avoided) {
-        let _ = tokio::time::timeout(HEDGE_MAX, fetch.refresh()).await; // On timeout, use the old locations.
+    });
+    if all_failed {
+        // On timeout, use the old locations.
+        let _ = tokio::time::timeout(HEDGE_MAX, fetch.refresh()).await;
     }
     let pause = BackoffPolicy {
         initial: shared.options.retry.initial,
@@ -146,7 +147,8 @@ pub(crate) async fn fetch(
         if delay >= stall_timeout.remaining() || shared.meta.stop.is_cancelled() {
             return Err(fetch.into_unavailable());
         }
-        let _ = stall_timeout.wait(tokio::time::sleep(delay)).await; // On timeout, the next round fails.
+        // On timeout, the next round fails.
+        let _ = stall_timeout.wait(tokio::time::sleep(delay)).await;
     }
 }
 
@@ -373,11 +375,11 @@ async fn report_now(
         reason: error.message,
         missing,
     };
-    let operation = || "report a bad replica".to_owned();
-    let report = |c, q| async move { metadata_service(c).report_corruption(q).await };
     shared
         .meta
-        .call(&operation, request, report)
+        .call("report a bad replica", request, |c, q| async move {
+            metadata_service(c).report_corruption(q).await
+        })
         .await
         .map(drop)
 }

@@ -93,9 +93,10 @@ impl HedgePolicy {
 
     /// Consumes the credit for one hedge. Returns false if there is not enough.
     pub(crate) fn may_hedge(&self) -> bool {
-        let spend = |credit: u32| credit.checked_sub(HEDGE_COST);
         self.credit
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend)
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit: u32| {
+                credit.checked_sub(HEDGE_COST)
+            })
             .is_ok()
     }
 }
@@ -132,7 +133,11 @@ mod tests {
         assert_eq!(latencies.hedge_after(1), HEDGE_MIN);
         (0..64).for_each(|_| latencies.record(1, Duration::from_millis(100)));
         assert_eq!(latencies.hedge_after(1), Duration::from_millis(400));
-        assert_eq!(latencies.hedge_after(1 << 20), HEDGE_MIN, "different size class");
+        assert_eq!(
+            latencies.hedge_after(1 << 20),
+            HEDGE_MIN,
+            "different size class"
+        );
         assert_eq!(latencies.hedge_when_busy_after(1 << 20), None);
         latencies.record(1 << 20, Duration::from_secs(1));
         assert_eq!(

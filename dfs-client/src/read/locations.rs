@@ -56,9 +56,14 @@ pub(super) async fn locate(shared: &Arc<ClientInner>, chunk: ChunkId) -> Result<
     let request = v1::GetChunkLocationsRequest {
         chunk_ids: vec![convert::id_bytes(chunk.as_bytes())],
     };
-    let operation = || format!("locate chunk {chunk}");
-    let locate = |c, q| async move { metadata_service(c).get_chunk_locations(q).await };
-    let response = shared.meta.call(&operation, request, locate).await?;
+    let response = shared
+        .meta
+        .call(
+            &format!("locate chunk {chunk}"),
+            request,
+            |c, q| async move { metadata_service(c).get_chunk_locations(q).await },
+        )
+        .await?;
     shared.storage.update_nodes(
         response
             .nodes

@@ -23,7 +23,8 @@ use crate::{
     client::{ClientInner, zeros},
 };
 
-/// Largest part, bytes. Larger chunks are fetched in several parts, which are verified by block CRCs.
+/// Largest part, bytes. Larger chunks are fetched in several parts, which are verified by block
+/// CRCs.
 const PART_BYTES_MAX: u64 = 4 << 20;
 /// Minimum size of a reader's first fetch: enough for `head` and `file`, and small enough to be
 /// fast.
@@ -325,22 +326,26 @@ impl ReadPipeline {
             ));
             at = to;
         }
-        let fetch = |(chunk, index, from, len): (&ChunkRef, u64, usize, usize)| {
-            let shared = self.shared.clone();
-            let chunk = chunk.clone();
-            async move {
-                let stored = len.min((chunk.length as usize).saturating_sub(from));
-                let mut out = match stored {
-                    0 => Vec::new(),
-                    stored => fetch_blocks(&shared, &chunk, index, from, stored).await?,
-                };
-                zeros(len - stored, &mut out);
-                Ok::<_, Error>(out)
-            }
-        };
-        // Collected into a vector, because the compiler cannot prove that a lazy iterator over borrowed chunks is
-        // `Send`.
-        let fetches: Vec<_> = ranges.into_iter().map(fetch).collect();
+        // Collected into a vector, because the compiler cannot prove that a lazy iterator over
+        // borrowed chunks is `Send`.
+        let fetches: Vec<_> = ranges
+            .into_iter()
+            .map(
+                |(chunk, index, from, len): (&ChunkRef, u64, usize, usize)| {
+                    let shared = self.shared.clone();
+                    let chunk = chunk.clone();
+                    async move {
+                        let stored = len.min((chunk.length as usize).saturating_sub(from));
+                        let mut out = match stored {
+                            0 => Vec::new(),
+                            stored => fetch_blocks(&shared, &chunk, index, from, stored).await?,
+                        };
+                        zeros(len - stored, &mut out);
+                        Ok::<_, Error>(out)
+                    }
+                },
+            )
+            .collect();
         let parallel = self.shared.options.parallel_downloads.max(1);
         let parts: Vec<Vec<Bytes>> = stream::iter(fetches)
             .buffered(parallel)

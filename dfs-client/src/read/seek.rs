@@ -9,8 +9,9 @@ pub enum Seek {
     Hole,
 }
 
-/// Finds the next data or hole at or after `offset` in a file of `size` bytes; `is_hole` tells whether a chunk is a
-/// hole. `None` if `offset` is not within the file, or if only a hole follows and data is wanted.
+/// Finds the next data or hole at or after `offset` in a file of `size` bytes; `is_hole` tells
+/// whether a chunk is a hole. `None` if `offset` is not within the file, or if only a hole follows
+/// and data is wanted.
 pub(crate) fn seek(
     size: u64,
     chunk_size: u64,

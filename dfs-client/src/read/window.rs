@@ -222,12 +222,13 @@ impl ReadStreams {
     pub(crate) fn observe(&mut self, offset: u64, end: u64, is_buffered: bool) -> AccessPattern {
         self.reads += 1;
         let Self { cursors, reads, .. } = self;
-        let distance = |cursor: &ReadStream| cursor.next.abs_diff(offset);
+
         let nearest = (0..cursors.len())
             .filter(|at| {
-                cursors[*at].is_near(offset) || is_buffered && cursors[*at].wants(offset, end, false)
+                cursors[*at].is_near(offset)
+                    || is_buffered && cursors[*at].wants(offset, end, false)
             })
-            .min_by_key(|at| distance(&cursors[*at]));
+            .min_by_key(|at| cursors[*at].next.abs_diff(offset));
         if let Some(at) = nearest {
             let mut cursor = cursors.remove(at);
             let pattern = cursor.advance(offset, end, is_buffered, *reads);
@@ -305,7 +306,10 @@ mod tests {
             );
         }
         assert!(streams.want(2 * MIB, 3 * MIB, false) && !streams.want(0, 2 * MIB, false));
-        assert!(!streams.want(2 * MIB, 4 * MIB, true), "the stream is past this range");
+        assert!(
+            !streams.want(2 * MIB, 4 * MIB, true),
+            "the stream is past this range"
+        );
     }
 
     #[test]
@@ -401,7 +405,11 @@ mod tests {
 
     /// Reads `len` bytes at each of `offsets`, stalling each time. Returns the number of sequential
     /// reads and the largest window.
-    fn read(streams: &mut ReadStreams, offsets: impl Iterator<Item = u64>, len: u64) -> (usize, u64) {
+    fn read(
+        streams: &mut ReadStreams,
+        offsets: impl Iterator<Item = u64>,
+        len: u64,
+    ) -> (usize, u64) {
         let mut streamed = 0;
         let mut window = 0;
         for offset in offsets {
@@ -489,8 +497,9 @@ mod tests {
         let total = offsets.clone().count();
         let mut random = 0;
         for (number, offset) in offsets.enumerate() {
-            random +=
-                usize::from(streams.observe(offset, offset + len, number > 8) == AccessPattern::Random);
+            random += usize::from(
+                streams.observe(offset, offset + len, number > 8) == AccessPattern::Random,
+            );
         }
         assert!(random <= 8, "{random} of {total}");
     }

@@ -245,11 +245,11 @@ pub async fn download(
             let pieces = reader.read_at(done, len).await?;
             let file = destination.file.clone();
             let path = destination.path.clone();
-            let write = move || {
+            done = blocking(move || {
                 DownloadTarget::write(&file, is_file, &pieces, done)
                     .map_err(|e| local("write", &path, e))
-            };
-            done = blocking(write).await?;
+            })
+            .await?;
             progress(done, total);
         }
     }

@@ -152,20 +152,10 @@ impl UploadManifest {
         } else {
             ResumeState::default()
         };
-        let ResumeState { stored, owners, .. } = &previous;
-        let write = || -> io::Result<File> {
-            if let Some(dir) = path.parent() {
-                dfs_daemon::atomic_file::create_dir_all(dir)?;
-            }
-            let mut text = serde_json::to_vec(head)?;
-            text.push(b'\n');
-            for (index, chunk) in stored {
-                append(&mut text, *index, owners[&chunk.id], chunk)?;
-            }
-            dfs_daemon::atomic_file::write_file(path, &text)?;
-            OpenOptions::new().append(true).open(path)
-        };
-        let file = write().map_err(|error| warn_unwritable(path, &error)).ok();
+
+        let file = rewrite(path, head, &previous)
+            .map_err(|error| warn_unwritable(path, &error))
+            .ok();
         Ok((
             Self {
                 path: path.to_owned(),
@@ -204,6 +194,21 @@ impl UploadManifest {
             removed => removed.map_err(|e| local("remove the manifest", &self.path, e)),
         }
     }
+}
+
+/// Atomically replaces the manifest with `head` and the chunks in `previous`, and opens it for
+/// appending.
+fn rewrite(path: &Path, head: &ManifestHeader, previous: &ResumeState) -> io::Result<File> {
+    if let Some(dir) = path.parent() {
+        dfs_daemon::atomic_file::create_dir_all(dir)?;
+    }
+    let mut text = serde_json::to_vec(head)?;
+    text.push(b'\n');
+    for (index, chunk) in &previous.stored {
+        append(&mut text, *index, previous.owners[&chunk.id], chunk)?;
+    }
+    dfs_daemon::atomic_file::write_file(path, &text)?;
+    OpenOptions::new().append(true).open(path)
 }
 
 fn warn_unwritable(path: &Path, error: &io::Error) {

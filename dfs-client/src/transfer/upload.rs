@@ -241,14 +241,17 @@ async fn start(
         }
         return Ok(lease(current, file_id, false));
     }
-    let op = |nonce| {
-        Op::OpenWrite(v1::OpenWrite {
-            ino: found.ino.0,
-            nonce: nonce,
-        })
-    };
     let operation = format!("replace \"{}\"", remote.escape_ascii());
-    let (_, opened) = dfs.inner.meta.acquire_lease(None, operation, op).await?;
+    let (_, opened) = dfs
+        .inner
+        .meta
+        .acquire_lease(None, operation, |nonce| {
+            Op::OpenWrite(v1::OpenWrite {
+                ino: found.ino.0,
+                nonce: nonce,
+            })
+        })
+        .await?;
     let (session, file_id) = opened.claim_one()?;
     Ok(lease(session, file_id, true))
 }
@@ -286,21 +289,19 @@ fn claims<'a>(
     owners: &HashMap<ChunkId, FileId>,
     own: FileId,
 ) -> Vec<v1::ReplicaAck> {
-    let claim = |chunk: &ChunkRef, version: FileId| v1::ReplicaAck {
-        chunk_id: convert::id_bytes(chunk.id.as_bytes()),
-        length: chunk.length,
-        sha256: convert::id_bytes(&chunk.sha256),
-        replicas: convert::replicas_to_wire(&chunk.replicas),
-        file_id: convert::id_bytes(version.as_bytes()),
-    };
-    let versions = |chunk: &ChunkRef| {
-        [Some(own), owners.get(&chunk.id).copied()]
-            .into_iter()
-            .flatten()
-    };
-    chunks
-        .flat_map(|chunk| versions(chunk).map(|version| claim(chunk, version)))
-        .collect()
+    let mut acks = Vec::new();
+    for chunk in chunks {
+        for version in std::iter::once(own).chain(owners.get(&chunk.id).copied()) {
+            acks.push(v1::ReplicaAck {
+                chunk_id: convert::id_bytes(chunk.id.as_bytes()),
+                length: chunk.length,
+                sha256: convert::id_bytes(&chunk.sha256),
+                replicas: convert::replicas_to_wire(&chunk.replicas),
+                file_id: convert::id_bytes(version.as_bytes()),
+            });
+        }
+    }
+    acks
 }
 
 /// Returns whether `range` is a hole. File systems without hole support report everything as data.
@@ -430,13 +431,19 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         owners: &HashMap<ChunkId, FileId>,
     ) -> Result<(), Error> {
         let acks = claims(reused.values(), owners, self.lease.file_id);
-        let operation = || format!("resume the upload of \"{}\"", self.head.remote);
         for acks in acks.chunks(STAT_MAX) {
             let request = v1::CommitChunkRequest {
                 acks: acks.to_vec(),
             };
-            let keep = |c, q| async move { metadata_service(c).commit_chunk(q).await };
-            self.dfs.inner.meta.call(&operation, request, keep).await?;
+            self.dfs
+                .inner
+                .meta
+                .call(
+                    &format!("resume the upload of \"{}\"", self.head.remote),
+                    request,
+                    |c, q| async move { metadata_service(c).commit_chunk(q).await },
+                )
+                .await?;
         }
         Ok(())
     }

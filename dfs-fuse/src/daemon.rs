@@ -44,17 +44,15 @@ pub(crate) enum ProcessRole {
 impl ProcessRole {
     /// Reads the role from the environment.
     pub(crate) fn from_env() -> Self {
-        let place = || {
-            env::var_os(MOUNTPOINT_VARIABLE)
-                .map(PathBuf::from)
-                .unwrap_or_default()
-        };
+        let mountpoint = env::var_os(MOUNTPOINT_VARIABLE)
+            .map(PathBuf::from)
+            .unwrap_or_default();
         match env::var_os(ROLE_VARIABLE)
             .as_deref()
             .and_then(OsStr::to_str)
         {
-            Some("supervisor") => Self::Supervisor(place()),
-            Some("server") => Self::Server(place()),
+            Some("supervisor") => Self::Supervisor(mountpoint),
+            Some("server") => Self::Server(mountpoint),
             Some(_) | None => Self::Launcher,
         }
     }
@@ -103,10 +101,10 @@ pub(crate) fn start(args: &Args, mountpoint: &Path) -> io::Result<Result<(), Str
     );
     command.stdout(Stdio::piped());
     let mut child = command.spawn()?;
-    let result = child
-        .stdout
-        .take()
-        .map_or_else(|| Err("cannot read the supervisor's output".to_owned()), wait_for_startup);
+    let result = child.stdout.take().map_or_else(
+        || Err("cannot read the supervisor's output".to_owned()),
+        wait_for_startup,
+    );
     if result.is_err() {
         child.wait()?;
     }
@@ -204,7 +202,8 @@ fn wait_for_startup(mut reader: impl Read) -> Result<(), String> {
     }
     if message.is_empty() {
         return Err(
-            "the supervisor exited without reporting an error; run with -f to see its log".to_owned(),
+            "the supervisor exited without reporting an error; run with -f to see its log"
+                .to_owned(),
         );
     }
     Err(String::from_utf8_lossy(&message).into_owned())
@@ -252,7 +251,10 @@ mod tests {
     #[test]
     fn launcher_receives_success_error_or_eof() {
         assert_eq!(startup_result(&[READY_BYTE]), Ok(()));
-        assert_eq!(startup_result(b"no such cluster"), Err("no such cluster".to_owned()));
+        assert_eq!(
+            startup_result(b"no such cluster"),
+            Err("no such cluster".to_owned())
+        );
         assert!(startup_result(b"").is_err_and(|error| error.contains("-f")));
     }
 

@@ -4,6 +4,9 @@
 //! window, space in a write buffer, attributes of an open file), so their future is polled once on
 //! the request thread and moves to the runtime only if it is pending. Every request has a deadline
 //! and is cancelled when the calling process is killed (see `inflight`).
+//!
+//! Each request gets a random request id, which is sent with the RPCs that it causes, and runs in a
+//! `fuse` span that shows the id in the log.
 
 mod convert;
 mod dispatch;
@@ -12,21 +15,26 @@ mod locks;
 mod notify;
 mod operation;
 mod quiesce;
+mod replies;
+mod stats;
 
 use std::{
     ffi::OsStr,
     io,
     os::unix::ffi::OsStrExt as _,
     path::Path,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, SystemTime},
 };
 
-use dfs_client::{NewNode, RenameFlags, Seek};
+use dfs_client::{Client, LockRequest, NewNode, RenameFlags, Seek};
 use dfs_common::{FileKind, SetAttr, lock::LockClass};
 use dfs_vfs::{
-    AttrReply, CacheMode, Error, FallocateMode, OpenMode, OpenReply, WriteOffset, XattrSetMode,
-    is_stored_xattr,
+    AttrReply, CacheMode, Error, FallocateMode, FileSystem, OpenMode, OpenReply, WriteOffset,
+    XattrSetMode, is_stored_xattr,
 };
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Generation,
@@ -35,12 +43,15 @@ use fuser::{
     ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 
-pub(crate) use dispatch::{FuseAdapter, RequestStats};
+use dispatch::Dispatcher;
+pub(crate) use dispatch::ReplayPolicy;
 use inflight::RequestContext;
 pub(crate) use inflight::{BlockedRequest, InflightRequests, TRANSFER_TIME_FACTOR};
 pub(crate) use notify::{KernelNotifier, notification};
 use operation::Operation;
 pub(crate) use quiesce::QuiesceGate;
+use replies::stale_if_missing;
+pub(crate) use stats::RequestStats;
 
 /// Maximum size of a write request, bytes. Larger requests gain nothing; the kernel's default of
 /// 128 KiB costs a fifth of the throughput.
@@ -59,14 +70,104 @@ fn name(name: &OsStr) -> Vec<u8> {
     name.as_bytes().to_vec()
 }
 
-/// Maps ENOENT to ESTALE for operations on an inode. The name may refer to a new inode by now, for
-/// example after an editor on another mount saved the file. ESTALE makes the kernel repeat the
-/// lookup, whereas ENOENT would be returned to the application.
-fn stale_if_missing(errno: Errno) -> Errno {
-    if errno.code() == libc::ENOENT {
-        Errno::ESTALE
-    } else {
-        errno
+/// Where flock(2) and fcntl(2) locks are managed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum LockScope {
+    /// By the metadata leader, for all mounts.
+    Cluster,
+    /// By the kernel, for this mount only.
+    Local,
+}
+
+/// The adapter between FUSE and the file system. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct FuseAdapter {
+    fs: Arc<FileSystem<Client>>,
+    dispatcher: Dispatcher,
+    stats: Arc<RequestStats>,
+    lock_scope: LockScope,
+}
+
+impl FuseAdapter {
+    /// Creates an adapter for `fs`, whose requests run on the current runtime.
+    pub(crate) fn new(
+        fs: Arc<FileSystem<Client>>,
+        dfs: Client,
+        stats: Arc<RequestStats>,
+        lock_scope: LockScope,
+        replay: ReplayPolicy,
+    ) -> Self {
+        let dispatcher = Dispatcher::new(Arc::clone(&fs), dfs, Arc::clone(&stats), replay);
+        Self {
+            fs,
+            dispatcher,
+            stats,
+            lock_scope,
+        }
+    }
+
+    pub(crate) fn dispatcher(&self) -> &Dispatcher {
+        &self.dispatcher
+    }
+
+    fn set_lock(
+        &self,
+        req: &Request,
+        (ino, fh, owner): (INodeNo, FileHandle, LockOwner),
+        range: locks::LockRange,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let fs = Arc::clone(&self.fs);
+        if range.typ == libc::F_UNLCK {
+            let work = async move {
+                // Commit before unlocking, so that the next lock holder sees the data.
+                let committed = fs.commit_before_unlock(fh.0).await;
+                // The kernel uses different owners for the two classes, so one of the calls is a
+                // no-op.
+                for class in [LockClass::Record, LockClass::Flock] {
+                    fs.unlock(fs.inode(ino.0), range.request(class, owner))
+                        .await;
+                }
+                committed
+            };
+            return self.dispatcher.spawn(
+                RequestContext::new(Operation::Unlock, ino, req),
+                work,
+                replies::empty(reply),
+            );
+        }
+        let context = RequestContext::new(
+            if sleep {
+                Operation::SetlkWait
+            } else {
+                Operation::Setlk
+            },
+            ino,
+            req,
+        );
+        let cancelled = Arc::new(AtomicBool::new(false));
+        let cleanup_fs = Arc::clone(&self.fs);
+        let stop = Arc::clone(&cancelled);
+        let work = async move {
+            let request = range.request(locks::class_of(context.pid, range).await?, owner);
+            fs.commit_before_downgrade(fh.0, fs.inode(ino.0), request)
+                .await?;
+            fs.lock(fh.0, fs.inode(ino.0), request, sleep, &cancelled)
+                .await
+                .map(|()| request)
+        };
+        let cleanup = move |request: LockRequest| async move {
+            cleanup_fs.unlock(cleanup_fs.inode(ino.0), request).await
+        };
+        self.dispatcher
+            .spawn_with_cleanup(context, work, cleanup, move |outcome| match outcome {
+                Ok(_) => reply.ok(),
+                Err(errno) => {
+                    stop.store(true, Ordering::Relaxed);
+                    reply.error(errno);
+                }
+            });
     }
 }
 
@@ -97,7 +198,7 @@ impl Filesystem for FuseAdapter {
                  require Linux 6.6"
             );
         }
-        if !self.has_local_locks {
+        if self.lock_scope == LockScope::Cluster {
             for flag in [InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS] {
                 if config.add_capabilities(flag).is_err() {
                     tracing::warn!(
@@ -117,11 +218,11 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         if let Some(found) = fs.take_cached_entry(fs.inode(parent.0), &entry) {
-            return self.run_inline(
+            return self.dispatcher.run_inline(
                 RequestContext::new(Operation::Lookup, parent, req),
                 async { Ok(found) },
                 move |outcome| match outcome {
-                    Ok(found) => dispatch::reply_entry(&fs, &found, reply),
+                    Ok(found) => replies::send_entry(&fs, &found, reply),
                     Err(errno) => reply.error(errno),
                 },
             );
@@ -141,7 +242,7 @@ impl Filesystem for FuseAdapter {
             }
         };
         let fs = Arc::clone(&self.fs);
-        self.spawn(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Lookup, parent, req),
             work,
             move |outcome| match outcome {
@@ -151,7 +252,7 @@ impl Filesystem for FuseAdapter {
                     let attr = convert::attr(&found.attr);
                     reply.entry_with_ttls(&Duration::ZERO, &Duration::ZERO, &attr, Generation(0));
                 }
-                Ok(Some((found, false))) => dispatch::reply_entry(&fs, &found, reply),
+                Ok(Some((found, false))) => replies::send_entry(&fs, &found, reply),
                 // Inode 0 is a cacheable negative entry.
                 Ok(None) => match fs.cache().negative_ttl() {
                     Some(ttl) => reply.entry_with_ttls(
@@ -177,10 +278,10 @@ impl Filesystem for FuseAdapter {
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         let fs = Arc::clone(&self.fs);
         let work = async move { fs.getattr(fs.inode(ino.0), fh.map(|fh| fh.0)).await };
-        self.run_inline(
+        self.dispatcher.run_inline(
             RequestContext::new(Operation::Getattr, ino, req),
             work,
-            dispatch::reply_attr(reply),
+            replies::attr(reply),
         );
     }
 
@@ -219,17 +320,17 @@ impl Filesystem for FuseAdapter {
                 .await
         };
         let request = RequestContext::new(Operation::Setattr, ino, req);
-        let reply = dispatch::reply_attr(reply);
+        let reply = replies::attr(reply);
         if is_deferred {
-            self.run_inline(request, work, reply)
+            self.dispatcher.run_inline(request, work, reply)
         } else {
-            self.spawn(request, work, reply)
+            self.dispatcher.spawn(request, work, reply)
         }
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         let fs = Arc::clone(&self.fs);
-        self.spawn(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Readlink, ino, req),
             async move { fs.readlink(fs.inode(ino.0)).await },
             |outcome| match outcome {
@@ -255,7 +356,7 @@ impl Filesystem for FuseAdapter {
         let uid = req.uid();
         let gid = req.gid();
         let work = async move {
-            let kind = kind.ok_or_else(|| Error::rejected(libc::EINVAL, "unknown file type"))?;
+            let kind = kind.ok_or(Error::InvalidArgument("file type"))?;
             fs.mknod(
                 fs.inode(parent.0),
                 &entry,
@@ -269,10 +370,10 @@ impl Filesystem for FuseAdapter {
             )
             .await
         };
-        self.spawn_entry(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Mknod, parent, req),
             work,
-            reply,
+            replies::entry(&self.fs, reply),
         );
     }
 
@@ -288,30 +389,30 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         let owner = (req.uid(), req.gid());
-        self.spawn_entry(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Mkdir, parent, req),
             async move { fs.mkdir(fs.inode(parent.0), &entry, mode, owner).await },
-            reply,
+            replies::entry(&self.fs, reply),
         );
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        self.spawn_empty(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Unlink, parent, req),
             async move { fs.unlink(fs.inode(parent.0), &entry).await },
-            reply,
+            replies::empty(reply),
         );
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        self.spawn_empty(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Rmdir, parent, req),
             async move { fs.rmdir(fs.inode(parent.0), &entry).await },
-            reply,
+            replies::empty(reply),
         );
     }
 
@@ -327,10 +428,10 @@ impl Filesystem for FuseAdapter {
         let link = name(link);
         let owner = (req.uid(), req.gid());
         let target = name(target.as_os_str());
-        self.spawn_entry(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Symlink, parent, req),
             async move { fs.symlink(fs.inode(parent.0), &link, &target, owner).await },
-            reply,
+            replies::entry(&self.fs, reply),
         );
     }
 
@@ -349,10 +450,7 @@ impl Filesystem for FuseAdapter {
         let to = name(newname);
         let work = async move {
             if flags.contains(fuser::RenameFlags::RENAME_WHITEOUT) {
-                return Err(Error::rejected(
-                    libc::EINVAL,
-                    "RENAME_WHITEOUT is not supported",
-                ));
+                return Err(Error::InvalidArgument("RENAME_WHITEOUT"));
             }
             let flags = RenameFlags {
                 no_replace: flags.contains(fuser::RenameFlags::RENAME_NOREPLACE),
@@ -365,10 +463,10 @@ impl Filesystem for FuseAdapter {
             )
             .await
         };
-        self.spawn_empty(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Rename, parent, req),
             work,
-            reply,
+            replies::empty(reply),
         );
     }
 
@@ -387,11 +485,11 @@ impl Filesystem for FuseAdapter {
                 .await
         };
         let fs = Arc::clone(&self.fs);
-        self.spawn(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Link, ino, req),
             work,
             move |outcome| match outcome {
-                Ok(found) => dispatch::reply_entry(&fs, &found, reply),
+                Ok(found) => replies::send_entry(&fs, &found, reply),
                 Err(errno) => reply.error(stale_if_missing(errno)),
             },
         );
@@ -406,7 +504,7 @@ impl Filesystem for FuseAdapter {
         let cleanup = move |opened: OpenReply| async move {
             cleanup_fs.release_orphan_handle(opened.handle).await
         };
-        self.spawn_with_cleanup(
+        self.dispatcher.spawn_with_cleanup(
             RequestContext::new(Operation::Open, ino, req),
             work,
             cleanup,
@@ -455,7 +553,7 @@ impl Filesystem for FuseAdapter {
         let cleanup = move |(_, opened): (AttrReply, OpenReply)| async move {
             cleanup_fs.release_orphan_handle(opened.handle).await
         };
-        self.spawn_with_cleanup(
+        self.dispatcher.spawn_with_cleanup(
             RequestContext::new(Operation::Create, parent, req),
             work,
             cleanup,
@@ -498,7 +596,7 @@ impl Filesystem for FuseAdapter {
             }
         };
         let stats = Arc::clone(&self.stats);
-        self.run_inline(
+        self.dispatcher.run_inline(
             RequestContext::new(Operation::Read, ino, req),
             work,
             move |outcome| match outcome {
@@ -550,8 +648,11 @@ impl Filesystem for FuseAdapter {
             ino,
             req,
         );
-        self.fail_unsafe_replay(request, fh.0, position);
-        match self.try_fast_path(request, async {
+        if self.dispatcher.is_unsafe_replay(request) {
+            // This write is going to fail. Make the next fsync or close report it too.
+            self.fs.fail_handle(fh.0, position, &Error::OutcomeUnknown);
+        }
+        match self.dispatcher.try_fast_path(request, async {
             if drops_bits || is_synced || request.is_resent {
                 None
             } else {
@@ -580,10 +681,11 @@ impl Filesystem for FuseAdapter {
                         Ok(())
                     }
                 };
-                self.spawn(request, work, move |outcome| match outcome {
-                    Ok(()) => stats.reply_written(length, reply),
-                    Err(errno) => reply.error(errno),
-                });
+                self.dispatcher
+                    .spawn(request, work, move |outcome| match outcome {
+                        Ok(()) => stats.reply_written(length, reply),
+                        Err(errno) => reply.error(errno),
+                    });
             }
         }
     }
@@ -604,13 +706,10 @@ impl Filesystem for FuseAdapter {
             fs.unlock_records(fs.inode(ino.0), lock_owner.0).await;
             flushed
         };
-        self.run_inline(
+        self.dispatcher.run_inline(
             RequestContext::new(Operation::Flush, ino, req),
             work,
-            |outcome| match outcome {
-                Ok(()) => reply.ok(),
-                Err(errno) => reply.error(errno),
-            },
+            replies::empty(reply),
         );
     }
 
@@ -636,7 +735,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let request = range.request(LockClass::Record, lock_owner);
         let work = async move { fs.test_lock(fs.inode(ino.0), request).await };
-        self.spawn(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Getlk, ino, req),
             work,
             move |outcome| match outcome {
@@ -685,10 +784,10 @@ impl Filesystem for FuseAdapter {
         reply: ReplyEmpty,
     ) {
         let fs = Arc::clone(&self.fs);
-        self.spawn_empty(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Fsync, ino, req),
             async move { fs.fsync(fh.0).await },
-            reply,
+            replies::empty(reply),
         );
     }
 
@@ -708,13 +807,10 @@ impl Filesystem for FuseAdapter {
             fs.release(fh.0).await;
             Ok(())
         };
-        self.run_inline(
+        self.dispatcher.run_inline(
             RequestContext::new(Operation::Release, ino, req),
             work,
-            |outcome| match outcome {
-                Ok(()) => reply.ok(),
-                Err(errno) => reply.error(errno),
-            },
+            replies::empty(reply),
         );
     }
 
@@ -752,12 +848,13 @@ impl Filesystem for FuseAdapter {
         };
         let stats = Arc::clone(&self.stats);
         let request = RequestContext::new(Operation::Readdir, ino, req);
-        self.run_inline(request, work, move |outcome| match outcome {
-            Ok((Ok(()), reply)) => reply.ok(),
-            Ok((Err(error), reply)) => reply.error(stats.errno(request, &error)),
-            // After a timeout the future still owns the reply, which sends EIO when dropped.
-            Err(_) => {}
-        });
+        self.dispatcher
+            .run_inline(request, work, move |outcome| match outcome {
+                Ok((Ok(()), reply)) => reply.ok(),
+                Ok((Err(error), reply)) => reply.error(stats.errno(request, &error)),
+                // After a timeout the future still owns the reply, which sends EIO when dropped.
+                Err(_) => {}
+            });
     }
 
     fn readdirplus(
@@ -792,11 +889,12 @@ impl Filesystem for FuseAdapter {
         };
         let stats = Arc::clone(&self.stats);
         let request = RequestContext::new(Operation::Readdirplus, ino, req);
-        self.run_inline(request, work, move |outcome| match outcome {
-            Ok((Ok(()), reply)) => reply.ok(),
-            Ok((Err(error), reply)) => reply.error(stats.errno(request, &error)),
-            Err(_) => {}
-        });
+        self.dispatcher
+            .run_inline(request, work, move |outcome| match outcome {
+                Ok((Ok(()), reply)) => reply.ok(),
+                Ok((Err(error), reply)) => reply.error(stats.errno(request, &error)),
+                Err(_) => {}
+            });
     }
 
     fn releasedir(
@@ -825,7 +923,7 @@ impl Filesystem for FuseAdapter {
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let fs = Arc::clone(&self.fs);
-        self.spawn(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Statfs, ino, req),
             async move { Ok(fs.statfs().await) },
             |outcome| match outcome {
@@ -853,13 +951,10 @@ impl Filesystem for FuseAdapter {
             replace: flags & libc::XATTR_REPLACE != 0,
         };
         let work = async move { fs.setxattr(fs.inode(ino.0), &key, &value, mode).await };
-        self.spawn(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Setxattr, ino, req),
             work,
-            |outcome| match outcome {
-                Ok(()) => reply.ok(),
-                Err(errno) => reply.error(stale_if_missing(errno)),
-            },
+            replies::empty_for_inode(reply),
         );
     }
 
@@ -869,13 +964,13 @@ impl Filesystem for FuseAdapter {
         let is_stored = is_stored_xattr(&key);
         let work = async move { fs.getxattr(fs.inode(ino.0), &key).await };
         let request = RequestContext::new(Operation::Getxattr, ino, req);
-        let reply = dispatch::reply_xattr(size, reply);
+        let reply = replies::xattr(size, reply);
         // The kernel frequently requests unsupported attributes on its own; those are answered
         // inline.
         if is_stored {
-            self.spawn(request, work, reply)
+            self.dispatcher.spawn(request, work, reply)
         } else {
-            self.run_inline(request, work, reply)
+            self.dispatcher.run_inline(request, work, reply)
         }
     }
 
@@ -883,10 +978,10 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let is_root = req.uid() == 0;
         let work = async move { fs.listxattr(fs.inode(ino.0), is_root).await };
-        self.spawn(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Listxattr, ino, req),
             work,
-            dispatch::reply_xattr(size, reply),
+            replies::xattr(size, reply),
         );
     }
 
@@ -894,13 +989,10 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let key = name(key);
         let work = async move { fs.removexattr(fs.inode(ino.0), &key).await };
-        self.spawn(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Removexattr, ino, req),
             work,
-            |outcome| match outcome {
-                Ok(()) => reply.ok(),
-                Err(errno) => reply.error(stale_if_missing(errno)),
-            },
+            replies::empty_for_inode(reply),
         );
     }
 
@@ -918,19 +1010,13 @@ impl Filesystem for FuseAdapter {
             if may_execute {
                 Ok(())
             } else {
-                Err(Error::rejected(
-                    libc::EACCES,
-                    "the file has no execute permission",
-                ))
+                Err(Error::NotExecutable)
             }
         };
-        self.spawn(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Access, ino, req),
             work,
-            move |outcome| match outcome {
-                Ok(()) => reply.ok(),
-                Err(errno) => reply.error(stale_if_missing(errno)),
-            },
+            replies::empty_for_inode(reply),
         );
     }
 
@@ -947,14 +1033,14 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         fs.record_writer(fh.0, locks::process(req, None));
         let work = async move {
-            let what = FallocateMode::from_mode(mode)
-                .ok_or_else(|| Error::rejected(libc::EOPNOTSUPP, "unsupported fallocate mode"))?;
+            let what =
+                FallocateMode::from_mode(mode).ok_or(Error::Unsupported("this fallocate mode"))?;
             fs.allocate(fh.0, offset, length, what).await
         };
-        self.spawn_empty(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Fallocate, ino, req),
             work,
-            reply,
+            replies::empty(reply),
         );
     }
 
@@ -972,13 +1058,12 @@ impl Filesystem for FuseAdapter {
             let what = match whence {
                 libc::SEEK_DATA => Seek::Data,
                 libc::SEEK_HOLE => Seek::Hole,
-                _ => return Err(Error::rejected(libc::EINVAL, "unsupported lseek whence")),
+                _ => return Err(Error::InvalidArgument("whence")),
             };
-            let offset = u64::try_from(offset)
-                .map_err(|_| Error::rejected(libc::ENXIO, "negative offset"))?;
+            let offset = u64::try_from(offset).map_err(|_| Error::SeekOutOfRange)?;
             fs.seek(fh.0, offset, what).await
         };
-        self.spawn(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::Lseek, ino, req),
             work,
             |outcome| match outcome {
@@ -1010,7 +1095,7 @@ impl Filesystem for FuseAdapter {
             fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len)
                 .await
         };
-        self.spawn(
+        self.dispatcher.spawn(
             RequestContext::new(Operation::CopyFileRange, ino_in, req),
             work,
             |outcome| match outcome {

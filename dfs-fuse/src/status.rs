@@ -196,14 +196,13 @@ fn handle_connection(
 
 /// Starts the upgrade thread, which responds to the caller.
 fn begin_upgrade(caller: UnixStream, runtime: Handle, source: StatusSource) -> io::Result<()> {
-    let run = move || {
-        if let Err(error) = upgrade(&caller, &runtime, &source) {
-            tracing::debug!(%error, "cannot send the response to an upgrade request");
-        }
-    };
     thread::Builder::new()
         .name("upgrade".into())
-        .spawn(run)
+        .spawn(move || {
+            if let Err(error) = upgrade(&caller, &runtime, &source) {
+                tracing::debug!(%error, "cannot send the response to an upgrade request");
+            }
+        })
         .map(drop)
 }
 

@@ -129,7 +129,7 @@ struct ChangeTracker {
 }
 
 /// A directory and a name in it.
-type Dentry = (InodeId, Vec<u8>);
+pub(crate) type Dentry = (InodeId, Vec<u8>);
 
 /// The cache lease and the record of recent changes.
 pub struct CacheLease {
@@ -195,7 +195,7 @@ impl CacheLease {
     /// appear.
     pub fn negative_ttl(&self) -> Option<Duration> {
         let state = self.state.lock();
-        is_leased(&state).then(|| self.ttl_in(&state))
+        state.is_leased().then(|| self.ttl_in(&state))
     }
 
     /// TTL of a reply that was requested at `seq` and depends on `inodes`.
@@ -231,7 +231,7 @@ impl CacheLease {
     }
 
     fn ttl_in(&self, state: &ChangeTracker) -> Duration {
-        if is_leased(state) && !state.has_submounts {
+        if state.is_leased() && !state.has_submounts {
             self.attr_timeout.max(LEASED_TTL)
         } else {
             self.attr_timeout
@@ -392,9 +392,10 @@ impl CacheLease {
         let now = Instant::now();
         let mut as_of = self.as_of.subscribe();
         self.poll_now.notify_one();
-        let is_enough = |as_of: &Option<Instant>| as_of.is_none_or(|as_of| as_of >= now);
+        let caught_up =
+            as_of.wait_for(|as_of: &Option<Instant>| as_of.is_none_or(|as_of| as_of >= now));
         // On timeout the lease has expired, which invalidates everything.
-        let _ = tokio::time::timeout(self.attr_timeout, as_of.wait_for(is_enough)).await;
+        let _ = tokio::time::timeout(self.attr_timeout, caught_up).await;
     }
 
     /// Completes when an operation needs the change feed to be polled immediately.
@@ -420,7 +421,7 @@ impl CacheLease {
     }
 
     pub(crate) fn is_leased(&self) -> bool {
-        is_leased(&self.state.lock())
+        self.state.lock().is_leased()
     }
 
     /// When the lease expires, if one is held.
@@ -484,7 +485,7 @@ impl CacheLease {
     /// State of the lease for the status report.
     pub fn lease_state(&self) -> LeaseState {
         let state = self.state.lock();
-        match (is_leased(&state), state.lost_since) {
+        match (state.is_leased(), state.lost_since) {
             _ if self.attr_timeout < LEASE_MIN || state.has_submounts => LeaseState::Off,
             (true, _) => LeaseState::Leased,
             (false, since) => LeaseState::Lost(since.map(|since| since.elapsed())),
@@ -516,13 +517,12 @@ impl CacheLease {
     }
 }
 
-fn is_leased(state: &ChangeTracker) -> bool {
-    state
-        .leased_until
-        .is_some_and(|until| Instant::now() < until)
-}
-
 impl ChangeTracker {
+    fn is_leased(&self) -> bool {
+        self.leased_until
+            .is_some_and(|until| Instant::now() < until)
+    }
+
     fn has_changed(&self, seq: ChangeSeq, inodes: &[InodeId]) -> bool {
         let changed = |ino| self.recent.peek(ino).is_some_and(|last| last.seq > seq.0);
         self.evicted_seq > seq.0 || inodes.iter().any(changed)

@@ -11,10 +11,7 @@ use super::error::Error;
 /// ETIMEDOUT if the caller has already received an error for this request.
 pub fn check() -> Result<(), Error> {
     if is_cancelled() {
-        return Err(Error::rejected(
-            libc::ETIMEDOUT,
-            "the request was cancelled",
-        ));
+        return Err(Error::Cancelled);
     }
     Ok(())
 }

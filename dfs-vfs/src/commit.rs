@@ -358,14 +358,11 @@ impl<B: Backend> FileSystem<B> {
             if inode.is_unlinked_and_writable()
                 || inode.is_open_for_writing() && self.is_unlinked(ino).await?
             {
-                let why = match inode.lost_create_race() {
-                    true => {
-                        "a process has an empty new file open for writing whose name now \
-                         belongs to a file of another mount: stop or restart that process"
-                    }
-                    false => "an unlinked file is open for writing, and its data would be lost",
-                };
-                return Err(Error::rejected(libc::EBUSY, why));
+                return Err(if inode.lost_create_race() {
+                    Error::SupersededFileOpen(ino)
+                } else {
+                    Error::UnlinkedFileOpen(ino)
+                });
             }
         }
         // A handle that had failed works again if its file was emptied since.

@@ -12,6 +12,7 @@ use std::{sync::Arc, time::Duration};
 
 use dfs_client::{DirEntry, DirPage};
 use dfs_common::{Attr, FileKind, InodeId};
+use dfs_rpc::request_id;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -22,6 +23,7 @@ use super::{
     backend::Backend,
     cache_lease::ChangeSeq,
     error::Error,
+    readdir_cache::ReaddirCache,
     takeover::{CheckpointEntry, CheckpointRecord, NAMES_BYTES},
 };
 
@@ -113,6 +115,11 @@ impl CursorPage {
 
     fn contains(&self, index: u64) -> bool {
         (self.first..self.end()).contains(&index)
+    }
+
+    /// Whether the page contains entry `index`, with attributes if they are needed.
+    fn serves(&self, index: u64, with_attrs: bool) -> bool {
+        self.contains(index) && (self.with_attrs || !with_attrs)
     }
 }
 
@@ -301,12 +308,24 @@ impl<B: Backend> FileSystem<B> {
                 given += 1;
             }
             if !with_attrs {
-                self.cache_entries(stream.ino, &page.entries[at..given], page.seq);
+                let returned = page.entries[at..given]
+                    .iter()
+                    .filter_map(|entry| Some((entry.name.as_slice(), entry.attr.as_ref()?)));
+                let cacheable = returned.filter(|(_, attr)| self.is_cacheable(attr));
+                self.readdir_cache
+                    .insert(&self.cache, stream.ino, page.seq, cacheable);
             }
             if is_full {
                 return Ok(());
             }
         }
+    }
+
+    /// Whether the attributes of a listed inode may serve a later lookup.
+    fn is_cacheable(&self, attr: &Attr) -> bool {
+        // A file that is open here may be visible only on this mount.
+        self.inodes.get(attr.ino).is_none()
+            && (attr.kind == FileKind::Directory || attr.nlink == 1 && !self.is_failed_create(attr))
     }
 
     /// Builds the reply for one entry. Its name and attributes share a TTL, so changes of the
@@ -332,16 +351,15 @@ impl<B: Backend> FileSystem<B> {
         with_attrs: bool,
     ) -> Result<(), Error> {
         loop {
-            let fits = |page: &CursorPage| page.with_attrs || !with_attrs;
             if let Some(page) = &cursor.page
-                && (page.contains(index) && fits(page) || page.is_last && index >= page.end())
+                && (page.serves(index, with_attrs) || page.is_last && index >= page.end())
             {
                 return Ok(());
             }
             if cursor
                 .other
                 .as_ref()
-                .is_some_and(|page| page.contains(index) && fits(page))
+                .is_some_and(|page| page.serves(index, with_attrs))
             {
                 std::mem::swap(&mut cursor.page, &mut cursor.other);
                 cursor.prefetch = None;
@@ -359,10 +377,7 @@ impl<B: Backend> FileSystem<B> {
                 // The oldest names of a very long listing have been evicted.
                 None if !cursor.is_partial => (0, Vec::new()),
                 None => {
-                    return Err(Error::rejected(
-                        libc::EIO,
-                        "the directory offset is no longer valid; list the directory again",
-                    ));
+                    return Err(Error::DirOffsetLost);
                 }
             };
             self.fetch_page(ino, cursor, first, after, with_attrs)
@@ -386,7 +401,7 @@ impl<B: Backend> FileSystem<B> {
             .prefetch
             .take()
             .filter(|prefetch| prefetch.after == after && (prefetch.with_attrs || !with_attrs));
-        let with_attrs = with_attrs || self.should_prefetch_attrs(first);
+        let with_attrs = with_attrs || ReaddirCache::has_room_for(first) && self.cache.is_leased();
         let (page, with_attrs, seq) = match prefetch {
             Some(PagePrefetch {
                 task,
@@ -394,9 +409,9 @@ impl<B: Backend> FileSystem<B> {
                 seq,
                 ..
             }) => {
-                let page = task.await.map_err(|_| {
-                    Error::rejected(libc::EIO, "the directory prefetch task was cancelled")
-                })?;
+                let page = task
+                    .await
+                    .map_err(|error| Error::Prefetch(Arc::new(error)))?;
                 (page?, with_attrs, seq)
             }
             None => {
@@ -416,10 +431,9 @@ impl<B: Backend> FileSystem<B> {
             let backend = Arc::clone(&self.backend);
             let name = after.clone();
             let seq = self.cache.change_seq();
-            let task =
-                tokio::spawn(
-                    async move { backend.readdir(ino, &name, PAGE_ENTRIES, with_attrs).await },
-                );
+            let task = tokio::spawn(request_id::propagate(async move {
+                backend.readdir(ino, &name, PAGE_ENTRIES, with_attrs).await
+            }));
             cursor.prefetch = Some(PagePrefetch {
                 after,
                 with_attrs,

@@ -36,7 +36,7 @@ struct FakeState {
     /// Number of changes of the directory.
     dir_changes: u32,
     /// Whether the leader does not tell the attributes of the directory with its changes.
-    is_old: bool,
+    omits_dir_attrs: bool,
     /// How often attributes were requested.
     getattr_count: usize,
     /// Removed files and replaced versions, which somebody may have open.
@@ -119,7 +119,7 @@ impl FakeState {
     /// Notes a change of the directory; returns what its answer tells.
     fn change_dir(&mut self) -> Option<Attr> {
         self.dir_changes += 1;
-        (!self.is_old).then(|| self.dir())
+        (!self.omits_dir_attrs).then(|| self.dir())
     }
 
     fn node(&mut self, ino: InodeId) -> ClientResult<&mut Node> {
@@ -277,9 +277,9 @@ impl FakeCluster {
         std::mem::take(&mut self.0.lock().getattr_count)
     }
 
-    /// Makes an older metadata node the leader, or ends that.
-    pub(super) fn set_old(&self, is_old: bool) {
-        self.0.lock().is_old = is_old;
+    /// Sets whether mutation responses omit the attributes of the directory.
+    pub(super) fn omit_dir_attrs(&self, omits_dir_attrs: bool) {
+        self.0.lock().omits_dir_attrs = omits_dir_attrs;
     }
 
     /// Attributes of the directory as another mount sees them.

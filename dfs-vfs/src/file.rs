@@ -217,19 +217,13 @@ impl<B: Backend> FileSystem<B> {
             // The kernel believed that the name was unused, so it has not checked whether this user may open the
             // existing file. ESTALE makes it look up the name again. Root needs no check.
             if created.attr.kind != FileKind::File || owner.0 != 0 {
-                return Err(Error::rejected(
-                    libc::ESTALE,
-                    "the name was created concurrently",
-                ));
+                return Err(Error::CreateRace);
             }
             let opened =
                 self.open(ino, open)
                     .await
                     .map_err(|error| match error.is_not_found() {
-                        true => Error::rejected(
-                            libc::ESTALE,
-                            "the existing file was removed concurrently",
-                        ),
+                        true => Error::CreateRace,
                         false => error,
                     })?;
             return Ok((self.with_uncommitted(created.attr), opened));
@@ -294,10 +288,7 @@ impl<B: Backend> FileSystem<B> {
                  write a new file and rename it over the old one, or mount without write_once"
             );
         }
-        Err(Error::rejected(
-            libc::EPERM,
-            "the file is committed and the mount is write_once",
-        ))
+        Err(Error::WriteOnce)
     }
 
     async fn open_write(&self, ino: InodeId, mode: OpenMode) -> Result<OpenReply, Error> {
@@ -800,10 +791,7 @@ impl<B: Backend> FileSystem<B> {
     ) -> Result<(), Error> {
         let handle = self.file(number)?;
         let FileHandleState::Write { inode, .. } = &*handle else {
-            return Err(Error::rejected(
-                libc::EBADF,
-                "the handle is not open for writing",
-            ));
+            return Err(Error::NotWritable);
         };
         let slot = self.writer_for(inode, number, position).await?;
         let writer = slot
@@ -983,10 +971,7 @@ impl<B: Backend> FileSystem<B> {
     pub(crate) fn file(&self, handle: u64) -> Result<Arc<FileHandleState<B>>, Error> {
         let handle = self.handles.get(handle)?;
         match *handle {
-            FileHandleState::Lost { .. } => Err(Error::rejected(
-                libc::EIO,
-                "uncommitted data was lost when the FUSE server died",
-            )),
+            FileHandleState::Lost { .. } => Err(Error::DataLost),
             FileHandleState::Read { .. } | FileHandleState::Write { .. } => Ok(handle),
         }
     }

@@ -46,7 +46,7 @@ impl<T> HandleTable<T> {
             .read()
             .get(&number)
             .cloned()
-            .ok_or_else(|| Error::rejected(libc::EBADF, "no such handle"))
+            .ok_or(Error::BadHandle(number))
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<T>> {

@@ -85,13 +85,12 @@ async fn apply_changes(
         expire_lease(fs, "the metadata leader reset the change feed");
     }
     fs.cache().attrs_changed(&changes.inodes);
-    let dirs: Vec<InodeId> = changes.entries.iter().map(|(dir, _)| *dir).collect();
-    dirs.into_iter()
-        .for_each(|dir| fs.cache().record_local_change(dir));
-    changes
-        .entries
-        .iter()
-        .for_each(|(dir, name)| fs.evict_entry(*dir, name));
+    for (dir, _) in &changes.entries {
+        fs.cache().record_local_change(*dir);
+    }
+    for (dir, name) in &changes.entries {
+        fs.readdir_cache.evict(*dir, name);
+    }
     let entries = fs
         .cache()
         .entries_to_invalidate(changes.entries, Instant::now());

@@ -66,8 +66,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{NewNode, RenameFlags};
-use dfs_common::{Attr, ErrorCode, FileId, FileKind, InodeId, SetAttr, SetTime};
+use dfs_client::{NewNode, RenameFlags, StatFs};
+use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime};
 use futures::{StreamExt as _, stream};
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -91,17 +91,15 @@ use crate::{
     cache_lease::OpenInodeSet,
     created_names::CreatedNames,
     handles::HandleTable,
-    inode::{OpenInode, OpenInodes},
+    inode::OpenInodes,
     locks::LockOwners,
     page_cache::PageCacheTracker,
     readdir_cache::ReaddirCache,
-    statfs::StatfsCache,
+    statfs::{RootAttr, StatfsCache},
     tail_follow::ReadVersion,
+    xattr::Sha256Cache,
 };
 
-/// Number of file versions whose partial or complete SHA-256 is cached. Each takes a few hundred
-/// bytes.
-const SHA256S_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 /// Number of files remembered to avoid logging a rejected write repeatedly.
 const LOGGED_REJECTIONS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 /// Maximum number of write leases acquired concurrently before an unlink or rename.
@@ -159,12 +157,12 @@ pub struct FileSystem<B: Backend> {
     dirs: HandleTable<dir::DirStream>,
     pages: Mutex<PageCacheTracker>,
     cached_listings: Mutex<dir::CachedListings>,
-    readdir_cache: Mutex<ReaddirCache>,
+    readdir_cache: ReaddirCache,
     /// Names of files created on this mount that are not committed yet.
     uncommitted_names: Mutex<CreatedNames>,
     /// Names of files created on this mount that are still open for writing.
     created_names: Mutex<CreatedNames>,
-    sha256s: Mutex<LruCache<FileId, Arc<tokio::sync::Mutex<xattr::PartialHash>>>>,
+    sha256s: Sha256Cache,
     /// Files for which a write rejected by `write_once` has been logged.
     logged_rejections: Mutex<LruCache<InodeId, ()>>,
     lock_owners: Mutex<LockOwners>,
@@ -183,18 +181,18 @@ impl<B: Backend> FileSystem<B> {
             cache: CacheLease::new(options.attr_timeout),
             inodes: OpenInodes::new(checkpoint_log.clone(), backend.clock()),
             backend: Arc::new(backend),
+            statfs_cache: StatfsCache::new(checkpoint_log.clone()),
             checkpoint_log,
             handles: HandleTable::new(),
             dirs: HandleTable::new(),
             pages: Mutex::new(PageCacheTracker::new()),
             cached_listings: Mutex::new(dir::CachedListings::new()),
-            readdir_cache: Mutex::new(ReaddirCache::new()),
+            readdir_cache: ReaddirCache::new(),
             uncommitted_names: Mutex::default(),
             created_names: Mutex::default(),
-            sha256s: Mutex::new(LruCache::new(SHA256S_MAX)),
+            sha256s: Sha256Cache::new(),
             logged_rejections: Mutex::new(LruCache::new(LOGGED_REJECTIONS_MAX)),
             lock_owners: Mutex::default(),
-            statfs_cache: StatfsCache::default(),
             commit_stats: CommitStats::default(),
             device: OnceLock::new(),
         }
@@ -286,6 +284,14 @@ impl<B: Backend> FileSystem<B> {
         self.cache.take_over(&self.open_inode_set());
     }
 
+    /// The fast path of [`Self::lookup`]: returns the attributes that a recent listing fetched for
+    /// `name`, at most once.
+    pub fn take_cached_entry(&self, parent: InodeId, name: &[u8]) -> Option<AttrReply> {
+        let (attr, seq) = self.readdir_cache.take(&self.cache, parent, name)?;
+        let is_open = self.inodes.get(attr.ino).is_some();
+        (!is_open).then(|| self.attr_reply(seq, attr))
+    }
+
     /// Looks up `name` in the directory `parent`.
     pub async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<AttrReply, Error> {
         if let Some(found) = self.take_cached_entry(parent, name) {
@@ -349,7 +355,7 @@ impl<B: Backend> FileSystem<B> {
     pub async fn getattr(&self, ino: InodeId, handle: Option<u64>) -> Result<AttrReply, Error> {
         if let Some(found) = self.cache.cached_dir_attr(ino) {
             if ino == self.options.root {
-                self.cache_root_attr(&found.attr);
+                self.statfs_cache.set_root(&found.attr);
             }
             return Ok(found);
         }
@@ -402,6 +408,33 @@ impl<B: Backend> FileSystem<B> {
                 Ok(self.attr_reply(seq, attr))
             }
         }
+    }
+
+    async fn getattr_root(&self) -> Result<AttrReply, Error> {
+        let seq = self.cache.change_seq();
+        let attr = self
+            .statfs_cache
+            .getattr(&*self.backend, self.options.root)
+            .await?;
+        Ok(match attr {
+            RootAttr::Fresh(attr) => self.attr_reply(seq, attr),
+            RootAttr::Cached(attr) => AttrReply {
+                attr,
+                ttl: Duration::ZERO,
+            },
+        })
+    }
+
+    /// Returns space and inode usage, or the last known values if the cluster does not respond
+    /// promptly.
+    pub async fn statfs(&self) -> StatFs {
+        self.statfs_cache.statfs(&*self.backend).await
+    }
+
+    /// Primes the statfs cache. Call before a new mount is used, so that `df` works if the cluster
+    /// becomes unreachable.
+    pub async fn prime_statfs_cache(&self) {
+        let _ = tokio::join!(self.getattr_root(), self.statfs());
     }
 
     /// Adjusts attributes for a reader of `version`. The kernel requests the size before each read,
@@ -512,6 +545,53 @@ impl<B: Backend> FileSystem<B> {
         Ok(self.backend.readlink(ino).await?)
     }
 
+    /// Returns the value of a stored or virtual extended attribute.
+    pub async fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, Error> {
+        match name {
+            b"user.dfs.sha256" => self.sha256s.get(&*self.backend, ino).await,
+            b"user.dfs.replicas" => xattr::replicas(&*self.backend, ino).await,
+            _ if name.starts_with(xattr::VIRTUAL_PREFIX) => Err(Error::NoXattr),
+            _ if is_stored_xattr(name) => Ok(self.backend.getxattr(ino, name).await?),
+            _ => Err(Error::Unsupported("this extended attribute")),
+        }
+    }
+
+    /// Returns the names of all stored attributes, each followed by a NUL byte. `trusted.` names
+    /// are listed only for root: the kernel protects their values but leaves the names to the file
+    /// system.
+    pub async fn listxattr(&self, ino: InodeId, is_root: bool) -> Result<Vec<u8>, Error> {
+        let mut names = self.backend.listxattr(ino).await?;
+        names.retain(|name| is_root || !name.starts_with(b"trusted."));
+        Ok(names
+            .into_iter()
+            .flat_map(|name| name.into_iter().chain([0]))
+            .collect())
+    }
+
+    /// Sets an extended attribute.
+    pub async fn setxattr(
+        &self,
+        ino: InodeId,
+        name: &[u8],
+        value: &[u8],
+        mode: XattrSetMode,
+    ) -> Result<(), Error> {
+        xattr::check_writable(name)?;
+        self.backend
+            .setxattr(ino, name, value, mode.create, mode.replace)
+            .await?;
+        self.cache.record_local_change(ino);
+        Ok(())
+    }
+
+    /// Removes an extended attribute.
+    pub async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Result<(), Error> {
+        xattr::check_writable(name)?;
+        self.backend.removexattr(ino, name).await?;
+        self.cache.record_local_change(ino);
+        Ok(())
+    }
+
     /// Creates a directory.
     pub async fn mkdir(
         &self,
@@ -594,7 +674,7 @@ impl<B: Backend> FileSystem<B> {
     /// that is open for writing here, and the cluster keeps an unlinked file only while it has a
     /// write lease. There may be thousands of such files, so the leases are acquired concurrently.
     async fn lease_open_files(&self) {
-        let hold = |inode: Arc<OpenInode<B>>| async move {
+        stream::iter(self.inodes.needing_lease()).for_each_concurrent(LEASE_CONCURRENCY, |inode| async move {
             // An error must not fail the removal. The file's next write reports it.
             match inode.acquire_lease(&*self.backend).await {
                 Ok(()) => {}
@@ -604,10 +684,7 @@ impl<B: Backend> FileSystem<B> {
                     tracing::debug!(ino = inode.ino.0, %error, "cannot acquire the write lease of an open file")
                 }
             }
-        };
-        stream::iter(self.inodes.needing_lease())
-            .for_each_concurrent(LEASE_CONCURRENCY, hold)
-            .await;
+}).await;
     }
 
     /// Removes a name. A file that is open on this mount stays usable until it is closed.
@@ -617,7 +694,7 @@ impl<B: Backend> FileSystem<B> {
         let seq = self.cache.change_seq();
         let (left, dir) = self.backend.unlink(parent, name).await?;
         self.cache.record_local_dir_change(parent, Some(seq), dir);
-        self.evict_entry(parent, name);
+        self.readdir_cache.evict(parent, name);
         self.inodes.expire_attrs();
         self.uncommitted_names.lock().remove(parent, name);
         self.created_names.lock().remove(parent, name);
@@ -632,7 +709,7 @@ impl<B: Backend> FileSystem<B> {
         self.backend.rmdir(parent, name).await?;
         self.cache.record_local_change(parent);
         self.cache.record_local_dir_move();
-        self.evict_entry(parent, name);
+        self.readdir_cache.evict(parent, name);
         Ok(())
     }
 
@@ -653,7 +730,7 @@ impl<B: Backend> FileSystem<B> {
         .await?;
         for (dir, name) in [from, to] {
             self.cache.record_local_change(dir);
-            self.evict_entry(dir, name);
+            self.readdir_cache.evict(dir, name);
         }
         self.cache.record_local_dir_move();
         self.cache.record_local_rename(to.0, to.1);

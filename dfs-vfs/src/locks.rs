@@ -112,29 +112,12 @@ pub fn abandoned_name_locks(held: &[LockOwnerKey]) -> impl Iterator<Item = (Inod
     of_names.map(|(ino, class, owner)| (*ino, whole_file(*class, *owner)))
 }
 
-fn name_busy() -> Error {
-    Error::rejected(
-        libc::EAGAIN,
-        "the name now refers to another file, which is locked",
-    )
-}
-
-fn lost_create_race() -> Error {
-    Error::rejected(
-        libc::ESTALE,
-        "another mount created this file concurrently: open it again",
-    )
-}
-
 /// During a new leader's grace period no locks are granted, until all clients have reclaimed theirs
 /// or their sessions have expired. This is reported as EAGAIN, which applications handle, instead
 /// of EIO.
 fn lock_error(error: dfs_client::Error) -> Error {
     match error.code() {
-        ErrorCode::Overloaded => Error::rejected(
-            libc::EAGAIN,
-            "the new leader is in its lock grace period: try again",
-        ),
+        ErrorCode::Overloaded => Error::LockGracePeriod,
         _ => error.into(),
     }
 }
@@ -159,7 +142,7 @@ impl<B: Backend> FileSystem<B> {
         )?;
         if let Some(inode) = self.inodes.get(ino) {
             if inode.is_lost() {
-                return Err(lost_create_race());
+                return Err(Error::CreateRace);
             }
             let name = if inode.is_new_uncommitted() {
                 self.uncommitted_names.lock().name_of(ino)
@@ -231,8 +214,8 @@ impl<B: Backend> FileSystem<B> {
                     // Another mount may have committed its file just before.
                     match inode.lost_create_race() {
                         false => Ok(()),
-                        true if wait => Err(lost_create_race()),
-                        true => Err(name_busy()),
+                        true if wait => Err(Error::CreateRace),
+                        true => Err(Error::LockConflict),
                     }
                 }
                 // The creator of the other file is about to lock it, so the first attempt fails
@@ -243,9 +226,9 @@ impl<B: Backend> FileSystem<B> {
                         && (!had_lost_race
                             || self.test_lock(other.ino, request).await?.is_some()) =>
                 {
-                    Err(name_busy())
+                    Err(Error::LockConflict)
                 }
-                Some(_) => Err(lost_create_race()),
+                Some(_) => Err(Error::CreateRace),
             }
         };
         let result = result.await;
@@ -264,10 +247,7 @@ impl<B: Backend> FileSystem<B> {
             match self.backend.take_lock(ino, request, wait).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(_)) if !wait => {
-                    return Err(Error::rejected(
-                        libc::EAGAIN,
-                        "the lock is held by another owner",
-                    ));
+                    return Err(Error::LockConflict);
                 }
                 Ok(Some(_)) => {}
                 // A blocking request also waits out the grace period.
@@ -275,10 +255,7 @@ impl<B: Backend> FileSystem<B> {
                 Err(error) => return Err(lock_error(error)),
             }
             if cancelled.load(Ordering::Relaxed) {
-                return Err(Error::rejected(
-                    libc::EINTR,
-                    "the lock request was cancelled",
-                ));
+                return Err(Error::Interrupted);
             }
         }
     }

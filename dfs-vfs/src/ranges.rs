@@ -56,16 +56,10 @@ impl<B: Backend> FileSystem<B> {
         let source = self.file(from.0)?;
         let target = self.file(to.0)?;
         let FileHandleState::Write { inode, .. } = &*target else {
-            return Err(Error::rejected(
-                libc::EBADF,
-                "the target handle is not open for writing",
-            ));
+            return Err(Error::NotWritable);
         };
         let Some(reader) = self.shareable_version(from, &source).await? else {
-            return Err(Error::rejected(
-                libc::EOPNOTSUPP,
-                "uncommitted data cannot be shared",
-            ));
+            return Err(Error::Unsupported("sharing uncommitted data"));
         };
         let len = len.min(reader.layout().size().saturating_sub(from.1));
         if len == 0 {
@@ -77,9 +71,8 @@ impl<B: Backend> FileSystem<B> {
             .expect("OpenInode::writer leaves one in the slot");
         let chunk = writer.chunk_size();
         if from.1 % chunk != to.1 % chunk {
-            return Err(Error::rejected(
-                libc::EOPNOTSUPP,
-                "the ranges are aligned differently within their chunks",
+            return Err(Error::Unsupported(
+                "sharing ranges with different chunk alignment",
             ));
         }
         let _changing = inode.begin_change_by(to.0, WriteOffset::At(to.1))?;
@@ -138,17 +131,12 @@ impl<B: Backend> FileSystem<B> {
     ) -> Result<(), Error> {
         let handle = self.file(number)?;
         let FileHandleState::Write { inode, .. } = &*handle else {
-            return Err(Error::rejected(
-                libc::EBADF,
-                "the handle is not open for writing",
-            ));
+            return Err(Error::NotWritable);
         };
         if what == FallocateMode::KeepSize {
             return Ok(());
         }
-        let end = offset.checked_add(len).ok_or_else(|| {
-            Error::rejected(libc::EFBIG, "the range exceeds the maximum file size")
-        })?;
+        let end = offset.checked_add(len).ok_or(Error::FileTooLarge)?;
         let slot = self
             .writer_for(inode, number, WriteOffset::At(offset))
             .await?;
@@ -193,6 +181,6 @@ impl<B: Backend> FileSystem<B> {
                 }
             }
         };
-        found.ok_or_else(|| Error::rejected(libc::ENXIO, "no data or hole after this offset"))
+        found.ok_or(Error::SeekOutOfRange)
     }
 }

@@ -11,65 +11,60 @@
 
 use std::num::NonZeroUsize;
 
-use dfs_client::DirEntry;
-use dfs_common::{Attr, FileKind, InodeId};
+use dfs_common::{Attr, InodeId};
 use lru::LruCache;
+use parking_lot::Mutex;
 
-use super::{AttrReply, FileSystem, backend::Backend, cache_lease::ChangeSeq};
+use crate::cache_lease::{CacheLease, ChangeSeq, Dentry};
 
-/// Number of cached entries, each 200 to 400 bytes. Listings are fetched with attributes up to this
-/// position.
+/// Number of cached entries, each 200 to 400 bytes.
 const ENTRIES_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
 
-/// Cached attributes, by directory and name.
-pub(crate) struct ReaddirCache(LruCache<(InodeId, Vec<u8>), (Attr, ChangeSeq)>);
+/// Attributes by directory and name, each with the change sequence number of its listing.
+pub(crate) struct ReaddirCache(Mutex<LruCache<Dentry, (Attr, ChangeSeq)>>);
 
 impl ReaddirCache {
     pub(crate) fn new() -> Self {
-        Self(LruCache::new(ENTRIES_MAX))
-    }
-}
-
-impl<B: Backend> FileSystem<B> {
-    /// Whether entry `index` of a listing should be fetched with attributes that the kernel has not requested.
-    pub(super) fn should_prefetch_attrs(&self, index: u64) -> bool {
-        index < ENTRIES_MAX.get() as u64 && self.cache().is_leased()
+        Self(Mutex::new(LruCache::new(ENTRIES_MAX)))
     }
 
-    /// Caches entries of `dir` that were requested at `seq` and returned to the kernel without
-    /// attributes.
-    pub(super) fn cache_entries(&self, dir: InodeId, entries: &[DirEntry], seq: ChangeSeq) {
-        let mut cache = self.readdir_cache.lock();
+    /// Whether entry `index` of a listing can be cached without evicting the earlier ones.
+    pub(crate) fn has_room_for(index: u64) -> bool {
+        index < ENTRIES_MAX.get() as u64
+    }
+
+    /// Caches entries of `dir` that were requested at `seq`, unless `dir` has changed since.
+    pub(crate) fn insert<'a>(
+        &self,
+        lease: &CacheLease,
+        dir: InodeId,
+        seq: ChangeSeq,
+        entries: impl Iterator<Item = (&'a [u8], &'a Attr)>,
+    ) {
+        let mut cache = self.0.lock();
         // Check under the lock, so that a changed name is either skipped here or evicted
         // afterwards.
-        if !self.cache().is_leased() || self.cache().has_changed(seq, &[dir]) {
+        if !lease.is_leased() || lease.has_changed(seq, &[dir]) {
             return;
         }
-        let is_cacheable = |attr: &&Attr| {
-            attr.kind == FileKind::Directory || attr.nlink == 1 && !self.is_failed_create(attr)
-        };
-        // A file that is open here may be visible only on this mount.
-        for entry in entries
-            .iter()
-            .filter(|entry| self.inodes.get(entry.ino).is_none())
-        {
-            if let Some(attr) = entry.attr.as_ref().filter(is_cacheable) {
-                cache.0.put((dir, entry.name.clone()), (attr.clone(), seq));
-            }
+        for (name, attr) in entries {
+            cache.put((dir, name.to_vec()), (attr.clone(), seq));
         }
     }
 
-    /// Removes a name from the cache and returns its attributes, if they are still valid.
-    pub fn take_cached_entry(&self, parent: InodeId, name: &[u8]) -> Option<AttrReply> {
-        let (attr, seq) = self.readdir_cache.lock().0.pop(&(parent, name.to_vec()))?;
-        let is_open = self.inodes.get(attr.ino).is_some();
-        let is_valid =
-            !is_open && self.cache().is_leased() && !self.cache().has_changed(seq, &[attr.ino]);
-        is_valid.then(|| self.attr_reply(seq, attr))
+    /// Removes a name and returns its attributes, if they are still valid.
+    pub(crate) fn take(
+        &self,
+        lease: &CacheLease,
+        dir: InodeId,
+        name: &[u8],
+    ) -> Option<(Attr, ChangeSeq)> {
+        let (attr, seq) = self.0.lock().pop(&(dir, name.to_vec()))?;
+        (lease.is_leased() && !lease.has_changed(seq, &[attr.ino])).then_some((attr, seq))
     }
 
     /// Evicts a changed name. Call after recording the change of its directory.
-    pub(crate) fn evict_entry(&self, parent: InodeId, name: &[u8]) {
-        self.readdir_cache.lock().0.pop(&(parent, name.to_vec()));
+    pub(crate) fn evict(&self, dir: InodeId, name: &[u8]) {
+        self.0.lock().pop(&(dir, name.to_vec()));
     }
 }

@@ -5,37 +5,109 @@
 use std::time::{Duration, Instant};
 
 use dfs_client::StatFs;
-use dfs_common::Attr;
+use dfs_common::{Attr, InodeId};
 use parking_lot::Mutex;
 
-use super::{
-    AttrReply, FileSystem,
-    backend::Backend,
-    error::Error,
-    takeover::{CheckpointEntry, CheckpointRecord, LastAttr},
+use crate::{
+    backend::{Backend, ClientResult},
+    takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord, LastAttr},
 };
 
 /// RPC timeout.
-const RPC_TIMEOUT: Duration = if cfg!(test) {
-    Duration::from_millis(100)
-} else {
-    Duration::from_secs(2)
-};
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// RPC timeout after a recent timeout, because `df` makes several calls.
 const RPC_TIMEOUT_UNREACHABLE: Duration = Duration::from_millis(50);
 /// How long a timeout counts as recent.
 const UNREACHABLE_WINDOW: Duration = Duration::from_secs(10);
 
 /// The last known values, each with its checkpoint entry.
-#[derive(Default)]
-pub(super) struct StatfsCache {
-    pub(super) space: Mutex<(StatFs, CheckpointEntry)>,
-    pub(super) root: Mutex<(Option<Attr>, CheckpointEntry)>,
+pub(crate) struct StatfsCache {
+    checkpoint_log: CheckpointLog,
+    space: Mutex<(StatFs, CheckpointEntry)>,
+    root: Mutex<(Option<Attr>, CheckpointEntry)>,
     /// Time of the last timeout; `None` after a response.
     timed_out_at: Mutex<Option<Instant>>,
 }
 
+/// Attributes of the root, and their origin.
+pub(crate) enum RootAttr {
+    /// The cluster has just returned them.
+    Fresh(Attr),
+    /// The cluster did not respond in time.
+    Cached(Attr),
+}
+
 impl StatfsCache {
+    pub(crate) fn new(checkpoint_log: CheckpointLog) -> Self {
+        Self {
+            checkpoint_log,
+            space: Mutex::default(),
+            root: Mutex::default(),
+            timed_out_at: Mutex::default(),
+        }
+    }
+
+    /// Returns space and inode usage; the last known values if the RPC fails or times out.
+    pub(crate) async fn statfs(&self, backend: &impl Backend) -> StatFs {
+        match self.with_timeout(backend.statfs()).await {
+            Some(Ok(space)) => {
+                let (known, entry) = &mut *self.space.lock();
+                if *known != space {
+                    self.checkpoint_log
+                        .upsert(entry, CheckpointRecord::Space(space));
+                    *known = space;
+                }
+                space
+            }
+            Some(Err(error)) => {
+                tracing::debug!(%error, "statfs failed; returning cached values");
+                self.space.lock().0
+            }
+            None => self.space.lock().0,
+        }
+    }
+
+    /// Returns the attributes of `root`. If none are cached, waits for the full RPC deadline.
+    pub(crate) async fn getattr(
+        &self,
+        backend: &impl Backend,
+        root: InodeId,
+    ) -> ClientResult<RootAttr> {
+        let cached = self.root.lock().0.clone();
+        let attr = match cached {
+            None => backend.getattr(root).await?,
+            Some(cached) => match self.with_timeout(backend.getattr(root)).await {
+                Some(response) => response?,
+                None => return Ok(RootAttr::Cached(cached)),
+            },
+        };
+        self.set_root(&attr);
+        Ok(RootAttr::Fresh(attr))
+    }
+
+    /// Caches the root's attributes for use while the cluster is unreachable.
+    pub(crate) fn set_root(&self, attr: &Attr) {
+        let (known, entry) = &mut *self.root.lock();
+        if known.as_ref() != Some(attr) {
+            let record = CheckpointRecord::Root {
+                ino: attr.ino,
+                last: LastAttr::of(attr),
+            };
+            self.checkpoint_log.upsert(entry, record);
+            *known = Some(attr.clone());
+        }
+    }
+
+    /// Restores the root's attributes from the previous server's checkpoint.
+    pub(crate) fn inherit_root(&self, attr: Attr, entry: CheckpointEntry) {
+        *self.root.lock() = (Some(attr), entry);
+    }
+
+    /// Restores the usage from the previous server's checkpoint.
+    pub(crate) fn inherit_space(&self, space: StatFs, entry: CheckpointEntry) {
+        *self.space.lock() = (space, entry);
+    }
+
     /// Waits briefly for an RPC; `None` on timeout.
     async fn with_timeout<T>(&self, rpc: impl Future<Output = T>) -> Option<T> {
         let is_unreachable = self
@@ -54,68 +126,5 @@ impl StatfsCache {
             Some(Instant::now())
         };
         response
-    }
-}
-
-impl<B: Backend> FileSystem<B> {
-    pub(super) async fn getattr_root(&self) -> Result<AttrReply, Error> {
-        let seq = self.cache.change_seq();
-        let rpc = self.backend.getattr(self.options.root);
-        let known = self.statfs_cache.root.lock().0.clone();
-        let outcome = match known {
-            None => rpc.await,
-            Some(known) => match self.statfs_cache.with_timeout(rpc).await {
-                Some(outcome) => outcome,
-                None => {
-                    return Ok(AttrReply {
-                        attr: known,
-                        ttl: Duration::ZERO,
-                    });
-                }
-            },
-        };
-        let attr = outcome?;
-        self.cache_root_attr(&attr);
-        Ok(self.attr_reply(seq, attr))
-    }
-
-    /// Caches the root's attributes for use while the cluster is unreachable.
-    pub(super) fn cache_root_attr(&self, attr: &Attr) {
-        let (known, recorded) = &mut *self.statfs_cache.root.lock();
-        if known.as_ref() != Some(attr) {
-            let record = CheckpointRecord::Root {
-                ino: attr.ino,
-                last: LastAttr::of(attr),
-            };
-            self.checkpoint_log.upsert(recorded, record);
-            *known = Some(attr.clone());
-        }
-    }
-
-    /// Primes the statfs cache. Call before a new mount is used, so that `df` works if the cluster
-    /// becomes unreachable.
-    pub async fn prime_statfs_cache(&self) {
-        let _ = tokio::join!(self.getattr_root(), self.statfs());
-    }
-
-    /// Returns space and inode usage, or the last known values if the cluster does not respond
-    /// promptly.
-    pub async fn statfs(&self) -> StatFs {
-        match self.statfs_cache.with_timeout(self.backend.statfs()).await {
-            Some(Ok(space)) => {
-                let (known, recorded) = &mut *self.statfs_cache.space.lock();
-                if *known != space {
-                    self.checkpoint_log
-                        .upsert(recorded, CheckpointRecord::Space(space));
-                    *known = space;
-                }
-                space
-            }
-            Some(Err(error)) => {
-                tracing::debug!(%error, "statfs failed; returning cached values");
-                self.statfs_cache.space.lock().0
-            }
-            None => self.statfs_cache.space.lock().0,
-        }
     }
 }

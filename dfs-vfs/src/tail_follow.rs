@@ -385,9 +385,7 @@ impl<B: Backend> FileSystem<B> {
     ) -> Result<B::Reader, Error> {
         let opened = self.backend.open_version(version, last).await;
         let reader = opened.map_err(|error| match error.code() {
-            ErrorCode::NotFound | ErrorCode::VersionDeleted => {
-                Error::rejected(libc::EIO, "the open version has been deleted")
-            }
+            ErrorCode::NotFound | ErrorCode::VersionDeleted => Error::VersionDeleted,
             _ => error.into(),
         })?;
         inode.inherit(reader.attr());

@@ -254,7 +254,6 @@ impl CheckpointRecord {
         record[48..52].copy_from_slice(&last.gid.to_le_bytes());
         record[52..60].copy_from_slice(&last.mtime_ns.to_le_bytes());
         match self {
-            // Earlier releases have left this byte 0, and also the flag of a handle for writing.
             Self::Write {
                 misses_append: more,
                 ..
@@ -283,7 +282,7 @@ impl CheckpointRecord {
         record
     }
 
-    /// `None` for a record of a newer version of this program.
+    /// `None` for a record of an unknown kind.
     fn decode(record: &Record) -> Option<Self> {
         let number =
             |at: usize| u64::from_le_bytes(record[at..at + 8].try_into().expect("8 bytes"));
@@ -410,7 +409,7 @@ impl CheckpointLog {
             .transpose();
         entry.map(CheckpointEntry).map_err(|error: io::Error| {
             tracing::warn!(%error, "cannot open or lock a file: no memory for its checkpoint record");
-            Error::rejected(libc::ENOMEM, "no memory for the checkpoint record")
+            Error::Checkpoint(Arc::new(error))
         })
     }
 
@@ -479,11 +478,12 @@ impl<B: Backend> FileSystem<B> {
             match record {
                 CheckpointRecord::Names { .. } => {}
                 CheckpointRecord::Root { ino, last } => {
-                    *self.statfs_cache.root.lock() =
-                        (Some(last.directory(ino)), CheckpointEntry::inherited(entry));
+                    self.statfs_cache
+                        .inherit_root(last.directory(ino), CheckpointEntry::inherited(entry));
                 }
                 CheckpointRecord::Space(space) => {
-                    *self.statfs_cache.space.lock() = (space, CheckpointEntry::inherited(entry))
+                    self.statfs_cache
+                        .inherit_space(space, CheckpointEntry::inherited(entry));
                 }
                 CheckpointRecord::Directory { handle, ino } => {
                     let order = orders.remove(&handle).unwrap_or_default();
@@ -560,12 +560,7 @@ impl<B: Backend> FileSystem<B> {
                             "uncommitted data was lost: the next fsync or close returns EIO, \
                              and later appends succeed"
                         );
-                        let lost = "appended data was lost when the FUSE server died";
-                        inode.set_failed(
-                            handle,
-                            WriteOffset::End,
-                            &Error::rejected(libc::EIO, lost),
-                        );
+                        inode.set_failed(handle, WriteOffset::End, &Error::DataLost);
                     }
                     if let Some(version) = version {
                         inode

@@ -3,22 +3,26 @@
 //! `user.dfs.sha256` and `user.dfs.replicas` can be read but are not listed, because `cp -a` copies
 //! all listed attributes.
 
-use std::{fmt::Write as _, sync::Arc};
+use std::{fmt::Write as _, num::NonZeroUsize, sync::Arc};
 
 use bytes::Bytes;
-use dfs_common::{InodeId, Layout, checksum::Sha256};
+use dfs_common::{FileId, InodeId, Layout, checksum::Sha256};
+use lru::LruCache;
+use parking_lot::Mutex;
 
 use super::{
-    FileSystem,
     backend::{Backend, VersionReader as _},
     error::Error,
     inode::open_committed,
 };
 
 /// Prefix of the virtual attributes.
-const VIRTUAL_PREFIX: &[u8] = b"user.dfs.";
+pub(crate) const VIRTUAL_PREFIX: &[u8] = b"user.dfs.";
 /// Largest value that the kernel accepts (XATTR_SIZE_MAX), bytes.
 const VALUE_MAX: usize = 64 << 10;
+/// Number of file versions whose partial or complete SHA-256 is cached. Each takes a few hundred
+/// bytes.
+const SHA256S_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 /// Bytes read at a time for a checksum.
 const HASH_STEP: usize = 1 << 20;
 
@@ -37,7 +41,7 @@ const KERNEL_NAMES: [&[u8]; 6] = [
 
 /// The hash state of a partly read version.
 #[derive(Default)]
-pub(super) struct PartialHash {
+struct PartialHash {
     hash: Sha256,
     bytes: u64,
 }
@@ -51,20 +55,15 @@ pub struct XattrSetMode {
     pub replace: bool,
 }
 
-fn check_writable(name: &[u8]) -> Result<(), Error> {
+/// Fails unless applications may set and remove the attribute `name`.
+pub(crate) fn check_writable(name: &[u8]) -> Result<(), Error> {
     if name.starts_with(VIRTUAL_PREFIX) {
-        return Err(Error::rejected(
-            libc::EPERM,
-            "user.dfs.* attributes are read-only",
-        ));
+        return Err(Error::ReadOnlyXattr);
     }
     if is_stored_xattr(name) {
         Ok(())
     } else {
-        Err(Error::rejected(
-            libc::EOPNOTSUPP,
-            "unsupported extended attribute",
-        ))
+        Err(Error::Unsupported("this extended attribute"))
     }
 }
 
@@ -76,57 +75,12 @@ pub fn is_stored_xattr(name: &[u8]) -> bool {
         && !KERNEL_NAMES.contains(&name)
 }
 
-impl<B: Backend> FileSystem<B> {
-    /// Returns the value of a stored or virtual extended attribute.
-    pub async fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, Error> {
-        match name {
-            b"user.dfs.sha256" => self.sha256(ino).await,
-            b"user.dfs.replicas" => self.replicas(ino).await,
-            _ if name.starts_with(VIRTUAL_PREFIX) => {
-                Err(Error::rejected(libc::ENODATA, "no such attribute"))
-            }
-            _ if is_stored_xattr(name) => Ok(self.backend.getxattr(ino, name).await?),
-            _ => Err(Error::rejected(
-                libc::EOPNOTSUPP,
-                "unsupported extended attribute",
-            )),
-        }
-    }
+/// Computes `user.dfs.sha256`, caching the hash state of each version.
+pub(crate) struct Sha256Cache(Mutex<LruCache<FileId, Arc<tokio::sync::Mutex<PartialHash>>>>);
 
-    /// Returns the names of all stored attributes, each followed by a NUL byte. `trusted.` names
-    /// are listed only for root: the kernel protects their values but leaves the names to the file
-    /// system.
-    pub async fn listxattr(&self, ino: InodeId, is_root: bool) -> Result<Vec<u8>, Error> {
-        let mut names = self.backend.listxattr(ino).await?;
-        names.retain(|name| is_root || !name.starts_with(b"trusted."));
-        Ok(names
-            .into_iter()
-            .flat_map(|name| name.into_iter().chain([0]))
-            .collect())
-    }
-
-    /// Sets an extended attribute.
-    pub async fn setxattr(
-        &self,
-        ino: InodeId,
-        name: &[u8],
-        value: &[u8],
-        mode: XattrSetMode,
-    ) -> Result<(), Error> {
-        check_writable(name)?;
-        self.backend
-            .setxattr(ino, name, value, mode.create, mode.replace)
-            .await?;
-        self.cache.record_local_change(ino);
-        Ok(())
-    }
-
-    /// Removes an extended attribute.
-    pub async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Result<(), Error> {
-        check_writable(name)?;
-        self.backend.removexattr(ino, name).await?;
-        self.cache.record_local_change(ino);
-        Ok(())
+impl Sha256Cache {
+    pub(crate) fn new() -> Self {
+        Self(Mutex::new(LruCache::new(SHA256S_MAX)))
     }
 
     /// SHA-256 of the committed content, in hex. A single-chunk file has it in its layout. Other
@@ -134,15 +88,12 @@ impl<B: Backend> FileSystem<B> {
     ///
     /// Hashing a large file outlasts the request timeout, which drops this future, so the hash
     /// state is kept for the next call.
-    async fn sha256(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
-        let reader = open_committed(&*self.backend, ino)
+    pub(crate) async fn get(&self, backend: &impl Backend, ino: InodeId) -> Result<Vec<u8>, Error> {
+        let reader = open_committed(backend, ino)
             .await
             .map_err(enodata_unless_file)?;
         let Some(reader) = reader else {
-            return Err(Error::rejected(
-                libc::ENODATA,
-                "the file has no committed version",
-            ));
+            return Err(Error::NoXattr);
         };
         let Layout::Replicated {
             file_id,
@@ -155,75 +106,64 @@ impl<B: Backend> FileSystem<B> {
         if let [chunk] = chunks.as_slice()
             && u64::from(chunk.length) == size
         {
-            return Ok(hex(&chunk.sha256));
+            return Ok(hex::encode(chunk.sha256).into_bytes());
         }
-        let hashed = Arc::clone(self.sha256s.lock().get_or_insert(file_id, Arc::default));
+        let hashed = Arc::clone(self.0.lock().get_or_insert(file_id, Arc::default));
         // Concurrent requests for the same version wait here.
         let mut hashed = hashed.lock().await;
         while hashed.bytes < size {
             let pieces = reader.read_at(hashed.bytes, HASH_STEP).await?;
             if pieces.iter().all(Bytes::is_empty) {
-                return Err(Error::rejected(
-                    libc::EIO,
-                    "the file is shorter than its layout",
-                ));
+                return Err(Error::ShortFile {
+                    read: hashed.bytes,
+                    size,
+                });
             }
             for piece in pieces {
                 hashed.bytes += piece.len() as u64;
                 hashed.hash.update(&piece);
             }
         }
-        Ok(hex(&hashed.hash.clone().finish()))
+        Ok(hex::encode(hashed.hash.clone().finish()).into_bytes())
     }
+}
 
-    /// Lists the replicas, one line per chunk: its index, then the node names. Truncated to the
-    /// maximum value size.
-    async fn replicas(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
-        let (_, layout, nodes) = self
-            .backend
-            .layout(ino)
-            .await
-            .map_err(|error| enodata_unless_file(error.into()))?;
-        let Layout::Replicated { chunks, .. } = layout;
-        let mut text = String::new();
-        for (index, chunk) in chunks.iter().enumerate() {
-            let mut line = format!("{index}:");
-            for id in &chunk.replicas {
-                match nodes.iter().find(|node| node.id == *id) {
-                    Some(node) => write!(line, " {}", node.name),
-                    None => write!(line, " node {id}"),
-                }
-                .expect("writing to a String cannot fail");
+/// Lists the replicas, one line per chunk: its index, then the node names. Truncated to the
+/// maximum value size.
+pub(crate) async fn replicas(backend: &impl Backend, ino: InodeId) -> Result<Vec<u8>, Error> {
+    let (_, layout, nodes) = backend
+        .layout(ino)
+        .await
+        .map_err(|error| enodata_unless_file(error.into()))?;
+    let Layout::Replicated { chunks, .. } = layout;
+    let mut text = String::new();
+    for (index, chunk) in chunks.iter().enumerate() {
+        let mut line = format!("{index}:");
+        for id in &chunk.replicas {
+            match nodes.iter().find(|node| node.id == *id) {
+                Some(node) => write!(line, " {}", node.name),
+                None => write!(line, " node {id}"),
             }
-            if chunk.is_hole() {
-                line.push_str(" hole");
-            }
-            if text.len() + line.len() + 64 > VALUE_MAX {
-                writeln!(text, "... {} more chunks", chunks.len() - index)
-                    .expect("writing to a String cannot fail");
-                break;
-            }
-            text.push_str(&line);
-            text.push('\n');
+            .expect("writing to a String cannot fail");
         }
-        Ok(text.into_bytes())
+        if chunk.is_hole() {
+            line.push_str(" hole");
+        }
+        if text.len() + line.len() + 64 > VALUE_MAX {
+            writeln!(text, "... {} more chunks", chunks.len() - index)
+                .expect("writing to a String cannot fail");
+            break;
+        }
+        text.push_str(&line);
+        text.push('\n');
     }
+    Ok(text.into_bytes())
 }
 
 /// Maps errors that mean "not a committed file" to ENODATA.
 fn enodata_unless_file(error: Error) -> Error {
     match error.errno() {
-        libc::EISDIR | libc::EINVAL | libc::ENOENT | libc::ESTALE => {
-            Error::rejected(libc::ENODATA, "only committed files have this attribute")
-        }
+        libc::EISDIR | libc::EINVAL | libc::ENOENT | libc::ESTALE => Error::NoXattr,
         _ => error,
     }
-}
-
-fn hex(digest: &[u8; 32]) -> Vec<u8> {
-    let mut text = String::with_capacity(64);
-    for byte in digest {
-        write!(text, "{byte:02x}").expect("writing to a String cannot fail");
-    }
-    text.into_bytes()
 }

@@ -86,7 +86,7 @@ fn every_item_of_the_semantics_names_a_test() -> Result<()> {
 fn every_operation_of_the_protocol_has_a_file_of_tests() -> Result<()> {
     let text = fs::read_to_string(bins::repository().join("dfs-fuse/src/fuse.rs"))?;
     let (_, answered) = text
-        .split_once("impl Filesystem for Adapter")
+        .split_once("impl Filesystem for FuseAdapter")
         .context("the operations")?;
     let answered = answered
         .lines()

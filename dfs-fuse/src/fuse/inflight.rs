@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_rpc::RequestId;
 use dfs_vfs::{
     Error,
     procfs::{self, PendingSignal},
@@ -22,6 +23,7 @@ use dfs_vfs::{
 use fuser::{INodeNo, Request};
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, task::spawn_blocking, time::sleep};
+use tracing::Span;
 
 use super::operation::Operation;
 
@@ -40,6 +42,8 @@ const RESENT_BIT: u64 = 1 << 63;
 /// Identifies a request and its caller.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestContext {
+    /// Sent with every RPC that the request causes.
+    pub(super) id: RequestId,
     pub(super) operation: Operation,
     pub(super) ino: INodeNo,
     /// The calling thread; 0 if unknown.
@@ -51,11 +55,18 @@ pub(crate) struct RequestContext {
 impl RequestContext {
     pub(super) fn new(operation: Operation, ino: INodeNo, req: &Request) -> Self {
         Self {
+            id: RequestId::random(),
             operation,
             ino,
             pid: req.pid(),
             is_resent: req.unique().0 & RESENT_BIT != 0,
         }
+    }
+
+    /// Creates the span of the request. Its level is ERROR, so that log lines of every level carry
+    /// the request id.
+    pub(super) fn span(&self) -> Span {
+        tracing::error_span!(parent: None, "fuse", op = %self.operation.name(), ino = self.ino.0, request_id = %self.id)
     }
 
     /// The timeout of the request, given the deadline of one RPC.
@@ -70,31 +81,10 @@ impl RequestContext {
     }
 }
 
-/// Why a request was cancelled.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum CancelReason {
-    /// The caller was killed.
-    Killed,
-    /// The caller received a signal while waiting for a lock.
-    Interrupted,
-    /// An administrator ran `dfsctl mount abort`.
-    Aborted,
-}
-
-impl CancelReason {
-    pub(super) fn error(self) -> Error {
-        match self {
-            Self::Killed => Error::rejected(libc::EINTR, "the calling process was killed"),
-            Self::Interrupted => Error::rejected(libc::EINTR, "interrupted by a signal"),
-            Self::Aborted => Error::rejected(libc::EIO, "aborted by an administrator"),
-        }
-    }
-}
-
 struct InflightRequest {
     request: RequestContext,
     started: Instant,
-    cancel: oneshot::Sender<CancelReason>,
+    cancel: oneshot::Sender<Error>,
 }
 
 /// A blocked request, as shown in the status report.
@@ -118,14 +108,14 @@ pub(crate) struct InflightRequests {
 pub(super) struct InflightGuard {
     inflight: Arc<InflightRequests>,
     number: u64,
-    cancelled: oneshot::Receiver<CancelReason>,
+    cancelled: oneshot::Receiver<Error>,
 }
 
 impl InflightGuard {
-    /// Waits until the request is cancelled.
-    pub(super) async fn cancelled(&mut self) -> CancelReason {
+    /// Waits until the request is cancelled, and returns the error for its caller.
+    pub(super) async fn cancelled(&mut self) -> Error {
         // The sender is dropped without a message only after this guard was dropped.
-        (&mut self.cancelled).await.unwrap_or(CancelReason::Aborted)
+        (&mut self.cancelled).await.unwrap_or(Error::Aborted)
     }
 }
 
@@ -154,10 +144,10 @@ impl InflightRequests {
         }
     }
 
-    fn cancel(&self, number: u64, why: CancelReason) {
+    fn cancel(&self, number: u64, error: Error) {
         if let Some(entry) = self.table.lock().remove(&number) {
             // Fails if the request has just completed.
-            let _ = entry.cancel.send(why);
+            let _ = entry.cancel.send(error);
         }
     }
 
@@ -166,7 +156,7 @@ impl InflightRequests {
         let all = std::mem::take(&mut *self.table.lock());
         let count = all.len();
         for entry in all.into_values() {
-            let _ = entry.cancel.send(CancelReason::Aborted);
+            let _ = entry.cancel.send(Error::Aborted);
         }
         count
     }
@@ -215,9 +205,9 @@ pub(crate) async fn cancel_on_signal(inflight: Weak<InflightRequests>) {
             let to_cancel =
                 long_blocked.into_iter().filter_map(
                     |(number, request)| match procfs::pending_signal(request.pid) {
-                        PendingSignal::Kill => Some((number, CancelReason::Killed)),
+                        PendingSignal::Kill => Some((number, Error::Interrupted)),
                         PendingSignal::Signal if request.operation == Operation::SetlkWait => {
-                            Some((number, CancelReason::Interrupted))
+                            Some((number, Error::Interrupted))
                         }
                         PendingSignal::Signal | PendingSignal::Nothing => None,
                     },
@@ -227,6 +217,6 @@ pub(crate) async fn cancel_on_signal(inflight: Weak<InflightRequests>) {
         let Ok(to_cancel) = scan.await else { return };
         to_cancel
             .into_iter()
-            .for_each(|(number, why)| inflight.cancel(number, why));
+            .for_each(|(number, error)| inflight.cancel(number, error));
     }
 }

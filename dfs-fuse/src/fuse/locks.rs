@@ -1,12 +1,6 @@
-//! Handles lock requests.
+//! Decodes lock requests.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
 use dfs_client::LockRequest;
 use dfs_common::lock::{LockClass, LockMode};
@@ -14,9 +8,7 @@ use dfs_vfs::{
     CallerId, Error, cancellation,
     procfs::{self, Syscall},
 };
-use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, Request};
-
-use super::{dispatch::FuseAdapter, inflight::RequestContext, operation::Operation};
+use fuser::{LockOwner, Request};
 
 /// Interval between checks whether the caller is blocked in its system call. That takes
 /// microseconds unless the machine is overloaded.
@@ -72,7 +64,7 @@ pub(super) fn typ(kind: LockMode) -> i32 {
 ///
 /// # Errors
 /// ETIMEDOUT if the request was cancelled.
-async fn class_of(pid: u32, range: LockRange) -> Result<LockClass, Error> {
+pub(super) async fn class_of(pid: u32, range: LockRange) -> Result<LockClass, Error> {
     loop {
         match procfs::locking_syscall(pid) {
             Syscall::Locks(class) => return Ok(class),
@@ -93,72 +85,16 @@ pub(super) fn process(req: &Request, owner: Option<LockOwner>) -> CallerId {
     }
 }
 
-impl FuseAdapter {
-    pub(super) fn set_lock(
-        &self,
-        req: &Request,
-        (ino, fh, owner): (INodeNo, FileHandle, LockOwner),
-        range: LockRange,
-        sleep: bool,
-        reply: ReplyEmpty,
-    ) {
-        let fs = Arc::clone(&self.fs);
-        if range.typ == libc::F_UNLCK {
-            let work = async move {
-                // Commit before unlocking, so that the next lock holder sees the data.
-                let committed = fs.commit_before_unlock(fh.0).await;
-                // The kernel uses different owners for the two classes, so one of the calls is a
-                // no-op.
-                for class in [LockClass::Record, LockClass::Flock] {
-                    fs.unlock(fs.inode(ino.0), range.request(class, owner))
-                        .await;
-                }
-                committed
-            };
-            return self.spawn_empty(
-                RequestContext::new(Operation::Unlock, ino, req),
-                work,
-                reply,
-            );
-        }
-        let asked = RequestContext::new(
-            if sleep {
-                Operation::SetlkWait
-            } else {
-                Operation::Setlk
-            },
-            ino,
-            req,
-        );
-        let cancelled = Arc::new(AtomicBool::new(false));
-        let cleanup_fs = Arc::clone(&self.fs);
-        let stop = Arc::clone(&cancelled);
-        let work = async move {
-            let request = range.request(class_of(asked.pid, range).await?, owner);
-            fs.commit_before_downgrade(fh.0, fs.inode(ino.0), request)
-                .await?;
-            fs.lock(fh.0, fs.inode(ino.0), request, sleep, &cancelled)
-                .await
-                .map(|()| request)
-        };
-        let cleanup = move |request: LockRequest| async move {
-            cleanup_fs.unlock(cleanup_fs.inode(ino.0), request).await
-        };
-        self.spawn_with_cleanup(asked, work, cleanup, move |outcome| match outcome {
-            Ok(_) => reply.ok(),
-            Err(errno) => {
-                stop.store(true, Ordering::Relaxed);
-                reply.error(errno);
-            }
-        });
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::{
         fs::{self, File},
-        hint, thread,
+        hint,
+        sync::{
+            Arc,
+            atomic::{AtomicBool, Ordering},
+        },
+        thread,
     };
 
     use tokio::time::timeout;

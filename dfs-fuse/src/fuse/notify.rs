@@ -17,6 +17,7 @@ use dfs_daemon::mount_table::{self, Mount};
 use dfs_vfs::KernelCache;
 use fuser::{INodeNo, Notifier};
 use parking_lot::Mutex;
+use procfs::KernelVersion;
 
 /// `FUSE_NOTIFY_INC_EPOCH` of include/uapi/linux/fuse.h: invalidates all dentries. Since Linux
 /// 6.16; not supported by fuser 0.18.
@@ -113,11 +114,11 @@ fn scan_other_namespaces(mountpoint: &Path, found: &Weak<AtomicBool>) {
         let device = mount_table::read()
             .ok()
             .and_then(|mounts| device_at(&mounts, mountpoint));
-        let depends = |device| {
+        let has_submounts = device.is_some_and(|device| {
             mount_table::read_other_namespaces()
                 .any(|mounts| mount_table::has_submounts(&mounts, device, mountpoint))
-        };
-        found.store(device.is_some_and(depends), Ordering::Relaxed);
+        });
+        found.store(has_submounts, Ordering::Relaxed);
         drop(found);
         std::thread::sleep(SCAN_INTERVAL);
     }
@@ -125,11 +126,7 @@ fn scan_other_namespaces(mountpoint: &Path, found: &Weak<AtomicBool>) {
 
 /// Whether the kernel version supports `FUSE_NOTIFY_INC_EPOCH`.
 fn supports_epochs() -> bool {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let mut numbers = release
-        .split(|c: char| !c.is_ascii_digit())
-        .map_while(|number| number.parse::<u32>().ok());
-    (numbers.next(), numbers.next()) >= (Some(6), Some(16))
+    KernelVersion::current().is_ok_and(|version| version >= KernelVersion::new(6, 16, 0))
 }
 
 /// Whether the mount table changed since it was opened or last polled.
@@ -236,14 +233,10 @@ impl KernelCache for KernelNotifier {
     fn invalidate_entry(&self, parent: InodeId, name: &[u8]) {
         let written = (&self.device).write(&expire(self.number(parent), name));
         // ENOENT is normal: most names are not cached.
-        let is_unknown = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
-        let outcome = written.map(drop).or_else(|error| {
-            if is_unknown(&error) {
-                Ok(())
-            } else {
-                Err(error)
-            }
-        });
+        let outcome = match written {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        };
         log_failure("a dentry", parent, outcome);
     }
 

@@ -21,7 +21,7 @@ const MESSAGE_MAX: usize = 16 << 10;
 const DESCRIPTORS_MAX: usize = 8;
 
 /// Version of the takeover format: [`MountInfo`], the messages and the checkpoint records.
-pub(crate) const FORMAT: u32 = 3;
+pub(crate) const FORMAT: u32 = 1;
 
 /// Everything that a new server needs to take over the mount, except the descriptors.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -41,7 +41,6 @@ pub(crate) struct MountInfo {
     /// data.
     pub(crate) clean_shutdown: bool,
     /// Why the last upgrade was rolled back, if it was.
-    #[serde(default)]
     pub(crate) upgrade_error: Option<String>,
 }
 
@@ -163,35 +162,39 @@ impl SupervisorChannel {
     /// Receives a message with its descriptors; `None` if the peer has exited.
     pub(crate) fn receive<M: DeserializeOwned>(&self) -> io::Result<Option<(M, Vec<OwnedFd>)>> {
         let mut text = vec![0; MESSAGE_MAX];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let flags = RecvFlags::CMSG_CLOEXEC;
-        let received = loop {
-            match recvmsg(
-                &self.0,
-                &mut [IoSliceMut::new(&mut text)],
-                &mut control,
-                flags,
-            ) {
-                // A peer that exits with unread messages resets the connection. The kernel reports
-                // this once, before the peer's last messages.
-                Err(Errno::INTR | Errno::CONNRESET) => {}
-                outcome => break outcome?,
-            }
-        };
-        if received.bytes == 0 {
+        let (length, descriptors) = receive_with_descriptors(self.0.as_fd(), &mut text)?;
+        if length == 0 {
             return Ok(None);
         }
-        let rights = control.drain().filter_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(rights) => Some(rights),
-            _ => None,
-        });
-        let descriptors = rights.flatten().collect();
         Ok(Some((
-            serde_json::from_slice(&text[..received.bytes])?,
+            serde_json::from_slice(&text[..length])?,
             descriptors,
         )))
     }
+}
+
+/// Receives one message into `buffer`. Returns its length, which is 0 at the end of the stream, and
+/// the descriptors that accompany it.
+pub(super) fn receive_with_descriptors(
+    socket: BorrowedFd<'_>,
+    buffer: &mut [u8],
+) -> io::Result<(usize, Vec<OwnedFd>)> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let flags = RecvFlags::CMSG_CLOEXEC;
+    let received = loop {
+        match recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut control, flags) {
+            // A peer that exits with unread messages resets the connection. The kernel reports
+            // this once, before the peer's last messages.
+            Err(Errno::INTR | Errno::CONNRESET) => {}
+            outcome => break outcome?,
+        }
+    };
+    let rights = control.drain().filter_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(rights) => Some(rights),
+        _ => None,
+    });
+    Ok((received.bytes, rights.flatten().collect()))
 }
 
 /// Creates a pair of sockets that preserve message boundaries.
@@ -233,8 +236,11 @@ mod tests {
         let (ours, theirs) = SupervisorChannel::pair().expect("sockets");
         let mut file = tempfile::tempfile().expect("a file");
         file.write_all(b"kept").expect("room");
-        ours.send(&SupervisorCommand::TakeOver(info()), &[file.as_fd(), file.as_fd()])
-            .expect("sent");
+        ours.send(
+            &SupervisorCommand::TakeOver(info()),
+            &[file.as_fd(), file.as_fd()],
+        )
+        .expect("sent");
         ours.send(&SupervisorCommand::Mount, &[]).expect("sent");
         let (command, descriptors) = theirs
             .receive::<SupervisorCommand>()
@@ -264,24 +270,42 @@ mod tests {
             ),
             "earlier messages are delivered"
         );
-        assert!(ours.receive::<ServerEvent>().expect("end of stream").is_none());
+        assert!(
+            ours.receive::<ServerEvent>()
+                .expect("end of stream")
+                .is_none()
+        );
         drop(ours);
-        assert!(theirs.receive::<SupervisorCommand>().expect("end of stream").is_none());
-        assert!(theirs.send(&ServerEvent::Ready, &[]).is_err(), "the peer is closed");
+        assert!(
+            theirs
+                .receive::<SupervisorCommand>()
+                .expect("end of stream")
+                .is_none()
+        );
+        assert!(
+            theirs.send(&ServerEvent::Ready, &[]).is_err(),
+            "the peer is closed"
+        );
     }
 
     #[test]
     fn last_message_survives_connection_reset() {
         let (ours, theirs) = SupervisorChannel::pair().expect("sockets");
         ours.send(&SupervisorCommand::Mount, &[]).expect("sent");
-        theirs.send(&ServerEvent::Failed("bad".into()), &[]).expect("sent");
+        theirs
+            .send(&ServerEvent::Failed("bad".into()), &[])
+            .expect("sent");
         drop(theirs);
         let received = ours.receive::<ServerEvent>().expect("received");
         assert!(
             matches!(&received, Some((ServerEvent::Failed(why), _)) if why == "bad"),
             "{received:?}"
         );
-        assert!(ours.receive::<ServerEvent>().expect("end of stream").is_none());
+        assert!(
+            ours.receive::<ServerEvent>()
+                .expect("end of stream")
+                .is_none()
+        );
     }
 
     #[test]

@@ -6,9 +6,9 @@
 //! On failure it closes the socket and writes the error to stderr.
 
 use std::{
-    io, mem,
+    io,
     os::{
-        fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd},
+        fd::{AsFd as _, AsRawFd as _, OwnedFd, RawFd},
         unix::{net::UnixStream, process::CommandExt as _},
     },
     path::Path,
@@ -17,7 +17,10 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail};
 
-use super::device::{MountRequest, option_text};
+use super::{
+    channel::receive_with_descriptors,
+    device::{MountRequest, option_text},
+};
 
 const PROGRAMS: [&str; 2] = ["fusermount3", "fusermount"];
 
@@ -34,7 +37,8 @@ fn not_installed() -> anyhow::Error {
 pub(super) fn attach(request: &MountRequest) -> anyhow::Result<OwnedFd> {
     let options = option_text(request)?;
     for program in PROGRAMS {
-        let (ours, theirs) = UnixStream::pair().context("cannot create a socket for fusermount3")?;
+        let (ours, theirs) =
+            UnixStream::pair().context("cannot create a socket for fusermount3")?;
         let number = theirs.as_raw_fd();
         let mut command = Command::new(program);
         command
@@ -60,8 +64,12 @@ pub(super) fn attach(request: &MountRequest) -> anyhow::Result<OwnedFd> {
             .with_context(|| format!("cannot wait for {program}"))?;
         return match device {
             Ok(Some(device)) => Ok(device),
-            Ok(None) => Err(helper_error(program, &String::from_utf8_lossy(&output.stderr))),
-            Err(error) => Err(error).with_context(|| format!("cannot receive the device descriptor from {program}")),
+            Ok(None) => Err(helper_error(
+                program,
+                &String::from_utf8_lossy(&output.stderr),
+            )),
+            Err(error) => Err(error)
+                .with_context(|| format!("cannot receive the device descriptor from {program}")),
         };
     }
     Err(not_installed())
@@ -134,48 +142,13 @@ fn keep_across_exec(descriptor: RawFd) -> io::Result<()> {
 
 /// Receives the descriptor; `None` if the socket was closed without one.
 fn receive_descriptor(socket: &UnixStream) -> io::Result<Option<OwnedFd>> {
-    let mut byte = 0u8;
-    let mut data = libc::iovec {
-        iov_base: (&raw mut byte).cast(),
-        iov_len: 1,
-    };
-    // Space for one descriptor, aligned for a control message header.
-    let mut control = [0u64; 4];
-    // SAFETY: a msghdr of zeros is valid: no name, no data, no control messages.
-    let mut message: libc::msghdr = unsafe { mem::zeroed() };
-    message.msg_iov = &raw mut data;
-    message.msg_iovlen = 1;
-    message.msg_control = control.as_mut_ptr().cast();
-    message.msg_controllen = mem::size_of_val(&control) as _;
-    let received = loop {
-        // SAFETY: all pointers in the message are to locals that live across the call.
-        let received =
-            unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut message, libc::MSG_CMSG_CLOEXEC) };
-        let error = io::Error::last_os_error();
-        if received >= 0 || error.kind() != io::ErrorKind::Interrupted {
-            break if received < 0 {
-                Err(error)
-            } else {
-                Ok(received)
-            };
-        }
-    }?;
-    if received == 0 {
+    let (length, mut descriptors) = receive_with_descriptors(socket.as_fd(), &mut [0])?;
+    if length == 0 {
         return Ok(None);
     }
-    // SAFETY: the kernel has filled the control buffer and its length; CMSG_FIRSTHDR checks that a header fits.
-    let header = unsafe { libc::CMSG_FIRSTHDR(&raw const message).as_ref() };
-    match header {
-        Some(header)
-            if header.cmsg_level == libc::SOL_SOCKET && header.cmsg_type == libc::SCM_RIGHTS =>
-        {
-            // SAFETY: a SCM_RIGHTS message holds at least one descriptor, which this process now
-            // owns.
-            let descriptor = unsafe { libc::CMSG_DATA(header).cast::<RawFd>().read_unaligned() };
-            // SAFETY: as above.
-            Ok(Some(unsafe { OwnedFd::from_raw_fd(descriptor) }))
-        }
-        Some(_) | None => Err(io::Error::new(
+    match descriptors.pop() {
+        Some(descriptor) => Ok(Some(descriptor)),
+        None => Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the message contains no descriptor",
         )),

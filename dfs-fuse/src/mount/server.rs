@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     config::{Args, KilledPolicy},
-    fuse::{FuseAdapter, KernelNotifier, QuiesceGate, RequestStats},
+    fuse::{FuseAdapter, KernelNotifier, LockScope, QuiesceGate, ReplayPolicy, RequestStats},
     status::{StatusSocket, StatusSource},
 };
 
@@ -75,9 +75,9 @@ impl MountContext<'_> {
         let root = find_root(self.dfs, &self.args.subtree).await?;
         let fs = self.file_system(root, checkpoint.clone());
         fs.prime_statfs_cache().await;
-        let adapter = self.adapter(&fs);
+        let adapter = self.adapter(&fs, ReplayPolicy::IdempotentOnly);
         let mut status = self.status_source(&fs, &adapter, 0);
-        let gate = adapter.gate();
+        let gate = adapter.dispatcher().gate();
         let request = request(self.args, self.mountpoint);
         let (connected, init) = spawn_blocking(move || -> anyhow::Result<_> {
             let first = device::attach(&request)?;
@@ -164,10 +164,12 @@ impl MountContext<'_> {
             mounted.format
         );
         let fs = self.file_system(InodeId(mounted.root), checkpoint.clone());
-        let mut adapter = self.adapter(&fs);
-        if mounted.clean_shutdown {
-            adapter.allow_replay();
-        }
+        let replay = if mounted.clean_shutdown {
+            ReplayPolicy::All
+        } else {
+            ReplayPolicy::IdempotentOnly
+        };
+        let adapter = self.adapter(&fs, replay);
         let mut status = self.status_source(&fs, &adapter, mounted.generation);
         status.upgrade_error.clone_from(&mounted.upgrade_error);
         let connected = connect(&adapter, devices, &mounted.init)?;
@@ -205,7 +207,7 @@ impl MountContext<'_> {
             .context("the cache invalidation thread panicked")?;
         tracing::info!(mountpoint = %self.mountpoint.display(), lives = mounted.generation + 1, "took over the mount");
         let device = mounted.device;
-        let gate = adapter.gate();
+        let gate = adapter.dispatcher().gate();
         let socket = open_socket(self.args, device, &connected.devices[0], status);
         Ok(RunningMount {
             ended,
@@ -234,16 +236,19 @@ impl MountContext<'_> {
         ))
     }
 
-    fn adapter(&self, fs: &Arc<FileSystem<Client>>) -> FuseAdapter {
-        let runtime = tokio::runtime::Handle::current();
-        let mut adapter = FuseAdapter::new(
+    fn adapter(&self, fs: &Arc<FileSystem<Client>>, replay: ReplayPolicy) -> FuseAdapter {
+        let lock_scope = if self.args.local_locks {
+            LockScope::Local
+        } else {
+            LockScope::Cluster
+        };
+        FuseAdapter::new(
             Arc::clone(fs),
             self.dfs.clone(),
-            runtime,
             Arc::clone(&self.stats),
-        );
-        adapter.set_local_locks(self.args.local_locks);
-        adapter
+            lock_scope,
+            replay,
+        )
     }
 
     fn status_source(
@@ -255,10 +260,10 @@ impl MountContext<'_> {
         StatusSource {
             dfs: self.dfs.clone(),
             fs: Arc::clone(fs),
-            inflight: adapter.inflight(),
+            inflight: adapter.dispatcher().inflight(),
             stats: Arc::clone(&self.stats),
             since: Instant::now(),
-            gate: adapter.gate(),
+            gate: adapter.dispatcher().gate(),
             supervisor: self.supervisor.cloned(),
             predecessors,
             upgrade_error: None,

@@ -38,12 +38,13 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use dfs_daemon::failpoint;
+use procfs::process::Process;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::{sync::mpsc, task::spawn_blocking, time::sleep};
 
 use super::{
     ShutdownSignals,
-    channel::{SupervisorChannel, TakeoverState, SupervisorCommand, ServerEvent},
+    channel::{ServerEvent, SupervisorChannel, SupervisorCommand, TakeoverState},
     detach, sessions,
 };
 use crate::{
@@ -143,11 +144,14 @@ struct Supervisor {
 ///
 /// # Errors
 /// The mount could not be created (also sent through `report`), or its server crashed repeatedly.
-pub(crate) fn run(args: &Args, mountpoint: &Path, report: Option<StartupReport>) -> anyhow::Result<()> {
+pub(crate) fn run(
+    args: &Args,
+    mountpoint: &Path,
+    report: Option<StartupReport>,
+) -> anyhow::Result<()> {
     // SAFETY: the pointer is to a NUL-terminated string; the kernel copies it.
     unsafe { libc::prctl(libc::PR_SET_NAME, c"dfs-supervisor".as_ptr()) };
-    let arguments =
-        daemon::arguments(args).context("cannot build the FUSE server's arguments")?;
+    let arguments = daemon::arguments(args).context("cannot build the FUSE server's arguments")?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -188,9 +192,8 @@ fn describe_exit(status: Option<ExitStatus>) -> String {
 /// Whether a child process has exited, apart from threads that are stuck in the kernel.
 fn has_exited(pid: u32) -> bool {
     // A child exists until it is reaped. State `Z` means that its main thread has exited.
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ")
-        .is_some_and(|(_, state)| state.starts_with('Z'))
+    let stat = Process::new(pid.cast_signed()).and_then(|process| process.stat());
+    stat.is_ok_and(|stat| stat.state == 'Z')
 }
 
 impl Supervisor {
@@ -237,7 +240,10 @@ impl Supervisor {
                 self.roll_back(&binary, exit.status);
             }
             if attempts >= ATTEMPTS_MAX {
-                let last = self.last_error.take().unwrap_or_else(|| describe_exit(exit.status));
+                let last = self
+                    .last_error
+                    .take()
+                    .unwrap_or_else(|| describe_exit(exit.status));
                 bail!(
                     "the FUSE server failed to start {ATTEMPTS_MAX} times in a row; last error: \
                      {last}"
@@ -254,8 +260,8 @@ impl Supervisor {
                 );
             }
             if early_exits > IMMEDIATE_RESTARTS_MAX {
-                let pause =
-                    RESTART_BACKOFF.saturating_mul(2_u32.saturating_pow(early_exits - IMMEDIATE_RESTARTS_MAX - 1));
+                let pause = RESTART_BACKOFF
+                    .saturating_mul(2_u32.saturating_pow(early_exits - IMMEDIATE_RESTARTS_MAX - 1));
                 tokio::select! {
                     () = sleep(pause.min(RESTART_BACKOFF_MAX)) => {}
                     _ = stop.recv() => return self.unmount().await,
@@ -279,10 +285,12 @@ impl Supervisor {
     /// status report.
     fn roll_back(&mut self, binary: &Path, status: Option<ExitStatus>) {
         let binary = binary.display().to_string();
-        let why = self
-            .last_error
-            .take()
-            .unwrap_or_else(|| format!("exited ({}) without an error message", describe_exit(status)));
+        let why = self.last_error.take().unwrap_or_else(|| {
+            format!(
+                "exited ({}) without an error message",
+                describe_exit(status)
+            )
+        });
         let why: String = why.chars().take(UPGRADE_ERROR_MAX).collect();
         tracing::error!(
             binary,
@@ -402,11 +410,7 @@ impl Supervisor {
         }
         let ended = spawn_blocking(move || child.wait());
         if !is_stuck {
-            exit.status = Some(
-                ended
-                    .await?
-                    .context("cannot wait for the FUSE server")?,
-            );
+            exit.status = Some(ended.await?.context("cannot wait for the FUSE server")?);
         }
         // Otherwise some threads are still stuck in the kernel, and the task reaps the server in
         // the background.
@@ -423,8 +427,10 @@ impl Supervisor {
     ) -> anyhow::Result<()> {
         match event {
             ServerEvent::Mounted(info) => {
-                self.takeover =
-                    Some(TakeoverState::from_parts(info, descriptors).context("invalid message from the FUSE server")?);
+                self.takeover = Some(
+                    TakeoverState::from_parts(info, descriptors)
+                        .context("invalid message from the FUSE server")?,
+                );
             }
             // From now on the server may execute a request and die before replying.
             ServerEvent::Serving => {

@@ -12,14 +12,6 @@ use crate::{
     file::WriteOffset,
 };
 
-fn conflict_error() -> Error {
-    Error::rejected(
-        libc::ESTALE,
-        "another mount committed the file since this process read it: reopen, lock or sync \
-         it, and read it again",
-    )
-}
-
 impl<B: Backend> OpenInode<B> {
     /// Notes that a handle that may write has read `version`, or with `None` through the writer, whose slot the caller
     /// holds.
@@ -48,7 +40,7 @@ impl<B: Backend> OpenInode<B> {
         let was_refused = self.state().conflicted.remove(&handle);
         self.report_failure(handle)?;
         if was_refused {
-            Err(conflict_error())
+            Err(Error::WriteConflict)
         } else {
             Ok(())
         }
@@ -58,7 +50,7 @@ impl<B: Backend> OpenInode<B> {
     pub(crate) fn check_errors(&self, handle: u64) -> Result<(), Error> {
         self.report_failure(handle)?;
         if self.state().conflicted.contains(&handle) {
-            Err(conflict_error())
+            Err(Error::WriteConflict)
         } else {
             Ok(())
         }
@@ -149,11 +141,7 @@ impl<B: Backend> OpenInode<B> {
         if latest == read {
             return Ok(());
         }
-        Err(Error::rejected(
-            libc::ESTALE,
-            "another mount committed the file after this process lost its lock: unlock it, \
-             and read it again",
-        ))
+        Err(Error::LockLost)
     }
 
     /// Lets a handle that reads without a writer go on with the latest version.
@@ -219,6 +207,6 @@ impl<B: Backend> OpenInode<B> {
             return Ok(());
         }
         state.conflicted.insert(handle);
-        Err(conflict_error())
+        Err(Error::WriteConflict)
     }
 }

@@ -53,14 +53,14 @@ async fn cached_root_attributes_are_used_while_metadata_is_unreachable() {
 }
 
 #[tokio::test]
-async fn an_older_leader_is_asked() {
+async fn response_without_directory_attributes_forces_getattr() {
     let mount = Mount::new();
     mount.file("f", "x").await;
-    mount.cluster.set_old(true);
+    mount.cluster.omit_dir_attrs(true);
     mount.fs.unlink(DIR, b"f").await.expect("unlink");
     assert_eq!(stat(&mount).await, (mount.cluster.dir(), 1));
     let (_, handle) = mount.create("f").await;
-    mount.cluster.set_old(false);
+    mount.cluster.omit_dir_attrs(false);
     mount.close(handle).await;
     assert_eq!(
         stat(&mount).await,

@@ -185,7 +185,7 @@ async fn readdir_cache_hits_once_and_only_under_lease() {
         "the second time the cluster is asked"
     );
     mount.fs.cache().record_local_change(InodeId::ROOT);
-    mount.fs.evict_entry(InodeId::ROOT, b"b");
+    mount.fs.readdir_cache.evict(InodeId::ROOT, b"b");
     assert!(
         !looked_up("b").await,
         "it was told that this name has changed"

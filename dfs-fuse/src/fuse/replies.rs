@@ -1,0 +1,81 @@
+//! Builds the callbacks that send the result of a request to the kernel.
+
+use std::sync::Arc;
+
+use dfs_client::Client;
+use dfs_vfs::{AttrReply, FileSystem};
+use fuser::{Errno, Generation, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyXattr};
+
+use super::convert;
+
+/// Maps ENOENT to ESTALE for operations on an inode. The name may refer to a new inode by now, for
+/// example after an editor on another mount saved the file. ESTALE makes the kernel repeat the
+/// lookup, whereas ENOENT would be returned to the application.
+pub(super) fn stale_if_missing(errno: Errno) -> Errno {
+    if errno.code() == libc::ENOENT {
+        Errno::ESTALE
+    } else {
+        errno
+    }
+}
+
+/// Replies without data.
+pub(super) fn empty(reply: ReplyEmpty) -> impl FnOnce(Result<(), Errno>) + Send + 'static {
+    move |outcome| match outcome {
+        Ok(()) => reply.ok(),
+        Err(errno) => reply.error(errno),
+    }
+}
+
+/// Like [`empty`], for an operation on an inode: see [`stale_if_missing`].
+pub(super) fn empty_for_inode(
+    reply: ReplyEmpty,
+) -> impl FnOnce(Result<(), Errno>) + Send + 'static {
+    move |outcome| empty(reply)(outcome.map_err(stale_if_missing))
+}
+
+/// Replies with a directory entry.
+pub(super) fn entry(
+    fs: &Arc<FileSystem<Client>>,
+    reply: ReplyEntry,
+) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
+    let fs = Arc::clone(fs);
+    move |outcome| match outcome {
+        Ok(found) => send_entry(&fs, &found, reply),
+        Err(errno) => reply.error(errno),
+    }
+}
+
+/// Sends a directory entry with the current dentry TTL.
+pub(super) fn send_entry(fs: &FileSystem<Client>, found: &AttrReply, reply: ReplyEntry) {
+    let entry_ttl = fs.cache().entry_ttl();
+    reply.entry_with_ttls(
+        &found.ttl,
+        &entry_ttl,
+        &convert::attr(&found.attr),
+        Generation(0),
+    );
+}
+
+/// Replies with attributes.
+pub(super) fn attr(reply: ReplyAttr) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
+    move |outcome| match outcome {
+        Ok(found) => reply.attr(&found.ttl, &convert::attr(&found.attr)),
+        Err(errno) => reply.error(stale_if_missing(errno)),
+    }
+}
+
+/// Replies with an extended attribute, or only with its length if `size` is 0.
+pub(super) fn xattr(
+    size: u32,
+    reply: ReplyXattr,
+) -> impl FnOnce(Result<Vec<u8>, Errno>) + Send + 'static {
+    move |outcome| match outcome {
+        Ok(value) => match u32::try_from(value.len()) {
+            Ok(length) if size == 0 => reply.size(length),
+            Ok(length) if length <= size => reply.data(&value),
+            Ok(_) | Err(_) => reply.error(Errno::ERANGE),
+        },
+        Err(errno) => reply.error(stale_if_missing(errno)),
+    }
+}

@@ -5,7 +5,7 @@
 
 use std::{ffi::OsString, fmt, net::SocketAddr, path::PathBuf, str::FromStr, time::Duration};
 
-use clap::{CommandFactory as _, FromArgMatches as _, Parser};
+use clap::{ArgAction, CommandFactory as _, FromArgMatches as _, Parser};
 use dfs_client::config::ClientArgs;
 use dfs_common::units::HumanDuration;
 use dfs_daemon::{
@@ -16,7 +16,13 @@ use tracing_subscriber::{EnvFilter, filter};
 
 /// Mount a dfs cluster.
 #[derive(Parser, Clone, Debug)]
-#[command(name = "mount.dfs", version, args_override_self = true, override_usage = USAGE, after_help = AFTER_HELP)]
+#[command(
+    name = "mount.dfs",
+    version,
+    args_override_self = true,
+    override_usage = USAGE,
+    after_help = AFTER_HELP
+)]
 pub(crate) struct Args {
     /// Metadata nodes (host:port,...; optional with --meta), optionally followed by :/path to mount
     /// a subdirectory; then the mount point
@@ -34,6 +40,9 @@ pub(crate) struct Args {
     /// Log every request that returns an error
     #[arg(short, long)]
     pub(crate) verbose: bool,
+    /// Print all options
+    #[arg(long = "help-all", hide = true, action = ArgAction::HelpShort)]
+    _help_all: Option<bool>,
     /// Ignored; accepted for mount(8)
     #[arg(short = 's', hide = true)]
     _sloppy: bool,
@@ -129,18 +138,45 @@ pub(crate) struct Args {
     pub(crate) subtree: Vec<String>,
 }
 
-const USAGE: &str = "mount.dfs META[,META...][:/PATH] MOUNTPOINT [-o OPTION[=VALUE],...] [OPTIONS]";
+const USAGE: &str = "mount.dfs META[,META...][:/PATH] MOUNTPOINT [-o OPTION[=VALUE],...] [-f]";
 
-const AFTER_HELP: &str = "Mount options (-o):
-  ro, rw, remount, write_once, allow_other, noallow_other, default_permissions, attr_timeout=SECONDS|none,
-  commit_interval=SECONDS|none, killed=discard|keep, mem=SIZE (--memory), timeout=TIME (--deadline), and every long flag above by its name;
-  noatime, nodev, dev, nosuid, suid, noexec, exec, nosymfollow, sync, async go to the kernel;
-  defaults, _netdev, nofail, auto, noauto, user, x-* and the like are accepted.
+/// The output of `--help`, after the usage line.
+const HELP: &str = "\
+Mounts the cluster whose metadata nodes are META (host:port), or only its directory PATH.
 
 Examples:
   mount.dfs meta1:4001,meta2:4001,meta3:4001 /mnt/dfs
   mount -t dfs meta1:4001:/projects/moon /mnt/moon -o ro,attr_timeout=60
-  meta1:4001,meta2:4001:/ /mnt/dfs dfs _netdev,noauto,x-systemd.automount 0 0   (in /etc/fstab)";
+
+Mount options (-o):
+  ro                    Mount read-only
+  write_once            Allow new files, but no changes to committed files
+  allow_other           Allow access by other users (the default for root)
+  suid, dev             Honor set-user-ID bits and device files (off by default)
+  attr_timeout=TIME     Maximum staleness of cached names and attributes [default: 1s]
+  commit_interval=TIME  Interval between commits of appended data [default: 30s]
+  timeout=TIME          Deadline of an operation, including retries [default: 30s]
+  mem=SIZE              Memory for write buffers and read-ahead [default: 256M]
+  log_file=FILE         Log to this file; a background mount has no log otherwise
+
+Options:
+  -f, --foreground      Stay in the foreground and log to the terminal
+  -v, --verbose         Log every request that returns an error
+  -h, --help            Print this summary
+      --help-all        Print all options
+  -V, --version         Print the version
+";
+
+/// The end of the output of `--help-all`.
+const AFTER_HELP: &str = "\
+Mount options (-o):
+  Every long option is also a mount option: --attr-timeout 5 is -o attr_timeout=5.
+  Aliases: ro, rw, noallow_other, mem (--memory), timeout (--deadline).
+  Passed to the kernel: remount, [no]suid, [no]dev, [no]exec, [no]atime, [no]symfollow, sync, async.
+  Ignored: defaults, _netdev, nofail, [no]auto, user, x-* and other options meant for mount(8).
+
+Example for /etc/fstab:
+  meta1:4001,meta2:4001:/ /mnt/dfs dfs _netdev,noauto,x-systemd.automount 0 0";
 
 /// The flag that `-o ro` translates to.
 const READ_ONLY: &str = "--read-only";
@@ -217,7 +253,7 @@ impl Default for MountFlags {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UsageError {
     /// An unknown mount option.
-    #[error("unknown mount option {0:?}; `mount.dfs --help` lists them")]
+    #[error("unknown mount option {0:?}; `mount.dfs --help-all` lists them")]
     UnknownOption(String),
     /// A mount option with a missing or unexpected value.
     #[error("mount option {0:?} {1}")]
@@ -250,7 +286,11 @@ impl Args {
             .unwrap_or(args.len());
         let translated = translate(&options, &mut flags)?;
         args.splice(at..at, translated.into_iter().map(OsString::from));
-        let mut matches = config::parse(Self::command(), args)?;
+        let mut command = Self::command();
+        if !args.iter().any(|arg| arg == "--help-all") {
+            command = command.override_help(format!("Usage: {USAGE}\n\n{HELP}"));
+        }
+        let mut matches = config::parse(command, args)?;
         let mut parsed = Self::from_arg_matches_mut(&mut matches)
             .map_err(|error| UsageError::Parse(ParseError::Clap(error)))?;
         parsed.mount_flags = flags;
@@ -657,6 +697,32 @@ mod tests {
         let args = parse("--meta c:3 /m").expect("good");
         assert_eq!(args.client.meta, ["c:3"]);
         assert_eq!(args.mountpoint(), PathBuf::from("/m"));
+    }
+
+    #[test]
+    fn help_is_short_and_help_all_is_complete() {
+        let help = message("--help");
+        assert!(
+            help.lines().count() <= 30 && !help.contains("--rpc-timeout"),
+            "{help}"
+        );
+        assert!(message("--help-all").contains("--rpc-timeout"));
+    }
+
+    #[test]
+    fn help_shows_the_actual_defaults() {
+        let defaults = parse("a:1 /m").expect("good");
+        let options: Vec<_> = HELP
+            .lines()
+            .filter_map(|line| {
+                let (name, rest) = line.trim().split_once('=')?;
+                let (_, value) = rest.strip_suffix(']')?.split_once("[default: ")?;
+                Some(format!("{name}={value}"))
+            })
+            .collect();
+        assert_eq!(options.len(), 4, "{options:?}");
+        let explicit = parse(&format!("a:1 /m -o {}", options.join(","))).expect("good");
+        assert_eq!(format!("{explicit:?}"), format!("{defaults:?}"));
     }
 
     #[test]

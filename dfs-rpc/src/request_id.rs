@@ -127,6 +127,7 @@ impl<S: Service<Request<B>>, B> Service<Request<B>> for RpcSpanService<S> {
         let method = path.strip_prefix("/dfs.v1.").unwrap_or(path);
         // No parent: the span of whichever request opened the connection is unrelated.
         let span = tracing::info_span!(parent: None, "rpc", %method, request_id = %id);
+        tracing::trace!(parent: &span, "request received");
         // A service may start its work in `call`, before its future is polled.
         let response = span.in_scope(|| id.sync_scope(|| self.inner.call(request)));
         id.scope(response).instrument(span)

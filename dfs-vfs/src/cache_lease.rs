@@ -524,8 +524,8 @@ impl ChangeTracker {
     }
 
     fn has_changed(&self, seq: ChangeSeq, inodes: &[InodeId]) -> bool {
-        let changed = |ino| self.recent.peek(ino).is_some_and(|last| last.seq > seq.0);
-        self.evicted_seq > seq.0 || inodes.iter().any(changed)
+        let mut changes = inodes.iter().filter_map(|ino| self.recent.peek(ino));
+        self.evicted_seq > seq.0 || changes.any(|last| last.seq > seq.0)
     }
 
     fn all_changed(&mut self) {

@@ -96,11 +96,11 @@ pub enum Error {
     #[error("the directory offset is no longer valid; list the directory again")]
     DirOffsetLost,
     /// EIO: the task that fetches the next directory page panicked or was cancelled.
-    #[error("cannot prefetch a directory page")]
+    #[error("cannot prefetch a directory page: {0}")]
     Prefetch(#[source] Arc<JoinError>),
 
     /// ENOMEM: the checkpoint file cannot grow.
-    #[error("cannot add a checkpoint record")]
+    #[error("cannot add a checkpoint record: {0}")]
     Checkpoint(#[source] Arc<io::Error>),
     /// EIO: the previous server died with uncommitted data of this handle.
     #[error("uncommitted data was lost when the FUSE server died")]

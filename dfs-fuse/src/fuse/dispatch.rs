@@ -240,6 +240,7 @@ impl Dispatcher {
         };
         let is_unsafe_replay = self.is_unsafe_replay(request);
         let future = async move {
+            tracing::trace!(pid = request.pid, "request received");
             let _active = match active {
                 None if !waits_for_lock => Some(gate.enter().await),
                 active => active,
@@ -290,7 +291,11 @@ impl Dispatcher {
                 }
             }
         };
-        request.id.scope(future).instrument(request.span())
+        // The future is large; box it so that the wrappers do not copy it.
+        request
+            .id
+            .scope(Box::pin(future))
+            .instrument(request.span())
     }
 }
 

@@ -281,7 +281,7 @@ impl Supervisor {
         detach(&self.mountpoint, Some(device), false).await
     }
 
-    /// Rolls back a failed upgrade to `program`, and passes the reason to the next server for its
+    /// Rolls back a failed upgrade to `binary`, and passes the reason to the next server for its
     /// status report.
     fn roll_back(&mut self, binary: &Path, status: Option<ExitStatus>) {
         let binary = binary.display().to_string();

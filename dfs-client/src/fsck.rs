@@ -363,7 +363,7 @@ impl Fsck {
     pub fn name(&self, node: NodeId) -> String {
         let list = self.list();
         let known = list.nodes.iter().find(|probe| probe.id == node);
-        known.map_or_else(|| format!("node {node}"), |probe| probe.name.clone())
+        known.map_or_else(|| "a removed node".to_owned(), |probe| probe.name.clone())
     }
 
     /// Returns the name, state and last error of each node whose results are incomplete.

@@ -13,6 +13,7 @@ pub mod lock;
 pub mod name;
 pub mod node;
 pub mod ports;
+pub mod text;
 pub mod units;
 
 pub use attr::{Attr, FileKind, SetAttr, SetTime};

@@ -336,6 +336,13 @@ pub enum ReplicaClass {
 }
 
 impl StorageNode {
+    /// The name followed by the start of the node's UUID, such as `storage-1@3f2a9c1e`. It tells a
+    /// dead node apart from a replacement with the same name.
+    #[must_use]
+    pub fn qualified_name(&self) -> String {
+        format!("{}@{:.8}", self.name, self.uuid.to_string())
+    }
+
     /// Health and admin state combined.
     #[must_use]
     pub fn state(&self) -> NodeState {

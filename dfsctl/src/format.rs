@@ -7,7 +7,10 @@ use comfy_table::presets;
 use jiff::{civil::DateTime, tz::TimeZone};
 
 pub(crate) use comfy_table::CellAlignment as Align;
-pub(crate) use dfs_common::units::format_utc;
+pub(crate) use dfs_common::{
+    text::{bytes, counted, counted_is},
+    units::format_utc,
+};
 
 /// Escapes control characters, backslashes and bytes that are not UTF-8.
 #[must_use]
@@ -41,45 +44,6 @@ pub(crate) fn escape(name: &[u8]) -> String {
 #[must_use]
 pub(crate) fn hex(bytes: &[u8]) -> String {
     hex::encode(bytes)
-}
-
-/// Formats a size in powers of 1024 with three significant digits.
-#[must_use]
-pub(crate) fn bytes(count: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let mut value = count as f64;
-    let mut unit = 0;
-    while value >= 999.5 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    match (unit, value) {
-        (0, _) => format!("{count} B"),
-        (_, v) if v < 9.995 => format!("{v:.2} {}", UNITS[unit]),
-        (_, v) if v < 99.95 => format!("{v:.1} {}", UNITS[unit]),
-        (_, v) => format!("{v:.0} {}", UNITS[unit]),
-    }
-}
-
-/// A number with its noun: `1 chunk`, `2 chunks`.
-#[must_use]
-pub(crate) fn counted(count: u64, noun: &str) -> String {
-    if count == 1 {
-        format!("1 {noun}")
-    } else if let Some(stem) = noun.strip_suffix("ry") {
-        format!("{count} {stem}ries")
-    } else if noun.ends_with('s') {
-        format!("{count} {noun}es")
-    } else {
-        format!("{count} {noun}s")
-    }
-}
-
-/// A number with its noun and the matching verb: `1 chunk is`, `2 chunks are`.
-#[must_use]
-pub(crate) fn counted_is(count: u64, noun: &str) -> String {
-    let verb = if count == 1 { "is" } else { "are" };
-    format!("{} {verb}", counted(count, noun))
 }
 
 /// `part` of `whole` in percent. Rounded up, so that 0 % means that nothing is used.
@@ -163,21 +127,6 @@ mod tests {
         assert_eq!(escape("gr\u{fc}n".as_bytes()), "gr\u{fc}n");
         assert_eq!(escape(b"a\nb\\c\x1b[0m\xff"), "a\\nb\\\\c\\033[0m\\377");
         assert_eq!(escape("\u{85}".as_bytes()), "\\302\\205");
-    }
-
-    #[test]
-    fn sizes_have_three_digits() {
-        for (count, text) in [
-            (0, "0 B"),
-            (999, "999 B"),
-            (1024, "1.00 KiB"),
-            (4 << 20, "4.00 MiB"),
-            (100 << 30, "100 GiB"),
-            (1000 << 20, "0.98 GiB"),
-            (u64::MAX, "16.0 EiB"),
-        ] {
-            assert_eq!(bytes(count), text);
-        }
     }
 
     #[test]

@@ -17,6 +17,7 @@ use dfs_common::{
     Attr, ChunkId, ChunkRef, ErrorCode, FileId, FileKind, InodeId, SetAttr, SetTime, checksum,
     layout::{CHUNKS_MAX, chunk_count},
     name,
+    text::counted,
 };
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{convert, v1, v1::mutate_request::Op};
@@ -336,8 +337,8 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         if reused.len() < noted {
             let gone = noted - reused.len();
             notices.push(format!(
-                "{gone} of {noted} chunks of the previous upload no longer exist and were \
-                 uploaded again"
+                "uploaded {gone} of {} again: the data of the previous upload no longer exists",
+                counted(noted as u64, "chunk")
             ));
         }
         self.claim_reused(&reused, &owners).await?;
@@ -478,8 +479,8 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         if changed > 0 {
             let name = self.head.local.display();
             notices.push(format!(
-                "{changed} chunks of {name} changed since the previous upload and were \
-                 uploaded again"
+                "uploaded {} of {name} again: the content changed since the previous upload",
+                counted(changed, "chunk")
             ));
         }
         UploadSummary {

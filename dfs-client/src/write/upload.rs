@@ -161,7 +161,13 @@ impl ChunkUpload<'_> {
                 for (node, error) in &stored.failed {
                     nodes.record_failure(*node);
                     tracing::debug!(%node, %error, "cannot write a replica");
-                    let _ = write!(message, "; node {node}: {error}");
+                    let _ = write!(
+                        message,
+                        "; {}: {error}",
+                        nodes
+                            .get(*node)
+                            .map_or_else(|| "an unknown node".into(), |node| node.address())
+                    );
                 }
                 if stored.nodes.len() >= quorum as usize {
                     return Ok(stored.nodes);

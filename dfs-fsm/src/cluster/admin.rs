@@ -14,22 +14,12 @@
 //! return. Each transition is one command, so a new leader continues where the previous one
 //! stopped.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
 
-use dfs_common::{ChunkId, FileId, NodeId, node::NodeLiveness};
+use dfs_common::{ChunkId, FileId, NodeId, node::NodeLiveness, text::{counted, counted_is}};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    chunks::redundancy_stats::{ChunkTotals, NodeDependency},
-    cluster::event::EventKind,
-    command::{ApplyResult, CommandReply},
-    error::ApplyError,
-    record::{AdminState, ChunkRecord, FileVersion, ReplicaClass, StorageNode},
-    state::MetaState,
-};
+use crate::{chunks::redundancy_stats::{ChunkTotals, NodeDependency}, cluster::event::EventKind, command::{ApplyResult, CommandReply}, error::ApplyError, record::{AdminState, ChunkRecord, FileVersion, ReplicaClass, StorageNode}, state::MetaState};
 
 /// Longest maintenance. For a longer outage, it is better to drain the node or to repair its chunks.
 pub(crate) const MAINTENANCE_HOURS_MAX: i64 = 24;
@@ -325,28 +315,28 @@ impl MetaState {
         let mut losses = Vec::new();
         if lost.chunks > 0 {
             losses.push(format!(
-                "{} chunks that have no replica on another responsive node",
-                lost.chunks
+                "{} with no replica on another responsive node",
+                counted(lost.chunks, "chunk")
             ));
         }
         if endangered.chunks > 0 {
             losses.push(format!(
-                "{} chunks that would have only one replica on a responsive node",
-                endangered.chunks
+                "{} that would have only one replica on a responsive node",
+                counted(endangered.chunks, "chunk")
             ));
         }
         if node.health == NodeLiveness::Dead && spare.chunks > 0 {
-            let n = spare.chunks;
+            let chunks = counted(spare.chunks, "chunk");
             losses.push(format!(
-                "the only other replicas of {n} chunks that have one live replica; wait for \
+                "the only other replicas of {chunks} with one live replica; wait for \
              repair, or restart the node"
             ));
         }
         let lacking = to_copy.chunks.saturating_sub(lost.chunks + spare.chunks);
         if node.health == NodeLiveness::Dead && lacking > 0 {
             losses.push(format!(
-                "replicas of {lacking} chunks that are still under-replicated; wait for \
-                 repair, or restart the node"
+                "replicas of {}; wait for repair, or restart the node",
+                counted(lacking, "under-replicated chunk")
             ));
         }
         if !losses.is_empty() {
@@ -361,7 +351,8 @@ impl MetaState {
                 match self.drain_remaining(node.id).chunks {
                     0 => None,
                     n => Some(format!(
-                        "is not drained yet: {n} chunks have too few replicas elsewhere"
+                        "is not drained yet: {} left to move",
+                        counted_is(n, "chunk")
                     )),
                 }
             }

@@ -134,7 +134,7 @@ fn last_replicas_on_draining_nodes_are_at_risk() {
     );
     assert!(
         refused(&mut fixture, 1, AdminAction::Remove { force: false })
-            .contains("1 chunks that have no replica on another responsive node")
+            .contains("1 chunk with no replica on another responsive node")
     );
     fixture.must(fixture.register(1));
     assert_eq!(
@@ -209,7 +209,7 @@ fn drained_node_can_be_removed_and_cannot_rejoin() {
         .expect("may be drained");
     assert!(
         refused(&mut fixture, 1, AdminAction::Remove { force: false })
-            .contains("1 chunks have too few replicas elsewhere")
+            .contains("1 chunk is left to move")
     );
     copy(&mut fixture, 1, 4);
     fixture
@@ -283,7 +283,7 @@ fn lossy_removal_requires_force_and_records_event() {
     });
     assert!(
         refused(&mut fixture, 1, AdminAction::Remove { force: false })
-            .contains("2 chunks that have no replica on another responsive node")
+            .contains("2 chunks with no replica on another responsive node")
     );
     let mut told = Vec::new();
     let impact = fixture
@@ -384,7 +384,7 @@ fn dead_node_can_be_removed_after_repair() {
     );
     let reason = refused(&mut fixture, 1, AdminAction::Remove { force: false });
     assert!(
-        reason.contains("holds replicas of 1 chunks that are still under-replicated"),
+        reason.contains("holds replicas of 1 under-replicated chunk"),
         "{reason}"
     );
     copy(&mut fixture, 1, 4);
@@ -453,7 +453,7 @@ fn garbage_blocks_node_removal_until_released() {
     );
     assert!(
         refused(&mut fixture, 1, AdminAction::Remove { force: false })
-            .contains("1 chunks have too few replicas elsewhere")
+            .contains("1 chunk is left to move")
     );
     fixture.release();
     assert_eq!(fixture.state.drain_remaining(NodeId(1)).chunks, 0);

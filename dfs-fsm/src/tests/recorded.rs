@@ -479,7 +479,7 @@ fn script() -> Vec<CommandBatch> {
         .administer(3, AdminAction::Remove { force: false })
         .expect_err("its chunks are not copied yet");
     assert!(
-        error.to_string().contains("still under-replicated"),
+        error.to_string().contains("under-replicated chunk"),
         "{error}"
     );
 

@@ -161,7 +161,6 @@ fn status_lines(status: &ClusterStatus) -> Vec<String> {
 fn node_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
     let mut table = Table::new(&[
         ("STORAGE", Align::Left),
-        ("ID", Align::Right),
         ("ADDRESS", Align::Left),
         ("RACK", Align::Left),
         ("STATE", Align::Left),
@@ -175,7 +174,6 @@ fn node_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
     for node in nodes {
         table.row(vec![
             escape(node.name.as_bytes()),
-            node.id.to_string(),
             escape(node.address.as_bytes()),
             escape(node.rack.as_bytes()),
             node.state_label(),

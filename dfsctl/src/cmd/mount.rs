@@ -61,7 +61,7 @@ pub struct MountArgs {
     /// The subcommand.
     #[command(subcommand)]
     pub command: MountCommand,
-    /// Directory of the control sockets [default: /run/dfs and per user]
+    /// Directory of the control sockets, if not the default
     #[arg(long, env = "DFS_RUN_DIR", value_name = "DIR", global = true)]
     pub run_dir: Option<PathBuf>,
 }

@@ -534,7 +534,7 @@ mod tests {
         let summary = LayoutSummary::new(&layout, &nodes);
         assert_eq!(
             summary.describe(),
-            "3 of at most 4.00 MiB: 1 with 2 replicas, 2 with 3 replicas, 1 hole; on n1, n2, \
+            "3 of at most 4.0 MiB: 1 with 2 replicas, 2 with 3 replicas, 1 hole; on n1, n2, \
              n3"
         );
         assert_eq!(json!(summary)["replicas"]["3"], 2);

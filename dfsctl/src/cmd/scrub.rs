@@ -445,7 +445,7 @@ mod tests {
         for word in [
             "25.0 %",
             "90 s",
-            "2 (8.00 MiB)",
+            "2 (8.0 MiB)",
             "running",
             "DISK FAILED",
             "has not reported",

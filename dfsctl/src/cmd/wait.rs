@@ -30,7 +30,7 @@ pub struct WaitArgs {
     /// What to wait for
     #[arg(value_enum)]
     pub state: TargetState,
-    /// How long to wait; then exit with 5 (unhealthy) or 6 (unreachable)
+    /// Time until it exits with 5 (unhealthy) or 6 (unreachable)
     #[arg(long, value_name = "TIME", default_value = "5m")]
     pub timeout: HumanDuration,
 }

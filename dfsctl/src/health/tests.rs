@@ -55,10 +55,7 @@ fn healthy_cluster_has_no_problems_or_warnings() {
         status.healthy && status.problems.is_empty() && status.warnings.is_empty(),
         "{status:?}"
     );
-    assert_eq!(
-        status.summary(),
-        ["healthy: 5 chunks are fully replicated"]
-    );
+    assert_eq!(status.summary(), ["healthy: 5 chunks are fully replicated"]);
     assert!(
         status
             .next_failure()
@@ -93,7 +90,7 @@ fn repair_shows_rate_and_eta() {
     ] {
         let line = (
             "repair",
-            format!("2 running, 5 replicas (20.0 MiB) to create at 3.00 MiB/s, {end}"),
+            format!("2 running, 5 replicas (20.0 MiB) to create at 3.0 MiB/s, {end}"),
         );
         let details = status(eta_ms, out_of_space).details();
         assert!(details.contains(&line), "{details:?}");
@@ -149,7 +146,11 @@ fn next_step_suggests_waiting_only_while_repair_progresses() {
         missing: 1,
         ..Default::default()
     });
-    assert!(ClusterStatus::new(wire).next_step().contains("`dfsctl fsck`"));
+    assert!(
+        ClusterStatus::new(wire)
+            .next_step()
+            .contains("`dfsctl fsck`")
+    );
 }
 
 #[test]
@@ -319,7 +320,7 @@ fn worst_next_failure_is_reported() {
     });
     let words = ClusterStatus::new(wire.clone()).next_failure();
     assert!(
-        words.starts_with("if storage-3 fails: 1 chunk LOST (1.00 KiB), 0 endangered; "),
+        words.starts_with("if storage-3 fails: 1 chunk LOST (1.0 KiB), 0 endangered; "),
         "{words}"
     );
     wire.nodes[2].state = v1::NodeState::Dead.into();
@@ -345,11 +346,14 @@ fn replica_histogram_omits_empty_buckets() {
         class(3, 7),
         class(4, 1),
     ];
-    let status = ClusterStatus::new(v1::ClusterStatusResponse { replica_histogram: copies, ..good() });
+    let status = ClusterStatus::new(v1::ClusterStatusResponse {
+        replica_histogram: copies,
+        ..good()
+    });
     assert_eq!(
         status.describe_replicas(),
-        "2 chunks with 1 replica (2.00 MiB), 7 chunks with 3 replicas (7.00 MiB), 1 chunk \
-         with more than 3 replicas (1.00 MiB)"
+        "2 chunks with 1 replica (2.0 MiB), 7 chunks with 3 replicas (7.0 MiB), 1 chunk \
+         with more than 3 replicas (1.0 MiB)"
     );
 }
 
@@ -419,7 +423,7 @@ fn admin_states_are_warnings_with_progress() {
     wire.repair = progress(0);
     let remarks = ClusterStatus::new(wire.clone()).warnings.join("\n");
     assert!(
-        remarks.contains("1.00 KiB/s\n"),
+        remarks.contains("1.0 KiB/s\n"),
         "unlinked-open files have no ETA: {remarks}"
     );
     wire.repair = progress(3);
@@ -427,7 +431,7 @@ fn admin_states_are_warnings_with_progress() {
     assert!(status.healthy, "{status:?}");
     let remarks = status.warnings.join("\n");
     for words in [
-        "storage-1 is being drained: 3 chunks (3.00 MiB) left to move at 1.00 KiB/s, done in \
+        "storage-1 is being drained: 3 chunks (3.0 MiB) left to move at 1.0 KiB/s, done in \
          3.0 s",
         "storage-2 is drained; to remove it from the cluster, run `dfsctl node remove storage-2`",
         "storage-3 is in maintenance until 2023-11-14",
@@ -490,7 +494,7 @@ fn nearly_full_metadata_disk_is_a_warning() {
     assert_eq!(
         status.warnings,
         [
-            "metadata node meta-2 has 9.00 GiB of 100 GiB free on its disk and will stop when \
+            "metadata node meta-2 has 9.0 GiB of 100.0 GiB free on its disk and will stop when \
              the disk is full"
         ]
     );
@@ -571,7 +575,8 @@ fn chunk_counts_are_null_without_leader() {
         reachable: false,
         ..MetaNodeStatus::new(member(1, false, false))
     };
-    let json = serde_json::to_value(ClusterStatus::without_leader(vec![asked])).expect("serializes");
+    let json =
+        serde_json::to_value(ClusterStatus::without_leader(vec![asked])).expect("serializes");
     assert_eq!(json["healthy"], false);
     assert!(json["meta"]["leader"].is_null() && json["chunks"].is_null());
     assert_eq!(json["problems"].as_array().map(Vec::len), Some(1));

@@ -530,3 +530,43 @@ fn path_on_a_mount_of_another_cluster_is_rejected() -> Result<()> {
     other.finish([])?;
     mounted.finish([mount])
 }
+
+#[test]
+fn nodes_are_named_by_name_and_replaced_ones_by_qualified_name() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    let table = cluster.dfsctl_ok(&["node", "list"])?;
+    ensure!(
+        table.contains("storage-2") && !table.contains(" ID "),
+        "{table}"
+    );
+    expect(&cluster, 3, &["node", "drain", "2", "--dry-run"])?;
+    expect(&cluster, 3, &["scrub", "status", "2"])?;
+
+    cluster.kill("storage-2")?;
+    fs::remove_dir_all(cluster.data_dir("storage-2"))?;
+    cluster.start("storage-2")?;
+    let states = || -> Result<Vec<String>> {
+        let nodes = json(&cluster.dfsctl(&["node", "list", "--json"])?)?;
+        let nodes = nodes.as_array().context("an array")?.iter();
+        Ok(nodes
+            .filter(|node| node["name"] == "storage-2")
+            .filter_map(|node| node["state"].as_str().map(str::to_owned))
+            .collect())
+    };
+    wait::until("a new node has replaced the dead one", || {
+        states().is_ok_and(|states| states == ["dead", "alive"])
+    })?;
+    let ambiguous = expect(&cluster, 2, &["node", "remove", "storage-2"])?.stderr;
+    let dead = ambiguous
+        .split_once(" (dead)")
+        .and_then(|(before, _)| before.rsplit(' ').next())
+        .filter(|name| name.starts_with("storage-2@"))
+        .with_context(|| ambiguous.clone())?;
+    cluster.dfsctl_ok(&["node", "remove", dead])?;
+    let remaining = states()?;
+    ensure!(
+        remaining.contains(&"alive".into()) && !remaining.contains(&"dead".into()),
+        "{remaining:?}"
+    );
+    cluster.finish([])
+}

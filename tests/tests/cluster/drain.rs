@@ -131,7 +131,7 @@ fn preview_reports_write_impact_for_empty_node() -> Result<()> {
     let outlook = dry_run(&cluster, "drain", "storage-1")?;
     let response = outlook["warnings"][0].as_str().unwrap_or_default();
     ensure!(
-        response.contains("2 other nodes are") && response.contains("has 2 copies of 3"),
+        response.contains("2 other nodes are") && response.contains("get 2 of 3 replicas"),
         "{outlook}"
     );
     ensure!(
@@ -480,7 +480,7 @@ fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
         output.stdout.contains("LOST: /f1")
             && output
                 .stderr
-                .contains("6 chunks of which no other node that answers"),
+                .contains("6 chunks with no replica on another responsive node"),
         "{output:?}"
     );
     ensure!(

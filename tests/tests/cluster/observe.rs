@@ -112,7 +112,8 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
             .filter(|event| event["fields"]["to"] == "alive")
     })?;
     ensure!(
-        restart_after_crash["fields"]["from"] == "dead" && restart_after_crash["severity"] == "info",
+        restart_after_crash["fields"]["from"] == "dead"
+            && restart_after_crash["severity"] == "info",
         "{restart_after_crash}"
     );
     cluster.finish([])
@@ -144,8 +145,9 @@ fn removed_file_shows_as_garbage_then_pending_delete() -> Result<()> {
     cluster.dfsctl_ok(&["rm", "/f"])?;
     until_held(&cluster, "it is garbage and nothing else", |held| {
         let garbage = &held["garbage"];
-        let is_all =
-            garbage["chunks"] == 2 && garbage["replicas"] == 6 && garbage["replica_bytes"] == 6 * CHUNK;
+        let is_all = garbage["chunks"] == 2
+            && garbage["replicas"] == 6
+            && garbage["replica_bytes"] == 6 * CHUNK;
         is_all
             && held["pending_deletes"] == serde_json::json!([])
             && held["orphan_replicas"] == 0
@@ -154,7 +156,7 @@ fn removed_file_shows_as_garbage_then_pending_delete() -> Result<()> {
     let text = cluster.dfsctl(&["status"])?.stdout;
     ensure!(
         text.lines()
-            .any(|line| line.contains("garbage") && line.contains("8.00 MiB in 2 chunks")),
+            .any(|line| line.contains("garbage") && line.contains("8.0 MiB in 2 chunks")),
         "{text}"
     );
 
@@ -167,7 +169,8 @@ fn removed_file_shows_as_garbage_then_pending_delete() -> Result<()> {
         "only the node that is away has copies to delete",
         |held| {
             let on = &held["pending_deletes"][0];
-            let is_all = on["node"] == "storage-3" && on["replicas"] == 2 && on["bytes"] == 2 * CHUNK;
+            let is_all =
+                on["node"] == "storage-3" && on["replicas"] == 2 && on["bytes"] == 2 * CHUNK;
             is_all && held["pending_deletes"][1].is_null() && held["garbage"]["chunks"] == 0
         },
     )?;
@@ -588,7 +591,7 @@ fn events_survive_a_change_of_the_leader_and_can_be_followed() -> Result<()> {
     let followed = || fs::read_to_string(&log).unwrap_or_default();
     wait::until("the election is reported", || {
         followed().lines().any(|line| {
-            line.contains("\"leader-changed\"") && !line.contains(&format!("{leader} ("))
+            line.contains("\"leader-changed\"") && !line.contains(&format!("{leader} became"))
         })
     })?;
     follow.kill()?;

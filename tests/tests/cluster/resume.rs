@@ -285,7 +285,7 @@ fn a_source_that_changed_is_named_and_never_mixed() -> Result<()> {
         "{remarks}"
     );
     ensure!(
-        remarks.contains("1 chunks of") && remarks.contains("changed since the previous upload"),
+        remarks.contains("1 chunk of") && remarks.contains("changed since the previous upload"),
         "{remarks}"
     );
     ensure!(done["reused_chunks"] == manifest_entries - 1, "{done}");

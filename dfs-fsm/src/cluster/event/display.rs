@@ -1,32 +1,14 @@
 //! Severity, text and merging of events.
 
-use dfs_common::{NodeId, node::NodeState, units::format_utc};
+use dfs_common::{
+    NodeId,
+    node::NodeState,
+    text::{self, counted},
+    units::format_utc,
+};
 
 use super::{EventKind, Severity};
 use crate::state::MetaState;
-
-/// Formats a number of bytes.
-fn size(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut value = bytes as f64;
-    let mut unit = 0;
-    while value >= 1023.95 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 {
-        format!("{bytes} B")
-    } else {
-        format!("{value:.1} {}", UNITS[unit])
-    }
-}
-
-fn counted(count: u64, noun: &str) -> String {
-    match count {
-        1 => format!("1 {noun}"),
-        n => format!("{n} {noun}s"),
-    }
-}
 
 /// Formats the time between two readings of the leader's clock.
 fn span(from_ns: i64, to_ns: i64) -> String {
@@ -127,9 +109,10 @@ impl EventKind {
     #[must_use]
     pub fn text(&self, state: &MetaState) -> String {
         let name = |node: &NodeId| {
-            state
-                .node(*node)
-                .map_or_else(|| format!("storage node {node}"), |node| node.name.clone())
+            state.node(*node).map_or_else(
+                || "a removed storage node".to_owned(),
+                |node| node.name.clone(),
+            )
         };
         let copies = |n: &u64| counted(*n, "replica");
         let chunks = |n: &u64| counted(*n, "chunk");
@@ -140,7 +123,7 @@ impl EventKind {
                 chunk_size,
             } => format!(
                 "cluster created with replication {replication}, write quorum {write_quorum} and a chunk size of {}",
-                size(u64::from(*chunk_size))
+                text::bytes(u64::from(*chunk_size))
             ),
             Self::NodeRegistered {
                 node,
@@ -252,7 +235,7 @@ impl EventKind {
                 format!(
                     "deleting {} ({}) on {}",
                     counted(*gone, "excess replica"),
-                    size(*bytes),
+                    text::bytes(*bytes),
                     name(node)
                 )
             }
@@ -269,7 +252,7 @@ impl EventKind {
                     format!("{live} live replicas")
                 };
                 let done = chunks(done);
-                let bytes = size(*bytes);
+                let bytes = text::bytes(*bytes);
                 let span = span(*from_ns, *to_ns);
                 format!("repaired {done} that had {danger} ({bytes} in {span})")
             }
@@ -299,7 +282,7 @@ impl EventKind {
                 format!(
                     "repair finished: {} repaired ({}) in {}",
                     chunks(done),
-                    size(*bytes),
+                    text::bytes(*bytes),
                     span(*from_ns, *to_ns)
                 )
             }
@@ -315,7 +298,7 @@ impl EventKind {
                     "{} is draining: {} ({}) to move",
                     name(node),
                     chunks(left),
-                    size(*bytes)
+                    text::bytes(*bytes)
                 )
             }
             Self::DrainCancelled { node, chunks: left } => {
@@ -330,7 +313,7 @@ impl EventKind {
                 chunks: moved,
                 bytes,
             } => {
-                let all = format!("{}, {}", chunks(moved), size(*bytes));
+                let all = format!("{}, {}", chunks(moved), text::bytes(*bytes));
                 format!(
                     "{} is drained: all its chunks are fully replicated elsewhere ({all})",
                     name(node)
@@ -366,7 +349,7 @@ impl EventKind {
                 format!(
                     "{} moved to other nodes ({} in {})",
                     chunks(moved),
-                    size(*bytes),
+                    text::bytes(*bytes),
                     span(*from_ns, *to_ns)
                 )
             }
@@ -379,7 +362,7 @@ impl EventKind {
                 format!(
                     "rebalance stopped after moving {} ({}): {reason}",
                     chunks(moved),
-                    size(*bytes)
+                    text::bytes(*bytes)
                 )
             }
             Self::RebalanceDone {
@@ -389,7 +372,7 @@ impl EventKind {
                 format!(
                     "rebalance finished: {} moved ({})",
                     chunks(moved),
-                    size(*bytes)
+                    text::bytes(*bytes)
                 )
             }
             Self::ScrubPass {
@@ -408,18 +391,21 @@ impl EventKind {
                 format!(
                     "scrub of {place}: {} ({}) verified in {took_s} s, {bad} corrupt",
                     chunks(seen),
-                    size(*bytes)
+                    text::bytes(*bytes)
                 )
             }
             Self::TrashEmptied { versions, bytes } => {
                 format!(
                     "deleted {} ({}) from the trash",
                     counted(*versions, "version"),
-                    size(*bytes)
+                    text::bytes(*bytes)
                 )
             }
             Self::TrashRestored { name, bytes } => {
-                format!("{name} was restored from the trash ({})", size(*bytes))
+                format!(
+                    "{name} was restored from the trash ({})",
+                    text::bytes(*bytes)
+                )
             }
             Self::TrashEvicted {
                 versions,
@@ -429,32 +415,22 @@ impl EventKind {
                 let freed = counted(*versions, "version");
                 format!(
                     "evicted {freed} ({}) from the trash early: {reason}",
-                    size(*bytes)
+                    text::bytes(*bytes)
                 )
             }
-            Self::LeaderChanged {
-                raft_id,
-                name,
-                term,
-            } => format!("{name} ({raft_id}) became leader in term {term}"),
-            Self::MemberAdded {
-                raft_id,
-                name,
-                address,
-            } => {
-                format!("metadata node {name} ({raft_id}) at {address} was added")
+            Self::LeaderChanged { name, term, .. } => {
+                format!("{name} became leader in term {term}")
             }
-            Self::MemberRemoved {
-                raft_id,
-                name,
-                address,
-            } => {
-                format!("metadata node {name} ({raft_id}) at {address} was removed")
+            Self::MemberAdded { name, address, .. } => {
+                format!("metadata node {name} at {address} was added")
+            }
+            Self::MemberRemoved { name, address, .. } => {
+                format!("metadata node {name} at {address} was removed")
             }
             Self::BackupCreated { index, bytes } => {
                 format!(
                     "metadata backed up as of log entry {index} ({})",
-                    size(*bytes)
+                    text::bytes(*bytes)
                 )
             }
             Self::BackupRestored { index, .. } => {
@@ -468,8 +444,8 @@ impl EventKind {
                 format!(
                     "{} is nearly full: {} of {} used",
                     name(node),
-                    size(*used_bytes),
-                    size(*capacity_bytes)
+                    text::bytes(*used_bytes),
+                    text::bytes(*capacity_bytes)
                 )
             }
             Self::SpaceRecovered {
@@ -480,8 +456,8 @@ impl EventKind {
                 format!(
                     "{} is no longer nearly full: {} of {} used",
                     name(node),
-                    size(*used_bytes),
-                    size(*capacity_bytes)
+                    text::bytes(*used_bytes),
+                    text::bytes(*capacity_bytes)
                 )
             }
             Self::GcHalted { reason } => format!("garbage collection is stopped: {reason}"),
@@ -668,7 +644,7 @@ mod tests {
         .text(&state);
         assert_eq!(
             text,
-            "deleting 1 excess replica (4.0 MiB) on storage node 3"
+            "deleting 1 excess replica (4.0 MiB) on a removed storage node"
         );
     }
 }

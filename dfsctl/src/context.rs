@@ -194,7 +194,8 @@ async fn interrupted() -> CliError {
 /// Whether this process ignores SIGHUP, as under nohup(1).
 fn ignores_sighup() -> bool {
     let mut present = MaybeUninit::<libc::sigaction>::zeroed();
-    // SAFETY: the call only reads the current action of the signal, into memory for which zeros are a valid value.
+    // SAFETY: the call only reads the current action of the signal, into memory for which zeros are
+    // a valid value.
     let present = unsafe {
         libc::sigaction(libc::SIGHUP, std::ptr::null(), present.as_mut_ptr());
         present.assume_init()
@@ -216,7 +217,8 @@ impl From<dfs_client::Error> for CliError {
 
 /// Adds the action and the path to an error, because the client library reports only inodes.
 pub(crate) trait PathContext<T> {
-    /// `action` is a phrase such as `cannot remove`; `path` starts at the root and has no leading slash.
+    /// `action` is a phrase such as `cannot remove`; `path` starts at the root and has no leading
+    /// slash.
     ///
     /// # Errors
     /// The same error with a better message.

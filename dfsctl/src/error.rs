@@ -108,7 +108,8 @@ impl CliError {
     #[must_use]
     pub fn report(&self, json: bool) -> ExitCode {
         if self.is_broken_pipe {
-            // SAFETY: restores the default handler of a signal and sends it to this process; no memory is involved.
+            // SAFETY: restores the default handler of a signal and sends it to this process; no
+            // memory is involved.
             unsafe {
                 libc::signal(libc::SIGPIPE, libc::SIG_DFL);
                 libc::raise(libc::SIGPIPE);

@@ -1,6 +1,7 @@
 //! Exit codes, which scripts may rely on.
 //!
-//! An exhaustive `match` maps each [`ErrorCode`] to an exit code, so that a new error code cannot be forgotten.
+//! An exhaustive `match` maps each [`ErrorCode`] to an exit code, so that a new error code cannot
+//! be forgotten.
 
 use dfs_common::ErrorCode;
 

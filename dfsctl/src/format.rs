@@ -60,7 +60,8 @@ pub(crate) fn percent(part: u64, whole: u64) -> u64 {
 }
 
 /// Parses a UTC date or time, such as `2026-01-31` or `2026-01-31T12:34[:56][Z]`, also with a space
-/// instead of the `T`. Returns nanoseconds since the Unix epoch, or `None` if there is no such time.
+/// instead of the `T`. Returns nanoseconds since the Unix epoch, or `None` if there is no such
+/// time.
 #[must_use]
 pub(crate) fn parse_utc(text: &str) -> Option<i64> {
     // The parser for civil times would silently ignore a UTC offset.

@@ -1,4 +1,5 @@
-//! dfsctl as a library: the definition of the command line ([`command`]) and its execution ([`run`]).
+//! dfsctl as a library: the definition of the command line ([`command`]) and its execution
+//! ([`run`]).
 //!
 //! `cli` and `help` define the command line, and `cmd` has one module for each group of commands.
 //! `context` owns the connection, `path` translates path arguments, `output`, `format` and `json`
@@ -6,9 +7,9 @@
 //!
 //! # JSON
 //!
-//! The output of `--json` is stable: fields are added, never renamed or removed. A name that is not UTF-8 is printed as
-//! text with replacement characters, and its exact bytes are in `KEY_hex`. The shapes are documented at the commands in
-//! [`cmd`] and at [`health::Status`].
+//! The output of `--json` is stable: fields are added, never renamed or removed. A name that is not
+//! UTF-8 is printed as text with replacement characters, and its exact bytes are in `KEY_hex`. The
+//! shapes are documented at the commands in [`cmd`] and at [`health::ClusterStatus`].
 
 pub mod cli;
 pub mod cmd;

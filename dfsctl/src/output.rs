@@ -11,8 +11,8 @@ use serde::Serialize;
 
 use crate::error::CliError;
 
-/// Writes a line to standard error. Errors are ignored: there is no other place to report them, and the work must
-/// continue.
+/// Writes a line to standard error. Errors are ignored: there is no other place to report them, and
+/// the work must continue.
 pub(crate) fn print_stderr(text: impl Display) {
     let _ = writeln!(io::stderr(), "{text}");
 }

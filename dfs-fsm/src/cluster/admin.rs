@@ -14,12 +14,26 @@
 //! return. Each transition is one command, so a new leader continues where the previous one
 //! stopped.
 
-use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use dfs_common::{ChunkId, FileId, NodeId, node::NodeLiveness, text::{counted, counted_is}};
+use dfs_common::{
+    ChunkId, FileId, NodeId,
+    node::NodeLiveness,
+    text::{counted, counted_is},
+};
 use serde::{Deserialize, Serialize};
 
-use crate::{chunks::redundancy_stats::{ChunkTotals, NodeDependency}, cluster::event::EventKind, command::{ApplyResult, CommandReply}, error::ApplyError, record::{AdminState, ChunkRecord, FileVersion, ReplicaClass, StorageNode}, state::MetaState};
+use crate::{
+    chunks::redundancy_stats::{ChunkTotals, NodeDependency},
+    cluster::event::EventKind,
+    command::{ApplyResult, CommandReply},
+    error::ApplyError,
+    record::{AdminState, ChunkRecord, FileVersion, ReplicaClass, StorageNode},
+    state::MetaState,
+};
 
 /// Longest maintenance. For a longer outage, it is better to drain the node or to repair its chunks.
 pub(crate) const MAINTENANCE_HOURS_MAX: i64 = 24;

@@ -67,14 +67,12 @@ pub enum LeaderError {
     },
     /// A live node at another address already has the identity of a registering node.
     #[error(
-        "node {node} ({name}) is running at {address} with the same identity: the data directory \
+        "storage node {name} is running at {address} with the same identity: the data directory \
          was copied, or its volumes were split between two machines; give each process its own \
          data directories"
     )]
     DuplicateIdentity {
-        /// Id of the live node.
-        node: NodeId,
-        /// Its name.
+        /// Name of the live node.
         name: String,
         /// Its address.
         address: String,
@@ -95,38 +93,32 @@ pub enum LeaderError {
     },
     /// Several storage nodes have this name.
     #[error(
-        "{} storage nodes are named {name}: numbers {}; select one by its number",
+        "{} storage nodes are named {name}; specify one of {}",
         .matches.len(), .matches.join(", ")
     )]
     AmbiguousNodeName {
         /// The requested name.
         name: String,
-        /// Id and state of each match.
+        /// Qualified name and state of each match.
         matches: Vec<String>,
     },
     /// The storage node is decommissioned.
-    #[error(
-        "storage node {name} was already removed from the cluster{}",
-        .other.as_ref().map(|other| format!("; node number {name} is named {other}")).unwrap_or_default()
-    )]
+    #[error("storage node {name} was already removed from the cluster")]
     NodeRemoved {
         /// The requested name.
         name: String,
-        /// Name of the member whose id equals the requested name, if any.
-        other: Option<String>,
     },
     /// A node cannot be removed while replica counts are being updated.
     #[error("replicas are still being reclassified after a node change: try again in a minute")]
     Reclassifying,
     /// A forced removal would discard data that is still readable.
     #[error(
-        "storage node {name} (number {node}) is responding and has the only readable replicas of \
-         {chunks} chunks: drain it to keep them, or stop it first to discard them"
+        "storage node {name} is responding and has the only readable replicas of {}: drain it to \
+         keep the data, or stop it first to discard the data",
+        dfs_common::text::counted(*.chunks, "chunk")
     )]
     RemovalLosesReadableData {
-        /// Id of the node.
-        node: NodeId,
-        /// Its name.
+        /// Name of the node.
         name: String,
         /// Chunks that would be lost.
         chunks: u64,

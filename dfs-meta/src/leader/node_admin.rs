@@ -3,8 +3,9 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dfs_common::{
-    ChunkId, ErrorCode, NodeId,
+    ChunkId, ErrorCode,
     node::{NodeLiveness, NodeState},
+    text::{counted, counted_is},
 };
 use dfs_fsm::{
     AdminAction, AdminState, ChunkTotals, Command, MetaState, NodeImpact, StorageNode,
@@ -145,8 +146,9 @@ fn uncommitted_chunks_blocker(leader: &Leader, node: &StorageNode) -> Option<Str
     let chunks = drain_remaining(leader, node).chunks;
     (chunks > 0).then(|| {
         format!(
-            "is not drained yet: {chunks} chunks on it are part of files that are being written: \
-             wait until these are closed"
+            "is not drained yet: {} part of files that are being written; wait until they are \
+             closed",
+            counted_is(chunks, "chunk")
         )
     })
 }
@@ -164,7 +166,6 @@ fn check_forced_removal(leader: &Leader, preview: &NodeChangePreview) -> Result<
     });
     if chunks > 0 && (is_alive || leader.liveness.is_responsive(node)) {
         return Err(LeaderError::RemovalLosesReadableData {
-            node,
             name: preview.node.name.clone(),
             chunks,
         });
@@ -251,48 +252,32 @@ fn action(change: NodeChange, now_ns: i64) -> AdminAction {
     }
 }
 
-/// Finds a member by name, or else by id.
+/// Finds a member by its name or its [qualified name](StorageNode::qualified_name).
 fn find<'a>(state: &'a MetaState, name: &str) -> Result<&'a StorageNode, LeaderError> {
-    let named: Vec<&StorageNode> = state
+    let (members, removed): (Vec<&StorageNode>, Vec<&StorageNode>) = state
         .nodes()
-        .filter(|node| node.is_member() && node.name == name)
-        .collect();
-    match named[..] {
-        [node] => return Ok(node),
-        [] => {}
-        _ => {
-            let matches = named
-                .iter()
-                .map(|node| format!("{} ({})", node.id, node.state()))
-                .collect();
-            return Err(LeaderError::AmbiguousNodeName {
-                name: name.to_owned(),
-                matches,
-            });
-        }
-    }
-    // A retry after the node with this name was removed must not hit the node with this id.
-    let was_removed = state.nodes().any(|node| node.name == name);
-    match name.parse().ok().and_then(|id| state.node(NodeId(id))) {
-        Some(node) if node.is_member() && !was_removed => Ok(node),
-        None if !was_removed => {
+        .filter(|node| node.name == name || node.qualified_name() == name)
+        .partition(|node| node.is_member());
+    let name = name.to_owned();
+    match members[..] {
+        [node] => Ok(node),
+        [] if removed.is_empty() => {
             let mut known: Vec<String> = state
                 .nodes()
                 .filter(|node| node.is_member())
                 .map(|node| node.name.clone())
                 .collect();
             known.sort_unstable();
-            Err(LeaderError::UnknownNodeName {
-                name: name.to_owned(),
-                known,
-            })
+            Err(LeaderError::UnknownNodeName { name, known })
         }
-        by_id => Err(LeaderError::NodeRemoved {
-            name: name.to_owned(),
-            other: by_id
-                .filter(|node| node.is_member())
-                .map(|node| node.name.clone()),
-        }),
+        [] => Err(LeaderError::NodeRemoved { name }),
+        _ => {
+            let matches = members
+                .iter()
+                .map(|node| format!("{} ({})", node.qualified_name(), node.state()))
+                .collect();
+            Err(LeaderError::AmbiguousNodeName { name, matches })
+        }
     }
 }
 
@@ -433,8 +418,8 @@ fn preview(
 /// Warns about chunks whose other replicas are all on unresponsive nodes.
 fn unresponsive_warning(state: &MetaState, chunks: u64) -> String {
     format!(
-        "{chunks} chunks on this node have their other replicas only on unresponsive nodes \
-         ({})",
+        "the other replicas of {} on this node are all on unresponsive nodes ({})",
+        counted(chunks, "chunk"),
         unresponsive_nodes(state)
     )
 }
@@ -489,8 +474,8 @@ fn drain_blockers(
     let replication = state.settings().replication as usize;
     if impact.to_copy.chunks > 0 && targets < replication {
         blockers.push(format!(
-            "every chunk needs {replication} replicas, but only {targets} other nodes are alive \
-             and in service"
+            "every chunk needs {replication} replicas, but only {} alive and in service",
+            counted_is(targets as u64, "other node")
         ));
     }
     if impact.to_copy.bytes > free_bytes {
@@ -529,7 +514,7 @@ fn paths_of(
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ClusterId, FileId, InodeId, SessionId, SetAttr, Uuid};
+    use dfs_common::{ClusterId, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid};
 
     use super::*;
     use dfs_fsm::{ClusterSettings, CommandBatch, CommittedChunk, FsOp};
@@ -663,7 +648,7 @@ mod tests {
         assert!(
             full.warnings
                 .iter()
-                .any(|text| text.starts_with("1 chunks on this node")),
+                .any(|text| text.starts_with("the other replicas of 1 chunk on this node")),
             "{:?}",
             full.warnings
         );
@@ -677,7 +662,7 @@ mod tests {
     }
 
     #[test]
-    fn numeric_name_of_removed_node_does_not_match_another_id() {
+    fn nodes_are_found_by_name_and_never_by_id() {
         let mut state = state();
         let register = Command::RegisterNode {
             uuid: Uuid([5; 16]),
@@ -689,7 +674,12 @@ mod tests {
         };
         apply(&mut state, vec![register]);
         assert_eq!(find(&state, "2").ok().map(|node| node.id), Some(NodeId(5)));
-        assert_eq!(find(&state, "3").ok().map(|node| node.id), Some(NodeId(3)));
+        assert_eq!(
+            find(&state, "2@05050505").ok().map(|node| node.id),
+            Some(NodeId(5))
+        );
+        let error = find(&state, "3").expect_err("no node has this name");
+        assert_eq!(error.code(), ErrorCode::NotFound, "{error}");
         apply(
             &mut state,
             vec![Command::Administer {
@@ -697,16 +687,9 @@ mod tests {
                 action: AdminAction::Remove { force: true },
             }],
         );
-        for again in ["2", "5"] {
+        for again in ["2", "2@05050505"] {
             let error = find(&state, again).expect_err("it was removed");
             assert_eq!(error.code(), ErrorCode::NotPermitted, "{error}");
-            assert_eq!(
-                error
-                    .to_string()
-                    .contains("node number 2 is named storage-2"),
-                again == "2",
-                "{error}"
-            );
         }
     }
 

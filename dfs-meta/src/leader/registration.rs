@@ -67,7 +67,6 @@ pub(crate) async fn register(
     {
         report_conflict(leader, uuid, &address);
         return Err(LeaderError::DuplicateIdentity {
-            node: node.id,
             name: node.name,
             address: node.address,
         }

@@ -1,7 +1,7 @@
 //! Cluster overview: `status`, `node list` and `df`.
 //!
-//! JSON: `status` prints [`crate::health::ClusterStatus`]; `node list` prints the array of its `nodes`;
-//! `df` prints `{capacity_bytes, used_bytes, available_bytes, replication, storable_bytes,
+//! JSON: `status` prints [`crate::health::ClusterStatus`]; `node list` prints the array of its
+//! `nodes`; `df` prints `{capacity_bytes, used_bytes, available_bytes, replication, storable_bytes,
 //! inodes}`. All sizes count every replica, except `storable_bytes`.
 
 use std::time::Duration;

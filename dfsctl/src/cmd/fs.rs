@@ -79,8 +79,8 @@ pub(super) fn mkdir(context: &Context, args: &MkdirArgs) -> Result<(), CliError>
     })
 }
 
-/// Creates a directory and its missing parents. `access` returns the mode, user and group for the path of each of them.
-/// It is not an error if another client creates one of them at the same time.
+/// Creates a directory and its missing parents. `access` returns the mode, user and group for the
+/// path of each of them. It is not an error if another client creates one of them at the same time.
 pub(super) async fn create_dir_all(
     dfs: &Client,
     path: &OsStr,
@@ -144,8 +144,8 @@ pub(super) fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError> {
 /// A directory that is being emptied.
 struct RemovalFrame {
     ino: InodeId,
-    /// Parent and name, used to remove the directory once it is empty. `None` for the first one, which the caller
-    /// removes.
+    /// Parent and name, used to remove the directory once it is empty. `None` for the first one,
+    /// which the caller removes.
     name: Option<(InodeId, Vec<u8>)>,
     after: Vec<u8>,
     end: bool,
@@ -165,14 +165,15 @@ impl RemovalFrame {
     }
 }
 
-/// Removes everything below `top`, depth first. Uses an explicit stack instead of recursion, because the depth of a
-/// tree is not limited but the thread's stack is.
+/// Removes everything below `top`, depth first. Uses an explicit stack instead of recursion,
+/// because the depth of a tree is not limited but the thread's stack is.
 async fn remove_contents(dfs: &Client, top: InodeId) -> Result<(), CliError> {
     let mut stack = vec![RemovalFrame::new(top, None)];
     while let Some(frame) = stack.last_mut() {
         if let Some((name, ino)) = frame.directories.pop() {
             let parent = frame.ino;
-            // Another client may have moved the directory since the page was read. In that case it must not be emptied.
+            // Another client may have moved the directory since the page was read. In that case it
+            // must not be emptied.
             match dfs.lookup(parent, &name).await {
                 Ok(attr) if attr.ino == ino => {
                     stack.push(RemovalFrame::new(ino, Some((parent, name))))

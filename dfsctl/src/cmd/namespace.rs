@@ -342,8 +342,8 @@ pub(super) fn cat(context: &Context, args: &CatArgs) -> Result<(), CliError> {
             let before = offset;
             for piece in &pieces {
                 offset += piece.len() as u64;
-                // Blocks this thread, which is fine: this process has nothing else to do while the reader of its output
-                // is slow.
+                // Blocks this thread, which is fine: this process has nothing else to do while the
+                // reader of its output is slow.
                 io::stdout()
                     .lock()
                     .write_all(piece)

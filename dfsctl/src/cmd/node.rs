@@ -1,12 +1,13 @@
-//! Administration of storage nodes: `node list`, `node drain`, `node undrain`, `node maintenance` and `node
-//! remove`.
+//! Administration of storage nodes: `node list`, `node drain`, `node undrain`, `node maintenance`
+//! and `node remove`.
 //!
 //! JSON: `{node, action, dry_run, done, impact, blockers, warnings}`. `node` is as in `dfsctl node
 //! list --json`. `impact` is the effect that losing the node would have had before the change:
 //! `{stored, under_replicated, endangered, lost, to_copy, free_bytes, targets, lost_paths,
-//! lost_files, endangered_paths, endangered_files, files_incomplete, partial}`, where each of the first
-//! five is `{chunks, bytes}`. If a path is not UTF-8, `lost_paths_hex` or `endangered_paths_hex`
-//! has the bytes of all paths. With `--dry-run` the exit code is that of the real command.
+//! lost_files, endangered_paths, endangered_files, files_incomplete, partial}`, where each of the
+//! first five is `{chunks, bytes}`. If a path is not UTF-8, `lost_paths_hex` or
+//! `endangered_paths_hex` has the bytes of all paths. With `--dry-run` the exit code is that of the
+//! real command.
 
 use clap::{Args, Subcommand};
 use dfs_common::{ErrorCode, units::HumanDuration};

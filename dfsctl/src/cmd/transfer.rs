@@ -172,8 +172,8 @@ pub(super) fn download(context: &Context, args: &DownloadArgs) -> Result<(), Cli
     transferred(context.out, "downloaded", &remote, &attr)
 }
 
-/// The default directory for manifests. As they must survive a reboot, this is the state directory of the XDG base
-/// directory specification.
+/// The default directory for manifests. As they must survive a reboot, this is the state directory
+/// of the XDG base directory specification.
 fn manifest_dir(context: &Context) -> Result<PathBuf, CliError> {
     if let Some(dir) = &context.global.manifest_dir {
         return Ok(dir.clone());
@@ -334,7 +334,8 @@ pub(super) fn delete(context: &Context, args: &DeleteArgs) -> Result<(), CliErro
     })
 }
 
-/// All paths of the version `id`. The cluster has no index from versions to names, so this scans all files.
+/// All paths of the version `id`. The cluster has no index from versions to names, so this scans
+/// all files.
 async fn names_of(dfs: &Client, id: FileId) -> Result<Vec<OsString>, CliError> {
     let mut found = vec![];
     each_page(dfs, b"", |files| {

@@ -570,8 +570,9 @@ fn is_above(entry: &TrashEntry, all: &[TrashEntry]) -> bool {
         .is_some_and(|other| other.path.starts_with(&below))
 }
 
-/// Restores the newest version of every path below a directory. A file is skipped and reported if its path is in use,
-/// or if it cannot be restored, for example because one of its parent directories is now a file.
+/// Restores the newest version of every path below a directory. A file is skipped and reported if
+/// its path is in use, or if it cannot be restored, for example because one of its parent
+/// directories is now a file.
 async fn restore_below(
     context: &Context,
     dfs: &Client,

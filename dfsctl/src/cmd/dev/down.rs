@@ -49,7 +49,8 @@ pub(super) fn run(context: &Context, place: &ClusterDirArgs) -> Result<(), CliEr
     }
 }
 
-/// Terminates the processes concurrently and kills those that do not exit in time. Returns how many were running.
+/// Terminates the processes concurrently and kills those that do not exit in time. Returns how many
+/// were running.
 pub(super) fn stop_all(
     layout: &ClusterDir,
     spec: &ClusterSpec,

@@ -244,10 +244,11 @@ fn failed(message: String, name: ProcessName, started: &ChildProcess) -> CliErro
     CliError::local(format!("{message}; {tail}"))
 }
 
-/// Assigns a new port to each stopped storage node whose port was taken by another process. Metadata nodes cannot
-/// change their port.
+/// Assigns a new port to each stopped storage node whose port was taken by another process.
+/// Metadata nodes cannot change their port.
 ///
-/// Returns the ports of all processes that will be started, reserved against other dfsctl processes.
+/// Returns the ports of all processes that will be started, reserved against other dfsctl
+/// processes.
 pub(super) fn check_ports(
     spec: &mut ClusterSpec,
     layout: &ClusterDir,

@@ -201,7 +201,8 @@ fn no_cluster(dir: &Path) -> CliError {
         .hint("run `dfsctl dev up` to create one, or select another directory with --dir")
 }
 
-/// Content of the environment file, in POSIX shell syntax. Sourcing it twice does not extend `PATH` twice.
+/// Content of the environment file, in POSIX shell syntax. Sourcing it twice does not extend `PATH`
+/// twice.
 fn env_text(spec: &ClusterSpec, programs: Option<&Path>) -> Vec<u8> {
     let quoted = |word: &str| shell_quote(word.as_ref());
     let mut text =

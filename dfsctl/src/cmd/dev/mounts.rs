@@ -1,7 +1,8 @@
 //! Finds mounts and removes those whose process died.
 //!
-//! To learn what is mounted, this module reads the kernel's mount table instead of accessing the mount: a stat fails
-//! with ENOTCONN if the process of the mount is dead, and hangs if that process hangs.
+//! To learn what is mounted, this module reads the kernel's mount table instead of accessing the
+//! mount: a stat fails with ENOTCONN if the process of the mount is dead, and hangs if that process
+//! hangs.
 
 use std::{
     ffi::CString,

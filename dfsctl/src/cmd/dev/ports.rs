@@ -1,8 +1,9 @@
 //! Chooses free loopback ports, once for each process of a local cluster.
 //!
-//! The ports are below the range that the kernel uses for outgoing connections. A port within that range could be taken
-//! by any client while its process is down. Moreover, a client that keeps trying to reach the dead process would
-//! eventually connect to itself (TCP simultaneous open) and so block the port for good.
+//! The ports are below the range that the kernel uses for outgoing connections. A port within that
+//! range could be taken by any client while its process is down. Moreover, a client that keeps
+//! trying to reach the dead process would eventually connect to itself (TCP simultaneous open) and
+//! so block the port for good.
 
 use std::{
     fs, io,
@@ -24,9 +25,10 @@ const ATTEMPTS_MAX: usize = 10_000;
 
 /// A free port, reserved against other dfsctl processes as long as this value lives.
 ///
-/// Between the choice of a port and the moment when its process listens, another dfsctl could choose the same port. To
-/// prevent this, the port is reserved with an abstract socket whose name contains the port number. Like the port, the
-/// socket belongs to the network namespace; it leaves no file and disappears with the process.
+/// Between the choice of a port and the moment when its process listens, another dfsctl could
+/// choose the same port. To prevent this, the port is reserved with an abstract socket whose name
+/// contains the port number. Like the port, the socket belongs to the network namespace; it leaves
+/// no file and disappears with the process.
 #[derive(Debug)]
 pub(super) struct ReservedPort {
     port: u16,
@@ -34,12 +36,16 @@ pub(super) struct ReservedPort {
 }
 
 impl ReservedPort {
-    /// Reserves `port`. Returns `None` if a process listens on it or another dfsctl has reserved it.
+    /// Reserves `port`. Returns `None` if a process listens on it or another dfsctl has reserved
+    /// it.
     pub(super) fn take(port: u16) -> Option<Self> {
         let name = SocketAddr::from_abstract_name(format!("dfsctl-dev-port-{port}")).ok()?;
         let mark = UnixListener::bind_addr(&name).ok()?;
         TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?;
-        Some(Self { port, _socket: mark })
+        Some(Self {
+            port,
+            _socket: mark,
+        })
     }
 
     pub(super) fn port(&self) -> u16 {

@@ -1,9 +1,11 @@
-//! Starts, finds and signals local processes. Each runs in its own session, and a later dfsctl can find it again.
+//! Starts, finds and signals local processes. Each runs in its own session, and a later dfsctl can
+//! find it again.
 //!
-//! A pid file contains only the pid, so that `kill $(cat run/storage-1.pid)` works. It is only a hint: a process
-//! belongs to the cluster if `/proc/PID/cmdline` contains the arguments that dfsctl starts it with (its data directory
-//! or its mount point, both absolute). If the file is missing or names another process, `/proc` is searched. Signals
-//! are sent through a pidfd opened before this check, so that they cannot hit another process if the pid is reused.
+//! A pid file contains only the pid, so that `kill $(cat run/storage-1.pid)` works. It is only a
+//! hint: a process belongs to the cluster if `/proc/PID/cmdline` contains the arguments that dfsctl
+//! starts it with (its data directory or its mount point, both absolute). If the file is missing or
+//! names another process, `/proc` is searched. Signals are sent through a pidfd opened before this
+//! check, so that they cannot hit another process if the pid is reused.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -69,7 +71,8 @@ impl Signal {
 }
 
 impl ProcessMatcher {
-    /// Whether a process with this command line is the one described. Each argument ends with a NUL.
+    /// Whether a process with this command line is the one described. Each argument ends with a
+    /// NUL.
     fn matches(&self, cmdline: &[u8]) -> bool {
         let words: Vec<&[u8]> = cmdline.split(|b| *b == 0).collect();
         !self.arguments.is_empty()
@@ -91,8 +94,8 @@ impl ProcessMatcher {
             .or_else(|| self.search())
     }
 
-    /// Finds all matching processes, the one from the pid file first. A mount has two: its supervisor and the serving
-    /// process.
+    /// Finds all matching processes, the one from the pid file first. A mount has two: its
+    /// supervisor and the serving process.
     pub(super) fn find_all(&self, pid_file: &Path) -> Vec<RunningProcess> {
         let mut all: Vec<RunningProcess> = self.find(pid_file).into_iter().collect();
         let known = all.first().map(|first| first.pid);
@@ -138,7 +141,8 @@ impl RunningProcess {
     /// The kernel rejects the call, for example because the process belongs to another user.
     pub(super) fn signal(&self, signal: Signal) -> io::Result<()> {
         let number = signal.number();
-        // SAFETY: plain system calls on a file descriptor that this value owns, or on a pid that was just verified.
+        // SAFETY: plain system calls on a file descriptor that this value owns, or on a pid that
+        // was just verified.
         let result = unsafe {
             match &self.pidfd {
                 Some(fd) => {
@@ -180,7 +184,8 @@ impl RunningProcess {
 }
 
 fn open_pidfd(pid: i32) -> Option<OwnedFd> {
-    // SAFETY: the system call returns an error or a new file descriptor, which is owned from here on.
+    // SAFETY: the system call returns an error or a new file descriptor, which is owned from here
+    // on.
     unsafe {
         let fd = libc::syscall(libc::SYS_pidfd_open, pid, 0);
         i32::try_from(fd)
@@ -229,8 +234,8 @@ pub(super) fn start(
         .current_dir(directory)
         .stdin(Stdio::null());
     command.stdout(output.try_clone()?).stderr(output);
-    // Variables for dfsctl must not reach the servers: DFS_META_ADDRS, for example, has the prefix of the options of
-    // dfs-meta.
+    // Variables for dfsctl must not reach the servers: DFS_META_ADDRS, for example, has the prefix
+    // of the options of dfs-meta.
     command
         .env_remove("DFS_META_ADDRS")
         .env_remove("DFS_MOUNT")
@@ -366,7 +371,8 @@ mod tests {
     use super::*;
 
     fn sleeper(dir: &Path, mark: &str) -> (ChildProcess, ProcessMatcher, PathBuf) {
-        // With `sh -c SCRIPT ARG0 ARG...`, the arguments appear in the command line but have no effect.
+        // With `sh -c SCRIPT ARG0 ARG...`, the arguments appear in the command line but have no
+        // effect.
         let arguments = ["-c", "sleep 60; :", "sh", "--data-dir", mark]
             .map(OsString::from)
             .to_vec();

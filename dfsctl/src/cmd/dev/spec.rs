@@ -78,7 +78,8 @@ pub(super) struct ClusterSpec {
     pub(super) served: bool,
     /// Replication factor.
     pub(super) replication: u32,
-    /// Port of each metadata node. The ports are part of the Raft membership and therefore never change.
+    /// Port of each metadata node. The ports are part of the Raft membership and therefore never
+    /// change.
     pub(super) meta_ports: Vec<u16>,
     /// Port of each storage node.
     pub(super) storage_ports: Vec<u16>,
@@ -248,7 +249,8 @@ impl ClusterSpec {
         Ok((spec, reserved))
     }
 
-    /// Applies the options of a later `up`. Returns whether running processes would need a restart to use them.
+    /// Applies the options of a later `up`. Returns whether running processes would need a restart
+    /// to use them.
     ///
     /// # Errors
     /// The options contradict the existing cluster.
@@ -437,8 +439,9 @@ impl ClusterSpec {
     }
 }
 
-/// The mount point as the kernel reports it: absolute and without symbolic links. The last component is not accessed,
-/// because that would fail if the process of the mount is dead, and block if it hangs.
+/// The mount point as the kernel reports it: absolute and without symbolic links. The last
+/// component is not accessed, because that would fail if the process of the mount is dead, and
+/// block if it hangs.
 fn mount_point(args: &UpArgs) -> Result<Option<String>, CliError> {
     let Some(path) = &args.mount else {
         return Ok(None);

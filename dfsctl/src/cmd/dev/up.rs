@@ -136,8 +136,8 @@ fn bring_up(
     }
     let probe = Probe::new(context, spec)?;
     launch.wait_for_leader(spec, &probe, &metas)?;
-    // Record this before the nodes can store anything. They keep running if this process is killed, and their data must
-    // then be preserved.
+    // Record this before the nodes can store anything. They keep running if this process is killed,
+    // and their data must then be preserved.
     spec.mark_served(layout)?;
     for name in &storages {
         launch.ensure(spec, *name)?;

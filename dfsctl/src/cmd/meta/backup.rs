@@ -37,7 +37,8 @@ pub(super) fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
     }
     let existing = fs::metadata(file);
     let file = match &existing {
-        // Write to pipes and devices such as /dev/null directly. They must not be replaced by a file.
+        // Write to pipes and devices such as /dev/null directly. They must not be replaced by a
+        // file.
         Ok(meta) if !meta.is_file() => {
             return stream(
                 context,
@@ -54,7 +55,8 @@ pub(super) fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
     let (header, length) = match written {
         Ok(written) => written,
         Err(error) => {
-            // The partial file is not a backup. A failure to remove it matters less than the original error.
+            // The partial file is not a backup. A failure to remove it matters less than the
+            // original error.
             drop(fs::remove_file(&tmp));
             return Err(error);
         }
@@ -76,7 +78,8 @@ fn stream(
 
 fn write(context: &Context, path: &Path) -> Result<(), CliError> {
     let named = |error: io::Error| CliError::io(format!("cannot write {}", path.display()), &error);
-    // A backup lists every file name. A leftover temporary file is removed because it may have a wider mode.
+    // A backup lists every file name. A leftover temporary file is removed because it may have a
+    // wider mode.
     atomic_file::remove_file(path).map_err(named)?;
     let file = File::options()
         .write(true)

@@ -248,7 +248,11 @@ fn the_options_are_those_of_the_programs() -> Result<()> {
 #[test]
 fn every_relative_link_leads_to_a_file_with_the_function_that_it_names() -> Result<()> {
     let root = bins::repository();
-    let mut pages = vec![root.join("README.md"), root.join("CHANGELOG.md")];
+    let mut pages = vec![
+        root.join("README.md"),
+        root.join("CHANGELOG.md"),
+        root.join("CONTRIBUTING.md"),
+    ];
     pages.extend(files_below(root.join("docs"), "md")?);
     for page in pages {
         let text = fs::read_to_string(&page)?;

@@ -1,5 +1,5 @@
-# Rules for Prometheus: rule_files in prometheus.yml names this file. The job is called dfs, as in monitoring.md.
-# Severity: page wakes somebody, ticket can wait until the morning.
+# Prometheus alerting rules. List this file under rule_files in prometheus.yml. The rules assume a scrape job named dfs.
+# Severity `page` needs immediate attention; `ticket` can wait until working hours.
 groups:
   - name: dfs
     rules:
@@ -9,30 +9,30 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is down"
       - alert: DfsNoLeader
         expr: absent(dfs_meta_is_leader == 1)
         for: 1m
         labels:
           severity: page
         annotations:
-          summary: No metadata node leads, so nothing can be opened or written
+          summary: There is no metadata leader; files cannot be opened or written
       - alert: DfsChunksMissing
         expr: dfs_chunks_missing > 0
         labels:
           severity: page
         annotations:
-          summary: "{{ $value }} chunks have no live copy: files cannot be read"
+          summary: "{{ $value }} chunks have no live replica; some files are unreadable"
       - alert: DfsChunksEndangered
         expr: dfs_chunks_endangered > 0
         for: 10m
         labels:
           severity: page
         annotations:
-          summary: "{{ $value }} chunks have one live copy: one more failure loses data"
-      - alert: DfsNotRepaired
-        # A chunk that was just written may lack a copy for a moment, so there are always a few under load. With 100 or
-        # more, repair has work to do, and this fires if it does less than a tenth of it in two hours.
+          summary: "{{ $value }} chunks have only one live replica; one more failure loses data"
+      - alert: DfsRepairStalled
+        # New chunks are briefly under-replicated, so a busy cluster always has a few. This fires if there have been
+        # more than 100 for two hours and their number has fallen by less than 10 %.
         expr: >-
           max without (instance) (min_over_time(dfs_chunks_under_replicated[2h])) > 100
           and max without (instance) (dfs_chunks_under_replicated)
@@ -40,16 +40,16 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $value }} chunks lack copies, and repair hardly makes progress: see dfsctl repair status"
-      - alert: DfsRepairHasNoRoom
+          summary: "{{ $value }} chunks are under-replicated and repair is not progressing; see dfsctl repair status"
+      - alert: DfsRepairOutOfSpace
         expr: dfs_repair_out_of_space == 1
         for: 10m
         labels:
           severity: ticket
         annotations:
-          summary: No storage node has room for copies that are lacking
+          summary: No storage node has enough free space for re-replication
       - alert: DfsStorageNodeNotAlive
-        # A node in maintenance is suspect too while its machine restarts.
+        # This also fires for a node that is down for maintenance, because such a node is suspect.
         expr: dfs_node_state{state=~"suspect|dead"} == 1
         for: 15m
         labels:
@@ -68,51 +68,51 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.disk }} of {{ $labels.instance }} is out of service"
-      - alert: DfsBadCopies
+          summary: "{{ $labels.disk }} on {{ $labels.instance }} is offline"
+      - alert: DfsCorruptReplicas
         expr: dfs_disk_scrub_corrupt_replicas > 0
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.disk }} of {{ $labels.instance }} had {{ $value }} bad copies, which were replaced: check the disk"
-      - alert: DfsScrubLate
-        # Two intervals of --scrub-interval.
+          summary: "Scrub found {{ $value }} corrupt replicas in {{ $labels.disk }} on {{ $labels.instance }}; check the disk"
+      - alert: DfsScrubOverdue
+        # Twice the default --scrub-interval.
         expr: time() - dfs_disk_scrub_end_timestamp_seconds > 28 * 86400
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.disk }} of {{ $labels.instance }} was not verified for {{ $value | humanizeDuration }}"
-      - alert: DfsMetadataNodeBehind
+          summary: "{{ $labels.disk }} on {{ $labels.instance }} has not been scrubbed for {{ $value | humanizeDuration }}"
+      - alert: DfsMetadataNodeLagging
         expr: dfs_meta_member_reachable == 0 or dfs_meta_member_lag_entries > 10000
         for: 5m
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.member }} does not follow the leader"
+          summary: "{{ $labels.member }} is unreachable or lags behind the leader"
       - alert: DfsMetadataDiskFull
         expr: dfs_meta_disk_free_bytes / dfs_meta_disk_size_bytes < 0.2
         for: 10m
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left"
-      - alert: DfsMountWaits
+          summary: "{{ $labels.instance }} has only {{ $value | humanizePercentage }} free disk space"
+      - alert: DfsMountStalled
         expr: dfs_mount_oldest_operation_seconds > 60
         for: 5m
         labels:
           severity: page
         annotations:
-          summary: "A program has waited for {{ $value | humanizeDuration }} on the mount at {{ $labels.instance }}"
-      - alert: DfsMountFails
+          summary: "A request has been waiting for {{ $value | humanizeDuration }} on the mount at {{ $labels.instance }}"
+      - alert: DfsMountErrors
         expr: sum by (instance) (rate(dfs_mount_operation_errors_total{outcome="failed"}[5m])) > 0
         for: 10m
         labels:
           severity: page
         annotations:
-          summary: "Programs get errors from the mount at {{ $labels.instance }}"
-      - alert: DfsMountLosesChanges
+          summary: "The mount at {{ $labels.instance }} is returning errors to applications"
+      - alert: DfsMountCommitFailures
         expr: increase(dfs_mount_commit_failures_total[10m]) > 0
         labels:
           severity: ticket
         annotations:
-          summary: "Programs could not save files on the mount at {{ $labels.instance }}"
+          summary: "File commits have failed on the mount at {{ $labels.instance }}"

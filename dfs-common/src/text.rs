@@ -27,6 +27,16 @@ pub fn counted_is(count: u64, noun: &str) -> String {
     format!("{} {verb}", counted(count, noun))
 }
 
+/// Formats a duration given in milliseconds.
+#[must_use]
+pub fn seconds(ms: u64) -> String {
+    match ms {
+        0..10_000 => format!("{:.1} s", ms as f64 / 1000.0),
+        10_000..600_000 => format!("{} s", ms / 1000),
+        _ => format!("{} min", ms / 60_000),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

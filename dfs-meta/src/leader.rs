@@ -25,7 +25,8 @@
 //! | `stats` | cached risk scan | |
 //!
 //! `heartbeat`, `registration`, `reports`, `node_admin`, `replication` and `reclassify` have no
-//! state; they coordinate several components for one kind of request.
+//! state; they coordinate several components for one kind of request. `health` is a pure function
+//! of the status data.
 //!
 //! # Concurrency
 //!
@@ -47,6 +48,7 @@ mod error;
 mod events;
 pub mod excess_replicas;
 pub mod gc;
+pub(crate) mod health;
 pub mod heartbeat;
 pub mod liveness;
 mod locks;

@@ -9,13 +9,13 @@
 //!
 //! The output of `--json` is stable: fields are added, never renamed or removed. A name that is not
 //! UTF-8 is printed as text with replacement characters, and its exact bytes are in `KEY_hex`. The
-//! shapes are documented at the commands in [`cmd`] and at [`health::ClusterStatus`].
+//! shapes are documented at the commands in [`cmd`] and at [`status::ClusterStatus`].
 
 pub mod cli;
 pub mod cmd;
 pub mod error;
 pub mod exit;
-pub mod health;
+pub mod status;
 
 pub mod help;
 

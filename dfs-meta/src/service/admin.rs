@@ -19,7 +19,7 @@ use crate::{
         PendingDeleteStats, StorageNode, WriteLease,
     },
     leader::{
-        node_admin, repair,
+        health, node_admin, repair,
         stats::{self, NodeStats, ReclaimableSpace},
     },
     raft::MemberStatus,
@@ -59,6 +59,7 @@ impl MetaService {
             })
             .await?;
         let leader = self.control.try_leader()?;
+        let gc_halted = state.gc_halt().map(|cause| cause.to_string());
         let arriving = leader.pending_replicas().count(&state);
         let ClusterRisks {
             by_node,
@@ -102,7 +103,7 @@ impl MetaService {
         let repair = repair::admin::stats(&leader, &counters);
         let repair_active = repair.active;
         let no_room = leader.placement().out_of_space().unwrap_or_default();
-        Ok(v1::ClusterStatusResponse {
+        let mut status = v1::ClusterStatusResponse {
             out_of_space: no_room,
             misplaced: leader.rebalance().misplaced().map(misplaced_to_wire),
             restored: self.restored(),
@@ -139,7 +140,11 @@ impl MetaService {
             }),
             replica_histogram: replica_histogram(&counters),
             now_ns: self.raft.now_ns(),
-        })
+            gc_halted: gc_halted.unwrap_or_default(),
+            health: None,
+        };
+        status.health = Some(health::evaluate(&status));
+        Ok(status)
     }
 
     pub(super) async fn handle_meta_status(
@@ -151,7 +156,9 @@ impl MetaService {
             tracing::warn!(%error, "cannot determine the free space of the data directory");
             (0, 0)
         });
+        let disk_check = health::check_metadata_disk(&status.me.name, disk_free_bytes, disk_bytes);
         Ok(v1::MetaStatusResponse {
+            checks: disk_check.into_iter().collect(),
             disk_free_bytes,
             disk_bytes,
             raft_id: status.me.raft_id,

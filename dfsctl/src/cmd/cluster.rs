@@ -1,6 +1,6 @@
 //! Cluster overview: `status`, `node list` and `df`.
 //!
-//! JSON: `status` prints [`crate::health::ClusterStatus`]; `node list` prints the array of its
+//! JSON: `status` prints [`crate::status::ClusterStatus`]; `node list` prints the array of its
 //! `nodes`; `df` prints `{capacity_bytes, used_bytes, available_bytes, replication, storable_bytes,
 //! inodes}`. All sizes count every replica, except `storable_bytes`.
 
@@ -18,8 +18,9 @@ use crate::{
     context::Context,
     error::CliError,
     exit::ExitStatus,
+    format::seconds,
     format::{Align, Table, bytes, escape, percent},
-    health::{ClusterStatus, MetaNodeStatus, StorageNodeStatus, seconds},
+    status::{ClusterStatus, MetaNodeStatus, StorageNodeStatus},
 };
 
 /// How long `status` waits for a leader. An election takes less than 2 s, so a longer wait
@@ -53,7 +54,7 @@ pub(super) fn status(context: &Context) -> Result<(), CliError> {
                 .flatten()
                 .flatten()
                 .collect();
-            status.record_disk_usage(&answers);
+            status.record_member_status(&answers);
             Ok((status, None))
         }
         Err(error) if error.exit == ExitStatus::Unreachable => Ok((
@@ -72,7 +73,7 @@ pub(super) fn status(context: &Context) -> Result<(), CliError> {
         None if status.healthy => Ok(()),
         None => {
             let message = format!("the cluster is not healthy: {}", status.problems.join("; "));
-            Err(CliError::unhealthy(message).hint(status.next_step()))
+            Err(CliError::unhealthy(message).hint(&status.next_step))
         }
     }
 }

@@ -20,7 +20,7 @@ use dfs_client::{
     fsck::{ChunkFinding, ChunkHealth, Fsck, FsckTarget},
 };
 use dfs_common::{Attr, ChunkId, ChunkRef, FileId, FileKind, Layout, NodeId};
-use dfs_proto::v1::{FileReader, FileWriter, TrashEntry};
+use dfs_proto::v1::{self, FileReader, FileWriter, TrashEntry};
 use serde::Serialize;
 
 use super::{
@@ -30,10 +30,11 @@ use super::{
 use crate::{
     context::{Context, PathContext},
     error::CliError,
+    format::seconds,
     format::{Align, Table, bytes, counted, counted_is, escape, format_utc, hex},
-    health::{ClusterStatus, StorageNodeStatus, seconds},
     json::NameField,
     path::cluster_path,
+    status::{ClusterStatus, StorageNodeStatus, state_name},
 };
 
 /// A node that takes longer to list its replicas or to send a block is reported as slow.
@@ -352,10 +353,10 @@ impl FileDiagnosis {
         let is_degraded = lost + unknown + unconfirmed + under_replicated > 0;
         self.nodes
             .iter()
-            .filter(move |entry| match entry.node.state.as_str() {
+            .filter(move |entry| match entry.node.state {
                 // A node in maintenance is expected to be unresponsive.
-                "suspect" => entry.node.maintenance_until_ns == 0,
-                "dead" => is_degraded,
+                v1::NodeState::Suspect => entry.node.maintenance_until_ns == 0,
+                v1::NodeState::Dead => is_degraded,
                 _ => false,
             })
     }
@@ -403,7 +404,8 @@ impl FileDiagnosis {
             let why = node.describe_liveness(status.settings.suspect_ms);
             reasons.push(format!(
                 "{} stores {replicas} and is {}: {why}",
-                node.name, node.state
+                node.name,
+                state_name(node.state)
             ));
         }
         reasons.extend(self.slow().map(ReplicaNode::slowness));
@@ -678,10 +680,10 @@ impl FileDiagnosis {
         {
             table.row(vec![
                 escape(node.name.as_bytes()),
-                if node.state == "alive" {
-                    node.state.clone()
+                if node.state == v1::NodeState::Alive {
+                    state_name(node.state).to_owned()
                 } else {
-                    node.state.to_uppercase()
+                    state_name(node.state).to_uppercase()
                 },
                 seconds(node.last_seen_ms),
                 replicas.to_string(),
@@ -715,7 +717,7 @@ impl FileDiagnosis {
         });
         let nodes = self.nodes.iter().map(|entry| ReplicaNodeJson {
             node: &entry.node.name,
-            state: entry.node.state.to_string(),
+            state: state_name(entry.node.state).to_owned(),
             last_seen_ms: entry.node.last_seen_ms,
             replicas: entry.replicas,
             response_ms: entry.response_time.map(millis),

@@ -18,9 +18,9 @@ use crate::{
     context::Context,
     error::CliError,
     format::{bytes, counted, escape, format_utc},
-    health,
     help::examples,
     json::NameListField,
+    status,
 };
 
 /// `dfsctl node`.
@@ -213,7 +213,7 @@ fn action_name(action: NodeAction) -> &'static str {
 /// The output of the commands that change a node, with `--json`.
 #[derive(Serialize)]
 struct NodeChangeJson<'a> {
-    node: Option<health::StorageNodeStatus>,
+    node: Option<status::StorageNodeStatus>,
     action: &'static str,
     dry_run: bool,
     done: bool,
@@ -235,7 +235,7 @@ struct ImpactJson<'a> {
 impl<'a> NodeChangeJson<'a> {
     fn new(request: &v1::ChangeNodeRequest, response: &'a v1::ChangeNodeResponse) -> Self {
         Self {
-            node: response.node.clone().map(health::StorageNodeStatus::new),
+            node: response.node.clone().map(status::StorageNodeStatus::new),
             action: action_name(request.action()),
             dry_run: request.dry_run,
             done: response.applied,

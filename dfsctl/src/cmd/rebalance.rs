@@ -14,8 +14,8 @@ use crate::{
     context::Context,
     error::CliError,
     format::{Align, Table, bytes, counted, escape, format_utc},
-    health::MisplacedChunks,
     help::examples,
+    status::MisplacedChunks,
 };
 
 /// `dfsctl rebalance`.

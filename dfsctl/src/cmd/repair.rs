@@ -24,8 +24,8 @@ use serde_json::json;
 use crate::{
     context::{Context, PathContext},
     error::CliError,
+    format::seconds,
     format::{Align, Table, bytes, counted, counted_is, escape, hex},
-    health::seconds,
     help::examples,
     json::NameField,
     path::cluster_path,

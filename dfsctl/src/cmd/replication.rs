@@ -12,8 +12,8 @@ use crate::{
     context::Context,
     error::CliError,
     format::{bytes, counted},
-    health::ClusterStatus,
     help::examples,
+    status::ClusterStatus,
 };
 
 /// `dfsctl replication`.

@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep};
 use crate::{
     context::Context,
     error::CliError,
+    format::seconds,
     format::{Align, Table, bytes, counted, counted_is, escape, format_utc},
-    health::seconds,
     help::examples,
 };
 

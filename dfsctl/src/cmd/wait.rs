@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use dfs_common::units::HumanDuration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::{context::Context, error::CliError, exit::ExitStatus, health::ClusterStatus};
+use crate::{context::Context, error::CliError, exit::ExitStatus, status::ClusterStatus};
 
 /// Interval between status requests. They are cheap for the leader and cause no disk access.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

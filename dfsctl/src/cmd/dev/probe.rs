@@ -7,7 +7,9 @@ use dfs_client::{Client, Options};
 use dfs_proto::v1;
 
 use super::spec::ClusterSpec;
-use crate::{context::Context, error::CliError, health::ClusterStatus};
+use dfs_proto::v1::NodeState;
+
+use crate::{context::Context, error::CliError, status::ClusterStatus};
 
 /// Timeout of a request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -65,11 +67,14 @@ impl<'a> Probe<'a> {
 
 /// Whether the leader considers the storage node `name` at `address` alive.
 pub(super) fn is_alive(status: &ClusterStatus, name: &str, address: &str) -> bool {
-    let is_up = |state: &str| matches!(state, "alive" | "draining" | "drained" | "maintenance");
-    status
-        .nodes
-        .iter()
-        .any(|node| node.name == name && node.address == address && is_up(&node.state))
+    status.nodes.iter().any(|node| {
+        node.name == name
+            && node.address == address
+            && matches!(
+                node.state,
+                NodeState::Alive | NodeState::Draining | NodeState::Maintenance
+            )
+    })
 }
 
 impl Drop for Probe<'_> {

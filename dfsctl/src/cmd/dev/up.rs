@@ -13,7 +13,7 @@ use super::{
     spec::{ClusterSpec, ProcessName},
     status::DevStatus,
 };
-use crate::{context::Context, error::CliError, format::counted, health::ClusterStatus};
+use crate::{context::Context, error::CliError, format::counted, status::ClusterStatus};
 
 /// # Errors
 /// The cluster did not start. All processes started by this call are stopped again.

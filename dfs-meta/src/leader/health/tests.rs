@@ -1,6 +1,38 @@
-//! Tests of the definition of healthy and of the shape of the JSON document.
+//! Tests of the definition of healthy.
+
+use dfs_proto::v1;
 
 use super::*;
+
+/// The result of [`evaluate`], with the messages split by level.
+#[derive(Debug)]
+struct Verdict {
+    healthy: bool,
+    problems: Vec<String>,
+    warnings: Vec<String>,
+    next_step: String,
+}
+
+impl Verdict {
+    fn of(status: ClusterStatusResponse) -> Self {
+        let health = evaluate(&status);
+        Self {
+            healthy: health.level() != HealthLevel::Unhealthy,
+            problems: messages(&health, HealthLevel::Unhealthy),
+            warnings: messages(&health, HealthLevel::Warning),
+            next_step: health.next_step,
+        }
+    }
+}
+
+fn messages(health: &ClusterHealth, level: HealthLevel) -> Vec<String> {
+    health
+        .checks
+        .iter()
+        .filter(|check| check.level() == level)
+        .map(|check| check.message.clone())
+        .collect()
+}
 
 fn member(n: u64, leader: bool, reachable: bool) -> v1::MetaMember {
     v1::MetaMember {
@@ -49,52 +81,53 @@ fn good() -> v1::ClusterStatusResponse {
 }
 
 #[test]
-fn healthy_cluster_has_no_problems_or_warnings() {
-    let status = ClusterStatus::new(good());
+fn level_is_that_of_the_worst_check() {
+    let mut wire = good();
+    let health = evaluate(&wire);
+    assert_eq!(
+        (health.level(), health.writable_nodes),
+        (HealthLevel::Ok, 4)
+    );
+    assert!(health.checks.is_empty());
+    wire.nodes[3] = node(4, NodeState::Dead);
+    assert_eq!(evaluate(&wire).level(), HealthLevel::Warning);
+    wire.unreadable = 1;
+    let health = evaluate(&wire);
+    assert_eq!(health.level(), HealthLevel::Unhealthy);
+    let kinds: Vec<Kind> = health.checks.iter().map(HealthCheck::kind).collect();
+    assert_eq!(kinds, [Kind::ChunksUnreadable, Kind::NodeDead]);
+}
+
+#[test]
+fn halted_gc_is_unhealthy() {
+    let mut wire = good();
+    wire.gc_halted = "the link count of inode 7 underflowed".into();
+    let status = Verdict::of(wire);
     assert!(
-        status.healthy && status.problems.is_empty() && status.warnings.is_empty(),
+        !status.healthy && status.next_step.contains("a bug in dfs"),
         "{status:?}"
     );
-    assert_eq!(status.summary(), ["healthy: 5 chunks are fully replicated"]);
-    assert!(
-        status
-            .next_failure()
-            .starts_with("any one storage node can fail without endangering data; ")
+    assert_eq!(
+        status.problems,
+        ["garbage collection is stopped: the link count of inode 7 underflowed"]
     );
 }
 
 #[test]
-fn repair_shows_rate_and_eta() {
-    let status = |eta_ms, out_of_space| {
-        let mut progress = v1::RepairProgress {
-            eta_ms,
-            out_of_space: out_of_space,
-            ..Default::default()
-        };
-        progress.missing_replicas = 5;
-        progress.missing_bytes = 20 << 20;
-        progress.bytes_per_s = f64::from(3 << 20);
-        ClusterStatus::new(v1::ClusterStatusResponse {
-            repair: Some(progress),
-            repair_active: 2,
-            ..good()
-        })
-    };
-    let json = serde_json::to_value(status(Some(7500), false)).expect("serializes");
-    assert_eq!(json["repair"]["bytes_per_s"], 3 << 20);
-    assert_eq!(json["repair"]["eta_ms"], 7500);
-    for (eta_ms, out_of_space, end) in [
-        (Some(7500), false, "done in 7.5 s"),
-        (None, false, "no ETA yet"),
-        (None, true, "no node has space for some of them"),
-    ] {
-        let line = (
-            "repair",
-            format!("2 running, 5 replicas (20.0 MiB) to create at 3.0 MiB/s, {end}"),
-        );
-        let details = status(eta_ms, out_of_space).details();
-        assert!(details.contains(&line), "{details:?}");
-    }
+fn nearly_full_metadata_disk_is_a_warning() {
+    assert_eq!(check_metadata_disk("meta-1", 10 << 30, 100 << 30), None);
+    assert_eq!(
+        check_metadata_disk("meta-1", 0, 0),
+        None,
+        "the size is unknown"
+    );
+    let check = check_metadata_disk("meta-2", 9 << 30, 100 << 30).expect("is nearly full");
+    assert_eq!(check.level(), HealthLevel::Warning);
+    assert_eq!(
+        check.message,
+        "metadata node meta-2 has 9.0 GiB of 100.0 GiB free on its disk and will stop when the disk \
+         is full"
+    );
 }
 
 #[test]
@@ -105,14 +138,14 @@ fn next_step_suggests_waiting_only_while_repair_progresses() {
         ..Default::default()
     });
     assert!(
-        ClusterStatus::new(wire.clone())
-            .next_step()
+        Verdict::of(wire.clone())
+            .next_step
             .contains("`dfsctl repair queue`")
     );
     wire.repair_active = 2;
     assert!(
-        ClusterStatus::new(wire.clone())
-            .next_step()
+        Verdict::of(wire.clone())
+            .next_step
             .contains("`dfsctl wait healthy`")
     );
     wire.out_of_space = "0 of 4 live storage nodes have free space".into();
@@ -120,14 +153,14 @@ fn next_step_suggests_waiting_only_while_repair_progresses() {
         .iter_mut()
         .for_each(|node| (node.capacity_bytes, node.used_bytes) = (100, 99));
     assert!(
-        ClusterStatus::new(wire.clone())
-            .next_step()
+        Verdict::of(wire.clone())
+            .next_step
             .contains("add storage nodes, or delete files")
     );
     wire.nodes[0].used_bytes = 0;
     assert!(
-        ClusterStatus::new(wire.clone())
-            .next_step()
+        Verdict::of(wire.clone())
+            .next_step
             .contains("`dfsctl rebalance start`"),
         "one node was added"
     );
@@ -136,8 +169,8 @@ fn next_step_suggests_waiting_only_while_repair_progresses() {
         .iter_mut()
         .for_each(|node| node.state = v1::NodeState::Dead.into());
     assert!(
-        ClusterStatus::new(wire.clone())
-            .next_step()
+        Verdict::of(wire.clone())
+            .next_step
             .contains("restart or add"),
         "one node is too few for a write"
     );
@@ -146,11 +179,7 @@ fn next_step_suggests_waiting_only_while_repair_progresses() {
         missing: 1,
         ..Default::default()
     });
-    assert!(
-        ClusterStatus::new(wire)
-            .next_step()
-            .contains("`dfsctl fsck`")
-    );
+    assert!(Verdict::of(wire).next_step.contains("`dfsctl fsck`"));
 }
 
 #[test]
@@ -161,13 +190,13 @@ fn stalled_drain_suggests_dry_run() {
         chunks: 3,
         bytes: 30,
     });
-    let stuck = &ClusterStatus::new(wire.clone()).warnings[0];
+    let stuck = &Verdict::of(wire.clone()).warnings[0];
     assert!(
         stuck.contains("`dfsctl node drain storage-1 --dry-run`"),
         "{stuck}"
     );
     wire.repair_active = 1;
-    let moving = &ClusterStatus::new(wire).warnings[0];
+    let moving = &Verdict::of(wire).warnings[0];
     assert!(
         moving.contains("left to move") && !moving.contains("--dry-run"),
         "{moving}"
@@ -184,7 +213,7 @@ fn failed_disk_is_a_warning() {
         ..Default::default()
     };
     wire.nodes[1].disks = vec![disk(false), disk(true)];
-    let status = ClusterStatus::new(wire);
+    let status = Verdict::of(wire);
     assert!(status.healthy, "health depends only on replication");
     assert_eq!(status.warnings, ["storage-2: disk /d has failed: EIO"]);
 }
@@ -193,7 +222,7 @@ fn failed_disk_is_a_warning() {
 fn pending_rescan_is_unhealthy() {
     let mut wire = good();
     wire.nodes[1].rescan_pending = true;
-    let status = ClusterStatus::new(wire.clone());
+    let status = Verdict::of(wire.clone());
     assert!(!status.healthy && status.problems.len() == 1, "{status:?}");
     assert!(
         status.problems[0].starts_with("storage-2 has lost all or part of a disk"),
@@ -201,7 +230,7 @@ fn pending_rescan_is_unhealthy() {
     );
     wire.nodes[1].state = v1::NodeState::Dead.into();
     assert!(
-        ClusterStatus::new(wire).healthy,
+        Verdict::of(wire).healthy,
         "the replicas of a dead node are not live"
     );
 }
@@ -214,7 +243,7 @@ fn misplaced_chunks_warning_suggests_rebalance() {
             at_ns: 1_700_000_000_000_000_000,
         })
     };
-    let status = ClusterStatus::new(v1::ClusterStatusResponse {
+    let status = Verdict::of(v1::ClusterStatusResponse {
         misplaced: count(2),
         ..good()
     });
@@ -231,7 +260,7 @@ fn misplaced_chunks_warning_suggests_rebalance() {
         "{remark}"
     );
     assert!(
-        ClusterStatus::new(v1::ClusterStatusResponse {
+        Verdict::of(v1::ClusterStatusResponse {
             misplaced: count(0),
             ..good()
         })
@@ -262,7 +291,7 @@ fn under_replicated_chunk_is_unhealthy() {
             ..Default::default()
         },
     ] {
-        let status = ClusterStatus::new(v1::ClusterStatusResponse {
+        let status = Verdict::of(v1::ClusterStatusResponse {
             chunks: Some(counts),
             ..good()
         });
@@ -281,17 +310,14 @@ fn replicating_chunks_are_healthy() {
         };
         v1::ClusterStatusResponse {
             chunks: Some(counts),
-            replicating: replicating,
+            replicating,
             ..good()
         }
     };
-    let status = ClusterStatus::new(wire(2, 2));
+    let status = Verdict::of(wire(2, 2));
     assert!(status.healthy, "{status:?}");
-    assert_eq!(
-        status.summary()[0],
-        "healthy: 2 new chunks are still replicating, and all others are fully replicated"
-    );
-    let status = ClusterStatus::new(wire(3, 2));
+
+    let status = Verdict::of(wire(3, 2));
     assert!(
         !status.healthy && status.problems[0].starts_with("1 chunk is under-replicated"),
         "{status:?}"
@@ -299,69 +325,10 @@ fn replicating_chunks_are_healthy() {
 }
 
 #[test]
-fn worst_next_failure_is_reported() {
-    let mut wire = good();
-    wire.nodes[0].endangered_on_failure = Some(v1::ChunkTotals {
-        chunks: 3,
-        bytes: 300,
-    });
-    wire.nodes[1].endangered_on_failure = Some(v1::ChunkTotals {
-        chunks: 120,
-        bytes: 12_000,
-    });
-    let words = ClusterStatus::new(wire.clone()).next_failure();
-    assert!(
-        words.starts_with("if storage-2 fails: 0 chunks lost, 120 endangered; "),
-        "{words}"
-    );
-    wire.nodes[2].lost_on_failure = Some(v1::ChunkTotals {
-        chunks: 1,
-        bytes: 1024,
-    });
-    let words = ClusterStatus::new(wire.clone()).next_failure();
-    assert!(
-        words.starts_with("if storage-3 fails: 1 chunk LOST (1.0 KiB), 0 endangered; "),
-        "{words}"
-    );
-    wire.nodes[2].state = v1::NodeState::Dead.into();
-    assert!(
-        ClusterStatus::new(wire)
-            .next_failure()
-            .starts_with("if storage-2 fails"),
-        "dead nodes are ignored"
-    );
-}
-
-#[test]
-fn replica_histogram_omits_empty_buckets() {
-    let class = |live, chunks| v1::ReplicaHistogramBucket {
-        live,
-        chunks,
-        bytes: chunks << 20,
-    };
-    let copies = vec![
-        class(0, 0),
-        class(1, 2),
-        class(2, 0),
-        class(3, 7),
-        class(4, 1),
-    ];
-    let status = ClusterStatus::new(v1::ClusterStatusResponse {
-        replica_histogram: copies,
-        ..good()
-    });
-    assert_eq!(
-        status.describe_replicas(),
-        "2 chunks with 1 replica (2.0 MiB), 7 chunks with 3 replicas (7.0 MiB), 1 chunk \
-         with more than 3 replicas (1.0 MiB)"
-    );
-}
-
-#[test]
 fn dead_node_is_a_warning_when_fully_replicated() {
     let mut wire = good();
     wire.nodes[3] = node(4, v1::NodeState::Dead);
-    let status = ClusterStatus::new(wire);
+    let status = Verdict::of(wire);
     assert!(status.healthy);
     assert_eq!(status.warnings.len(), 1, "{status:?}");
 }
@@ -370,14 +337,14 @@ fn dead_node_is_a_warning_when_fully_replicated() {
 fn suspect_node_with_chunks_is_unhealthy() {
     let mut wire = good();
     wire.nodes[3] = node(4, v1::NodeState::Suspect);
-    assert!(!ClusterStatus::new(wire.clone()).healthy);
+    assert!(!Verdict::of(wire.clone()).healthy);
     wire.nodes[3].chunk_count = 0;
-    assert!(ClusterStatus::new(wire).healthy);
+    assert!(Verdict::of(wire).healthy);
 }
 
 #[test]
 fn unreadable_chunks_are_unhealthy_during_maintenance() {
-    let status = ClusterStatus::new(v1::ClusterStatusResponse {
+    let status = Verdict::of(v1::ClusterStatusResponse {
         unreadable: 2,
         ..good()
     });
@@ -387,9 +354,9 @@ fn unreadable_chunks_are_unhealthy_during_maintenance() {
         ["2 chunks are unreadable (every live replica is on an unresponsive node)"]
     );
     assert!(
-        status.next_step().starts_with("bring the unresponsive"),
+        status.next_step.starts_with("bring the unresponsive"),
         "{}",
-        status.next_step()
+        status.next_step
     );
 }
 
@@ -414,20 +381,20 @@ fn admin_states_are_warnings_with_progress() {
     };
     let progress = |missing_replicas| {
         Some(v1::RepairProgress {
-            missing_replicas: missing_replicas,
+            missing_replicas,
             bytes_per_s: 1024.0,
             eta_ms: Some(3000),
             ..Default::default()
         })
     };
     wire.repair = progress(0);
-    let remarks = ClusterStatus::new(wire.clone()).warnings.join("\n");
+    let remarks = Verdict::of(wire.clone()).warnings.join("\n");
     assert!(
         remarks.contains("1.0 KiB/s\n"),
         "unlinked-open files have no ETA: {remarks}"
     );
     wire.repair = progress(3);
-    let status = ClusterStatus::new(wire);
+    let status = Verdict::of(wire);
     assert!(status.healthy, "{status:?}");
     let remarks = status.warnings.join("\n");
     for words in [
@@ -439,20 +406,18 @@ fn admin_states_are_warnings_with_progress() {
     ] {
         assert!(remarks.contains(words), "{words}: {remarks}");
     }
-    assert_eq!(status.nodes[2].state_label(), "SUSPECT (maintenance)");
-    assert_eq!(status.nodes[0].state_label(), "DRAINING");
 }
 
 #[test]
 fn metadata_is_healthy_with_a_leader_and_a_majority() {
     let mut wire = good();
     wire.members[2].reachable = false;
-    let status = ClusterStatus::new(wire.clone());
+    let status = Verdict::of(wire.clone());
     assert!(status.healthy && status.warnings.len() == 1, "{status:?}");
     wire.members[1].reachable = false;
-    assert!(!ClusterStatus::new(wire.clone()).healthy);
+    assert!(!Verdict::of(wire.clone()).healthy);
     assert!(
-        !ClusterStatus::new(v1::ClusterStatusResponse {
+        !Verdict::of(v1::ClusterStatusResponse {
             leader: String::new(),
             ..good()
         })
@@ -468,7 +433,7 @@ fn nearly_full_storage_node_is_a_warning() {
         node.capacity_bytes = 1000;
     }
     wire.nodes[3].admin = v1::AdminState::Drained.into();
-    let status = ClusterStatus::new(wire);
+    let status = Verdict::of(wire);
     assert!(status.healthy, "every chunk is fully replicated");
     assert_eq!(
         status.warnings[0],
@@ -478,61 +443,10 @@ fn nearly_full_storage_node_is_a_warning() {
 }
 
 #[test]
-fn nearly_full_metadata_disk_is_a_warning() {
-    let answer = |raft_id, disk_free_bytes, disk_bytes| v1::MetaStatusResponse {
-        raft_id,
-        disk_free_bytes,
-        disk_bytes,
-        ..Default::default()
-    };
-    let mut status = ClusterStatus::new(good());
-    status.record_disk_usage(&[
-        answer(1, 10 << 30, 100 << 30),
-        answer(2, 9 << 30, 100 << 30),
-        answer(3, 0, 0),
-    ]);
-    assert_eq!(
-        status.warnings,
-        [
-            "metadata node meta-2 has 9.0 GiB of 100.0 GiB free on its disk and will stop when \
-             the disk is full"
-        ]
-    );
-    let free: Vec<_> = status
-        .meta
-        .members
-        .iter()
-        .map(|member| member.disk_free_bytes)
-        .collect();
-    assert_eq!(free, [Some(10 << 30), Some(9 << 30), None]);
-}
-
-#[test]
-fn out_of_space_repair_has_no_eta() {
-    let progress = v1::RepairProgress {
-        missing_replicas: 15,
-        out_of_space: true,
-        ..Default::default()
-    };
-    let status = ClusterStatus::new(v1::ClusterStatusResponse {
-        repair: Some(progress),
-        ..good()
-    });
-    assert!(
-        status
-            .repair
-            .describe()
-            .ends_with("no node has space for some of them"),
-        "{}",
-        status.repair.describe()
-    );
-}
-
-#[test]
 fn too_few_live_nodes_are_reported() {
     let mut wire = good();
     wire.nodes.truncate(1);
-    let status = ClusterStatus::new(wire);
+    let status = Verdict::of(wire);
     assert!(
         !status.healthy && status.problems[0].starts_with("writes fail: 1 storage node"),
         "{:?}",
@@ -540,44 +454,5 @@ fn too_few_live_nodes_are_reported() {
     );
     let mut wire = good();
     wire.nodes.truncate(2);
-    assert!(ClusterStatus::new(wire).warnings[0].contains("cannot have 3 replicas"));
-}
-
-#[test]
-fn json_has_documented_fields() {
-    let json = serde_json::to_value(ClusterStatus::new(good())).expect("serializes");
-    assert_eq!(json["healthy"], true);
-    assert_eq!(json["meta"]["leader"], "meta-1");
-    for field in ["name", "address", "role", "lag", "reachable"] {
-        assert!(!json["meta"]["members"][0][field].is_null(), "{field}");
-    }
-    assert_eq!(json["meta"]["members"][0]["role"], "leader");
-    for field in [
-        "name",
-        "state",
-        "used_bytes",
-        "capacity_bytes",
-        "address",
-        "chunk_count",
-        "last_seen_ms",
-    ] {
-        assert!(!json["nodes"][0][field].is_null(), "{field}");
-    }
-    for field in ["total", "full", "under_replicated", "endangered", "missing"] {
-        assert!(json["chunks"][field].is_u64(), "{field}");
-    }
-    assert_eq!(json["nodes"][0]["state"], "alive");
-}
-
-#[test]
-fn chunk_counts_are_null_without_leader() {
-    let asked = MetaNodeStatus {
-        reachable: false,
-        ..MetaNodeStatus::new(member(1, false, false))
-    };
-    let json =
-        serde_json::to_value(ClusterStatus::without_leader(vec![asked])).expect("serializes");
-    assert_eq!(json["healthy"], false);
-    assert!(json["meta"]["leader"].is_null() && json["chunks"].is_null());
-    assert_eq!(json["problems"].as_array().map(Vec::len), Some(1));
+    assert!(Verdict::of(wire).warnings[0].contains("cannot have 3 replicas"));
 }

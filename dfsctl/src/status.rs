@@ -1,44 +1,37 @@
-//! Evaluates cluster health: the `dfsctl status --json` document and its text summary.
-//!
-//! Health describes the data, not the machines. A cluster is healthy when
-//! - there is a leader and a majority of the metadata voters is reachable,
-//! - every chunk that a file references is fully replicated (new chunks that are still replicating
-//!   are ignored, because there are always some during writes),
-//! - no such chunk has all its live replicas on unresponsive nodes, even nodes in maintenance,
-//! - enough storage nodes accept new chunks to form a write quorum,
-//! - no node is still determining which replicas it lost with a failed disk, and
-//! - no storage node that stores chunks is suspect outside of maintenance.
-//!
-//! The following are warnings and do not make the cluster unhealthy: a dead storage node whose
-//! chunks are fully replicated elsewhere, an unreachable metadata node while a majority is
-//! reachable, nodes that are drained, in maintenance or nearly full, and misplaced replicas.
+//! The `dfsctl status --json` document and its text form. Health is evaluated by the metadata
+//! leader; this module only prints it.
 
 mod node;
 mod space;
 
 use dfs_proto::v1;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
-pub use node::{FailureImpact, DiskStatus, StorageNodeStatus};
+pub(crate) use node::state_name;
+pub use node::{DiskStatus, FailureImpact, StorageNodeStatus};
 pub use space::ReclaimableSpace;
 
-use crate::format::{bytes, counted, counted_is, hex, percent, format_utc};
-
-/// Above this percentage of used capacity, a storage node is nearly full. The rest is needed for repairs after the loss
-/// of another node.
-const FULL_PERCENT: u64 = 90;
+use crate::format::{bytes, counted, counted_is, format_utc, hex, percent, seconds};
 
 /// The document of `dfsctl status --json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ClusterStatus {
-    /// Whether the cluster is healthy, as defined in the module documentation.
+    /// Whether `level` is `ok` or `warning`.
     pub healthy: bool,
-    /// Whether writes fail, for lack of space or of storage nodes.
+    /// `ok`, `warning` or `unhealthy`.
+    #[serde(serialize_with = "serialize_level")]
+    pub level: v1::HealthLevel,
+    /// The failed health checks.
+    pub checks: Vec<HealthCheck>,
+    /// What to do if the cluster is not healthy.
     #[serde(skip)]
-    pub rejects_writes: bool,
-    /// Why the cluster is not healthy; empty if it is.
+    pub next_step: String,
+    /// Number of storage nodes that accept new chunks.
+    #[serde(skip)]
+    writable_nodes: u32,
+    /// Messages of the checks that make the cluster unhealthy.
     pub problems: Vec<String>,
-    /// Conditions that need attention but do not make the cluster unhealthy.
+    /// Messages of the other checks.
     pub warnings: Vec<String>,
     /// Cluster id in hexadecimal; empty if no leader responded.
     pub cluster_id: String,
@@ -66,6 +59,35 @@ pub struct ClusterStatus {
     pub write_leases: u64,
     /// Settings of the cluster.
     pub settings: ClusterSettings,
+}
+
+/// A failed health check.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct HealthCheck {
+    /// Stable identifier, such as `chunks_missing` or `node_dead`.
+    #[serde(serialize_with = "serialize_kind")]
+    pub kind: v1::HealthCheckKind,
+    /// `warning` or `unhealthy`.
+    #[serde(serialize_with = "serialize_level")]
+    pub level: v1::HealthLevel,
+    /// Human-readable description.
+    pub message: String,
+}
+
+fn serialize_level<S: Serializer>(
+    level: &v1::HealthLevel,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let name = level.as_str_name().trim_start_matches("HEALTH_LEVEL_");
+    serializer.serialize_str(&name.to_lowercase())
+}
+
+fn serialize_kind<S: Serializer>(
+    kind: &v1::HealthCheckKind,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let name = kind.as_str_name().trim_start_matches("HEALTH_CHECK_KIND_");
+    serializer.serialize_str(&name.to_lowercase())
 }
 
 /// Metadata nodes.
@@ -264,12 +286,11 @@ impl From<v1::DetectorSettings> for ClusterSettings {
 }
 
 impl ClusterStatus {
-    /// Evaluates the leader's status response.
+    /// Converts the leader's status response.
     #[must_use]
     pub fn new(wire: v1::ClusterStatusResponse) -> Self {
         let repair = RepairProgress::new(&wire);
-        let out_of_space = Some(wire.out_of_space).filter(|why| !why.is_empty());
-        let restored = wire.restored;
+        let health = wire.health.unwrap_or_default();
         let chunks = wire.chunks.unwrap_or_default();
         let members: Vec<_> = wire
             .members
@@ -282,8 +303,14 @@ impl ClusterStatus {
             .filter(|(voter, member)| *voter && member.reachable)
             .count();
         let mut status = Self {
-            healthy: false,
-            rejects_writes: false,
+            healthy: matches!(
+                health.level(),
+                v1::HealthLevel::Ok | v1::HealthLevel::Warning
+            ),
+            level: health.level(),
+            checks: vec![],
+            next_step: health.next_step,
+            writable_nodes: health.writable_nodes,
             problems: vec![],
             warnings: vec![],
             cluster_id: hex(&wire.cluster_id),
@@ -324,23 +351,40 @@ impl ClusterStatus {
             write_leases: wire.write_leases,
             settings: wire.detector.unwrap_or_default().into(),
         };
-        status.rejects_writes =
-            out_of_space.is_some() || status.alive() < u64::from(status.settings.write_quorum);
-        status.problems = status.find_problems();
+        for check in health.checks {
+            status.add_check(check);
+        }
         status
-            .problems
-            .extend(out_of_space.map(|why| format!("writes fail: {why}")));
-        status.healthy = status.problems.is_empty();
-        status.warnings = status.find_warnings();
-        status.warnings.extend(restored.map(|restored| {
-            let as_of = format_utc(restored.as_of_ns);
-let kept = counted(restored.orphan_chunks, "orphan replica");
-            format!(
-                "the metadata was restored to its state of {as_of} UTC; garbage collection is \
-                 suspended and keeps {kept} until you run `dfsctl meta restore-finish`"
-            )
-        }));
-        status
+    }
+
+    fn add_check(&mut self, wire: v1::HealthCheck) {
+        let check = HealthCheck {
+            kind: wire.kind(),
+            level: wire.level(),
+            message: wire.message,
+        };
+        if check.level == v1::HealthLevel::Unhealthy {
+            self.problems.push(check.message.clone());
+        } else {
+            self.warnings.push(check.message.clone());
+        }
+        self.level = self.level.max(check.level);
+        self.healthy &= check.level != v1::HealthLevel::Unhealthy;
+        self.checks.push(check);
+    }
+
+    /// Adds the disk usage and the health checks that the metadata nodes report about themselves.
+    pub fn record_member_status(&mut self, responses: &[v1::MetaStatusResponse]) {
+        for response in responses {
+            let mut members = self.meta.members.iter_mut();
+            let Some(member) = members.find(|member| member.raft_id == response.raft_id) else {
+                continue;
+            };
+            member.record_disk_usage(response);
+            for check in &response.checks {
+                self.add_check(check.clone());
+            }
+        }
     }
 
     /// The status when there is no leader. Contains only the state of the metadata nodes that were
@@ -350,211 +394,20 @@ let kept = counted(restored.orphan_chunks, "orphan replica");
         let mut status = Self::new(v1::ClusterStatusResponse::default());
         let up = members.iter().filter(|member| member.reachable).count();
         status.chunks = None;
-        status.problems = vec![format!(
-            "there is no metadata leader; metadata nodes responding: {up} of {}",
-            members.len()
-        )];
-        status.warnings.clear();
+        status.add_check(v1::HealthCheck {
+            kind: v1::HealthCheckKind::NoLeader.into(),
+            level: v1::HealthLevel::Unhealthy.into(),
+            message: format!(
+                "there is no metadata leader; metadata nodes responding: {up} of {}",
+                members.len()
+            ),
+        });
         status.meta = MetaGroupStatus {
             leader: None,
             quorum: false,
             members,
         };
         status
-    }
-
-    /// What to do if the cluster is not healthy.
-    #[must_use]
-    pub fn next_step(&self) -> &'static str {
-        if self.chunks.unwrap_or_default().missing > 0 {
-            "bring the failed storage nodes or disks back online; `dfsctl fsck` lists the \
-             affected files"
-        } else if self.chunks.unwrap_or_default().unreadable > 0 {
-            "bring the unresponsive storage nodes back online; see `dfsctl node list`"
-        } else if self.rejects_writes && self.has_emptier_nodes() {
-            "run `dfsctl rebalance start` to move chunks off the full storage nodes"
-        } else if self.rejects_writes {
-            "restart or add storage nodes, or delete files; see `dfsctl node list` and \
-             `dfsctl df`"
-        } else if self.repair.out_of_space {
-            "add storage nodes or delete files: no node has space for some of the missing \
-             replicas"
-        } else if self.repair.missing_replicas > 0 && self.repair.active == 0 {
-            "no repair is running; `dfsctl repair queue` shows why"
-        } else {
-            "run `dfsctl wait healthy` to wait for the repair"
-        }
-    }
-
-    /// Whether writes fail only because too few storage nodes have free space, and a rebalance
-    /// would fix that.
-    fn has_emptier_nodes(&self) -> bool {
-        let has_room =
-            |node: &StorageNodeStatus| node.state == "alive" && node.used_bytes < node.capacity_bytes / 5 * 4;
-        self.alive() >= u64::from(self.settings.write_quorum) && self.nodes.iter().any(has_room)
-    }
-
-    fn find_problems(&self) -> Vec<String> {
-        let mut problems = vec![];
-        let chunks = self.chunks.unwrap_or_default();
-        if self.meta.leader.is_none() {
-            problems.push("there is no metadata leader".into());
-        } else if !self.meta.quorum {
-            problems.push("the metadata leader cannot reach a majority of the metadata nodes".into());
-        }
-        if chunks.missing > 0 {
-            problems.push(format!(
-                "{} missing (no live replica)",
-                counted_is(chunks.missing, "chunk")
-            ));
-        }
-        if chunks.unreadable > 0 {
-            let chunks = counted_is(chunks.unreadable, "chunk");
-            problems.push(format!(
-                "{chunks} unreadable (every live replica is on an unresponsive node)"
-            ));
-        }
-        if chunks.endangered > 0 {
-            problems.push(format!(
-                "{} endangered (one live replica left)",
-                counted_is(chunks.endangered, "chunk")
-            ));
-        }
-        let lacking = chunks.under_replicated - chunks.replicating;
-        if lacking > 0 {
-            problems.push(format!(
-                "{} under-replicated (replication factor {})",
-                counted_is(lacking, "chunk"),
-                self.settings.replication
-            ));
-        }
-        for node in self.nodes.iter().filter(|node| {
-            node.state == "suspect" && node.chunk_count > 0 && node.maintenance_until_ns == 0
-        }) {
-            let why = node.describe_liveness(self.settings.suspect_ms);
-            problems.push(format!("{} is suspect{}: {why}", node.name, node.since()));
-        }
-        let losing = self
-            .nodes
-            .iter()
-            .filter(|node| node.is_serving() && node.rescan_pending);
-        problems.extend(losing.map(|node| {
-            format!("{} has lost all or part of a disk and is being rescanned for missing replicas", node.name)
-        }));
-        let alive = self.alive();
-        if alive < u64::from(self.settings.write_quorum) {
-            problems.push(format!(
-                "writes fail: {} alive and in service, but the write quorum is {}",
-                counted_is(alive, "storage node"),
-                self.settings.write_quorum
-            ));
-        }
-        problems
-    }
-
-    fn find_warnings(&self) -> Vec<String> {
-        let mut remarks = vec![];
-        for node in self.nodes.iter().filter(|node| node.is_serving()) {
-            let failed = node.disks.iter().filter(|disk| disk.failed);
-            remarks.extend(failed.map(|disk| {
-                format!(
-                    "{}: disk {} has failed: {}",
-                    node.name, disk.path, disk.reason
-                )
-            }));
-            let paused = node.disks.iter().filter(|disk| disk.scrub_paused);
-            remarks.extend(paused.map(|disk| {
-                format!(
-                    "{}: scrubbing of {} is paused, so corrupt replicas are detected only \
-                     when read; run `dfsctl scrub resume`",
-                    node.name, disk.path
-                )
-            }));
-        }
-        for node in self.nodes.iter().filter(|node| node.state == "dead") {
-            remarks.push(format!(
-                "{} is dead{}: last seen {} ago",
-                node.name,
-                node.since(),
-                seconds(node.last_seen_ms)
-            ));
-        }
-        let used: u64 = self.nodes.iter().map(|node| node.used_bytes).sum();
-        let spare = self.reclaimable.trash.replica_bytes + self.reclaimable.garbage.replica_bytes;
-        let spare = spare.saturating_mul(1000).checked_div(used).unwrap_or(0);
-        let full = self.nodes.iter().filter(|node| node.is_nearly_full(spare));
-        let full: Vec<_> = full.map(|node| node.name.as_str()).collect();
-        if !full.is_empty() {
-            remarks.push(format!(
-                "storage is more than {FULL_PERCENT} % full on {}; add storage nodes or \
-                 delete files",
-                full.join(", ")
-            ));
-        }
-        remarks.extend(
-            self.nodes
-                .iter()
-                .filter_map(|node| node.describe_admin_state(self.repair)),
-        );
-        let badly_spread = self.misplaced.and_then(MisplacedChunks::describe);
-        remarks.extend(
-            badly_spread.map(|words| format!("{words}; run `dfsctl rebalance start` to move them apart")),
-        );
-        let down: Vec<_> = self
-            .meta
-            .members
-            .iter()
-            .filter(|m| !m.reachable)
-            .map(|m| m.name.as_str())
-            .collect();
-        if !down.is_empty() {
-            remarks.push(format!("the metadata leader cannot reach {}", down.join(", ")));
-        }
-        let alive = self.alive();
-        if (u64::from(self.settings.write_quorum)..u64::from(self.settings.replication))
-            .contains(&alive)
-        {
-            remarks.push(format!(
-                "only {} alive, so new chunks cannot have {} replicas",
-                counted_is(alive, "storage node"),
-                self.settings.replication
-            ));
-        }
-        remarks
-    }
-
-    /// Records the disk usage that the metadata nodes report, and warns about disks that are nearly
-    /// full.
-    pub fn record_disk_usage(&mut self, answers: &[v1::MetaStatusResponse]) {
-        for member in &mut self.meta.members {
-            let Some(answer) = answers
-                .iter()
-                .find(|answer| answer.raft_id == member.raft_id)
-            else {
-                continue;
-            };
-            member.record_disk_usage(answer);
-            let free = answer.disk_free_bytes;
-            let size = answer.disk_bytes;
-            if u128::from(free) * 100 < u128::from(size) * u128::from(100 - FULL_PERCENT) {
-                self.warnings.push(format!(
-                    "metadata node {} has {} of {} free on its disk and will stop when the \
-                     disk is full",
-                    member.name,
-                    bytes(free),
-                    bytes(size)
-                ));
-            }
-        }
-    }
-
-    fn alive(&self) -> u64 {
-        let has_disk =
-            |node: &StorageNodeStatus| node.disks.is_empty() || node.disks.iter().any(|disk| !disk.failed);
-        self.nodes
-            .iter()
-            .filter(|node| node.state == "alive" && has_disk(node))
-            .count() as u64
     }
 
     /// Describes the impact of the next node failure.
@@ -593,17 +446,22 @@ let kept = counted(restored.orphan_chunks, "orphan replica");
         let Some(worst) = worst else {
             return "no storage node is in service".to_owned();
         };
-        let mut text = match worst.failure_impact.lost_chunks + worst.failure_impact.endangered_chunks {
-            0 => "any one storage node can fail without endangering data".to_owned(),
-            _ => format!("if {} fails: {}", worst.name, worst.failure_impact.describe()),
-        };
-        if self.alive() <= u64::from(self.settings.replication) {
+        let mut text =
+            match worst.failure_impact.lost_chunks + worst.failure_impact.endangered_chunks {
+                0 => "any one storage node can fail without endangering data".to_owned(),
+                _ => format!(
+                    "if {} fails: {}",
+                    worst.name,
+                    worst.failure_impact.describe()
+                ),
+            };
+        if self.writable_nodes <= self.settings.replication {
             text += ", but too few nodes would remain to restore all replicas";
         }
         let silent: Vec<&str> = self
             .nodes
             .iter()
-            .filter(|node| node.state == "suspect")
+            .filter(|node| node.state == v1::NodeState::Suspect)
             .map(|node| node.name.as_str())
             .collect();
         if !silent.is_empty() {
@@ -623,7 +481,11 @@ let kept = counted(restored.orphan_chunks, "orphan replica");
                 4 => "more than 3 replicas".to_owned(),
                 n => format!("{n} replicas"),
             };
-            format!("{} with {copies} ({})", counted(class.chunks, "chunk"), bytes(class.bytes))
+            format!(
+                "{} with {copies} ({})",
+                counted(class.chunks, "chunk"),
+                bytes(class.bytes)
+            )
         };
         let classes: Vec<_> = self
             .replicas
@@ -648,7 +510,10 @@ let kept = counted(restored.orphan_chunks, "orphan replica");
                 "healthy: {} still replicating, and all others are fully replicated",
                 counted_is(chunks.replicating, "new chunk")
             ),
-            true => format!("healthy: {} fully replicated", counted_is(chunks.total, "chunk")),
+            true => format!(
+                "healthy: {} fully replicated",
+                counted_is(chunks.total, "chunk")
+            ),
             false => "NOT HEALTHY".to_owned(),
         }];
         lines.extend(self.problems.iter().map(|problem| format!("  ! {problem}")));
@@ -657,11 +522,11 @@ let kept = counted(restored.orphan_chunks, "orphan replica");
     }
 
     fn describe_storage(&self) -> String {
-        let state = |name: &str| self.nodes.iter().filter(|node| node.state == name).count();
-        let others: String = ["draining", "maintenance"]
+        let count = |state| self.nodes.iter().filter(|node| node.state == state).count();
+        let others: String = [v1::NodeState::Draining, v1::NodeState::Maintenance]
             .into_iter()
-            .filter(|name| state(name) > 0)
-            .map(|name| format!(", {} {name}", state(name)))
+            .filter(|state| count(*state) > 0)
+            .map(|state| format!(", {} {}", count(state), state_name(state)))
             .collect();
         // Dead nodes are excluded: their space is unusable, and a node that rejoined with an empty
         // disk would count twice.
@@ -676,9 +541,9 @@ let kept = counted(restored.orphan_chunks, "orphan replica");
         let capacity = sum(|node| node.capacity_bytes);
         format!(
             "{} alive, {} suspect, {} dead{}; {} of {} used ({} %)",
-            state("alive"),
-            state("suspect"),
-            state("dead"),
+            count(v1::NodeState::Alive),
+            count(v1::NodeState::Suspect),
+            count(v1::NodeState::Dead),
             others,
             bytes(used),
             bytes(capacity),
@@ -798,15 +663,5 @@ impl MetaNodeStatus {
     }
 }
 
-/// Formats a duration given in milliseconds.
-pub(crate) fn seconds(ms: u64) -> String {
-    match ms {
-        0..10_000 => format!("{:.1} s", ms as f64 / 1000.0),
-        10_000..600_000 => format!("{} s", ms / 1000),
-        _ => format!("{} min", ms / 60_000),
-    }
-}
-
 #[cfg(test)]
-#[path = "health/tests.rs"]
 mod tests;

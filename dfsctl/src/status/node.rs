@@ -1,10 +1,9 @@
 //! A storage node as shown by `dfsctl status` and `dfsctl node list`.
 
 use dfs_proto::v1;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
-use super::{FULL_PERCENT, RepairProgress, seconds};
-use crate::format::{bytes, counted, hex, format_utc};
+use crate::format::{bytes, counted, hex, seconds};
 
 /// A storage node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -18,9 +17,11 @@ pub struct StorageNodeStatus {
     /// Failure domain.
     pub rack: String,
     /// Liveness and admin state combined: `alive`, `suspect`, `dead`, `draining` or `maintenance`.
-    pub state: String,
+    #[serde(serialize_with = "serialize_state")]
+    pub state: v1::NodeState,
     /// The admin state: `in service`, `draining`, `drained`, `maintenance`.
-    pub admin: String,
+    #[serde(serialize_with = "serialize_admin")]
+    pub admin: v1::AdminState,
     /// When the maintenance ends, in nanoseconds since the Unix epoch; 0 if the node is not in maintenance.
     pub maintenance_until_ns: i64,
     /// While the node is draining: chunks that still have too few replicas elsewhere.
@@ -120,16 +121,15 @@ impl FailureImpact {
 
 impl StorageNodeStatus {
     pub(crate) fn new(wire: v1::NodeStatus) -> Self {
-        let state = dfs_proto::convert::state(wire.state)
-            .map_or_else(|_| "unknown".into(), |state| state.to_string());
-        let admin = admin_name(wire.admin());
+        let state = wire.state();
+        let admin = wire.admin();
         Self {
             id: wire.node_id,
             name: wire.name,
             address: wire.address,
             rack: wire.rack,
             state,
-            admin: admin.into(),
+            admin,
             maintenance_until_ns: wire.maintenance_until_ns,
             drain_remaining_chunks: wire.drain_remaining.unwrap_or_default().chunks,
             drain_remaining_bytes: wire.drain_remaining.unwrap_or_default().bytes,
@@ -162,80 +162,18 @@ impl StorageNodeStatus {
     /// Whether the replicas on this node count as live.
     pub(super) fn is_serving(&self) -> bool {
         matches!(
-            self.state.as_str(),
-            "alive" | "suspect" | "draining" | "maintenance"
+            self.state,
+            v1::NodeState::Alive
+                | v1::NodeState::Suspect
+                | v1::NodeState::Draining
+                | v1::NodeState::Maintenance
         )
-    }
-
-    /// Whether the node accepts new chunks and is nearly full. `spare` is the per mille of its used
-    /// space that can be reclaimed on demand.
-    pub(super) fn is_nearly_full(&self, spare: u64) -> bool {
-        let needed = u128::from(self.used_bytes) * u128::from(1000 - spare.min(1000)) / 1000;
-        let is_over = needed * 100 > u128::from(self.capacity_bytes) * u128::from(FULL_PERCENT);
-        is_over && self.is_serving() && self.admin == "in service"
-    }
-
-    /// Describes the admin state and its progress.
-    pub(super) fn describe_admin_state(&self, repair: RepairProgress) -> Option<String> {
-        match self.admin.as_str() {
-            // No progress is possible until the node returns.
-            "draining" | "drained" if self.state == "dead" => None,
-            "draining" => {
-                let left = format!(
-                    "{} ({}) left to move",
-                    counted(self.drain_remaining_chunks, "chunk"),
-                    bytes(self.drain_remaining_bytes)
-                );
-                // Chunks on draining nodes are copied last, so the drain ends when the whole repair
-                // does. Chunks of unlinked-open files are not part of the repair totals and have no
-                // estimate.
-                let eta = repair
-                    .eta_ms
-                    .filter(|_| self.drain_remaining_chunks > 0 && repair.missing_replicas > 0);
-                let eta = match eta {
-                    Some(ms) => format!(", done in {}", seconds(ms)),
-                    None if self.drain_remaining_chunks > 0
-                        && repair.active == 0
-                        && repair.bytes_per_s == 0 =>
-                    {
-                        format!(
-                            "; no repair is running, and `dfsctl node drain {} --dry-run` \
-                             shows why",
-                            self.name
-                        )
-                    }
-                    None => String::new(),
-                };
-                Some(format!(
-                    "{} is being drained: {left} at {}/s{eta}",
-                    self.name,
-                    bytes(repair.bytes_per_s)
-                ))
-            }
-            "drained" => Some(format!(
-                "{0} is drained; to remove it from the cluster, run `dfsctl node remove {0}`",
-                self.name
-            )),
-            "maintenance" => {
-                let silent = if self.state == "suspect" {
-                    format!(" and was last seen {} ago", seconds(self.last_seen_ms))
-                } else {
-                    String::new()
-                };
-                Some(format!(
-                    "{} is in maintenance until {} UTC{silent}",
-                    self.name,
-                    format_utc(self.maintenance_until_ns)
-                ))
-            }
-            _ => None,
-        }
     }
 
     /// Explains why the node is suspect or dead. `suspect_ms` is the suspect timeout.
     #[must_use]
     pub(crate) fn describe_liveness(&self, suspect_ms: u64) -> String {
-        if self.state == "suspect" && self.last_seen_ms < suspect_ms {
+        if self.state == v1::NodeState::Suspect && self.last_seen_ms < suspect_ms {
             // The leader still receives its heartbeats.
             return "it has just stopped, or other storage nodes cannot reach it".to_owned();
         }
@@ -245,25 +183,43 @@ impl StorageNodeStatus {
     /// The state as a table cell, followed by the admin state in parentheses if that differs.
     #[must_use]
     pub(crate) fn state_label(&self) -> String {
-        let state = if self.state == "alive" {
-            self.state.clone()
+        let state = state_name(self.state);
+        let admin = admin_name(self.admin);
+        let label = if self.state == v1::NodeState::Alive {
+            state.to_owned()
         } else {
-            self.state.to_uppercase()
+            state.to_uppercase()
         };
-        if self.admin == "in service" || self.admin == self.state {
-            state
-        } else {
-            format!("{state} ({})", self.admin)
+        match (self.admin, self.state) {
+            (v1::AdminState::Unspecified | v1::AdminState::InService, _)
+            | (v1::AdminState::Draining, v1::NodeState::Draining)
+            | (v1::AdminState::Maintenance, v1::NodeState::Maintenance)
+            | (v1::AdminState::Decommissioned, v1::NodeState::Decommissioned) => label,
+            _ => format!("{label} ({admin})"),
         }
     }
+}
 
-    /// ` since TIME UTC` for the current state, or an empty string if the time is unknown.
-    pub(super) fn since(&self) -> String {
-        if self.since_ns == 0 {
-            String::new()
-        } else {
-            format!(" since {} UTC", format_utc(self.since_ns))
-        }
+fn serialize_state<S: Serializer>(state: &v1::NodeState, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(state_name(*state))
+}
+
+fn serialize_admin<S: Serializer>(
+    admin: &v1::AdminState,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(admin_name(*admin))
+}
+
+pub(crate) fn state_name(state: v1::NodeState) -> &'static str {
+    match state {
+        v1::NodeState::Unspecified => "unknown",
+        v1::NodeState::Alive => "alive",
+        v1::NodeState::Suspect => "suspect",
+        v1::NodeState::Dead => "dead",
+        v1::NodeState::Draining => "draining",
+        v1::NodeState::Decommissioned => "decommissioned",
+        v1::NodeState::Maintenance => "maintenance",
     }
 }
 

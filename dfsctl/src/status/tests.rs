@@ -1,0 +1,333 @@
+//! Tests of the text and the JSON document of `dfsctl status`.
+
+use super::*;
+
+fn member(n: u64, leader: bool, reachable: bool) -> v1::MetaMember {
+    v1::MetaMember {
+        raft_id: n,
+        name: format!("meta-{n}"),
+        address: format!("h:{n}"),
+        leader,
+        voter: true,
+        reachable,
+        ..Default::default()
+    }
+}
+
+fn node(n: u32, state: v1::NodeState) -> v1::NodeStatus {
+    v1::NodeStatus {
+        node_id: n,
+        name: format!("storage-{n}"),
+        state: state.into(),
+        chunk_count: 5,
+        ..Default::default()
+    }
+}
+
+fn good() -> v1::ClusterStatusResponse {
+    v1::ClusterStatusResponse {
+        cluster_id: vec![0xab; 16].into(),
+        leader: "meta-1".into(),
+        members: vec![
+            member(1, true, true),
+            member(2, false, true),
+            member(3, false, true),
+        ],
+        nodes: (1..=4).map(|n| node(n, v1::NodeState::Alive)).collect(),
+        chunks: Some(v1::ChunkCounts {
+            total: 5,
+            full: 5,
+            ..Default::default()
+        }),
+        health: Some(v1::ClusterHealth {
+            level: v1::HealthLevel::Ok.into(),
+            writable_nodes: 4,
+            ..Default::default()
+        }),
+        detector: Some(v1::DetectorSettings {
+            replication: 3,
+            write_quorum: 2,
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+#[test]
+fn healthy_cluster_has_no_problems_or_warnings() {
+    let status = ClusterStatus::new(good());
+    assert!(
+        status.healthy && status.problems.is_empty() && status.warnings.is_empty(),
+        "{status:?}"
+    );
+    assert_eq!(status.summary(), ["healthy: 5 chunks are fully replicated"]);
+    assert!(
+        status
+            .next_failure()
+            .starts_with("any one storage node can fail without endangering data; ")
+    );
+}
+
+#[test]
+fn repair_shows_rate_and_eta() {
+    let status = |eta_ms, out_of_space| {
+        let mut progress = v1::RepairProgress {
+            eta_ms,
+            out_of_space,
+            ..Default::default()
+        };
+        progress.missing_replicas = 5;
+        progress.missing_bytes = 20 << 20;
+        progress.bytes_per_s = f64::from(3 << 20);
+        ClusterStatus::new(v1::ClusterStatusResponse {
+            repair: Some(progress),
+            repair_active: 2,
+            ..good()
+        })
+    };
+    let json = serde_json::to_value(status(Some(7500), false)).expect("serializes");
+    assert_eq!(json["repair"]["bytes_per_s"], 3 << 20);
+    assert_eq!(json["repair"]["eta_ms"], 7500);
+    for (eta_ms, out_of_space, end) in [
+        (Some(7500), false, "done in 7.5 s"),
+        (None, false, "no ETA yet"),
+        (None, true, "no node has space for some of them"),
+    ] {
+        let line = (
+            "repair",
+            format!("2 running, 5 replicas (20.0 MiB) to create at 3.0 MiB/s, {end}"),
+        );
+        let details = status(eta_ms, out_of_space).details();
+        assert!(details.contains(&line), "{details:?}");
+    }
+}
+
+#[test]
+fn worst_next_failure_is_reported() {
+    let mut wire = good();
+    wire.nodes[0].endangered_on_failure = Some(v1::ChunkTotals {
+        chunks: 3,
+        bytes: 300,
+    });
+    wire.nodes[1].endangered_on_failure = Some(v1::ChunkTotals {
+        chunks: 120,
+        bytes: 12_000,
+    });
+    let words = ClusterStatus::new(wire.clone()).next_failure();
+    assert!(
+        words.starts_with("if storage-2 fails: 0 chunks lost, 120 endangered; "),
+        "{words}"
+    );
+    wire.nodes[2].lost_on_failure = Some(v1::ChunkTotals {
+        chunks: 1,
+        bytes: 1024,
+    });
+    let words = ClusterStatus::new(wire.clone()).next_failure();
+    assert!(
+        words.starts_with("if storage-3 fails: 1 chunk LOST (1.0 KiB), 0 endangered; "),
+        "{words}"
+    );
+    wire.nodes[2].state = v1::NodeState::Dead.into();
+    assert!(
+        ClusterStatus::new(wire)
+            .next_failure()
+            .starts_with("if storage-2 fails"),
+        "dead nodes are ignored"
+    );
+}
+
+#[test]
+fn replica_histogram_omits_empty_buckets() {
+    let class = |live, chunks| v1::ReplicaHistogramBucket {
+        live,
+        chunks,
+        bytes: chunks << 20,
+    };
+    let copies = vec![
+        class(0, 0),
+        class(1, 2),
+        class(2, 0),
+        class(3, 7),
+        class(4, 1),
+    ];
+    let status = ClusterStatus::new(v1::ClusterStatusResponse {
+        replica_histogram: copies,
+        ..good()
+    });
+    assert_eq!(
+        status.describe_replicas(),
+        "2 chunks with 1 replica (2.0 MiB), 7 chunks with 3 replicas (7.0 MiB), 1 chunk \
+         with more than 3 replicas (1.0 MiB)"
+    );
+}
+
+#[test]
+fn out_of_space_repair_has_no_eta() {
+    let progress = v1::RepairProgress {
+        missing_replicas: 15,
+        out_of_space: true,
+        ..Default::default()
+    };
+    let status = ClusterStatus::new(v1::ClusterStatusResponse {
+        repair: Some(progress),
+        ..good()
+    });
+    assert!(
+        status
+            .repair
+            .describe()
+            .ends_with("no node has space for some of them"),
+        "{}",
+        status.repair.describe()
+    );
+}
+
+#[test]
+fn json_has_documented_fields() {
+    let json = serde_json::to_value(ClusterStatus::new(good())).expect("serializes");
+    assert_eq!(json["healthy"], true);
+    assert_eq!(json["meta"]["leader"], "meta-1");
+    for field in ["name", "address", "role", "lag", "reachable"] {
+        assert!(!json["meta"]["members"][0][field].is_null(), "{field}");
+    }
+    assert_eq!(json["meta"]["members"][0]["role"], "leader");
+    for field in [
+        "name",
+        "state",
+        "used_bytes",
+        "capacity_bytes",
+        "address",
+        "chunk_count",
+        "last_seen_ms",
+    ] {
+        assert!(!json["nodes"][0][field].is_null(), "{field}");
+    }
+    for field in ["total", "full", "under_replicated", "endangered", "missing"] {
+        assert!(json["chunks"][field].is_u64(), "{field}");
+    }
+    assert_eq!(json["nodes"][0]["state"], "alive");
+}
+
+#[test]
+fn chunk_counts_are_null_without_leader() {
+    let asked = MetaNodeStatus {
+        reachable: false,
+        ..MetaNodeStatus::new(member(1, false, false))
+    };
+    let json =
+        serde_json::to_value(ClusterStatus::without_leader(vec![asked])).expect("serializes");
+    assert_eq!(json["healthy"], false);
+    assert!(json["meta"]["leader"].is_null() && json["chunks"].is_null());
+    assert_eq!(json["problems"].as_array().map(Vec::len), Some(1));
+}
+
+fn check(kind: v1::HealthCheckKind, level: v1::HealthLevel, message: &str) -> v1::HealthCheck {
+    v1::HealthCheck {
+        kind: kind.into(),
+        level: level.into(),
+        message: message.into(),
+    }
+}
+
+#[test]
+fn leader_checks_are_printed_verbatim() {
+    let mut wire = good();
+    wire.health = Some(v1::ClusterHealth {
+        level: v1::HealthLevel::Unhealthy.into(),
+        checks: vec![
+            check(
+                v1::HealthCheckKind::ChunksMissing,
+                v1::HealthLevel::Unhealthy,
+                "a problem",
+            ),
+            check(
+                v1::HealthCheckKind::NodeDead,
+                v1::HealthLevel::Warning,
+                "a warning",
+            ),
+        ],
+        ..Default::default()
+    });
+    let status = ClusterStatus::new(wire);
+    assert_eq!(
+        status.summary(),
+        ["NOT HEALTHY", "  ! a problem", "  - a warning"]
+    );
+    let json = serde_json::to_value(status).expect("serializes");
+    assert_eq!(json["healthy"], false);
+    assert_eq!(json["level"], "unhealthy");
+    assert_eq!(
+        json["checks"][1],
+        serde_json::json!({"kind": "node_dead", "level": "warning", "message": "a warning"})
+    );
+}
+
+#[test]
+fn member_status_adds_disk_usage_and_checks() {
+    let response = |raft_id, disk_free_bytes, disk_bytes| v1::MetaStatusResponse {
+        raft_id,
+        disk_free_bytes,
+        disk_bytes,
+        ..Default::default()
+    };
+    let mut responses = [
+        response(1, 10 << 30, 100 << 30),
+        response(2, 9 << 30, 100 << 30),
+        response(3, 0, 0),
+    ];
+    responses[1].checks = vec![check(
+        v1::HealthCheckKind::MetadataDiskNearlyFull,
+        v1::HealthLevel::Warning,
+        "nearly full",
+    )];
+    let mut status = ClusterStatus::new(good());
+    status.record_member_status(&responses);
+    assert!(status.healthy && status.level == v1::HealthLevel::Warning);
+    assert_eq!(status.warnings, ["nearly full"]);
+    let free: Vec<_> = status
+        .meta
+        .members
+        .iter()
+        .map(|member| member.disk_free_bytes)
+        .collect();
+    assert_eq!(free, [Some(10 << 30), Some(9 << 30), None]);
+}
+
+#[test]
+fn summary_mentions_replicating_chunks() {
+    let mut wire = good();
+    wire.chunks = Some(v1::ChunkCounts {
+        total: 5,
+        full: 3,
+        under_replicated: 2,
+        ..Default::default()
+    });
+    wire.replicating = 2;
+    assert_eq!(
+        ClusterStatus::new(wire).summary()[0],
+        "healthy: 2 new chunks are still replicating, and all others are fully replicated"
+    );
+}
+
+#[test]
+fn state_label_shows_admin_state_if_it_differs() {
+    for (state, admin, label) in [
+        (
+            v1::NodeState::Suspect,
+            v1::AdminState::Maintenance,
+            "SUSPECT (maintenance)",
+        ),
+        (
+            v1::NodeState::Draining,
+            v1::AdminState::Draining,
+            "DRAINING",
+        ),
+        (v1::NodeState::Alive, v1::AdminState::InService, "alive"),
+    ] {
+        let wire = v1::NodeStatus {
+            admin: admin.into(),
+            ..node(1, state)
+        };
+        assert_eq!(StorageNodeStatus::new(wire).state_label(), label);
+    }
+}

@@ -33,271 +33,268 @@ const VERSIONS_MAX: usize = 1024;
 /// Approximate size of the footer of a large chunk on disk.
 const FOOTER_BYTES: u64 = 512;
 
-impl MetaService {
-    pub(super) async fn handle_cluster_status(
-        &self,
-        _: v1::ClusterStatusRequest,
-    ) -> Result<v1::ClusterStatusResponse, RpcError> {
-        let (cluster_id, settings, counters, nodes, state, pending_deletes, retention_ms) = self
-            .raft
-            .read_linearizable(|state| {
-                let nodes: Vec<StorageNode> = state
-                    .nodes()
-                    .filter(|node| node.is_member())
-                    .cloned()
-                    .collect();
-                let pending_deletes: Vec<_> = state.pending_delete_stats().collect();
-                (
-                    state.cluster_id(),
-                    state.settings(),
-                    state.counters(),
-                    nodes,
-                    state.clone(),
-                    pending_deletes,
-                    retention_ms(state),
-                )
-            })
-            .await?;
-        let leader = self.control.try_leader()?;
-        let gc_halted = state.gc_halt().map(|cause| cause.to_string());
-        let arriving = leader.pending_replicas().count(&state);
-        let ClusterRisks {
-            by_node,
-            unreadable,
-        } = leader.risks().risks(state).await;
-        let risks: Vec<NodeRisk> = nodes
-            .iter()
-            .map(|node| by_node.get(&node.id).copied().unwrap_or_default())
-            .collect();
-        let stats = stats::node_stats(&leader, &nodes);
-        let disks: Vec<_> = nodes
-            .iter()
-            .map(|node| leader.volumes().reports(node.id))
-            .collect();
-        let drain_remaining = nodes
-            .iter()
-            .map(|node| node_admin::drain_remaining(&leader, node))
-            .collect::<Vec<_>>();
-        let members = self.raft.members();
-        let leader_name = members
-            .iter()
-            .find(|m| m.leader)
-            .map(|m| m.member.name.clone())
-            .unwrap_or_default();
-        let tunables = self.control.settings();
-        let held = stats::reclaimable_space(&leader);
-        let client = held.holder.and_then(|id| {
-            self.raft
-                .read_local(|s| s.session(id).map(|s| s.description.clone()))
-        });
-        let space_held = v1::ReclaimableSpace {
-            untracked_bytes: untracked_bytes(&nodes, &stats, &pending_deletes),
-            ..reclaimable_to_wire(
-                counters,
-                retention_ms,
-                &held,
-                client,
-                pending_deletes_to_wire(&pending_deletes, &nodes),
+pub(super) async fn handle_cluster_status(
+    service: &MetaService,
+    _: v1::ClusterStatusRequest,
+) -> Result<v1::ClusterStatusResponse, RpcError> {
+    let (cluster_id, settings, counters, nodes, state, pending_deletes, retention_ms) = service
+        .raft
+        .read_linearizable(|state| {
+            let nodes: Vec<StorageNode> = state
+                .nodes()
+                .filter(|node| node.is_member())
+                .cloned()
+                .collect();
+            let pending_deletes: Vec<_> = state.pending_delete_stats().collect();
+            (
+                state.cluster_id(),
+                state.settings(),
+                state.counters(),
+                nodes,
+                state.clone(),
+                pending_deletes,
+                retention_ms(state),
             )
-        };
-        let repair = repair::admin::stats(&leader, &counters);
-        let repair_active = repair.active;
-        let no_room = leader.placement().out_of_space().unwrap_or_default();
-        let mut status = v1::ClusterStatusResponse {
-            out_of_space: no_room,
-            misplaced: leader.rebalance().misplaced().map(misplaced_to_wire),
-            restored: self.restored(),
-            reclaimable: Some(space_held),
-            cluster_id: cluster_id
-                .map(|id| id_bytes(id.as_bytes()))
-                .unwrap_or_default(),
-            leader: leader_name,
-            members: members.into_iter().map(member_to_wire).collect(),
-            nodes: nodes
-                .iter()
-                .zip(stats)
-                .zip(risks.into_iter().zip(drain_remaining).zip(disks))
-                .map(|((node, stats), (risks, disks))| node_to_wire(node, stats, risks, &disks))
-                .collect(),
-            chunks: Some(chunks_to_wire(counters)),
-            replicating: arriving,
-            unreadable,
-            inodes: counters.inodes,
-            sessions: counters.sessions,
-            write_leases: counters.write_leases,
-            garbage_bytes: counters.garbage_bytes,
-            garbage_chunks: counters.garbage_chunks,
-            repair_queue: counters.under_replicated.saturating_sub(repair_active),
-            repair_active,
-            repair: Some(repair_progress_to_wire(repair)),
-            detector: Some(v1::DetectorSettings {
-                suspect_ms: millis(tunables.suspect),
-                dead_ms: millis(tunables.dead),
-                heartbeat_ms: millis(tunables.heartbeat),
-                replication: settings.replication,
-                write_quorum: settings.write_quorum,
-                chunk_size: settings.chunk_size,
-            }),
-            replica_histogram: replica_histogram(&counters),
-            now_ns: self.raft.now_ns(),
-            gc_halted: gc_halted.unwrap_or_default(),
-            health: None,
-        };
-        status.health = Some(health::evaluate(&status));
-        Ok(status)
-    }
-
-    pub(super) async fn handle_meta_status(
-        &self,
-        _: v1::MetaStatusRequest,
-    ) -> Result<v1::MetaStatusResponse, RpcError> {
-        let status = self.raft.status();
-        let (disk_free_bytes, disk_bytes) = self.raft.disk_space().unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot determine the free space of the data directory");
-            (0, 0)
-        });
-        let disk_check = health::check_metadata_disk(&status.me.name, disk_free_bytes, disk_bytes);
-        Ok(v1::MetaStatusResponse {
-            checks: disk_check.into_iter().collect(),
-            disk_free_bytes,
-            disk_bytes,
-            raft_id: status.me.raft_id,
-            name: status.me.name,
-            role: status.role.to_owned(),
-            term: status.term,
-            last_log_index: status.last_log_index,
-            applied_index: status.applied_index,
-            snapshot_index: status.snapshot_index,
-            purged_index: status.purged_index,
-            log_disk_bytes: status.log_disk_bytes,
-            leader: status.leader.map(|leader| leader.name).unwrap_or_default(),
-            cluster_id: self
-                .raft
-                .cluster_id()
-                .map(|id| id_bytes(id.as_bytes()))
-                .unwrap_or_default(),
-            members: self
-                .raft
-                .members()
-                .into_iter()
-                .map(member_to_wire)
-                .collect(),
-            epoch: self.raft.epoch(),
-            restored: self.restored(),
-            address: status.me.address,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            feature_version: status.feature_version,
-            feature_version_max: status.feature_version_max,
         })
-    }
-
-    pub(super) async fn handle_file_users(
-        &self,
-        request: v1::FileUsersRequest,
-    ) -> Result<v1::FileUsersResponse, RpcError> {
-        if request.versions.len() > VERSIONS_MAX {
-            return Err(invalid(format!(
-                "cannot list the readers of more than {VERSIONS_MAX} versions per request"
-            )));
-        }
-        let versions: Vec<FileId> = request
-            .versions
+        .await?;
+    let leader = service.controller.try_leader()?;
+    let gc_halted = state.gc_halt().map(|cause| cause.to_string());
+    let arriving = leader.pending_replicas().count(&state);
+    let ClusterRisks {
+        by_node,
+        unreadable,
+    } = leader.risks().risks(state).await;
+    let risks: Vec<NodeRisk> = nodes
+        .iter()
+        .map(|node| by_node.get(&node.id).copied().unwrap_or_default())
+        .collect();
+    let stats = stats::node_stats(&leader, &nodes);
+    let disks: Vec<_> = nodes
+        .iter()
+        .map(|node| leader.volumes().reports(node.id))
+        .collect();
+    let drain_remaining = nodes
+        .iter()
+        .map(|node| node_admin::drain_remaining(&leader, node))
+        .collect::<Vec<_>>();
+    let members = service.raft.members();
+    let leader_name = members
+        .iter()
+        .find(|m| m.leader)
+        .map(|m| m.member.name.clone())
+        .unwrap_or_default();
+    let tunables = service.controller.settings();
+    let held = stats::reclaimable_space(&leader);
+    let client = held.holder.and_then(|id| {
+        service
+            .raft
+            .read_local(|s| s.session(id).map(|s| s.description.clone()))
+    });
+    let space_held = v1::ReclaimableSpace {
+        untracked_bytes: untracked_bytes(&nodes, &stats, &pending_deletes),
+        ..reclaimable_to_wire(
+            counters,
+            retention_ms,
+            &held,
+            client,
+            pending_deletes_to_wire(&pending_deletes, &nodes),
+        )
+    };
+    let repair = repair::admin::stats(&leader, &counters);
+    let repair_active = repair.active;
+    let no_room = leader.placement().out_of_space().unwrap_or_default();
+    let mut status = v1::ClusterStatusResponse {
+        out_of_space: no_room,
+        misplaced: leader.rebalance().misplaced().map(misplaced_to_wire),
+        restored: restored(service),
+        reclaimable: Some(space_held),
+        cluster_id: cluster_id
+            .map(|id| id_bytes(id.as_bytes()))
+            .unwrap_or_default(),
+        leader: leader_name,
+        members: members.into_iter().map(member_to_wire).collect(),
+        nodes: nodes
             .iter()
-            .map(|id| convert::file_id(id))
-            .collect::<Result<_, _>>()?;
-        let leader = self.control.try_leader()?;
-        let mut readers = Vec::new();
-        for file in versions {
-            readers.extend(
-                leader
-                    .sessions()
-                    .readers(file)
-                    .into_iter()
-                    .map(|session| (file, session)),
-            );
+            .zip(stats)
+            .zip(risks.into_iter().zip(drain_remaining).zip(disks))
+            .map(|((node, stats), (risks, disks))| node_to_wire(node, stats, risks, &disks))
+            .collect(),
+        chunks: Some(chunks_to_wire(counters)),
+        replicating: arriving,
+        unreadable,
+        inodes: counters.inodes,
+        sessions: counters.sessions,
+        write_leases: counters.write_leases,
+        garbage_bytes: counters.garbage_bytes,
+        garbage_chunks: counters.garbage_chunks,
+        repair_queue: counters.under_replicated.saturating_sub(repair_active),
+        repair_active,
+        repair: Some(repair_progress_to_wire(repair)),
+        detector: Some(v1::DetectorSettings {
+            suspect_ms: millis(tunables.suspect),
+            dead_ms: millis(tunables.dead),
+            heartbeat_ms: millis(tunables.heartbeat),
+            replication: settings.replication,
+            write_quorum: settings.write_quorum,
+            chunk_size: settings.chunk_size,
+        }),
+        replica_histogram: replica_histogram(&counters),
+        now_ns: service.raft.now_ns(),
+        gc_halted: gc_halted.unwrap_or_default(),
+        health: None,
+    };
+    status.health = Some(health::evaluate(&status));
+    Ok(status)
+}
+
+pub(super) async fn handle_meta_status(
+    service: &MetaService,
+    _: v1::MetaStatusRequest,
+) -> Result<v1::MetaStatusResponse, RpcError> {
+    let status = service.raft.status();
+    let (disk_free_bytes, disk_bytes) = service.raft.disk_space().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot determine the free space of the data directory");
+        (0, 0)
+    });
+    let disk_check = health::check_metadata_disk(&status.me.name, disk_free_bytes, disk_bytes);
+    Ok(v1::MetaStatusResponse {
+        checks: disk_check.into_iter().collect(),
+        disk_free_bytes,
+        disk_bytes,
+        raft_id: status.me.raft_id,
+        name: status.me.name,
+        role: status.role.to_owned(),
+        term: status.term,
+        last_log_index: status.last_log_index,
+        applied_index: status.applied_index,
+        snapshot_index: status.snapshot_index,
+        purged_index: status.purged_index,
+        log_disk_bytes: status.log_disk_bytes,
+        leader: status.leader.map(|leader| leader.name).unwrap_or_default(),
+        cluster_id: service
+            .raft
+            .cluster_id()
+            .map(|id| id_bytes(id.as_bytes()))
+            .unwrap_or_default(),
+        members: service
+            .raft
+            .members()
+            .into_iter()
+            .map(member_to_wire)
+            .collect(),
+        epoch: service.raft.epoch(),
+        restored: restored(service),
+        address: status.me.address,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        feature_version: status.feature_version,
+        feature_version_max: status.feature_version_max,
+    })
+}
+
+pub(super) async fn handle_file_users(
+    service: &MetaService,
+    request: v1::FileUsersRequest,
+) -> Result<v1::FileUsersResponse, RpcError> {
+    if request.versions.len() > VERSIONS_MAX {
+        return Err(invalid(format!(
+            "cannot list the readers of more than {VERSIONS_MAX} versions per request"
+        )));
+    }
+    let versions: Vec<FileId> = request
+        .versions
+        .iter()
+        .map(|id| convert::file_id(id))
+        .collect::<Result<_, _>>()?;
+    let leader = service.controller.try_leader()?;
+    let mut readers = Vec::new();
+    for file in versions {
+        readers.extend(
+            leader
+                .sessions()
+                .readers(file)
+                .into_iter()
+                .map(|session| (file, session)),
+        );
+    }
+    let users = service.raft.read_linearizable(|state| {
+        let client = |session| {
+            state
+                .session(session)
+                .map(|s| s.description.clone())
+                .unwrap_or_default()
+        };
+        let writer = |(file_id, pending): (FileId, &WriteLease)| v1::FileWriter {
+            file_id: id_bytes(file_id.as_bytes()),
+            session_id: pending.session.0,
+            client: client(pending.session),
+            opened_ns: pending.opened_ns,
+            commits: pending.commits,
+            chunks: pending.staged_count(),
+        };
+        let reader = |(file_id, session): (FileId, SessionId)| v1::FileReader {
+            file_id: id_bytes(file_id.as_bytes()),
+            session_id: session.0,
+            client: client(session),
+        };
+        v1::FileUsersResponse {
+            writers: state
+                .writers_of(InodeId(request.ino))
+                .take(USERS_MAX)
+                .map(writer)
+                .collect(),
+            readers: readers.into_iter().take(USERS_MAX).map(reader).collect(),
         }
-        let users = self.raft.read_linearizable(|state| {
-            let client = |session| {
-                state
-                    .session(session)
-                    .map(|s| s.description.clone())
-                    .unwrap_or_default()
-            };
-            let writer = |(file_id, pending): (FileId, &WriteLease)| v1::FileWriter {
-                file_id: id_bytes(file_id.as_bytes()),
-                session_id: pending.session.0,
-                client: client(pending.session),
-                opened_ns: pending.opened_ns,
-                commits: pending.commits,
-                chunks: pending.staged_count(),
-            };
-            let reader = |(file_id, session): (FileId, SessionId)| v1::FileReader {
-                file_id: id_bytes(file_id.as_bytes()),
-                session_id: session.0,
-                client: client(session),
-            };
-            v1::FileUsersResponse {
-                writers: state
-                    .writers_of(InodeId(request.ino))
-                    .take(USERS_MAX)
-                    .map(writer)
-                    .collect(),
-                readers: readers.into_iter().take(USERS_MAX).map(reader).collect(),
-            }
+    });
+    users.await
+}
+
+fn restored(service: &MetaService) -> Option<v1::RestoreInfo> {
+    let restored = service.raft.read_local(|state| state.restored())?;
+    Some(v1::RestoreInfo {
+        as_of_ns: restored.as_of_ns,
+        done_ns: restored.done_ns,
+        rescued: restored.rescued,
+        // Only the leader tracks orphan chunks.
+        orphan_chunks: service
+            .controller
+            .try_leader()
+            .map_or(0, |leader| leader.orphans().total()),
+    })
+}
+
+pub(super) async fn handle_finish_restore(
+    service: &MetaService,
+    request: v1::FinishRestoreRequest,
+) -> Result<v1::FinishRestoreResponse, RpcError> {
+    service.raft.read_linearizable(|_| ()).await?;
+    let restored = restored(service);
+    if request.dry_run {
+        return Ok(v1::FinishRestoreResponse {
+            was_restored: restored.is_some(),
+            restored,
         });
-        users.await
     }
-
-    fn restored(&self) -> Option<v1::RestoreInfo> {
-        let restored = self.raft.read_local(|state| state.restored())?;
-        Some(v1::RestoreInfo {
-            as_of_ns: restored.as_of_ns,
-            done_ns: restored.done_ns,
-            rescued: restored.rescued,
-            // Only the leader tracks orphan chunks.
-            orphan_chunks: self
-                .control
-                .try_leader()
-                .map_or(0, |leader| leader.orphans().total()),
-        })
-    }
-
-    pub(super) async fn handle_finish_restore(
-        &self,
-        request: v1::FinishRestoreRequest,
-    ) -> Result<v1::FinishRestoreResponse, RpcError> {
-        self.raft.read_linearizable(|_| ()).await?;
-        let restored = self.restored();
-        if request.dry_run {
-            return Ok(v1::FinishRestoreResponse {
-                was_restored: restored.is_some(),
+    match service.controller.apply(Command::FinishRestore).await {
+        Ok(_) => {
+            tracing::info!("restore finished: orphan chunks can be deleted again");
+            Ok(v1::FinishRestoreResponse {
+                was_restored: true,
                 restored,
-            });
+            })
         }
-        match self.control.apply(Command::FinishRestore).await {
-            Ok(_) => {
-                tracing::info!("restore finished: orphan chunks can be deleted again");
-                Ok(v1::FinishRestoreResponse {
-                    was_restored: true,
-                    restored,
-                })
-            }
-            Err(error) if error.code == ErrorCode::NotFound => {
-                Ok(v1::FinishRestoreResponse::default())
-            }
-            Err(error) => Err(error),
-        }
+        Err(error) if error.code == ErrorCode::NotFound => Ok(v1::FinishRestoreResponse::default()),
+        Err(error) => Err(error),
     }
+}
 
-    pub(super) async fn handle_trigger_snapshot(
-        &self,
-        _: v1::TriggerSnapshotRequest,
-    ) -> Result<v1::TriggerSnapshotResponse, RpcError> {
-        self.raft.read_linearizable(|_| ()).await?;
-        Ok(v1::TriggerSnapshotResponse {
-            applied_index: self.raft.write_snapshot().await?,
-        })
-    }
+pub(super) async fn handle_trigger_snapshot(
+    service: &MetaService,
+    _: v1::TriggerSnapshotRequest,
+) -> Result<v1::TriggerSnapshotResponse, RpcError> {
+    service.raft.read_linearizable(|_| ()).await?;
+    Ok(v1::TriggerSnapshotResponse {
+        applied_index: service.raft.write_snapshot().await?,
+    })
 }
 
 fn member_to_wire(status: MemberStatus) -> v1::MetaMember {

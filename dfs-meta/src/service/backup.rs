@@ -25,92 +25,90 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 
 type Part = Result<v1::BackupPart, Status>;
 
-impl MetaService {
-    pub(super) async fn handle_backup(
-        &self,
-        _: v1::BackupRequest,
-    ) -> Result<impl Stream<Item = Part> + Send + use<>, RpcError> {
-        let (state, last_index, last_term) = self.freeze_for_backup().await?;
-        let backup_header = self.backup_header(&state, last_index, last_term);
-        let (parts, stream) = mpsc::channel::<Part>(QUEUE_PARTS);
-        let runtime = Handle::current();
-        let control = self.control.clone();
-        tokio::task::spawn_blocking(move || {
-            let mut sink = PartWriter {
-                parts: parts.clone(),
-                buffer: BytesMut::new(),
-                runtime: runtime.clone(),
-                sent: 0,
-            };
-            let written = backup::write(&mut sink, &backup_header, |out| state.write_snapshot(out));
-            match written {
-                Ok(()) => {
-                    tracing::info!(
-                        last_index,
-                        inodes = backup_header.inodes,
-                        bytes = sink.sent,
-                        "backup complete"
-                    );
-                    control.record_event(EventKind::BackupCreated {
-                        index: last_index,
-                        bytes: sink.sent,
-                    });
-                }
-                Err(error) => {
-                    tracing::info!(%error, "backup aborted");
-                    // Best effort: the client rejects a stream without a trailer anyway.
-                    drop(runtime.block_on(tokio::time::timeout(
-                        STALL_MAX,
-                        parts.send(Err(Status::aborted(error.to_string()))),
-                    )));
-                }
+pub(super) async fn handle_backup(
+    service: &MetaService,
+    _: v1::BackupRequest,
+) -> Result<impl Stream<Item = Part> + Send + use<>, RpcError> {
+    let (state, last_index, last_term) = freeze_for_backup(service).await?;
+    let backup_header = backup_header(service, &state, last_index, last_term);
+    let (parts, stream) = mpsc::channel::<Part>(QUEUE_PARTS);
+    let runtime = Handle::current();
+    let controller = service.controller.clone();
+    tokio::task::spawn_blocking(move || {
+        let mut sink = PartWriter {
+            parts: parts.clone(),
+            buffer: BytesMut::new(),
+            runtime: runtime.clone(),
+            sent: 0,
+        };
+        let written = backup::write(&mut sink, &backup_header, |out| state.write_snapshot(out));
+        match written {
+            Ok(()) => {
+                tracing::info!(
+                    last_index,
+                    inodes = backup_header.inodes,
+                    bytes = sink.sent,
+                    "backup complete"
+                );
+                controller.record_event(EventKind::BackupCreated {
+                    index: last_index,
+                    bytes: sink.sent,
+                });
             }
-        });
-        Ok(ReceiverStream::new(stream))
-    }
-
-    /// Freezes the state and returns it with the index and term of its last entry. The state
-    /// includes every mutation acknowledged before the call. Its file versions go to the trash when
-    /// they are replaced.
-    async fn freeze_for_backup(&self) -> Result<(MetaState, u64, u64), RpcError> {
-        loop {
-            self.control.apply(Command::NoteBackup).await?;
-            let frozen = self.raft.clone_state();
-            // `NoteBackup` covers versions committed up to the second in which it was applied.
-            // Retry if later entries were applied before the freeze.
-            if frozen.0.is_covered_by_backup(self.raft.applied_ns()) {
-                return Ok(frozen);
+            Err(error) => {
+                tracing::info!(%error, "backup aborted");
+                // Best effort: the client rejects a stream without a trailer anyway.
+                drop(runtime.block_on(tokio::time::timeout(
+                    STALL_MAX,
+                    parts.send(Err(Status::aborted(error.to_string()))),
+                )));
             }
         }
-    }
+    });
+    Ok(ReceiverStream::new(stream))
+}
 
-    fn backup_header(
-        &self,
-        state: &MetaState,
-        last_index: u64,
-        last_term: u64,
-    ) -> backup::BackupHeader {
-        let counters = state.counters();
-        let settings = state.settings();
-        backup::BackupHeader {
-            cluster_id: state
-                .cluster_id()
-                .map(|id| id.to_string())
-                .unwrap_or_default(),
-            epoch: self.raft.epoch(),
-            created_ns: unix_now_ns(),
-            created_by: self.raft.status().me.name,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            last_index,
-            last_term,
-            chunk_size: settings.chunk_size,
-            replication: settings.replication,
-            write_quorum: settings.write_quorum,
-            inodes: counters.inodes,
-            chunks: counters.chunks,
-            nodes: state.nodes().filter(|node| node.is_member()).count() as u64,
-            pending: counters.write_leases,
+/// Freezes the state and returns it with the index and term of its last entry. The state
+/// includes every mutation acknowledged before the call. Its file versions go to the trash when
+/// they are replaced.
+async fn freeze_for_backup(service: &MetaService) -> Result<(MetaState, u64, u64), RpcError> {
+    loop {
+        service.controller.apply(Command::NoteBackup).await?;
+        let frozen = service.raft.clone_state();
+        // `NoteBackup` covers versions committed up to the second in which it was applied.
+        // Retry if later entries were applied before the freeze.
+        if frozen.0.is_covered_by_backup(service.raft.applied_ns()) {
+            return Ok(frozen);
         }
+    }
+}
+
+fn backup_header(
+    service: &MetaService,
+    state: &MetaState,
+    last_index: u64,
+    last_term: u64,
+) -> backup::BackupHeader {
+    let counters = state.counters();
+    let settings = state.settings();
+    backup::BackupHeader {
+        cluster_id: state
+            .cluster_id()
+            .map(|id| id.to_string())
+            .unwrap_or_default(),
+        epoch: service.raft.epoch(),
+        created_ns: unix_now_ns(),
+        created_by: service.raft.status().me.name,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        last_index,
+        last_term,
+        chunk_size: settings.chunk_size,
+        replication: settings.replication,
+        write_quorum: settings.write_quorum,
+        inodes: counters.inodes,
+        chunks: counters.chunks,
+        nodes: state.nodes().filter(|node| node.is_member()).count() as u64,
+        pending: counters.write_leases,
     }
 }
 

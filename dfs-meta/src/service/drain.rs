@@ -17,99 +17,95 @@ use crate::leader::{
     stats,
 };
 
-impl MetaService {
-    pub(super) async fn handle_change_node(
-        &self,
-        request: v1::ChangeNodeRequest,
-    ) -> Result<v1::ChangeNodeResponse, RpcError> {
-        let action = match request.action() {
-            v1::NodeAction::Unspecified => {
-                return Err(invalid("the node action is not specified".to_owned()));
-            }
-            v1::NodeAction::Drain => NodeChange::Drain,
-            v1::NodeAction::Undrain => NodeChange::Undrain,
-            v1::NodeAction::Maintenance => {
-                NodeChange::Maintenance(Duration::from_millis(request.duration_ms))
-            }
-            v1::NodeAction::EndMaintenance => NodeChange::EndMaintenance,
-            v1::NodeAction::Remove => NodeChange::Remove {
-                force: request.force,
-            },
-        };
-        let leader = self.control.leader().await?;
-        let preview =
-            node_admin::change_node(&leader, &request.node, action, request.dry_run).await?;
-        let id = preview.node.id;
-        let (now, risk) = self
-            .raft
-            .read_linearizable(|state| (state.node(id).cloned(), state.node_risks().remove(&id)))
-            .await?;
-        let risk = risk.unwrap_or_default();
-        let now = now.unwrap_or_else(|| preview.node.clone());
-        let drain_remaining = node_admin::drain_remaining(&leader, &now);
-        let stats = stats::node_stats(&leader, std::slice::from_ref(&now));
-        let disks = leader.volumes().reports(id);
-        let node = stats
-            .into_iter()
-            .next()
-            .map(|stats| node_to_wire(&now, stats, (risk, drain_remaining), &disks));
-        let done = preview.done;
-        let blockers = preview.blockers.clone();
-        let warnings = preview.warnings.clone();
-        Ok(v1::ChangeNodeResponse {
-            node,
-            impact: Some(impact_to_wire(preview)),
-            applied: done,
-            blockers: blockers,
-            warnings,
-        })
-    }
+pub(super) async fn handle_change_node(
+    service: &MetaService,
+    request: v1::ChangeNodeRequest,
+) -> Result<v1::ChangeNodeResponse, RpcError> {
+    let action = match request.action() {
+        v1::NodeAction::Unspecified => {
+            return Err(invalid("the node action is not specified".to_owned()));
+        }
+        v1::NodeAction::Drain => NodeChange::Drain,
+        v1::NodeAction::Undrain => NodeChange::Undrain,
+        v1::NodeAction::Maintenance => {
+            NodeChange::Maintenance(Duration::from_millis(request.duration_ms))
+        }
+        v1::NodeAction::EndMaintenance => NodeChange::EndMaintenance,
+        v1::NodeAction::Remove => NodeChange::Remove {
+            force: request.force,
+        },
+    };
+    let leader = service.controller.leader().await?;
+    let preview = node_admin::change_node(&leader, &request.node, action, request.dry_run).await?;
+    let id = preview.node.id;
+    let (now, risk) = service
+        .raft
+        .read_linearizable(|state| (state.node(id).cloned(), state.node_risks().remove(&id)))
+        .await?;
+    let risk = risk.unwrap_or_default();
+    let now = now.unwrap_or_else(|| preview.node.clone());
+    let drain_remaining = node_admin::drain_remaining(&leader, &now);
+    let stats = stats::node_stats(&leader, std::slice::from_ref(&now));
+    let disks = leader.volumes().reports(id);
+    let node = stats
+        .into_iter()
+        .next()
+        .map(|stats| node_to_wire(&now, stats, (risk, drain_remaining), &disks));
+    let done = preview.done;
+    let blockers = preview.blockers.clone();
+    let warnings = preview.warnings.clone();
+    Ok(v1::ChangeNodeResponse {
+        node,
+        impact: Some(impact_to_wire(preview)),
+        applied: done,
+        blockers: blockers,
+        warnings,
+    })
 }
 
-impl MetaService {
-    pub(super) async fn handle_rebalance(
-        &self,
-        request: v1::RebalanceRequest,
-    ) -> Result<v1::RebalanceResponse, RpcError> {
-        let leader = self.control.leader().await?;
-        match request.action() {
-            v1::RebalanceAction::Unspecified => {
-                return Err(invalid("the rebalance action is not specified"));
-            }
-            v1::RebalanceAction::Status => {}
-            v1::RebalanceAction::Start => leader.rebalance().start().await?,
-            v1::RebalanceAction::Stop => leader.rebalance().stop().await?,
+pub(super) async fn handle_rebalance(
+    service: &MetaService,
+    request: v1::RebalanceRequest,
+) -> Result<v1::RebalanceResponse, RpcError> {
+    let leader = service.controller.leader().await?;
+    match request.action() {
+        v1::RebalanceAction::Unspecified => {
+            return Err(invalid("the rebalance action is not specified"));
         }
-        let RebalanceStatus {
-            rebalance,
-            nodes,
-            active,
-            rate,
-            misplaced: badly_spread,
-        } = leader.rebalance().status().await?;
-        let name = |id: NodeId| {
-            self.raft
-                .read_local(|state| state.node(id).map(|node| node.name.clone()))
-        };
-        let fill = |(fill, even): (NodeUsage, bool)| v1::NodeUtilization {
-            node_id: fill.node.0,
-            name: name(fill.node).unwrap_or_default(),
-            bytes: fill.bytes,
-            capacity_bytes: fill.capacity_bytes,
-            balanced: even,
-        };
-        Ok(v1::RebalanceResponse {
-            running: rebalance.running,
-            started_ns: rebalance.started_ns,
-            ended_ns: rebalance.ended_ns,
-            chunks: rebalance.chunks,
-            bytes: rebalance.bytes,
-            active,
-            bytes_per_s: rate.bytes_per_s,
-            nodes: nodes.into_iter().map(fill).collect(),
-            misplaced: badly_spread.map(misplaced_to_wire),
-        })
+        v1::RebalanceAction::Status => {}
+        v1::RebalanceAction::Start => leader.rebalance().start().await?,
+        v1::RebalanceAction::Stop => leader.rebalance().stop().await?,
     }
+    let RebalanceStatus {
+        rebalance,
+        nodes,
+        active,
+        rate,
+        misplaced: badly_spread,
+    } = leader.rebalance().status().await?;
+    let name = |id: NodeId| {
+        service
+            .raft
+            .read_local(|state| state.node(id).map(|node| node.name.clone()))
+    };
+    let fill = |(fill, even): (NodeUsage, bool)| v1::NodeUtilization {
+        node_id: fill.node.0,
+        name: name(fill.node).unwrap_or_default(),
+        bytes: fill.bytes,
+        capacity_bytes: fill.capacity_bytes,
+        balanced: even,
+    };
+    Ok(v1::RebalanceResponse {
+        running: rebalance.running,
+        started_ns: rebalance.started_ns,
+        ended_ns: rebalance.ended_ns,
+        chunks: rebalance.chunks,
+        bytes: rebalance.bytes,
+        active,
+        bytes_per_s: rate.bytes_per_s,
+        nodes: nodes.into_iter().map(fill).collect(),
+        misplaced: badly_spread.map(misplaced_to_wire),
+    })
 }
 
 pub(super) fn misplaced_to_wire(count: MisplacedCount) -> v1::MisplacedChunks {

@@ -12,42 +12,40 @@ const PAGE_MAX: usize = 1000;
 /// Maximum duration of a long poll. Must be shorter than every client's timeout.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-impl MetaService {
-    pub(super) async fn handle_list_events(
-        &self,
-        request: v1::ListEventsRequest,
-    ) -> Result<v1::ListEventsResponse, RpcError> {
-        if let Some(unknown) = request
-            .kinds
-            .iter()
-            .find(|kind| !EventKind::NAMES.contains(&kind.as_str()))
-        {
-            return Err(invalid(format!(
-                "unknown event kind {unknown:?}; valid kinds: {}",
-                EventKind::NAMES.join(", ")
-            )));
+pub(super) async fn handle_list_events(
+    service: &MetaService,
+    request: v1::ListEventsRequest,
+) -> Result<v1::ListEventsResponse, RpcError> {
+    if let Some(unknown) = request
+        .kinds
+        .iter()
+        .find(|kind| !EventKind::NAMES.contains(&kind.as_str()))
+    {
+        return Err(invalid(format!(
+            "unknown event kind {unknown:?}; valid kinds: {}",
+            EventKind::NAMES.join(", ")
+        )));
+    }
+    let mut newest = service.raft.newest_event();
+    let mut leadership = service.raft.leadership();
+    let deadline =
+        tokio::time::Instant::now() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
+    leadership.mark_unchanged();
+    loop {
+        newest.mark_unchanged();
+        let page = service
+            .raft
+            .read_linearizable(|state| page(state, &request))
+            .await?;
+        let is_over = request.wait_ms == 0 || !page.events.is_empty();
+        if is_over {
+            return Ok(page);
         }
-        let mut newest = self.raft.newest_event();
-        let mut leadership = self.raft.leadership();
-        let deadline =
-            tokio::time::Instant::now() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
-        leadership.mark_unchanged();
-        loop {
-            newest.mark_unchanged();
-            let page = self
-                .raft
-                .read_linearizable(|state| page(state, &request))
-                .await?;
-            let is_over = request.wait_ms == 0 || !page.events.is_empty();
-            if is_over {
-                return Ok(page);
-            }
-            tokio::select! {
-                changed = newest.changed() => if changed.is_err() { return Ok(page) },
-                // Read again, so that a deposed leader redirects the client.
-                _ = leadership.changed() => {}
-                () = tokio::time::sleep_until(deadline) => return Ok(page),
-            }
+        tokio::select! {
+            changed = newest.changed() => if changed.is_err() { return Ok(page) },
+            // Read again, so that a deposed leader redirects the client.
+            _ = leadership.changed() => {}
+            () = tokio::time::sleep_until(deadline) => return Ok(page),
         }
     }
 }

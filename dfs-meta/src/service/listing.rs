@@ -25,46 +25,44 @@ const READDIR_PAGE_ENTRIES: usize = 256;
 /// Maximum depth listed. A path has at most 2048 components; only renames can create deeper trees.
 const DEPTH_MAX: usize = 2048;
 
-impl MetaService {
-    pub(super) async fn handle_list_files(
-        &self,
-        request: v1::ListFilesRequest,
-    ) -> Result<v1::ListFilesResponse, RpcError> {
-        let prefix = absolute(&request.prefix);
-        if prefix.len() > PATH_MAX {
-            return Err(path_error(ErrorCode::NameTooLong, &prefix));
-        }
-        let limit = match request.limit as usize {
-            0 => LIST_MAX,
-            limit => limit.min(LIST_MAX),
-        };
-        let mut after = if request.after.is_empty() {
-            Vec::new()
-        } else {
-            absolute(&request.after)
-        };
-        if after.len() > PATH_MAX * 256 {
-            return Err(invalid("the cursor path is too long"));
-        }
-        loop {
-            let page = self
-                .raft
-                .read_linearizable(|state| list(state, &prefix, &after, limit, ENTRIES_PER_READ))
-                .await?;
-            let page = page.map_err(|code| path_error(code, &prefix))?;
-            match page.resume {
-                Some(resume) if page.files.is_empty() => after = resume,
-                resume => {
-                    let files = page.files.iter();
-                    let files = files.map(|(path, attr)| v1::ListedFile {
-                        path: path.clone().into(),
-                        attr: Some(attr.into()),
-                    });
-                    return Ok(v1::ListFilesResponse {
-                        files: files.collect(),
-                        end: resume.is_none(),
-                    });
-                }
+pub(super) async fn handle_list_files(
+    service: &MetaService,
+    request: v1::ListFilesRequest,
+) -> Result<v1::ListFilesResponse, RpcError> {
+    let prefix = absolute(&request.prefix);
+    if prefix.len() > PATH_MAX {
+        return Err(path_error(ErrorCode::NameTooLong, &prefix));
+    }
+    let limit = match request.limit as usize {
+        0 => LIST_MAX,
+        limit => limit.min(LIST_MAX),
+    };
+    let mut after = if request.after.is_empty() {
+        Vec::new()
+    } else {
+        absolute(&request.after)
+    };
+    if after.len() > PATH_MAX * 256 {
+        return Err(invalid("the cursor path is too long"));
+    }
+    loop {
+        let page = service
+            .raft
+            .read_linearizable(|state| list(state, &prefix, &after, limit, ENTRIES_PER_READ))
+            .await?;
+        let page = page.map_err(|code| path_error(code, &prefix))?;
+        match page.resume {
+            Some(resume) if page.files.is_empty() => after = resume,
+            resume => {
+                let files = page.files.iter();
+                let files = files.map(|(path, attr)| v1::ListedFile {
+                    path: path.clone().into(),
+                    attr: Some(attr.into()),
+                });
+                return Ok(v1::ListFilesResponse {
+                    files: files.collect(),
+                    end: resume.is_none(),
+                });
             }
         }
     }

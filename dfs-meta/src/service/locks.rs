@@ -11,28 +11,26 @@ use super::{MetaService, invalid};
 /// after which a client looks for another leader.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
 
-impl MetaService {
-    pub(super) async fn handle_lock(
-        &self,
-        request: v1::LockRequest,
-    ) -> Result<v1::LockResponse, RpcError> {
-        let wire = request
-            .lock
-            .ok_or_else(|| invalid("the lock request has no lock"))?;
-        let (ino, lock) = convert::lock(SessionId(request.session_id), &wire)?;
-        let leader = self.control.leader().await?;
-        let locks = leader.locks();
-        let conflict = match convert::lock_action(request.action)? {
-            convert::LockAction::TryLock => locks.lock(ino, lock, Duration::ZERO).await?,
-            convert::LockAction::Wait => locks.lock(ino, lock, LOCK_WAIT_MAX).await?,
-            convert::LockAction::Test => locks.test(ino, lock).await?,
-            convert::LockAction::Unlock => {
-                locks.unlock(ino, lock).await?;
-                None
-            }
-        };
-        Ok(v1::LockResponse {
-            conflict: conflict.map(|lock| convert::lock_to_wire(ino, &lock)),
-        })
-    }
+pub(super) async fn handle_lock(
+    service: &MetaService,
+    request: v1::LockRequest,
+) -> Result<v1::LockResponse, RpcError> {
+    let wire = request
+        .lock
+        .ok_or_else(|| invalid("the lock request has no lock"))?;
+    let (ino, lock) = convert::lock(SessionId(request.session_id), &wire)?;
+    let leader = service.controller.leader().await?;
+    let locks = leader.locks();
+    let conflict = match convert::lock_action(request.action)? {
+        convert::LockAction::TryLock => locks.lock(ino, lock, Duration::ZERO).await?,
+        convert::LockAction::Wait => locks.lock(ino, lock, LOCK_WAIT_MAX).await?,
+        convert::LockAction::Test => locks.test(ino, lock).await?,
+        convert::LockAction::Unlock => {
+            locks.unlock(ino, lock).await?;
+            None
+        }
+    };
+    Ok(v1::LockResponse {
+        conflict: conflict.map(|lock| convert::lock_to_wire(ino, &lock)),
+    })
 }

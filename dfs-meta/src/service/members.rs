@@ -47,9 +47,13 @@ const ANNOUNCE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// Storage nodes and clients learn a new member's address with their next heartbeat or session
 /// renewal. At least one remaining member must be that old, or they would lose contact with the
 /// cluster.
-fn removal_delay(raft: &RaftHandle, control: &leader::Controller, leaves: &str) -> Duration {
-    let propagation_time =
-        (control.settings().renewal.max(control.settings().heartbeat) * 2).min(ANNOUNCE_WAIT_MAX);
+fn removal_delay(raft: &RaftHandle, controller: &leader::Controller, leaves: &str) -> Duration {
+    let propagation_time = (controller
+        .settings()
+        .renewal
+        .max(controller.settings().heartbeat)
+        * 2)
+    .min(ANNOUNCE_WAIT_MAX);
     let joined: BTreeMap<String, i64> = raft.read_local(|state| {
         let added = state.events_after(0).filter_map(|event| match &event.kind {
             EventKind::MemberAdded { name, .. } => Some((name.clone(), event.at_ns)),
@@ -72,151 +76,148 @@ fn removal_delay(raft: &RaftHandle, control: &leader::Controller, leaves: &str) 
     propagation_time.saturating_sub(known_for)
 }
 
-impl MetaService {
-    /// Streams progress messages. A client disconnect cancels the change, unless the new node is
-    /// already being promoted to voter.
-    pub(super) fn handle_add_meta_node(
-        &self,
-        request: v1::AddMetaNodeRequest,
-    ) -> Result<
-        impl Stream<Item = Result<v1::MembershipProgress, tonic::Status>> + Send + use<>,
-        RpcError,
-    > {
-        check_name(&request.name).map_err(invalid)?;
-        check_address(&request.address).map_err(|error| invalid(error.to_string()))?;
-        let new = Member {
-            raft_id: raft_id(&request.name),
-            name: request.name,
-            address: request.address,
-        };
-        let (steps, mut progress) = mpsc::channel::<MembershipProgress>(STEPS_MAX);
-        let (responses, stream) = mpsc::channel(STEPS_MAX);
-        let raft = self.raft.clone();
-        let control = self.control.clone();
-        tokio::spawn(async move {
-            let leaves = find(&raft, &request.replaces);
-            let added = new.clone();
-            let replaces = Some(request.replaces.as_str()).filter(|name| !name.is_empty());
-            let adding = async {
-                // Dropping the sender ends the progress forwarding below.
-                let steps = steps;
-                let wait = replaces.map_or(Duration::ZERO, |leaves| {
-                    removal_delay(&raft, &control, leaves)
-                });
-                if !wait.is_zero() {
-                    let what =
-                        "waiting until storage nodes and clients know the remaining metadata nodes"
-                            .to_owned();
-                    drop(
-                        steps
-                            .send(MembershipProgress {
-                                what,
-                                have: 0,
-                                want: 0,
-                            })
-                            .await,
-                    );
-                    tokio::select! {
-                        () = tokio::time::sleep(wait) => {}
-                        () = steps.closed() => return Err(RpcError::new(ErrorCode::Unavailable, "the client disconnected")),
-                    }
-                }
-                raft.add_member(new, replaces, &steps).await
-            };
-            let sender = responses.clone();
-            let forwarding = async move {
-                let forward = async {
-                    while let Some(MembershipProgress { what, have, want }) = progress.recv().await
-                    {
-                        let change = v1::MembershipProgress {
-                            step: what,
-                            matched_index: have,
-                            target_index: want,
-                            done: false,
-                        };
-                        // A slow client must not block the change.
-                        drop(sender.try_send(Ok(change)));
-                    }
-                };
+/// Streams progress messages. A client disconnect cancels the change, unless the new node is
+/// already being promoted to voter.
+pub(super) fn handle_add_meta_node(
+    service: &MetaService,
+    request: v1::AddMetaNodeRequest,
+) -> Result<
+    impl Stream<Item = Result<v1::MembershipProgress, tonic::Status>> + Send + use<>,
+    RpcError,
+> {
+    check_name(&request.name).map_err(invalid)?;
+    check_address(&request.address).map_err(|error| invalid(error.to_string()))?;
+    let new = Member {
+        raft_id: raft_id(&request.name),
+        name: request.name,
+        address: request.address,
+    };
+    let (steps, mut progress) = mpsc::channel::<MembershipProgress>(STEPS_MAX);
+    let (responses, stream) = mpsc::channel(STEPS_MAX);
+    let raft = service.raft.clone();
+    let controller = service.controller.clone();
+    tokio::spawn(async move {
+        let leaves = find(&raft, &request.replaces);
+        let added = new.clone();
+        let replaces = Some(request.replaces.as_str()).filter(|name| !name.is_empty());
+        let adding = async {
+            // Dropping the sender ends the progress forwarding below.
+            let steps = steps;
+            let wait = replaces.map_or(Duration::ZERO, |leaves| {
+                removal_delay(&raft, &controller, leaves)
+            });
+            if !wait.is_zero() {
+                let what =
+                    "waiting until storage nodes and clients know the remaining metadata nodes"
+                        .to_owned();
+                drop(
+                    steps
+                        .send(MembershipProgress {
+                            what,
+                            have: 0,
+                            want: 0,
+                        })
+                        .await,
+                );
                 tokio::select! {
-                    () = forward => {}
-                    () = sender.closed() => {}
-                }
-                // Signals the disconnect to `adding`.
-                drop(progress);
-            };
-            let (outcome, ()) = tokio::join!(adding, forwarding);
-            if outcome.is_ok() {
-                let Member {
-                    raft_id,
-                    name,
-                    address,
-                } = added;
-                control.record_event(EventKind::MemberAdded {
-                    raft_id,
-                    name,
-                    address,
-                });
-                leaves
-                    .into_iter()
-                    .for_each(|member| control.record_event(removed(member)));
-                // Flush now: the next membership change reads the join times from the event log.
-                if let Ok(leader) = control.try_leader()
-                    && let Err(error) = leader.events().flush().await
-                {
-                    tracing::info!(%error, "cannot record the membership change in the event log");
+                    () = tokio::time::sleep(wait) => {}
+                    () = steps.closed() => return Err(RpcError::new(ErrorCode::Unavailable, "the client disconnected")),
                 }
             }
-            let last = outcome.map(|()| v1::MembershipProgress {
-                done: true,
-                ..v1::MembershipProgress::default()
+            raft.add_member(new, replaces, &steps).await
+        };
+        let sender = responses.clone();
+        let forwarding = async move {
+            let forward = async {
+                while let Some(MembershipProgress { what, have, want }) = progress.recv().await {
+                    let change = v1::MembershipProgress {
+                        step: what,
+                        matched_index: have,
+                        target_index: want,
+                        done: false,
+                    };
+                    // A slow client must not block the change.
+                    drop(sender.try_send(Ok(change)));
+                }
+            };
+            tokio::select! {
+                () = forward => {}
+                () = sender.closed() => {}
+            }
+            // Signals the disconnect to `adding`.
+            drop(progress);
+        };
+        let (outcome, ()) = tokio::join!(adding, forwarding);
+        if outcome.is_ok() {
+            let Member {
+                raft_id,
+                name,
+                address,
+            } = added;
+            controller.record_event(EventKind::MemberAdded {
+                raft_id,
+                name,
+                address,
             });
-            // Fails only if the client has disconnected.
-            drop(responses.send(last.map_err(tonic::Status::from)).await);
-        });
-        Ok(ReceiverStream::new(stream))
-    }
-
-    pub(super) async fn handle_remove_meta_node(
-        &self,
-        request: v1::RemoveMetaNodeRequest,
-    ) -> Result<v1::RemoveMetaNodeResponse, RpcError> {
-        let leaves = find(&self.raft, &request.name);
-        let wait = leaves.as_ref().map_or(Duration::ZERO, |_| {
-            removal_delay(&self.raft, &self.control, &request.name)
-        });
-        if !wait.is_zero() {
-            let name = &request.name;
-            let seconds = wait.as_secs() + 1;
-            let why = format!(
-                "cannot remove {name} yet: the remaining metadata nodes are new, and some \
-                 storage nodes and clients may not know them; retry in {seconds} s"
-            );
-            return Err(RpcError::new(ErrorCode::Unavailable, why));
+            leaves
+                .into_iter()
+                .for_each(|member| controller.record_event(removed(member)));
+            // Flush now: the next membership change reads the join times from the event log.
+            if let Ok(leader) = controller.try_leader()
+                && let Err(error) = leader.events().flush().await
+            {
+                tracing::info!(%error, "cannot record the membership change in the event log");
+            }
         }
-        let voters = self.raft.remove_member(&request.name).await?;
-        leaves
-            .into_iter()
-            .for_each(|member| self.control.record_event(removed(member)));
-        Ok(v1::RemoveMetaNodeResponse { voters })
-    }
-
-    pub(super) async fn handle_transfer_leader(
-        &self,
-        request: v1::TransferLeaderRequest,
-    ) -> Result<v1::TransferLeaderResponse, RpcError> {
-        // Spawned so that it survives cancellation: an interrupted transfer leaves a leader without
-        // a lease.
-        let raft = self.raft.clone();
-        let done = tokio::spawn(async move {
-            let to = Some(request.to.as_str()).filter(|name| !name.is_empty());
-            raft.transfer_leadership(to).await
+        let last = outcome.map(|()| v1::MembershipProgress {
+            done: true,
+            ..v1::MembershipProgress::default()
         });
-        let done = done
-            .await
-            .map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))?;
-        let (leader, pause) = done?;
-        let pause_us = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
-        Ok(v1::TransferLeaderResponse { leader, pause_us })
+        // Fails only if the client has disconnected.
+        drop(responses.send(last.map_err(tonic::Status::from)).await);
+    });
+    Ok(ReceiverStream::new(stream))
+}
+
+pub(super) async fn handle_remove_meta_node(
+    service: &MetaService,
+    request: v1::RemoveMetaNodeRequest,
+) -> Result<v1::RemoveMetaNodeResponse, RpcError> {
+    let leaves = find(&service.raft, &request.name);
+    let wait = leaves.as_ref().map_or(Duration::ZERO, |_| {
+        removal_delay(&service.raft, &service.controller, &request.name)
+    });
+    if !wait.is_zero() {
+        let name = &request.name;
+        let seconds = wait.as_secs() + 1;
+        let why = format!(
+            "cannot remove {name} yet: the remaining metadata nodes are new, and some \
+             storage nodes and clients may not know them; retry in {seconds} s"
+        );
+        return Err(RpcError::new(ErrorCode::Unavailable, why));
     }
+    let voters = service.raft.remove_member(&request.name).await?;
+    leaves
+        .into_iter()
+        .for_each(|member| service.controller.record_event(removed(member)));
+    Ok(v1::RemoveMetaNodeResponse { voters })
+}
+
+pub(super) async fn handle_transfer_leader(
+    service: &MetaService,
+    request: v1::TransferLeaderRequest,
+) -> Result<v1::TransferLeaderResponse, RpcError> {
+    // Spawned so that it survives cancellation: an interrupted transfer leaves a leader without
+    // a lease.
+    let raft = service.raft.clone();
+    let done = tokio::spawn(async move {
+        let to = Some(request.to.as_str()).filter(|name| !name.is_empty());
+        raft.transfer_leadership(to).await
+    });
+    let done = done
+        .await
+        .map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))?;
+    let (leader, pause) = done?;
+    let pause_us = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
+    Ok(v1::TransferLeaderResponse { leader, pause_us })
 }

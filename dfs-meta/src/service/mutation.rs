@@ -19,197 +19,190 @@ use crate::fsm::{
 /// Maximum number of replicas that a request may list for one chunk.
 const REPLICAS_MAX: usize = 16;
 
-impl MetaService {
-    pub(super) async fn handle_mutate(
-        &self,
-        request: v1::MutateRequest,
-    ) -> Result<v1::MutateResponse, RpcError> {
-        if request.seq == 0 {
-            return Err(invalid("sequence numbers start at 1"));
-        }
-        let wire = request.op.ok_or_else(|| {
-            invalid("the mutation has no operation, or one that this release does not support")
-        })?;
-        let op = op(wire)?;
-        let released = match &op {
-            FsOp::AbortFile { file_id }
-            | FsOp::CommitFile {
-                file_id,
-                release_lease: true,
-                ..
-            }
-            | FsOp::CommitChanges {
-                file_id,
-                release_lease: true,
-                ..
-            } => Some(*file_id),
-            _ => None,
-        };
-        let abandoned = match &op {
-            FsOp::AbandonFile { file_id } => {
-                self.raft.read_local(|state| state.staged_by(*file_id))
-            }
-            _ => Vec::new(),
-        };
-        let (committed, chunks): (_, Vec<&CommittedChunk>) = match &op {
-            FsOp::CommitFile {
-                file_id, chunks, ..
-            } => (Some(*file_id), chunks.iter().collect()),
-            FsOp::CommitChanges {
-                file_id, chunks, ..
-            } => (
-                Some(*file_id),
-                chunks.iter().map(|(_, chunk)| chunk).collect(),
-            ),
-            _ => (None, Vec::new()),
-        };
-        self.check_replicas_live(SessionId(request.session_id), request.seq, &chunks)
-            .await?;
-        let parent = match &op {
-            FsOp::Create { parent, .. } | FsOp::Unlink { parent, .. } => Some(*parent),
-            _ => None,
-        };
-        let applied = match &op {
-            FsOp::Create { .. } => Some(Failpoint::CreateApplied),
-            FsOp::CommitFile { .. } | FsOp::CommitChanges { .. } => Some(Failpoint::CommitApplied),
-            FsOp::Restore { .. } => Some(Failpoint::RestoreApplied),
-            _ => None,
-        };
-        let command = Command::Mutate {
-            session: SessionId(request.session_id),
-            seq: request.seq,
-            acked: request.acked,
-            op,
-        };
-        let reply = self.control.apply(command).await?;
-        applied.into_iter().for_each(failpoint::hit);
-        // If leadership was lost, the next leader finds the orphans in full chunk reports.
-        if let Ok(leader) = self.control.try_leader() {
-            let orphans = leader.orphans();
-            orphans.notify_abandoned(abandoned);
-            if let Some(file) = committed {
-                orphans.notify_committed(file);
-            }
-            if let Some(file) = released {
-                orphans.notify_lease_ended(file);
-            }
-        }
-        let now_ns = self.raft.now_ns();
-        Ok(match reply {
-            CommandReply::Mutated {
-                attr,
-                file_id,
-                existed,
-            } => {
-                // A local read suffices, because this node has just applied the mutation.
-                let dir_now = |state: &MetaState| {
-                    let dir = parent.or_else(|| state.parent_of(attr.as_ref()?.ino))?;
-                    state.getattr(None, dir).ok()
-                };
-                let returns_dir = parent.is_some() || committed.is_some();
-                let dir = if returns_dir {
-                    self.raft.read_local(dir_now)
-                } else {
-                    None
-                };
-                v1::MutateResponse {
-                    attr: attr.as_ref().map(Into::into),
-                    file_id: file_id
-                        .map(|id| id_bytes(id.as_bytes()))
-                        .unwrap_or_default(),
-                    existed,
-                    now_ns,
-                    dir: dir.as_ref().map(Into::into),
-                }
-            }
-            CommandReply::Done
-            | CommandReply::Cluster { .. }
-            | CommandReply::Session { .. }
-            | CommandReply::Node { .. }
-            | CommandReply::Chunks { .. }
-            | CommandReply::TrashDropped { .. } => v1::MutateResponse {
-                now_ns,
-                ..Default::default()
-            },
-        })
+pub(super) async fn handle_mutate(
+    service: &MetaService,
+    request: v1::MutateRequest,
+) -> Result<v1::MutateResponse, RpcError> {
+    if request.seq == 0 {
+        return Err(invalid("sequence numbers start at 1"));
     }
+    let wire = request.op.ok_or_else(|| {
+        invalid("the mutation has no operation, or one that this release does not support")
+    })?;
+    let op = op(wire)?;
+    let released = match &op {
+        FsOp::AbortFile { file_id }
+        | FsOp::CommitFile {
+            file_id,
+            release_lease: true,
+            ..
+        }
+        | FsOp::CommitChanges {
+            file_id,
+            release_lease: true,
+            ..
+        } => Some(*file_id),
+        _ => None,
+    };
+    let abandoned = match &op {
+        FsOp::AbandonFile { file_id } => service.raft.read_local(|state| state.staged_by(*file_id)),
+        _ => Vec::new(),
+    };
+    let (committed, chunks): (_, Vec<&CommittedChunk>) = match &op {
+        FsOp::CommitFile {
+            file_id, chunks, ..
+        } => (Some(*file_id), chunks.iter().collect()),
+        FsOp::CommitChanges {
+            file_id, chunks, ..
+        } => (
+            Some(*file_id),
+            chunks.iter().map(|(_, chunk)| chunk).collect(),
+        ),
+        _ => (None, Vec::new()),
+    };
+    check_replicas_live(service, SessionId(request.session_id), request.seq, &chunks).await?;
+    let parent = match &op {
+        FsOp::Create { parent, .. } | FsOp::Unlink { parent, .. } => Some(*parent),
+        _ => None,
+    };
+    let applied = match &op {
+        FsOp::Create { .. } => Some(Failpoint::CreateApplied),
+        FsOp::CommitFile { .. } | FsOp::CommitChanges { .. } => Some(Failpoint::CommitApplied),
+        FsOp::Restore { .. } => Some(Failpoint::RestoreApplied),
+        _ => None,
+    };
+    let command = Command::Mutate {
+        session: SessionId(request.session_id),
+        seq: request.seq,
+        acked: request.acked,
+        op,
+    };
+    let reply = service.controller.apply(command).await?;
+    applied.into_iter().for_each(failpoint::hit);
+    // If leadership was lost, the next leader finds the orphans in full chunk reports.
+    if let Ok(leader) = service.controller.try_leader() {
+        let orphans = leader.orphans();
+        orphans.notify_abandoned(abandoned);
+        if let Some(file) = committed {
+            orphans.notify_committed(file);
+        }
+        if let Some(file) = released {
+            orphans.notify_lease_ended(file);
+        }
+    }
+    let now_ns = service.raft.now_ns();
+    Ok(match reply {
+        CommandReply::Mutated {
+            attr,
+            file_id,
+            existed,
+        } => {
+            // A local read suffices, because this node has just applied the mutation.
+            let dir_now = |state: &MetaState| {
+                let dir = parent.or_else(|| state.parent_of(attr.as_ref()?.ino))?;
+                state.getattr(None, dir).ok()
+            };
+            let returns_dir = parent.is_some() || committed.is_some();
+            let dir = if returns_dir {
+                service.raft.read_local(dir_now)
+            } else {
+                None
+            };
+            v1::MutateResponse {
+                attr: attr.as_ref().map(Into::into),
+                file_id: file_id
+                    .map(|id| id_bytes(id.as_bytes()))
+                    .unwrap_or_default(),
+                existed,
+                now_ns,
+                dir: dir.as_ref().map(Into::into),
+            }
+        }
+        CommandReply::Done
+        | CommandReply::Cluster { .. }
+        | CommandReply::Session { .. }
+        | CommandReply::Node { .. }
+        | CommandReply::Chunks { .. }
+        | CommandReply::TrashDropped { .. } => v1::MutateResponse {
+            now_ns,
+            ..Default::default()
+        },
+    })
 }
 
-impl MetaService {
-    /// Rejects a commit if every replica of a new chunk is lost or on a dead node, while the writer
-    /// can still be notified. The writer retries until its deadline in case a replica returns.
-    pub(super) async fn check_replicas_live(
-        &self,
-        session: SessionId,
-        seq: u64,
-        chunks: &[&CommittedChunk],
-    ) -> Result<(), RpcError> {
-        for (turn, some) in chunks.chunks(INLINE_CHUNKS_MAX).enumerate() {
-            if turn > 0 {
-                tokio::task::yield_now().await;
-            }
-            self.check_batch_live(session, seq, some).await?;
-            // Fails only on a follower, which rejects the mutation anyway.
-            if let Ok(leader) = self.control.try_leader() {
-                leader.pending_replicas().track(some);
-            }
+/// Rejects a commit if every replica of a new chunk is lost or on a dead node, while the writer
+/// can still be notified. The writer retries until its deadline in case a replica returns.
+pub(super) async fn check_replicas_live(
+    service: &MetaService,
+    session: SessionId,
+    seq: u64,
+    chunks: &[&CommittedChunk],
+) -> Result<(), RpcError> {
+    for (turn, some) in chunks.chunks(INLINE_CHUNKS_MAX).enumerate() {
+        if turn > 0 {
+            tokio::task::yield_now().await;
         }
-        Ok(())
+        check_batch_live(service, session, seq, some).await?;
+        // Fails only on a follower, which rejects the mutation anyway.
+        if let Ok(leader) = service.controller.try_leader() {
+            leader.pending_replicas().track(some);
+        }
     }
+    Ok(())
+}
 
-    async fn check_batch_live(
-        &self,
-        session: SessionId,
-        seq: u64,
-        chunks: &[&CommittedChunk],
-    ) -> Result<(), RpcError> {
-        // Only the leader tracks lost replicas, and a follower rejects the mutation anyway.
-        let mut gone = self
-            .control
-            .try_leader()
-            .map(|leader| {
-                leader
-                    .lost_replicas()
-                    .lost_among(chunks.iter().map(|chunk| chunk.chunk))
-            })
-            .unwrap_or_default();
-        // The local state may be outdated, so a hit is confirmed with a linearizable read.
-        if self
-            .raft
-            .read_local(|state| without_live_replica(state, chunks, &gone).next().is_none())
-        {
-            return Ok(());
-        }
-        let lost: BTreeSet<ChunkId> = self
-            .raft
-            .read_linearizable(|state| {
-                // A retry of an applied mutation must get the cached result.
-                let is_done = state
-                    .session(session)
-                    .is_some_and(|session| session.has_outcome(seq));
-                if is_done {
-                    BTreeSet::new()
-                } else {
-                    without_live_replica(state, chunks, &gone).collect()
-                }
-            })
-            .await?;
-        // The other chunks have a live replica.
-        gone.retain(|chunk, _| lost.contains(chunk));
-        for chunk in lost {
-            let leader = self.control.try_leader()?;
-            if !leader.orphans().is_on_live_node(chunk) {
-                // A node may not have reported yet that its replica is readable again.
-                leader.verify_queue().recheck_lost(&gone);
-                let message = format!(
-                    "cannot commit the file: every replica of chunk {chunk} is lost or on a \
-                     dead node"
-                );
-                return Err(RpcError::new(ErrorCode::NotEnoughNodes, message));
-            }
-        }
-        Ok(())
+async fn check_batch_live(
+    service: &MetaService,
+    session: SessionId,
+    seq: u64,
+    chunks: &[&CommittedChunk],
+) -> Result<(), RpcError> {
+    // Only the leader tracks lost replicas, and a follower rejects the mutation anyway.
+    let mut gone = service
+        .controller
+        .try_leader()
+        .map(|leader| {
+            leader
+                .lost_replicas()
+                .lost_among(chunks.iter().map(|chunk| chunk.chunk))
+        })
+        .unwrap_or_default();
+    // The local state may be outdated, so a hit is confirmed with a linearizable read.
+    if service
+        .raft
+        .read_local(|state| without_live_replica(state, chunks, &gone).next().is_none())
+    {
+        return Ok(());
     }
+    let lost: BTreeSet<ChunkId> = service
+        .raft
+        .read_linearizable(|state| {
+            // A retry of an applied mutation must get the cached result.
+            let is_done = state
+                .session(session)
+                .is_some_and(|session| session.has_outcome(seq));
+            if is_done {
+                BTreeSet::new()
+            } else {
+                without_live_replica(state, chunks, &gone).collect()
+            }
+        })
+        .await?;
+    // The other chunks have a live replica.
+    gone.retain(|chunk, _| lost.contains(chunk));
+    for chunk in lost {
+        let leader = service.controller.try_leader()?;
+        if !leader.orphans().is_on_live_node(chunk) {
+            // A node may not have reported yet that its replica is readable again.
+            leader.verify_queue().recheck_lost(&gone);
+            let message = format!(
+                "cannot commit the file: every replica of chunk {chunk} is lost or on a \
+                 dead node"
+            );
+            return Err(RpcError::new(ErrorCode::NotEnoughNodes, message));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the new chunks of a commit whose known replicas are all on dead nodes or lost. `gone`

@@ -36,154 +36,151 @@ const DISKS_MAX: usize = 256;
 /// Maximum number of repair results per report.
 const OUTCOMES_MAX: usize = 4096;
 
-impl MetaService {
-    pub(super) async fn handle_register_node(
-        &self,
-        request: v1::RegisterNodeRequest,
-    ) -> Result<v1::RegisterNodeResponse, RpcError> {
-        let cluster_id = self.cluster_id().await?;
-        if !request.cluster_id.is_empty() && convert::cluster_id(&request.cluster_id)? != cluster_id
-        {
-            return Err(RpcError::new(
-                ErrorCode::WrongCluster,
-                format!(
-                    "the data directory of {} belongs to another cluster than {cluster_id}; \
-                     check --meta and --data-dir, or start with an empty directory to join as \
-                     a new node",
-                    request.name
-                ),
-            ));
-        }
-        if request.wire_version.abs_diff(WIRE_VERSION) > 1 {
-            return Err(RpcError::new(
-                ErrorCode::Incompatible,
-                format!(
-                    "the storage node has wire version {}, but the metadata leader has \
-                     {WIRE_VERSION}",
-                    request.wire_version
-                ),
-            ));
-        }
-        let request = registration(request)?;
-        let leader = self.control.leader().await?;
-        let node = registration::register(&leader, request).await?;
-        Ok(v1::RegisterNodeResponse {
-            node_id: node.0,
-            cluster_id: id_bytes(cluster_id.as_bytes()),
-            heartbeat_ms: millis(self.control.settings().heartbeat),
-            epoch: self.raft.epoch(),
-            meta_addresses: self.raft.voter_addresses(),
-        })
+pub(super) async fn handle_register_node(
+    service: &MetaService,
+    request: v1::RegisterNodeRequest,
+) -> Result<v1::RegisterNodeResponse, RpcError> {
+    let cluster_id = super::session::cluster_id(service).await?;
+    if !request.cluster_id.is_empty() && convert::cluster_id(&request.cluster_id)? != cluster_id {
+        return Err(RpcError::new(
+            ErrorCode::WrongCluster,
+            format!(
+                "the data directory of {} belongs to another cluster than {cluster_id}; \
+                 check --meta and --data-dir, or start with an empty directory to join as \
+                 a new node",
+                request.name
+            ),
+        ));
     }
-
-    pub(super) async fn handle_deregister_node(
-        &self,
-        request: v1::DeregisterNodeRequest,
-    ) -> Result<v1::DeregisterNodeResponse, RpcError> {
-        let leader = self.control.leader().await?;
-        registration::deregister(&leader, NodeId(request.node_id), request.incarnation).await?;
-        Ok(v1::DeregisterNodeResponse {})
+    if request.wire_version.abs_diff(WIRE_VERSION) > 1 {
+        return Err(RpcError::new(
+            ErrorCode::Incompatible,
+            format!(
+                "the storage node has wire version {}, but the metadata leader has \
+                 {WIRE_VERSION}",
+                request.wire_version
+            ),
+        ));
     }
+    let request = registration(request)?;
+    let leader = service.controller.leader().await?;
+    let node = registration::register(&leader, request).await?;
+    Ok(v1::RegisterNodeResponse {
+        node_id: node.0,
+        cluster_id: id_bytes(cluster_id.as_bytes()),
+        heartbeat_ms: millis(service.controller.settings().heartbeat),
+        epoch: service.raft.epoch(),
+        meta_addresses: service.raft.voter_addresses(),
+    })
+}
 
-    pub(super) async fn handle_node_starting(
-        &self,
-        request: v1::NodeStartingRequest,
-    ) -> Result<v1::NodeStartingResponse, RpcError> {
-        let uuid = node_uuid(&request.uuid)?;
-        let leader = self.control.try_leader()?;
-        registration::announce_startup(&leader, uuid);
-        Ok(v1::NodeStartingResponse {})
+pub(super) async fn handle_deregister_node(
+    service: &MetaService,
+    request: v1::DeregisterNodeRequest,
+) -> Result<v1::DeregisterNodeResponse, RpcError> {
+    let leader = service.controller.leader().await?;
+    registration::deregister(&leader, NodeId(request.node_id), request.incarnation).await?;
+    Ok(v1::DeregisterNodeResponse {})
+}
+
+pub(super) async fn handle_node_starting(
+    service: &MetaService,
+    request: v1::NodeStartingRequest,
+) -> Result<v1::NodeStartingResponse, RpcError> {
+    let uuid = node_uuid(&request.uuid)?;
+    let leader = service.controller.try_leader()?;
+    registration::announce_startup(&leader, uuid);
+    Ok(v1::NodeStartingResponse {})
+}
+
+pub(super) async fn handle_heartbeat(
+    service: &MetaService,
+    request: v1::HeartbeatRequest,
+) -> Result<v1::HeartbeatResponse, RpcError> {
+    let request = heartbeat(request)?;
+    let leader = service.controller.leader().await?;
+    let commands = heartbeat::handle(&leader, request).await?;
+    Ok(commands_to_wire(service, commands))
+}
+
+pub(super) async fn handle_commit_chunk(
+    service: &MetaService,
+    request: v1::CommitChunkRequest,
+) -> Result<v1::CommitChunkResponse, RpcError> {
+    let acks = request
+        .acks
+        .into_iter()
+        .map(replica_ack)
+        .collect::<Result<_, _>>()?;
+    let leader = service.controller.leader().await?;
+    reports::record_replica_acks(&leader, acks).await?;
+    Ok(v1::CommitChunkResponse {})
+}
+
+pub(super) async fn handle_report_repair_result(
+    service: &MetaService,
+    request: v1::ReportRepairResultRequest,
+) -> Result<v1::ReportRepairResultResponse, RpcError> {
+    if request.outcomes.len() > OUTCOMES_MAX {
+        return Err(invalid(format!(
+            "the report has {} results, but the limit is {OUTCOMES_MAX}",
+            request.outcomes.len()
+        )));
     }
+    let results = request
+        .outcomes
+        .into_iter()
+        .map(outcome)
+        .collect::<Result<_, _>>()?;
+    let leader = service.controller.leader().await?;
+    reports::record_repair_results(&leader, NodeId(request.node_id), results).await?;
+    Ok(v1::ReportRepairResultResponse {})
+}
 
-    pub(super) async fn handle_heartbeat(
-        &self,
-        request: v1::HeartbeatRequest,
-    ) -> Result<v1::HeartbeatResponse, RpcError> {
-        let request = heartbeat(request)?;
-        let leader = self.control.leader().await?;
-        let commands = heartbeat::handle(&leader, request).await?;
-        Ok(self.commands_to_wire(commands))
-    }
-
-    pub(super) async fn handle_commit_chunk(
-        &self,
-        request: v1::CommitChunkRequest,
-    ) -> Result<v1::CommitChunkResponse, RpcError> {
-        let acks = request
-            .acks
-            .into_iter()
-            .map(replica_ack)
-            .collect::<Result<_, _>>()?;
-        let leader = self.control.leader().await?;
-        reports::record_replica_acks(&leader, acks).await?;
-        Ok(v1::CommitChunkResponse {})
-    }
-
-    pub(super) async fn handle_report_repair_result(
-        &self,
-        request: v1::ReportRepairResultRequest,
-    ) -> Result<v1::ReportRepairResultResponse, RpcError> {
-        if request.outcomes.len() > OUTCOMES_MAX {
-            return Err(invalid(format!(
-                "the report has {} results, but the limit is {OUTCOMES_MAX}",
-                request.outcomes.len()
-            )));
-        }
-        let results = request
-            .outcomes
-            .into_iter()
-            .map(outcome)
-            .collect::<Result<_, _>>()?;
-        let leader = self.control.leader().await?;
-        reports::record_repair_results(&leader, NodeId(request.node_id), results).await?;
-        Ok(v1::ReportRepairResultResponse {})
-    }
-
-    fn commands_to_wire(&self, commands: NodeCommands) -> v1::HeartbeatResponse {
-        let repair = commands
-            .repair
-            .into_iter()
-            .map(|(job, target_address)| v1::RepairJob {
-                job_id: job.id,
-                chunk_id: id_bytes(job.chunk.as_bytes()),
-                length: job.length,
-                sha256: id_bytes(&job.sha256),
-                target: job.target.0,
-                target_address,
-                lease_ms: millis(job.lease),
-                urgent: job.urgent,
-            });
-        v1::HeartbeatResponse {
-            register_again: commands.register_again,
-            acked_seq: commands.acked_seq,
-            delete: commands
-                .delete
-                .iter()
+fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::HeartbeatResponse {
+    let repair = commands
+        .repair
+        .into_iter()
+        .map(|(job, target_address)| v1::RepairJob {
+            job_id: job.id,
+            chunk_id: id_bytes(job.chunk.as_bytes()),
+            length: job.length,
+            sha256: id_bytes(&job.sha256),
+            target: job.target.0,
+            target_address,
+            lease_ms: millis(job.lease),
+            urgent: job.urgent,
+        });
+    v1::HeartbeatResponse {
+        register_again: commands.register_again,
+        acked_seq: commands.acked_seq,
+        delete: commands
+            .delete
+            .iter()
+            .map(|chunk| id_bytes(chunk.as_bytes()))
+            .collect(),
+        repair: repair.collect(),
+        full_report: commands.full_report.map(|page| v1::ChunkReportRequest {
+            after: page
+                .after
                 .map(|chunk| id_bytes(chunk.as_bytes()))
-                .collect(),
-            repair: repair.collect(),
-            full_report: commands.full_report.map(|page| v1::ChunkReportRequest {
-                after: page
-                    .after
-                    .map(|chunk| id_bytes(chunk.as_bytes()))
-                    .unwrap_or_default(),
-                limit: page.limit,
-                report_id: page.id,
-                ids_only: page.ids_only,
-            }),
-            more: commands.more,
-            leader_term: commands.term,
-            leader_incarnation: commands.leader_incarnation,
-            verify: commands
-                .verify
-                .iter()
-                .map(|chunk| id_bytes(chunk.as_bytes()))
-                .collect(),
-            repair_streams: commands.streams,
-            scrub: commands.scrub.map(Into::into),
-            epoch: self.raft.epoch(),
-            meta_addresses: self.raft.voter_addresses(),
-        }
+                .unwrap_or_default(),
+            limit: page.limit,
+            report_id: page.id,
+            ids_only: page.ids_only,
+        }),
+        more: commands.more,
+        leader_term: commands.term,
+        leader_incarnation: commands.leader_incarnation,
+        verify: commands
+            .verify
+            .iter()
+            .map(|chunk| id_bytes(chunk.as_bytes()))
+            .collect(),
+        repair_streams: commands.streams,
+        scrub: commands.scrub.map(Into::into),
+        epoch: service.raft.epoch(),
+        meta_addresses: service.raft.voter_addresses(),
     }
 }
 

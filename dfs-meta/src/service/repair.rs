@@ -26,139 +26,136 @@ const FAILURES_MAX: usize = 1000;
 /// Maximum number of chunks per request or response.
 const QUEUE_MAX: usize = 4096;
 
-impl MetaService {
-    pub(super) async fn handle_repair_status(
-        &self,
-        request: v1::RepairStatusRequest,
-    ) -> Result<v1::RepairStatusResponse, RpcError> {
-        let (limits, counters, nodes) = self
-            .raft
-            .read_linearizable(|state| {
-                (
-                    state.repair_limits(),
-                    state.counters(),
-                    state.nodes().cloned().collect::<Vec<StorageNode>>(),
-                )
-            })
-            .await?;
-        let leader = self.control.try_leader()?;
-        let stats = admin::stats(&leader, &counters);
-        let failures =
-            admin::failures(&leader, (request.failures_limit as usize).min(FAILURES_MAX));
-        Ok(v1::RepairStatusResponse {
-            limits: Some(limits_to_wire(limits)),
-            progress: Some(repair_progress_to_wire(stats)),
-            chunks: Some(chunks_to_wire(counters)),
-            failures: failures.into_iter().map(failure_to_wire).collect(),
-            nodes: admin::node_loads(&leader, &nodes)
-                .into_iter()
-                .map(load_to_wire)
-                .collect(),
+pub(super) async fn handle_repair_status(
+    service: &MetaService,
+    request: v1::RepairStatusRequest,
+) -> Result<v1::RepairStatusResponse, RpcError> {
+    let (limits, counters, nodes) = service
+        .raft
+        .read_linearizable(|state| {
+            (
+                state.repair_limits(),
+                state.counters(),
+                state.nodes().cloned().collect::<Vec<StorageNode>>(),
+            )
         })
-    }
+        .await?;
+    let leader = service.controller.try_leader()?;
+    let stats = admin::stats(&leader, &counters);
+    let failures = admin::failures(&leader, (request.failures_limit as usize).min(FAILURES_MAX));
+    Ok(v1::RepairStatusResponse {
+        limits: Some(limits_to_wire(limits)),
+        progress: Some(repair_progress_to_wire(stats)),
+        chunks: Some(chunks_to_wire(counters)),
+        failures: failures.into_iter().map(failure_to_wire).collect(),
+        nodes: admin::node_loads(&leader, &nodes)
+            .into_iter()
+            .map(load_to_wire)
+            .collect(),
+    })
+}
 
-    pub(super) async fn handle_repair_queue(
-        &self,
-        request: v1::RepairQueueRequest,
-    ) -> Result<v1::RepairQueueResponse, RpcError> {
-        let after = match &request.after[..] {
-            [] => None,
-            id => Some((request.after_live, convert::chunk_id(id)?)),
-        };
-        let limit = (request.limit as usize).clamp(1, QUEUE_MAX);
-        if request.chunk_ids.len() > QUEUE_MAX {
-            return Err(invalid(format!(
-                "the request lists {} chunks, but the limit is {QUEUE_MAX}",
-                request.chunk_ids.len()
-            )));
+pub(super) async fn handle_repair_queue(
+    service: &MetaService,
+    request: v1::RepairQueueRequest,
+) -> Result<v1::RepairQueueResponse, RpcError> {
+    let after = match &request.after[..] {
+        [] => None,
+        id => Some((request.after_live, convert::chunk_id(id)?)),
+    };
+    let limit = (request.limit as usize).clamp(1, QUEUE_MAX);
+    if request.chunk_ids.len() > QUEUE_MAX {
+        return Err(invalid(format!(
+            "the request lists {} chunks, but the limit is {QUEUE_MAX}",
+            request.chunk_ids.len()
+        )));
+    }
+    let named: Vec<ChunkId> = request
+        .chunk_ids
+        .iter()
+        .map(|id| convert::chunk_id(id))
+        .collect::<Result<_, _>>()?;
+    let leader = service.controller.leader().await?;
+    let (chunks, end) = match named.is_empty() {
+        true => admin::queue(&leader, after, limit).await?,
+        false => (admin::chunk_status(&leader, &named).await?, true),
+    };
+    let wanted: BTreeSet<ChunkId> = chunks.iter().map(|queued| queued.chunk).collect();
+    // Finding the paths scans all versions, so it runs on the blocking pool.
+    let find_paths = move |state: &MetaState| {
+        let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
+        let paths = state.paths_of_chunks(&wanted, || budget.try_step());
+        (state.under_replicated_count(), paths, budget.is_exhausted())
+    };
+    let (total, paths, more_paths) = service.raft.read_blocking(find_paths).await?;
+    let to_wire = |queued: ChunkRepairStatus| {
+        let path = paths
+            .get(&queued.chunk)
+            .map(|path| path.to_vec().into())
+            .unwrap_or_default();
+        v1::QueuedChunk {
+            path,
+            ..queued_to_wire(queued)
         }
-        let named: Vec<ChunkId> = request
-            .chunk_ids
-            .iter()
-            .map(|id| convert::chunk_id(id))
-            .collect::<Result<_, _>>()?;
-        let leader = self.control.leader().await?;
-        let (chunks, end) = match named.is_empty() {
-            true => admin::queue(&leader, after, limit).await?,
-            false => (admin::chunk_status(&leader, &named).await?, true),
-        };
-        let wanted: BTreeSet<ChunkId> = chunks.iter().map(|queued| queued.chunk).collect();
-        // Finding the paths scans all versions, so it runs on the blocking pool.
-        let find_paths = move |state: &MetaState| {
-            let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
-            let paths = state.paths_of_chunks(&wanted, || budget.try_step());
-            (state.under_replicated_count(), paths, budget.is_exhausted())
-        };
-        let (total, paths, more_paths) = self.raft.read_blocking(find_paths).await?;
-        let to_wire = |queued: ChunkRepairStatus| {
-            let path = paths
-                .get(&queued.chunk)
-                .map(|path| path.to_vec().into())
-                .unwrap_or_default();
-            v1::QueuedChunk {
-                path,
-                ..queued_to_wire(queued)
-            }
-        };
-        let chunks = chunks.into_iter().map(to_wire).collect();
-        Ok(v1::RepairQueueResponse {
-            chunks,
-            total: total as u64,
-            end,
-            paths_incomplete: more_paths,
-        })
-    }
+    };
+    let chunks = chunks.into_iter().map(to_wire).collect();
+    Ok(v1::RepairQueueResponse {
+        chunks,
+        total: total as u64,
+        end,
+        paths_incomplete: more_paths,
+    })
+}
 
-    pub(super) async fn handle_repair_now(
-        &self,
-        request: v1::RepairNowRequest,
-    ) -> Result<v1::RepairNowResponse, RpcError> {
-        if request.chunk_ids.len() > QUEUE_MAX {
-            return Err(invalid(format!(
-                "the request lists {} chunks, but the limit is {QUEUE_MAX}",
-                request.chunk_ids.len()
-            )));
-        }
-        let chunks: Vec<ChunkId> = request
-            .chunk_ids
-            .iter()
-            .map(|id| convert::chunk_id(id))
-            .collect::<Result<_, _>>()?;
-        let leader = self.control.leader().await?;
-        let begun = admin::repair_now(&leader, &chunks).await?;
-        let counters = self
-            .raft
-            .read_linearizable(|state| state.counters())
-            .await?;
-        let stats = admin::stats(&leader, &counters);
-        Ok(v1::RepairNowResponse {
-            backoffs_cleared: begun.backoffs_cleared as u64,
-            chunks: begun.chunks.into_iter().map(queued_to_wire).collect(),
-            active_replicas: stats.active,
-            missing_replicas: stats.missing,
-        })
+pub(super) async fn handle_repair_now(
+    service: &MetaService,
+    request: v1::RepairNowRequest,
+) -> Result<v1::RepairNowResponse, RpcError> {
+    if request.chunk_ids.len() > QUEUE_MAX {
+        return Err(invalid(format!(
+            "the request lists {} chunks, but the limit is {QUEUE_MAX}",
+            request.chunk_ids.len()
+        )));
     }
+    let chunks: Vec<ChunkId> = request
+        .chunk_ids
+        .iter()
+        .map(|id| convert::chunk_id(id))
+        .collect::<Result<_, _>>()?;
+    let leader = service.controller.leader().await?;
+    let begun = admin::repair_now(&leader, &chunks).await?;
+    let counters = service
+        .raft
+        .read_linearizable(|state| state.counters())
+        .await?;
+    let stats = admin::stats(&leader, &counters);
+    Ok(v1::RepairNowResponse {
+        backoffs_cleared: begun.backoffs_cleared as u64,
+        chunks: begun.chunks.into_iter().map(queued_to_wire).collect(),
+        active_replicas: stats.active,
+        missing_replicas: stats.missing,
+    })
+}
 
-    pub(super) async fn handle_set_repair_limits(
-        &self,
-        request: v1::SetRepairLimitsRequest,
-    ) -> Result<v1::SetRepairLimitsResponse, RpcError> {
-        let v1::SetRepairLimitsRequest {
-            streams_per_node,
-            streams_total,
-            bytes_per_s,
-        } = request;
-        let change = LimitChange {
-            streams_per_node,
-            streams_total,
-            bytes_per_s,
-        };
-        let leader = self.control.leader().await?;
-        let limits = admin::change_limits(&leader, change).await?;
-        Ok(v1::SetRepairLimitsResponse {
-            limits: Some(limits_to_wire(limits)),
-        })
-    }
+pub(super) async fn handle_set_repair_limits(
+    service: &MetaService,
+    request: v1::SetRepairLimitsRequest,
+) -> Result<v1::SetRepairLimitsResponse, RpcError> {
+    let v1::SetRepairLimitsRequest {
+        streams_per_node,
+        streams_total,
+        bytes_per_s,
+    } = request;
+    let change = LimitChange {
+        streams_per_node,
+        streams_total,
+        bytes_per_s,
+    };
+    let leader = service.controller.leader().await?;
+    let limits = admin::change_limits(&leader, change).await?;
+    Ok(v1::SetRepairLimitsResponse {
+        limits: Some(limits_to_wire(limits)),
+    })
 }
 
 fn limits_to_wire(limits: RepairLimits) -> v1::RepairLimits {

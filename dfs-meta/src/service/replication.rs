@@ -8,40 +8,38 @@ use crate::{
     leader::{self, replication::ReplicationPreview},
 };
 
-impl MetaService {
-    pub(super) async fn handle_set_replication(
-        &self,
-        request: v1::SetReplicationRequest,
-    ) -> Result<v1::SetReplicationResponse, RpcError> {
-        let v1::SetReplicationRequest {
-            replication,
-            write_quorum,
-            dry_run,
-        } = request;
-        let write_quorum = write_quorum.unwrap_or(replication / 2 + 1);
-        let (settings, prospect) = leader::replication::change(
-            &*self.control.leader().await?,
-            replication,
-            write_quorum,
-            dry_run,
-        )
-        .await?;
-        let ClusterSettings {
-            replication,
-            write_quorum,
-            ..
-        } = settings;
-        let ReplicationPreview {
-            copy_bytes,
-            free_bytes: room_bytes,
-            warnings,
-        } = prospect;
-        Ok(v1::SetReplicationResponse {
-            replication,
-            write_quorum,
-            copy_bytes,
-            free_bytes: room_bytes,
-            warnings,
-        })
-    }
+pub(super) async fn handle_set_replication(
+    service: &MetaService,
+    request: v1::SetReplicationRequest,
+) -> Result<v1::SetReplicationResponse, RpcError> {
+    let v1::SetReplicationRequest {
+        replication,
+        write_quorum,
+        dry_run,
+    } = request;
+    let write_quorum = write_quorum.unwrap_or(replication / 2 + 1);
+    let (settings, prospect) = leader::replication::change(
+        &*service.controller.leader().await?,
+        replication,
+        write_quorum,
+        dry_run,
+    )
+    .await?;
+    let ClusterSettings {
+        replication,
+        write_quorum,
+        ..
+    } = settings;
+    let ReplicationPreview {
+        copy_bytes,
+        free_bytes: room_bytes,
+        warnings,
+    } = prospect;
+    Ok(v1::SetReplicationResponse {
+        replication,
+        write_quorum,
+        copy_bytes,
+        free_bytes: room_bytes,
+        warnings,
+    })
 }

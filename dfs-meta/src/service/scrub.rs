@@ -1,4 +1,4 @@
-//! Scrub status and control.
+//! Scrub status and controller.
 
 use dfs_common::NodeId;
 use dfs_daemon::clock::unix_now_ns;
@@ -11,42 +11,40 @@ use dfs_proto::{
 use super::MetaService;
 use crate::{fsm::StorageNode, leader::volumes::NodeScrubStatus};
 
-impl MetaService {
-    pub(super) async fn handle_scrub_status(
-        &self,
-        _: v1::ScrubStatusRequest,
-    ) -> Result<v1::ScrubStatusResponse, RpcError> {
-        let nodes: Vec<StorageNode> = self
-            .raft
-            .read_linearizable(|state| state.nodes().cloned().collect())
-            .await?;
-        let leader = self.control.try_leader()?;
-        let nodes = nodes
-            .iter()
-            .map(|node| {
-                let scrub = leader.volumes().scrub_status(node.id);
-                node_to_wire(node, &scrub, leader.verify_queue().len_for(node.id))
-            })
-            .collect();
-        Ok(v1::ScrubStatusResponse {
-            nodes,
-            now_ns: unix_now_ns(),
+pub(super) async fn handle_scrub_status(
+    service: &MetaService,
+    _: v1::ScrubStatusRequest,
+) -> Result<v1::ScrubStatusResponse, RpcError> {
+    let nodes: Vec<StorageNode> = service
+        .raft
+        .read_linearizable(|state| state.nodes().cloned().collect())
+        .await?;
+    let leader = service.controller.try_leader()?;
+    let nodes = nodes
+        .iter()
+        .map(|node| {
+            let scrub = leader.volumes().scrub_status(node.id);
+            node_to_wire(node, &scrub, leader.verify_queue().len_for(node.id))
         })
-    }
+        .collect();
+    Ok(v1::ScrubStatusResponse {
+        nodes,
+        now_ns: unix_now_ns(),
+    })
+}
 
-    pub(super) async fn handle_control_scrub(
-        &self,
-        request: v1::ControlScrubRequest,
-    ) -> Result<v1::ControlScrubResponse, RpcError> {
-        let action = scrub_action(request.action)?;
-        let nodes: Vec<NodeId> = request.node_ids.into_iter().map(NodeId).collect();
-        let leader = self.control.leader().await?;
-        let (number, notified) = leader.volumes().control_scrub(action, &nodes).await?;
-        Ok(v1::ControlScrubResponse {
-            seq: number,
-            node_ids: notified.into_iter().map(|node| node.0).collect(),
-        })
-    }
+pub(super) async fn handle_control_scrub(
+    service: &MetaService,
+    request: v1::ControlScrubRequest,
+) -> Result<v1::ControlScrubResponse, RpcError> {
+    let action = scrub_action(request.action)?;
+    let nodes: Vec<NodeId> = request.node_ids.into_iter().map(NodeId).collect();
+    let leader = service.controller.leader().await?;
+    let (number, notified) = leader.volumes().control_scrub(action, &nodes).await?;
+    Ok(v1::ControlScrubResponse {
+        seq: number,
+        node_ids: notified.into_iter().map(|node| node.0).collect(),
+    })
 }
 
 fn node_to_wire(

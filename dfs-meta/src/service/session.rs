@@ -16,118 +16,116 @@ use crate::{
 /// Maximum length of a client description in bytes.
 const DESCRIPTION_MAX: usize = 1024;
 
-impl MetaService {
-    pub(super) async fn handle_open_session(
-        &self,
-        request: v1::OpenSessionRequest,
-    ) -> Result<v1::OpenSessionResponse, RpcError> {
-        let client_id = Uuid::from_slice(&request.client_id)
-            .filter(|id| !id.is_zero())
-            .ok_or_else(|| invalid("the client id must have 16 bytes and be nonzero"))?;
-        if request.description.len() > DESCRIPTION_MAX {
-            return Err(invalid(format!(
-                "the client description exceeds {DESCRIPTION_MAX} bytes"
-            )));
-        }
-        let pins = file_ids(&request.pins)?;
-        let cluster_id = self.cluster_id().await?;
-        let asked_ns = self.raft.now_ns();
-        let reply = self
-            .control
-            .apply(Command::OpenSession {
-                client_id,
-                description: request.description,
-            })
-            .await?;
-        let CommandReply::Session { session } = reply else {
-            return Err(RpcError::new(
-                ErrorCode::Internal,
-                "unexpected reply to OpenSession",
-            ));
-        };
-        let (opened_ns, settings) = self.raft.read_local(|state| {
-            (
-                state.session(session).map(|found| found.opened_ns),
-                state.settings(),
-            )
-        });
-        // An existing session may have pins that this leader does not know.
-        if opened_ns.is_some_and(|opened| opened >= asked_ns) {
-            self.control
-                .try_leader()?
-                .sessions()
-                .opened(session, pins)?;
-        } else {
-            self.control.try_leader()?.sessions().resumed(session);
-        }
-        Ok(v1::OpenSessionResponse {
-            session_id: session.0,
-            lease_ms: self.lease_ms(),
-            cluster_id: id_bytes(cluster_id.as_bytes()),
-            settings: Some(settings_to_wire(settings)),
-            meta_addresses: self.raft.voter_addresses(),
-            now_ns: self.raft.now_ns(),
+pub(super) async fn handle_open_session(
+    service: &MetaService,
+    request: v1::OpenSessionRequest,
+) -> Result<v1::OpenSessionResponse, RpcError> {
+    let client_id = Uuid::from_slice(&request.client_id)
+        .filter(|id| !id.is_zero())
+        .ok_or_else(|| invalid("the client id must have 16 bytes and be nonzero"))?;
+    if request.description.len() > DESCRIPTION_MAX {
+        return Err(invalid(format!(
+            "the client description exceeds {DESCRIPTION_MAX} bytes"
+        )));
+    }
+    let pins = file_ids(&request.pins)?;
+    let cluster_id = cluster_id(service).await?;
+    let asked_ns = service.raft.now_ns();
+    let reply = service
+        .controller
+        .apply(Command::OpenSession {
+            client_id,
+            description: request.description,
         })
+        .await?;
+    let CommandReply::Session { session } = reply else {
+        return Err(RpcError::new(
+            ErrorCode::Internal,
+            "unexpected reply to OpenSession",
+        ));
+    };
+    let (opened_ns, settings) = service.raft.read_local(|state| {
+        (
+            state.session(session).map(|found| found.opened_ns),
+            state.settings(),
+        )
+    });
+    // An existing session may have pins that this leader does not know.
+    if opened_ns.is_some_and(|opened| opened >= asked_ns) {
+        service
+            .controller
+            .try_leader()?
+            .sessions()
+            .opened(session, pins)?;
+    } else {
+        service.controller.try_leader()?.sessions().resumed(session);
     }
+    Ok(v1::OpenSessionResponse {
+        session_id: session.0,
+        lease_ms: lease_ms(service),
+        cluster_id: id_bytes(cluster_id.as_bytes()),
+        settings: Some(settings_to_wire(settings)),
+        meta_addresses: service.raft.voter_addresses(),
+        now_ns: service.raft.now_ns(),
+    })
+}
 
-    pub(super) async fn handle_renew_session(
-        &self,
-        request: v1::RenewSessionRequest,
-    ) -> Result<v1::RenewSessionResponse, RpcError> {
-        let renewal = PinReport {
-            full: request.full,
-            pins: file_ids(&request.pins)?,
-            unpins: file_ids(&request.unpins)?,
-            age: std::time::Duration::from_millis(request.age_ms.into()),
-        };
-        let session = SessionId(request.session_id);
-        let locks = request
-            .locks
-            .iter()
-            .map(|wire| convert::lock(session, wire))
-            .collect::<Result<_, _>>()?;
-        let leader = self.control.leader().await?;
-        let need_full = leader.sessions().renew(session, renewal, locks).await?;
-        Ok(v1::RenewSessionResponse {
-            leader_term: self.control.term(),
-            need_full,
-            lease_ms: self.lease_ms(),
-            meta_addresses: self.raft.voter_addresses(),
-            now_ns: self.raft.now_ns(),
-        })
-    }
+pub(super) async fn handle_renew_session(
+    service: &MetaService,
+    request: v1::RenewSessionRequest,
+) -> Result<v1::RenewSessionResponse, RpcError> {
+    let renewal = PinReport {
+        full: request.full,
+        pins: file_ids(&request.pins)?,
+        unpins: file_ids(&request.unpins)?,
+        age: std::time::Duration::from_millis(request.age_ms.into()),
+    };
+    let session = SessionId(request.session_id);
+    let locks = request
+        .locks
+        .iter()
+        .map(|wire| convert::lock(session, wire))
+        .collect::<Result<_, _>>()?;
+    let leader = service.controller.leader().await?;
+    let need_full = leader.sessions().renew(session, renewal, locks).await?;
+    Ok(v1::RenewSessionResponse {
+        leader_term: service.controller.term(),
+        need_full,
+        lease_ms: lease_ms(service),
+        meta_addresses: service.raft.voter_addresses(),
+        now_ns: service.raft.now_ns(),
+    })
+}
 
-    pub(super) async fn handle_close_session(
-        &self,
-        request: v1::CloseSessionRequest,
-    ) -> Result<v1::CloseSessionResponse, RpcError> {
-        let session = SessionId(request.session_id);
-        let left = self
-            .raft
-            .read_local(|state| state.staged_by_session(session));
-        self.control
-            .apply(Command::CloseSession { session })
-            .await?;
-        let leader = self.control.try_leader()?;
-        leader.orphans().notify_abandoned(left);
-        leader.sessions().closed(session);
-        Ok(v1::CloseSessionResponse {})
-    }
+pub(super) async fn handle_close_session(
+    service: &MetaService,
+    request: v1::CloseSessionRequest,
+) -> Result<v1::CloseSessionResponse, RpcError> {
+    let session = SessionId(request.session_id);
+    let left = service
+        .raft
+        .read_local(|state| state.staged_by_session(session));
+    service
+        .controller
+        .apply(Command::CloseSession { session })
+        .await?;
+    let leader = service.controller.try_leader()?;
+    leader.orphans().notify_abandoned(left);
+    leader.sessions().closed(session);
+    Ok(v1::CloseSessionResponse {})
+}
 
-    /// Returns the cluster id, or `Unavailable` while the cluster is bootstrapping.
-    pub(super) async fn cluster_id(&self) -> Result<ClusterId, RpcError> {
-        let found = self
-            .raft
-            .read_linearizable(|state| state.cluster_id())
-            .await?;
-        found.ok_or_else(|| {
-            RpcError::new(ErrorCode::Unavailable, "the cluster is still bootstrapping")
-        })
-    }
+/// Returns the cluster id, or `Unavailable` while the cluster is bootstrapping.
+pub(super) async fn cluster_id(service: &MetaService) -> Result<ClusterId, RpcError> {
+    let found = service
+        .raft
+        .read_linearizable(|state| state.cluster_id())
+        .await?;
+    found.ok_or_else(|| RpcError::new(ErrorCode::Unavailable, "the cluster is still bootstrapping"))
+}
 
-    fn lease_ms(&self) -> u64 {
-        millis(self.control.settings().session_lease)
-    }
+fn lease_ms(service: &MetaService) -> u64 {
+    millis(service.controller.settings().session_lease)
 }
 
 /// Converts a duration to milliseconds, saturating.

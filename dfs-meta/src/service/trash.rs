@@ -23,119 +23,121 @@ const RETENTION_MS_MAX: u64 = 10 * 366 * 86_400_000;
 /// Maximum path length in a cursor. Renames can create trash paths longer than `PATH_MAX`.
 const CURSOR_PATH_MAX: usize = 8 * PATH_MAX;
 
-impl MetaService {
-    pub(super) async fn handle_list_trash(
-        &self,
-        request: v1::ListTrashRequest,
-    ) -> Result<v1::ListTrashResponse, RpcError> {
-        let filter = TrashFilter::new(request.filter)?;
-        let after = cursor(request.after)?;
-        let limit = match request.limit as usize {
-            0 => PAGE_MAX,
-            limit => limit.min(PAGE_MAX),
-        };
-        self.raft
-            .read_linearizable(|state| {
-                let page = filter.page(state, after, limit);
-                let entries = page.found.iter().filter_map(|id| {
-                    let (entry, size) = state.trashed(*id)?;
-                    let kept_ns = state
-                        .trash_retention_ns()
-                        .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
-                    Some(entry_to_wire(*id, entry, size, kept_ns))
-                });
-                v1::ListTrashResponse {
-                    entries: entries.collect(),
-                    next: page.next.map(cursor_to_wire),
-                }
-            })
-            .await
-    }
+pub(super) async fn handle_list_trash(
+    service: &MetaService,
+    request: v1::ListTrashRequest,
+) -> Result<v1::ListTrashResponse, RpcError> {
+    let filter = TrashFilter::new(request.filter)?;
+    let after = cursor(request.after)?;
+    let limit = match request.limit as usize {
+        0 => PAGE_MAX,
+        limit => limit.min(PAGE_MAX),
+    };
+    service
+        .raft
+        .read_linearizable(|state| {
+            let page = filter.page(state, after, limit);
+            let entries = page.found.iter().filter_map(|id| {
+                let (entry, size) = state.trashed(*id)?;
+                let kept_ns = state
+                    .trash_retention_ns()
+                    .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
+                Some(entry_to_wire(*id, entry, size, kept_ns))
+            });
+            v1::ListTrashResponse {
+                entries: entries.collect(),
+                next: page.next.map(cursor_to_wire),
+            }
+        })
+        .await
+}
 
-    pub(super) async fn handle_empty_trash(
-        &self,
-        request: v1::EmptyTrashRequest,
-    ) -> Result<v1::EmptyTrashResponse, RpcError> {
-        let filter = TrashFilter::new(request.filter)?;
-        let after = cursor(request.after)?;
-        let (page, bytes) = self
-            .raft
-            .read_linearizable(|state| {
-                let page = filter.page(state, after, PAGE_MAX);
-                let bytes = page
-                    .found
-                    .iter()
-                    .filter_map(|id| state.trashed(*id))
-                    .map(|(_, size)| size)
-                    .sum();
-                (page, bytes)
-            })
-            .await?;
-        let next = page.next.map(cursor_to_wire);
-        let versions = page.found.len() as u64;
-        if request.dry_run || page.found.is_empty() {
-            return Ok(v1::EmptyTrashResponse {
+pub(super) async fn handle_empty_trash(
+    service: &MetaService,
+    request: v1::EmptyTrashRequest,
+) -> Result<v1::EmptyTrashResponse, RpcError> {
+    let filter = TrashFilter::new(request.filter)?;
+    let after = cursor(request.after)?;
+    let (page, bytes) = service
+        .raft
+        .read_linearizable(|state| {
+            let page = filter.page(state, after, PAGE_MAX);
+            let bytes = page
+                .found
+                .iter()
+                .filter_map(|id| state.trashed(*id))
+                .map(|(_, size)| size)
+                .sum();
+            (page, bytes)
+        })
+        .await?;
+    let next = page.next.map(cursor_to_wire);
+    let versions = page.found.len() as u64;
+    if request.dry_run || page.found.is_empty() {
+        return Ok(v1::EmptyTrashResponse {
+            versions,
+            bytes,
+            next,
+        });
+    }
+    // The reply omits entries that have left the trash since the read.
+    match service
+        .controller
+        .apply(Command::DropTrash {
+            file_ids: page.found,
+        })
+        .await?
+    {
+        CommandReply::TrashDropped { versions, bytes } => {
+            service
+                .controller
+                .record_event(EventKind::TrashEmptied { versions, bytes });
+            Ok(v1::EmptyTrashResponse {
                 versions,
                 bytes,
                 next,
-            });
-        }
-        // The reply omits entries that have left the trash since the read.
-        match self
-            .control
-            .apply(Command::DropTrash {
-                file_ids: page.found,
             })
-            .await?
-        {
-            CommandReply::TrashDropped { versions, bytes } => {
-                self.control
-                    .record_event(EventKind::TrashEmptied { versions, bytes });
-                Ok(v1::EmptyTrashResponse {
-                    versions,
-                    bytes,
-                    next,
-                })
-            }
-            other => Err(RpcError::new(
-                dfs_common::ErrorCode::Internal,
-                format!("unexpected reply to DropTrash: {other:?}"),
-            )),
         }
+        other => Err(RpcError::new(
+            dfs_common::ErrorCode::Internal,
+            format!("unexpected reply to DropTrash: {other:?}"),
+        )),
     }
+}
 
-    pub(super) async fn handle_trash_retention(
-        &self,
-        request: v1::TrashRetentionRequest,
-    ) -> Result<v1::TrashRetentionResponse, RpcError> {
-        if request.set {
-            if request.retention_ms > RETENTION_MS_MAX {
-                return Err(invalid("the trash retention must not exceed ten years"));
-            }
-            let retention_ns = i64::try_from(request.retention_ms * 1_000_000).unwrap_or(i64::MAX);
-            let old_ms = self.raft.read_linearizable(retention_ms).await?;
-            self.control
-                .apply(Command::SetTrashRetention { retention_ns })
-                .await?;
-            if let Ok(leader) = self.control.try_leader() {
-                leader.events().record_setting_change(
-                    "trash-retention-ms",
-                    old_ms,
-                    request.retention_ms,
-                );
-            }
-            tracing::info!(
-                retention_ms = request.retention_ms,
-                "trash retention changed"
+pub(super) async fn handle_trash_retention(
+    service: &MetaService,
+    request: v1::TrashRetentionRequest,
+) -> Result<v1::TrashRetentionResponse, RpcError> {
+    if request.set {
+        if request.retention_ms > RETENTION_MS_MAX {
+            return Err(invalid("the trash retention must not exceed ten years"));
+        }
+        let retention_ns = i64::try_from(request.retention_ms * 1_000_000).unwrap_or(i64::MAX);
+        let old_ms = service.raft.read_linearizable(retention_ms).await?;
+        service
+            .controller
+            .apply(Command::SetTrashRetention { retention_ns })
+            .await?;
+        if let Ok(leader) = service.controller.try_leader() {
+            leader.events().record_setting_change(
+                "trash-retention-ms",
+                old_ms,
+                request.retention_ms,
             );
         }
-        self.raft
-            .read_linearizable(|state| v1::TrashRetentionResponse {
-                retention_ms: retention_ms(state),
-                versions: state.counters().trash_versions,
-            })
-            .await
+        tracing::info!(
+            retention_ms = request.retention_ms,
+            "trash retention changed"
+        );
     }
+    service
+        .raft
+        .read_linearizable(|state| v1::TrashRetentionResponse {
+            retention_ms: retention_ms(state),
+            versions: state.counters().trash_versions,
+        })
+        .await
 }
 
 /// Returns the trash retention in milliseconds.

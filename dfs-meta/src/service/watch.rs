@@ -31,37 +31,35 @@ fn batch_delay(watchers: usize) -> Duration {
     (Duration::from_secs(1) * watchers / RESPONSES_PER_S).clamp(BATCH_DELAY_MIN, BATCH_DELAY_MAX)
 }
 
-impl MetaService {
-    pub(super) async fn handle_watch(
-        &self,
-        request: v1::WatchRequest,
-    ) -> Result<v1::WatchResponse, RpcError> {
-        let session = SessionId(request.session_id);
-        let position = FeedPosition {
-            epoch: request.epoch,
-            number: request.seq,
-        };
-        let begun = Instant::now();
-        let deadline = begun + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
-        let mut newest = self.raft.newest_change();
-        loop {
-            newest.mark_unchanged();
-            let as_of = begun.elapsed();
-            let batch = self
-                .raft
-                .read_linearizable(|_| self.raft.changes_since(position, session, CHANGES_MAX))
-                .await?;
-            if batch.is_reset || !batch.changes.is_empty() || Instant::now() >= deadline {
-                return Ok(to_wire(batch, as_of));
+pub(super) async fn handle_watch(
+    service: &MetaService,
+    request: v1::WatchRequest,
+) -> Result<v1::WatchResponse, RpcError> {
+    let session = SessionId(request.session_id);
+    let position = FeedPosition {
+        epoch: request.epoch,
+        number: request.seq,
+    };
+    let begun = Instant::now();
+    let deadline = begun + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
+    let mut newest = service.raft.newest_change();
+    loop {
+        newest.mark_unchanged();
+        let as_of = begun.elapsed();
+        let batch = service
+            .raft
+            .read_linearizable(|_| service.raft.changes_since(position, session, CHANGES_MAX))
+            .await?;
+        if batch.is_reset || !batch.changes.is_empty() || Instant::now() >= deadline {
+            return Ok(to_wire(batch, as_of));
+        }
+        tokio::select! {
+            // Never past the deadline, or the client's cache lease would expire.
+            _ = newest.changed() => {
+                sleep_until(deadline.min(Instant::now() + batch_delay(service.raft.watchers()))).await;
             }
-            tokio::select! {
-                // Never past the deadline, or the client's cache lease would expire.
-                _ = newest.changed() => {
-                    sleep_until(deadline.min(Instant::now() + batch_delay(self.raft.watchers()))).await;
-                }
-                // Read again: only a current leader may assert that nothing has changed.
-                () = sleep_until(deadline) => {}
-            }
+            // Read again: only a current leader may assert that nothing has changed.
+            () = sleep_until(deadline) => {}
         }
     }
 }

@@ -116,9 +116,9 @@ impl TestCluster {
         .await
         .expect("starts");
         let cancel = CancellationToken::new();
-        let control = leader::Controller::new(node.handle(), settings);
+        let controller = leader::Controller::new(node.handle(), settings);
         let router =
-            super::super::add_services(&mut transport::server(), node.handle(), control.clone());
+            super::super::add_services(&mut transport::server(), node.handle(), controller.clone());
         let stop = cancel.clone();
         let serve = tokio::spawn(async move {
             let incoming = transport::incoming(listener);
@@ -129,10 +129,10 @@ impl TestCluster {
         });
         let tasks = vec![
             serve,
-            tokio::spawn(leader::run(control.clone(), cancel.clone())),
+            tokio::spawn(leader::run(controller.clone(), cancel.clone())),
         ];
         let cluster = Self {
-            controller: control,
+            controller: controller,
             node,
             address,
             cancel,

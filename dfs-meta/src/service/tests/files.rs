@@ -50,11 +50,13 @@ async fn large_file_does_not_block_runtime() {
     let by_ino = v1::GetFileRequest {
         by: Some(By::Ino(client.lookup("long").await.expect("committed").ino)),
     };
-    let mut first = pin!(service.handle_get_file(by_id(long)));
-    let mut second = pin!(service.handle_get_file(by_ino));
+    let mut first = pin!(crate::service::files::handle_get_file(
+        &service,
+        by_id(long)
+    ));
+    let mut second = pin!(crate::service::files::handle_get_file(&service, by_ino));
     assert!(poll!(first.as_mut()).is_pending() && poll!(second.as_mut()).is_pending());
-    service
-        .handle_get_file(by_id(short))
+    crate::service::files::handle_get_file(&service, by_id(short))
         .await
         .expect("a small file needs no permit");
     assert!(poll!(first.as_mut()).is_pending() && poll!(second.as_mut()).is_pending());
@@ -83,9 +85,15 @@ async fn large_file_does_not_block_runtime() {
     let chunks: Vec<CommittedChunk> = ids.iter().map(committed).collect();
     let chunks: Vec<&CommittedChunk> = chunks.iter().collect();
     let session = SessionId(client.session);
-    assert!(poll!(pin!(service.check_replicas_live(session, 9, &chunks))).is_pending());
     assert!(
-        poll!(pin!(service.check_replicas_live(
+        poll!(pin!(crate::service::mutation::check_replicas_live(
+            &service, session, 9, &chunks
+        )))
+        .is_pending()
+    );
+    assert!(
+        poll!(pin!(crate::service::mutation::check_replicas_live(
+            &service,
             session,
             9,
             &chunks[..1000]

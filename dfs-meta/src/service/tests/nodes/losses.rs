@@ -299,7 +299,9 @@ async fn leader_incarnation_changes_on_restart_within_term() {
         incarnation: node.incarnation,
         ..Default::default()
     };
-    let after = restarted.handle_heartbeat(beat).await.expect("responds");
+    let after = crate::service::nodes::handle_heartbeat(&restarted, beat)
+        .await
+        .expect("responds");
     assert_eq!(after.leader_term, before.leader_term);
     assert_ne!(after.leader_incarnation, before.leader_incarnation);
     cluster.stop().await;

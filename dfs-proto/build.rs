@@ -12,7 +12,7 @@ const SERIALIZED: &[(&str, &[&str])] = &[
     ("MembershipProgress", &["done"]),
     (
         "MetaStatusResponse",
-        &["address", "cluster_id", "leader", "members"],
+        &["address", "checks", "cluster_id", "leader", "members"],
     ),
     ("MisplacedChunks", &[]),
     ("NodeImpact", &["lost_paths", "endangered_paths"]),

@@ -1,4 +1,4 @@
-//! Scrub status and controller.
+//! Scrub status and control.
 
 use dfs_common::NodeId;
 use dfs_daemon::clock::unix_now_ns;

@@ -100,10 +100,10 @@ pub struct Config {
     #[arg(long, default_value = "100ms", value_name = "TIME")]
     pub raft_heartbeat: HumanDuration,
     /// Minimum Raft election timeout
-    #[arg(long, default_value = "400ms", value_name = "TIME")]
+    #[arg(long, default_value = "800ms", value_name = "TIME")]
     pub election_timeout_min: HumanDuration,
     /// Maximum Raft election timeout
-    #[arg(long, default_value = "800ms", value_name = "TIME")]
+    #[arg(long, default_value = "1s", value_name = "TIME")]
     pub election_timeout_max: HumanDuration,
     /// Minimum number of log entries between snapshots; scaled up beyond a million files
     #[arg(long, default_value_t = 8192, value_name = "N",
@@ -197,6 +197,7 @@ impl Config {
             log_retain_entries: self.log_retain_entries,
             log_segment_bytes: self.log_file_size.0,
             log_bytes_max: raft::LOG_BYTES_MAX,
+            snapshot_catch_up_time: crate::raft::SNAPSHOT_CATCH_UP_TIME,
             feature_version_max: fsm::FEATURE_VERSION_MAX,
             trash_retention: self.trash_retention.0,
             cluster: fsm::ClusterSettings {
@@ -270,7 +271,7 @@ impl Config {
                 self.session_lease
             ));
         }
-        self.raft().check()
+        self.raft().check().map_err(|error| error.to_string())
     }
 
     fn check_peers(&self) -> Result<(), String> {
@@ -411,7 +412,7 @@ mod tests {
             (&["--suspect-timeout", "4s"], "--suspect-timeout"),
             (&["--dead-timeout", "5s"], "--dead-timeout"),
             (
-                &["--election-timeout-min", "900ms"],
+                &["--election-timeout-min", "1100ms"],
                 "--election-timeout-min",
             ),
             (

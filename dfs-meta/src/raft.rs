@@ -1,17 +1,21 @@
-//! The consensus group: one openraft node, its network, its state machine, and the [`RaftHandle`] that the rest of the
-//! process uses.
+//! Raft consensus: the local openraft node, its network layer, and the [`RaftHandle`] that the rest
+//! of the process uses.
 //!
 //! ```text
-//!  rpc, control ──► Handle ── propose ──► proposer ──► openraft ──► store (log), network ──► peers
-//!                     │                                  │  ▲
-//!                     ├── read ◄──── lease ── quorum rounds │ service ◄── peers
-//!                     └── peek ◄──── state machine ◄─ apply
+//! RaftHandle ─ propose ─► proposer ─► openraft ─► wal; network ─► peers
+//!     │                                │  ▲  ▲
+//!     ├─ read_linearizable ◄─ lease ───┼──┘  └─── service ◄────── peers
+//!     └─ read_local ◄─ store ◄─ apply ─┘
 //! ```
 //!
-//! Only this module and `store` use openraft. No code in this module interprets commands, except for those that give a
-//! cluster its id and its rules.
+//! openraft provides elections with pre-vote, check-quorum, leader transfer and pipelined
+//! replication. This module adds the read lease, batching, cluster formation, rejoining after data
+//! loss, and identity checks. Only this module, `wal` and `store` depend on openraft.
 
+mod append_stream;
 mod bootstrap;
+mod error;
+mod latency;
 mod recovery;
 
 mod core;
@@ -25,7 +29,7 @@ mod members;
 mod network;
 mod node;
 mod peers;
-mod prevote;
+
 mod proposer;
 mod service;
 mod settings;
@@ -39,11 +43,12 @@ mod tests;
 
 pub use crate::change_feed::{ChangeBatch, FeedPosition};
 pub use data_dir::DataDirError;
+pub use error::RaftNodeError;
 pub use handle::{Leadership, Member, MemberStatus, RaftHandle, RaftStatus};
 pub use members::MembershipProgress;
-pub use node::{RaftNode, StartError};
+pub use node::RaftNode;
 pub use recovery::{RecoveryError, RescueReport, inspect, rescue, restore};
 pub use service::RaftRpcService;
-pub use settings::{LOG_BYTES_MAX, RaftSettings};
+pub use settings::{LOG_BYTES_MAX, RaftSettings, SNAPSHOT_CATCH_UP_TIME, SettingsError};
 
 pub use crate::store::StoreError;

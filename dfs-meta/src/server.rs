@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     config::Config,
     leader,
-    raft::{self, RaftNode, StartError},
+    raft::{self, RaftNode, RaftNodeError},
     service,
 };
 
@@ -37,8 +37,11 @@ pub enum ServerError {
     },
     /// The Raft node cannot start.
     #[error(transparent)]
-    Start(#[from] StartError),
-    /// The server failed while running.
+    Start(#[from] RaftNodeError),
+    /// The Raft node failed while running.
+    #[error(transparent)]
+    Raft(std::sync::Arc<RaftNodeError>),
+    /// The gRPC server failed while running.
     #[error("{0}")]
     Failed(String),
 }
@@ -103,7 +106,7 @@ impl MetaServer {
             node.handle(),
             control.clone(),
         )
-        .add_service(node.service().into_server());
+        .add_service(node.service(cancel.clone()));
         let stop = cancel.clone().cancelled_owned();
         let serving =
             tokio::spawn(router.serve_with_incoming_shutdown(transport::incoming(listener), stop));
@@ -126,7 +129,7 @@ impl MetaServer {
     /// Waits for a fatal error and returns it.
     pub async fn failed(&mut self) -> ServerError {
         let why = tokio::select! {
-            why = self.node.failed() => why,
+            error = self.node.failed() => return ServerError::Raft(error),
             ended = &mut self.serving => match ended {
                 Ok(Ok(())) => "the gRPC listener stopped unexpectedly".into(),
                 Ok(Err(error)) => format!("the gRPC listener failed: {error}"),

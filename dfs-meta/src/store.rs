@@ -33,15 +33,7 @@ pub enum StoreError {
         /// Why it cannot be opened.
         reason: String,
     },
-    /// An earlier version stored the log in another format.
-    #[error(
-        "{path} was made by an earlier version of dfs-meta, which stored the log in a different format. Move the whole data directory \
-         away and start this node again: it then copies its data from the other metadata nodes. If there are none: make a backup with that version (dfsctl meta backup) and restore it (dfs-meta restore)"
-    )]
-    Earlier {
-        /// A file that only the earlier version made.
-        path: PathBuf,
-    },
+
     /// The disk is too full to create the first log segment.
     #[error(
         "cannot open the log in {path}: the disk is full. Nothing is lost: free some space \

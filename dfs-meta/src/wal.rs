@@ -27,14 +27,27 @@ mod salvage;
 mod watermark;
 mod writer;
 
-use std::{collections::BTreeMap, fs::{File, OpenOptions, self}, io::{Read as _, self}, os::unix::fs::FileExt as _, path::{Path, PathBuf}, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions},
+    io::{self, Read as _},
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use codec::CodecError;
-use dfs_daemon::{atomic_file, failpoint::{Failpoint, self}};
+use dfs_daemon::{
+    atomic_file,
+    failpoint::{self, Failpoint},
+};
 use parking_lot::{Mutex, MutexGuard};
 use record::{RECORD_HEADER_BYTES, RecordKind, Records, head, other_version, push, segment_header};
 
-use crate::{raft::types::{Entry, LogId, Vote}, store::StoreError};
+use crate::{
+    raft::types::{Entry, LogId, Vote},
+    store::StoreError,
+};
 
 /// Segment size in bytes. Bounds the space held by purged entries and the size of one read at
 /// startup.
@@ -654,9 +667,7 @@ fn segment_numbers(root: &Path) -> Result<Vec<u64>, StoreError> {
     for entry in fs::read_dir(root).map_err(StoreError::io(root))? {
         let entry = entry.map_err(StoreError::io(root))?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name == "CURRENT" || name.starts_with("log-") {
-            return Err(StoreError::Earlier { path: entry.path() });
-        }
+
         let Some(number) = name.strip_prefix(PREFIX) else {
             continue;
         };

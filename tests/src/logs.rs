@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 /// Logged when a write takes seconds, which happens on busy machines.
-const SLOW_DISK: &str = "the disk has not answered";
+const SLOW_DISK: &str = "the disk has not responded";
 
 /// The log lines that a test expects.
 #[derive(Clone, Debug, Default)]
@@ -74,7 +74,7 @@ mod tests {
             &strict
         ));
         assert!(!is_unexpected(
-            "2026-01-01T00:00:00Z ERROR dfs_meta: the disk has not answered for 2.4s",
+            "2026-01-01T00:00:00Z ERROR dfs_meta: the disk has not responded for 2.4s",
             &strict
         ));
         let faults = ExpectedLogs {

@@ -37,20 +37,23 @@ use std::{sync::Arc, time::Duration};
 
 use dfs_common::ClusterId;
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_proto::v1::{HelloRequest, HelloResponse};
+use dfs_proto::v1::{HandshakeRequest, HandshakeResponse};
 use dfs_rpc::transport::check_address;
 use futures::future::join_all;
-use openraft::{error::InitializeError, error::RaftError, storage::RaftLogStorage};
+use openraft::{
+    RaftLogReader as _,
+    errors::{InitializeError, RaftError},
+    storage::RaftLogStorage as _,
+};
 
 use super::{
-    StartError,
-    core::{RaftNodeState, Phase},
+    RaftNodeError,
+    core::{Phase, RaftNodeState},
     data_dir::DataDir,
-    identity, lease,
-    network::Network,
-    prevote, proposer, feature_version,
+    feature_version, identity, leadership,
+    network::NetworkFactory,
+    proposer,
     types::{Raft, Vote},
-    leadership::{self, LogAtStartup},
 };
 use crate::fsm::Command;
 
@@ -89,7 +92,7 @@ impl StartupState {
 }
 
 /// Starts Raft on an established member.
-pub(crate) async fn resume(core: &Arc<RaftNodeState>) -> Result<(), StartError> {
+pub(crate) async fn resume(core: &Arc<RaftNodeState>) -> Result<(), RaftNodeError> {
     start_raft(core).await?;
     become_member(core);
     core.tasks.spawn(identity::watch(core.clone()));
@@ -98,13 +101,15 @@ pub(crate) async fn resume(core: &Arc<RaftNodeState>) -> Result<(), StartError> 
 }
 
 /// Forms or joins a cluster on a node that has no data or incomplete data.
-pub(crate) async fn form_or_join(core: Arc<RaftNodeState>, origin: StartupState) {
+pub(crate) async fn form_or_join(core: Arc<RaftNodeState>, startup: StartupState) {
     let entered = async {
-        match origin {
+        match startup {
             StartupState::Fresh if core.settings.join.is_empty() && form(&core).await? => {}
-            StartupState::Fresh | StartupState::Joining | StartupState::Established => join(&core).await?,
+            StartupState::Fresh | StartupState::Joining | StartupState::Established => {
+                join(&core).await?
+            }
         }
-        Ok::<_, StartError>(())
+        Ok::<_, RaftNodeError>(())
     };
     let entered = tokio::select! {
         () = core.cancel.cancelled() => return,
@@ -115,81 +120,83 @@ pub(crate) async fn form_or_join(core: Arc<RaftNodeState>, origin: StartupState)
             core.tasks.spawn(identity::watch(core.clone()));
             init_cluster(core).await;
         }
-        Err(error) => core.fail(error.to_string()),
+        Err(error) => core.fail(error),
     }
 }
 
-/// Lowers the recorded leader lease to the configured one once all leases granted before the
-/// restart have expired.
-async fn lower_recorded_lease(core: Arc<RaftNodeState>) {
-    tokio::select! {
-        () = core.cancel.cancelled() => return,
-        () = tokio::time::sleep_until(core.votes_from) => {}
+/// Enables elections once all leases granted before the restart have expired, and then lowers the
+/// recorded leader lease to the configured one.
+async fn enable_elections(core: Arc<RaftNodeState>) {
+    let Some(raft) = core.raft.get() else { return };
+    // A sole voter cannot have granted a lease to another node.
+    let me = core.settings.me.raft_id;
+    let is_sole_voter =
+        raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([me]));
+    if matches!(is_sole_voter.await, Ok(true)) {
+        raft.runtime_config().elect(true);
+        // This fails only when the node is stopping.
+        drop(raft.trigger().elect(false).await);
     }
-    let silence = core.settings.leader_lease();
-    if core.dir.leader_lease() > silence
-        && let Err(error) = update_identity(&core, move |dir| dir.set_leader_lease(silence)).await
+    tokio::select! {
+            () = core.cancel.cancelled() => return,
+            () = tokio::time::sleep_until(core.votes_from) => {}
+    }
+    raft.runtime_config().elect(true);
+    let lease = core.settings.leader_lease();
+    if core.dir.leader_lease() > lease
+        && let Err(error) = update_identity(&core, move |dir| dir.set_leader_lease(lease)).await
     {
-        tracing::warn!(%error, "cannot update the recorded leader lease; after the next restart this node will wait \
-         longer than necessary before voting");
+        tracing::warn!(
+                    %error,
+                    "cannot update the recorded leader lease; after the next restart this node will wait \
+                     longer than necessary before voting"
+        );
     }
 }
 
 fn become_member(core: &Arc<RaftNodeState>) {
     core.phase.send_replace(Phase::Member);
-    core.tasks.spawn(prevote::keep(core.clone()));
-    core.tasks.spawn(lower_recorded_lease(core.clone()));
+    core.tasks.spawn(enable_elections(core.clone()));
 }
 
-async fn start_raft(core: &Arc<RaftNodeState>) -> Result<Raft, StartError> {
+async fn start_raft(core: &Arc<RaftNodeState>) -> Result<Raft, RaftNodeError> {
     let config = core
         .settings
         .openraft()
         .validate()
-        .map_err(|e| StartError::Settings(e.to_string()))?;
-    let vote = core
-        .log
-        .clone()
-        .read_vote()
-        .await
-        .map_err(|e| StartError::Raft(e.to_string()))?
-        .unwrap_or_default();
-    let found = LogAtStartup {
-        term: vote.leader_id.term,
-        last_index: core.log.last_index().unwrap_or(0),
-    };
-    let network = Network::new(
-        core.peers.clone(),
-        core.stands_in.clone(),
-        core.bad_snapshot.clone(),
-    );
-    let id = core.settings.me.raft_id;
+        .map_err(RaftNodeError::raft)?;
+    let mut log = core.log.clone();
+    if let Some(snapshot) = core.state_machine.applied() {
+        log.align_with_snapshot(snapshot)
+            .await
+            .map_err(RaftNodeError::raft)?;
+    }
     let raft = Raft::new(
-        id,
+        core.settings.me.raft_id,
         Arc::new(config),
-        network,
-        core.log.clone(),
+        NetworkFactory::new(core.clone()),
+        log,
         core.state_machine.clone(),
     )
-    .await;
-    let raft = raft.map_err(|e| StartError::Raft(e.to_string()))?;
+    .await
+    .map_err(RaftNodeError::raft)?;
     let raft = core.raft.get_or_init(|| raft).clone();
     core.tasks
-        .spawn(leadership::run(core.clone(), raft.clone(), found));
+        .spawn(leadership::run(core.clone(), raft.clone()));
     Ok(raft)
 }
 
 /// Waits until it is known whether a cluster exists. Returns `true` if none did and this node took
 /// part in forming it.
-async fn form(core: &Arc<RaftNodeState>) -> Result<bool, StartError> {
+async fn form(core: &Arc<RaftNodeState>) -> Result<bool, RaftNodeError> {
     let majority = core.settings.peers.len() / 2 + 1;
     let mut round = 0;
     loop {
         let mut responses = handshake_others(core).await;
-        if responses.iter().any(|(_, hello)| hello.initialized) {
+        if responses.iter().any(|(_, response)| response.initialized) {
             return Ok(false);
         }
-        responses.retain(|(address, hello)| is_configured(core, address, hello));
+        responses.retain(|(address, response)| is_configured(core, address, response));
         if responses.len() + 1 >= majority {
             break;
         }
@@ -226,14 +233,14 @@ async fn form(core: &Arc<RaftNodeState>) -> Result<bool, StartError> {
         match raft.initialize(core.initial_members()).await {
             // Another node's membership arrived first.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-            Err(error) => return Err(StartError::Raft(error.to_string())),
+            Err(error) => return Err(RaftNodeError::raft(error)),
         }
     }
     Ok(true)
 }
 
 /// Returns whether the responding node is the one configured at `address`.
-fn is_configured(core: &RaftNodeState, address: &str, hello: &HelloResponse) -> bool {
+fn is_configured(core: &RaftNodeState, address: &str, response: &HandshakeResponse) -> bool {
     let Some(peer) = core
         .settings
         .peers
@@ -242,12 +249,12 @@ fn is_configured(core: &RaftNodeState, address: &str, hello: &HelloResponse) -> 
     else {
         return false;
     };
-    let expected = (hello.raft_id, hello.name.as_str()) == (peer.raft_id, peer.name.as_str());
+    let expected = (response.raft_id, response.name.as_str()) == (peer.raft_id, peer.name.as_str());
     if !expected {
         tracing::warn!(
             address,
             expected = peer.name,
-            found = hello.name,
+            found = response.name,
             "check --peers"
         );
     }
@@ -255,7 +262,7 @@ fn is_configured(core: &RaftNodeState, address: &str, hello: &HelloResponse) -> 
 }
 
 /// Replicates the cluster's data and makes this node a full member once it has caught up.
-async fn join(core: &Arc<RaftNodeState>) -> Result<(), StartError> {
+async fn join(core: &Arc<RaftNodeState>) -> Result<(), RaftNodeError> {
     tracing::info!(
         "this node has no data or incomplete data; it will join after catching up with the \
          cluster"
@@ -288,32 +295,45 @@ async fn join(core: &Arc<RaftNodeState>) -> Result<(), StartError> {
     Ok(())
 }
 
+/// The reason why a node cannot join yet.
+#[derive(Debug, thiserror::Error)]
+enum JoinBlocker {
+    #[error("no cluster member responds at {}; list the current members with --join", addresses.join(", "))]
+    NoMember { addresses: Vec<String> },
+    #[error("there is no leader at the moment")]
+    NoLeader,
+    #[error("{have} of {needed} required members respond")]
+    NoQuorum { have: usize, needed: usize },
+    #[error("the cluster has no id yet")]
+    NoClusterId,
+    #[error("this node is not a member of the cluster yet; run `dfsctl meta add {} {}`", .0.name, .0.address)]
+    NotAdded(super::Member),
+}
+
 /// Step 1 of joining. Returns the leader's response, or the reason to keep waiting.
 fn find_recovery_leader<'a>(
     core: &RaftNodeState,
-    responses: &'a [(String, HelloResponse)],
-) -> Result<&'a HelloResponse, String> {
+    responses: &'a [(String, HandshakeResponse)],
+) -> Result<&'a HandshakeResponse, JoinBlocker> {
     let initialized: Vec<_> = responses
         .iter()
-        .map(|(_, hello)| hello)
-        .filter(|hello| hello.initialized)
+        .map(|(_, response)| response)
+        .filter(|response| response.initialized)
         .collect();
     let term = initialized
         .iter()
-        .map(|hello| hello.term)
+        .map(|response| response.term)
         .max()
         .unwrap_or(0);
     if initialized.is_empty() {
-        let asked: Vec<_> = core.addresses().into_iter().collect();
-        return Err(format!(
-            "no cluster member responds at {}; list the current members with --join",
-            asked.join(", ")
-        ));
+        return Err(JoinBlocker::NoMember {
+            addresses: core.addresses().into_iter().collect(),
+        });
     }
     let leader = initialized
         .iter()
-        .find(|hello| hello.leading && hello.term == term);
-    let leader = leader.ok_or("there is no leader at the moment")?;
+        .find(|response| response.leading && response.term == term);
+    let leader = leader.ok_or(JoinBlocker::NoLeader)?;
     let voters: Vec<u64> = leader
         .members
         .iter()
@@ -323,42 +343,42 @@ fn find_recovery_leader<'a>(
     let needed = voters.len() / 2 + 1;
     let have = initialized
         .iter()
-        .filter(|hello| voters.contains(&hello.raft_id))
+        .filter(|response| voters.contains(&response.raft_id))
         .count();
     // A node that was never a voter has no vote or acknowledgement to recover.
-    if leader.member && have < needed {
-        return Err(format!("{have} of {needed} required members respond"));
+    if leader.requester_is_voter && have < needed {
+        return Err(JoinBlocker::NoQuorum { have, needed });
     }
     if leader.cluster_id.is_empty() {
-        return Err("the cluster has no id yet".into());
+        return Err(JoinBlocker::NoClusterId);
     }
-    if !leader.listed {
-        let me = &core.settings.me;
-        return Err(format!(
-            "this node is not a member of the cluster yet; run `dfsctl meta add {} {}`",
-            me.name, me.address
-        ));
+    if !leader.requester_is_member {
+        return Err(JoinBlocker::NotAdded(core.settings.me.clone()));
     }
     Ok(leader)
 }
 
 /// Steps 2 and 3. Returns `false` if the node has not caught up yet and should ask the leader again.
-async fn catch_up(core: &Arc<RaftNodeState>, leader: &HelloResponse) -> Result<bool, StartError> {
+async fn catch_up(
+    core: &Arc<RaftNodeState>,
+    leader: &HandshakeResponse,
+) -> Result<bool, RaftNodeError> {
     if let Some(cluster) = ClusterId::from_slice(&leader.cluster_id) {
         adopt_cluster(core, cluster, leader.epoch, &leader.name).await?;
         feature_version::check_peer(core, leader)?;
     }
     if core.raft.get().is_none() {
-        let fail = |e: super::types::StorageError| StartError::Raft(e.to_string());
         let promised = Vote::new_committed(leader.term, leader.raft_id);
         let mut log = core.log.clone();
         if log
             .read_vote()
             .await
-            .map_err(fail)?
+            .map_err(RaftNodeError::raft)?
             .is_none_or(|vote| vote < promised)
         {
-            log.save_vote(&promised).await.map_err(fail)?;
+            log.save_vote(&promised)
+                .await
+                .map_err(RaftNodeError::raft)?;
             failpoint::hit(Failpoint::JoinVoted);
         }
         start_raft(core).await?;
@@ -380,7 +400,7 @@ async fn adopt_cluster(
     cluster: ClusterId,
     epoch: u64,
     witness: &str,
-) -> Result<(), StartError> {
+) -> Result<(), RaftNodeError> {
     if core.cluster.get().is_none() {
         core.cluster.set_epoch(epoch);
     }
@@ -403,18 +423,16 @@ async fn adopt_cluster(
 pub(super) async fn update_identity(
     core: &RaftNodeState,
     f: impl FnOnce(&DataDir) -> Result<(), super::DataDirError> + Send + 'static,
-) -> Result<(), StartError> {
+) -> Result<(), RaftNodeError> {
     let dir = core.dir.clone();
-    let stamped = dfs_rpc::sim_hooks::spawn_blocking(move || f(&dir)).await;
-    stamped
-        .map_err(|e| StartError::Raft(e.to_string()))?
-        .map_err(StartError::DataDir)
+    let updated = dfs_rpc::sim_hooks::spawn_blocking(move || f(&dir)).await;
+    Ok(updated.map_err(RaftNodeError::task)??)
 }
 
 /// Builds this node's handshake request.
-pub(super) fn hello(core: &RaftNodeState) -> HelloRequest {
+pub(super) fn handshake_request(core: &RaftNodeState) -> HandshakeRequest {
     let me = &core.settings.me;
-    HelloRequest {
+    HandshakeRequest {
         raft_id: me.raft_id,
         name: me.name.clone(),
         address: me.address.clone(),
@@ -425,31 +443,22 @@ pub(super) fn hello(core: &RaftNodeState) -> HelloRequest {
             .map(|id| bytes::Bytes::copy_from_slice(id.as_bytes()))
             .unwrap_or_default(),
         epoch: core.cluster.epoch(),
-        look: false,
-        process: core.incarnation,
-        recorded: recorded_address(core),
+        membership_changed: false,
+        incarnation: core.incarnation,
+        recorded_address: recorded_address(core),
     }
 }
 
 /// Returns this node's address in its own copy of the membership, or an empty string.
 pub(super) fn recorded_address(core: &RaftNodeState) -> String {
-    let me = core.settings.me.raft_id;
-    let membership = core
-        .raft
-        .get()
-        .map(|raft| raft.metrics().borrow().membership_config.clone());
-    membership
-        .and_then(|known| {
-            known
-                .membership()
-                .get_node(&me)
-                .map(|node| node.address.clone())
-        })
+    core.membership()
+        .get_node(&core.settings.me.raft_id)
+        .map(|node| node.address.clone())
         .unwrap_or_default()
 }
 
 /// Like [`handshake_all`], but ignores processes that claim this node's id.
-async fn handshake_others(core: &RaftNodeState) -> Vec<(String, HelloResponse)> {
+async fn handshake_others(core: &RaftNodeState) -> Vec<(String, HandshakeResponse)> {
     let mut responses = handshake_all(core).await;
     responses.retain(|(_, response)| response.raft_id != core.settings.me.raft_id);
     responses
@@ -457,35 +466,37 @@ async fn handshake_others(core: &RaftNodeState) -> Vec<(String, HelloResponse)> 
 
 /// Sends a handshake to every known address. Returns the responses with their addresses, and
 /// records the member addresses they list.
-pub(super) async fn handshake_all(core: &RaftNodeState) -> Vec<(String, HelloResponse)> {
+pub(super) async fn handshake_all(core: &RaftNodeState) -> Vec<(String, HandshakeResponse)> {
     let asked = core.addresses().into_iter().map(|address| async move {
         let response = core
             .peers
             .at(&address)
-            .handshake(hello(core), HANDSHAKE_TIMEOUT)
+            .handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
             .await
             .ok()?;
         // The address may be an alias of this node.
-        let is_me = response.raft_id == core.settings.me.raft_id && response.process == core.incarnation;
+        let is_me = response.raft_id == core.settings.me.raft_id
+            && response.incarnation == core.incarnation;
         (!is_me).then_some((address, response))
     });
     let responses: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
     // A follower's list may be stale, but it leads to a node with a newer one.
-    let named = responses.iter().flat_map(|(_, hello)| &hello.members);
-    let mut known = core.discovered_addresses.lock();
-    known.extend(
+    let named = responses.iter().flat_map(|(_, response)| &response.members);
+    core.add_addresses(
         named
             .filter(|member| check_address(&member.address).is_ok())
             .map(|member| member.address.clone()),
     );
-    drop(known);
+
     responses
 }
 
 /// Proposes a cluster id while this node leads a cluster that has none. The first proposal wins.
 async fn init_cluster(core: Arc<RaftNodeState>) {
     while core.cluster.get().is_none() {
-        if let (Some(raft), true) = (core.raft.get(), lease::leading(&core).is_some()) {
+        if let Some(raft) = core.raft.get()
+            && core.leading().is_some()
+        {
             let retention_ns =
                 i64::try_from(core.settings.trash_retention.as_nanos()).unwrap_or(i64::MAX);
             let commands = vec![
@@ -495,12 +506,12 @@ async fn init_cluster(core: Arc<RaftNodeState>) {
                 },
                 Command::SetTrashRetention { retention_ns },
             ];
-            let named = tokio::select! {
+            let result = tokio::select! {
                 () = core.cancel.cancelled() => return,
-                named = proposer::init_cluster(&core, raft, commands) => named,
+                result = proposer::init_cluster(&core, raft, commands) => result,
             };
-            if let Err(error) = named {
-                tracing::info!(error, "cannot initialize the cluster; retrying");
+            if let Err(error) = result {
+                tracing::info!(%error, "cannot initialize the cluster; retrying");
             }
         }
         tokio::select! {

@@ -1,7 +1,7 @@
-//! The shared state of the consensus node.
+//! The state shared by the tasks of the local Raft node.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -11,6 +11,7 @@ use std::{
 
 use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
+use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, mpsc, watch},
@@ -19,82 +20,114 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    Leadership,
+    Leadership, RaftNodeError,
     data_dir::DataDir,
     lease::ReadLease,
-    peers::{Peers, SharedClusterIdentity},
+    peers::{ClusterIdentity, Peers, SharedClusterIdentity},
     proposer::Proposal,
     settings::RaftSettings,
-    types::{MetaNode, Raft, RaftId},
+    types::{MetaNode, Raft, RaftId, StoredMembership, Vote},
 };
 use crate::{clock::ClusterClock, store::StateMachine, wal::LogStore};
 
-/// Longest time for which a call waits for a handover of the leadership. Handovers normally end much sooner.
+/// Maximum time for which a request waits for a leader transfer.
 const TRANSFER_WAIT: Duration = Duration::from_secs(2);
 
-/// How far the node is on its way to full membership.
+/// The node's progress towards full membership.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
-    /// It does not know yet whether there is a cluster, and answers only Hello.
+    /// The node does not know yet whether a cluster exists, and only responds to handshakes.
     Starting,
-    /// It lost its data, or is new in an existing cluster. It receives entries, but has no vote until it has everything
-    /// that it may have acknowledged before.
+    /// The node is new or lost its data. It receives entries, but does not vote until it has all
+    /// that it may have acknowledged earlier.
     Joining,
-    /// It is a full member.
+    /// The node is a full member.
     Member,
 }
 
-/// Shared by all parts of the consensus node.
+/// The components of the local Raft node, and the signals between its tasks.
 pub(crate) struct RaftNodeState {
-    pub(crate) settings: RaftSettings,
-    /// A random number that distinguishes this process from others that claim to be the same node.
-    pub(crate) incarnation: u64,
-    pub(crate) dir: Arc<DataDir>,
-    pub(crate) cluster: SharedClusterIdentity,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) log: LogStore,
-    pub(crate) state_machine: StateMachine,
-    pub(crate) clock: ClusterClock,
-    /// Set when the node has decided how to start.
-    pub(crate) raft: OnceLock<Raft>,
-    pub(crate) phase: watch::Sender<Phase>,
-    /// Before this time, this node neither votes nor stands for election, because it may have promised a leader to
-    /// follow it before the process restarted.
-    pub(crate) votes_from: Instant,
-    /// When a leader was last heard, on the clock of [`boot_now_ns`](dfs_daemon::clock::boot_now_ns).
-    pub(crate) heard_ns: AtomicU64,
-    pub(crate) lease: ReadLease,
-    /// Whether the lease held recently.
-    pub(crate) confirmed: watch::Sender<bool>,
-    pub(crate) leadership: watch::Sender<Leadership>,
-    /// The term in which this node stands for election because the previous leader asked it to, or 0. It marks its vote
-    /// requests in this term, see the module `handover`.
-    pub(crate) stands_in: Arc<AtomicU64>,
-    /// Notified when the newest snapshot could not be read while it was sent to another node.
-    pub(crate) bad_snapshot: Arc<Notify>,
-    /// Whether this node is handing over its leadership. Calls wait until the new leader is known.
-    pub(crate) transferring: watch::Sender<bool>,
-    /// Held during a change of the membership, so that there is only one at a time.
-    pub(crate) membership_lock: tokio::sync::Mutex<()>,
-    /// Notified when another node says that the membership has changed.
-    pub(crate) membership_changed: Notify,
-    /// Addresses of members that other nodes have named, in addition to those in the configuration.
-    pub(crate) discovered_addresses: Mutex<BTreeSet<String>>,
-    /// The term in which this node may serve, 0 if it may not.
-    pub(crate) serving_term: AtomicU64,
-    pub(crate) proposals: mpsc::Sender<Proposal>,
-    /// Why the node must stop.
-    pub(crate) fatal: watch::Sender<Option<String>>,
-    pub(crate) cancel: CancellationToken,
-    pub(crate) tasks: TaskTracker,
+    pub(super) settings: RaftSettings,
+    /// Random id that distinguishes this process from others that claim to be the same node.
+    pub(super) incarnation: u64,
+    pub(super) dir: Arc<DataDir>,
+    pub(super) cluster: SharedClusterIdentity,
+    pub(super) peers: Peers,
+    pub(super) log: LogStore,
+    pub(super) state_machine: StateMachine,
+    pub(super) clock: ClusterClock,
+    /// Set once the node knows whether to form, join or resume a cluster.
+    pub(super) raft: OnceLock<Raft>,
+    pub(super) phase: watch::Sender<Phase>,
+    /// Until this instant the node neither votes nor campaigns, because a lease that it granted
+    /// before its restart may still be valid.
+    pub(super) votes_from: Instant,
+    pub(super) lease: ReadLease,
+    /// Whether a quorum has recently confirmed this node as the leader.
+    pub(super) confirmed: watch::Sender<bool>,
+    pub(super) leadership: watch::Sender<Leadership>,
+    /// Notified when the newest snapshot could not be read while it was sent to a peer.
+    pub(super) bad_snapshot: Notify,
+    /// Whether a leader transfer is in progress. Requests wait until it ends.
+    pub(super) transferring: watch::Sender<bool>,
+    /// Serializes membership changes and leader transfers.
+    pub(super) membership_lock: tokio::sync::Mutex<()>,
+    /// Notified when a peer reports that the membership has changed.
+    pub(super) membership_changed: Notify,
+    pub(super) proposals: mpsc::Sender<Proposal>,
+    pub(super) cancel: CancellationToken,
+    pub(super) tasks: TaskTracker,
+    /// Member addresses learned from handshakes.
+    discovered_addresses: Mutex<BTreeSet<String>>,
+    /// The term in which this node may serve; 0 if it may not.
+    serving_term: AtomicU64,
+    /// The first fatal error.
+    fatal: watch::Sender<Option<Arc<RaftNodeError>>>,
 }
 
 impl RaftNodeState {
-    /// The error for a call that only the leader can answer.
-    pub(crate) fn not_leader(&self) -> RpcError {
+    pub(super) fn new(
+        settings: RaftSettings,
+        dir: DataDir,
+        log: LogStore,
+        state_machine: StateMachine,
+        votes_from: Instant,
+        proposals: mpsc::Sender<Proposal>,
+    ) -> Self {
+        let cluster = Arc::new(ClusterIdentity::new(dir.cluster(), dir.epoch()));
+        Self {
+            incarnation: rand::random(),
+            peers: Peers::new(cluster.clone(), &settings),
+            dir: Arc::new(dir),
+            cluster,
+            log,
+            state_machine,
+            clock: ClusterClock::default(),
+            raft: OnceLock::new(),
+            phase: watch::Sender::new(Phase::Starting),
+            votes_from,
+            lease: ReadLease::default(),
+            confirmed: watch::Sender::new(false),
+            leadership: watch::Sender::new(Leadership::default()),
+            bad_snapshot: Notify::new(),
+            transferring: watch::Sender::new(false),
+            membership_lock: tokio::sync::Mutex::default(),
+            membership_changed: Notify::new(),
+            proposals,
+            cancel: CancellationToken::new(),
+            tasks: TaskTracker::new(),
+            discovered_addresses: Mutex::default(),
+            serving_term: AtomicU64::new(0),
+            fatal: watch::Sender::new(None),
+            settings,
+        }
+    }
+
+    /// Builds the error for a request that only the leader can serve.
+    pub(super) fn not_leader(&self) -> RpcError {
         let leadership = self.leadership.borrow();
         if leadership.is_leader {
-            // This node believes that it leads, but could not confirm it.
+            // This node still considers itself the leader but could not confirm it.
             return RpcError::new(ErrorCode::Unavailable, "the leader is being replaced");
         }
         let leader = leadership
@@ -106,13 +139,10 @@ impl RaftNodeState {
         error
     }
 
-    /// The term in which this node may serve now.
-    ///
-    /// # Errors
-    /// The answer for the caller if this node may not serve.
-    pub(crate) fn serving(&self) -> Result<u64, RpcError> {
+    /// Returns the term in which this node may serve, or the error for the client.
+    pub(super) fn serving(&self) -> Result<u64, RpcError> {
         match self.serving_term.load(Ordering::Acquire) {
-            0 if self.leads() => Err(RpcError::new(
+            0 if self.is_elected() => Err(RpcError::new(
                 ErrorCode::Unavailable,
                 "the leader is not ready yet",
             )),
@@ -121,60 +151,124 @@ impl RaftNodeState {
         }
     }
 
-    /// Waits while the leadership is being handed over, so that the caller learns of the new leader instead of getting
-    /// an error.
-    pub(crate) async fn wait_for_transfer(&self) {
-        if *self.transferring.borrow() {
-            let mut changes = self.transferring.subscribe();
-            // The result does not matter, because the caller checks the leadership again.
-            drop(tokio::time::timeout(TRANSFER_WAIT, changes.wait_for(|now| !now)).await);
-        }
+    /// Publishes a change of the leadership.
+    pub(super) fn set_leadership(&self, leadership: Leadership) {
+        let term = if leadership.is_leader {
+            leadership.term
+        } else {
+            0
+        };
+        self.serving_term.store(term, Ordering::Release);
+        self.leadership.send_if_modified(|current| {
+            let is_changed = *current != leadership;
+            *current = leadership;
+            is_changed
+        });
     }
 
-    /// All addresses at which other metadata nodes may be.
-    pub(crate) fn addresses(&self) -> BTreeSet<String> {
-        let settings = &self.settings;
-        let mut all = self.discovered_addresses.lock().clone();
-        all.extend(settings.peers.iter().map(|peer| peer.address.clone()));
-        all.extend(settings.join.iter().cloned());
-        if let Some(raft) = self.raft.get() {
-            let metrics = raft.metrics();
-            let metrics = metrics.borrow();
-            let members = metrics
-                .membership_config
-                .nodes()
-                .filter(|(id, _)| **id != settings.me.raft_id);
-            all.extend(members.map(|(id, node)| self.peers.member(*id, Some(node)).address));
-        }
-        all.remove(&settings.me.address);
-        all
-    }
-
-    /// Whether this node believes that it is the leader, even if it is not ready to serve.
-    fn leads(&self) -> bool {
-        self.leadership
-            .borrow()
+    /// Whether this node is the published leader, even if it is not ready to serve.
+    fn is_elected(&self) -> bool {
+        let leadership = self.leadership.borrow();
+        leadership
             .leader
             .as_ref()
             .is_some_and(|leader| leader.raft_id == self.settings.me.raft_id)
     }
 
-    /// Stops the node, with a message for its administrator.
-    pub(crate) fn fail(&self, message: String) {
-        self.fatal
-            .send_if_modified(|fatal| fatal.is_none() && fatal.replace(message).is_none());
+    /// Returns the vote and the membership if openraft is in the leader state.
+    pub(super) fn leading(&self) -> Option<(Vote, Arc<StoredMembership>)> {
+        let metrics = self.raft.get()?.metrics();
+        let metrics = metrics.borrow_watched();
+        // The reported vote is the last flushed one, so it may lag behind the state.
+        let own_vote = Vote::new_committed(metrics.current_term, self.settings.me.raft_id);
+        (metrics.state == ServerState::Leader && metrics.vote == own_vote)
+            .then(|| (own_vote, metrics.membership_config.clone()))
     }
 
-    /// The configured members in openraft's form.
-    pub(crate) fn initial_members(&self) -> std::collections::BTreeMap<RaftId, MetaNode> {
-        let node = |peer: &super::Member| MetaNode {
-            name: peer.name.clone(),
-            address: peer.address.clone(),
-        };
+    /// Returns the effective membership, which is empty until Raft has started.
+    pub(super) fn membership(&self) -> Arc<StoredMembership> {
+        self.raft
+            .get()
+            .map(|raft| raft.metrics().borrow_watched().membership_config.clone())
+            .unwrap_or_default()
+    }
+
+    /// On the leader, returns the highest index known to be replicated on `id`.
+    pub(super) fn matched_index(&self, id: RaftId) -> Option<u64> {
+        let metrics = self.raft.get()?.metrics();
+        let metrics = metrics.borrow_watched();
+        let matched = *metrics.replication.as_ref()?.get(&id)?;
+        matched.map(|log_id| log_id.index)
+    }
+
+    /// Fails if the disk of the log is stalled.
+    pub(super) fn check_disk(&self) -> Result<(), RpcError> {
+        if self.log.stall_time() > self.settings.disk_stall_timeout() {
+            let message = format!("the disk of {} does not respond", self.settings.me.name);
+            return Err(RpcError::new(ErrorCode::Unavailable, message));
+        }
+        Ok(())
+    }
+
+    /// Waits for a leader transfer to end, so that the client is redirected to the new leader
+    /// instead of getting an error.
+    pub(super) async fn wait_for_transfer(&self) {
+        if *self.transferring.borrow() {
+            let mut changes = self.transferring.subscribe();
+            // The caller checks the leadership again in any case.
+            drop(tokio::time::timeout(TRANSFER_WAIT, changes.wait_for(|now| !now)).await);
+        }
+    }
+
+    /// Records member addresses learned from a handshake.
+    pub(super) fn add_addresses(&self, addresses: impl IntoIterator<Item = String>) {
+        self.discovered_addresses.lock().extend(addresses);
+    }
+
+    /// Returns all addresses at which other metadata nodes may be found.
+    pub(super) fn addresses(&self) -> BTreeSet<String> {
+        let settings = &self.settings;
+        let mut all = self.discovered_addresses.lock().clone();
+        all.extend(settings.peers.iter().map(|peer| peer.address.clone()));
+        all.extend(settings.join.iter().cloned());
+        for (id, node) in self.membership().nodes() {
+            if *id != settings.me.raft_id {
+                all.insert(self.peers.member(*id, Some(node)).address);
+            }
+        }
+        all.remove(&settings.me.address);
+        all
+    }
+
+    /// Reports a fatal error. Only the first one is kept.
+    pub(super) fn fail(&self, error: RaftNodeError) {
+        self.fatal
+            .send_if_modified(|fatal| fatal.is_none() && fatal.replace(Arc::new(error)).is_none());
+    }
+
+    /// Waits for a fatal error.
+    pub(super) async fn failed(&self) -> Arc<RaftNodeError> {
+        let mut fatal = self.fatal.subscribe();
+        let error = fatal
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|error| error.clone());
+        error.expect("the sender lives as long as `self`")
+    }
+
+    /// Returns the configured peers as the initial membership.
+    pub(super) fn initial_members(&self) -> BTreeMap<RaftId, MetaNode> {
         self.settings
             .peers
             .iter()
-            .map(|peer| (peer.raft_id, node(peer)))
+            .map(|peer| {
+                let node = MetaNode {
+                    name: peer.name.clone(),
+                    address: peer.address.clone(),
+                };
+                (peer.raft_id, node)
+            })
             .collect()
     }
 }

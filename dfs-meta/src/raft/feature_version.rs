@@ -14,10 +14,10 @@
 //! | the old release restores a newer backup | the backup is rejected |
 
 use dfs_common::ErrorCode;
-use dfs_proto::{status::RpcError, v1::HelloResponse};
+use dfs_proto::{status::RpcError, v1::HandshakeResponse};
 use futures::future::join_all;
 
-use super::{core::RaftNodeState, lease, members::probe, proposer::propose};
+use super::{core::RaftNodeState, members::probe, proposer::propose};
 use crate::{
     fsm::{Command, MetaState},
     store::StoreError,
@@ -38,20 +38,20 @@ pub(crate) async fn raise(core: &RaftNodeState) -> Result<u32, RpcError> {
     if current >= core.settings.feature_version_max {
         return Ok(current);
     }
-    let Some((_, membership)) = lease::leading(core) else {
+    let Some((_, membership)) = core.leading() else {
         return Ok(current);
     };
     let asked = membership.nodes().map(|(id, node)| async move {
         if *id == core.settings.me.raft_id {
             return Some(core.settings.feature_version_max);
         }
-        Some(probe(core, *id, node).await?.rules_max)
+        Some(probe(core, *id, node).await?.feature_version_max)
     });
     // Poll without the membership lock, which a leader transfer at shutdown needs.
     let known: Option<Vec<u32>> = join_all(asked).await.into_iter().collect();
-    let Some(rules) = known
+    let Some(version) = known
         .and_then(|known| known.into_iter().min())
-        .filter(|rules| *rules > current)
+        .filter(|version| *version > current)
     else {
         return Ok(current);
     };
@@ -59,24 +59,24 @@ pub(crate) async fn raise(core: &RaftNodeState) -> Result<u32, RpcError> {
     let Ok(_change) = core.membership_lock.try_lock() else {
         return Ok(current);
     };
-    if lease::leading(core).is_none_or(|(_, now)| now != membership) {
+    if core.leading().is_none_or(|(_, now)| now != membership) {
         return Ok(current);
     }
-    propose(core, Command::SetFeatureVersion { version: rules })
+    propose(core, Command::SetFeatureVersion { version })
         .await?
         .map_err(|error| RpcError::new(error.code(), error.to_string()))?;
     tracing::info!(
-        rules,
+        version,
         was = current,
         "raised the cluster feature version, which all metadata nodes now support"
     );
-    Ok(rules)
+    Ok(version)
 }
 
 /// Checks that this node supports the feature version of a peer in the same cluster. If not, it may
 /// be unable even to decode the entry that sets the version.
-pub(super) fn check_peer(core: &RaftNodeState, peer: &HelloResponse) -> Result<(), StoreError> {
-    let found = peer.rules;
+pub(super) fn check_peer(core: &RaftNodeState, peer: &HandshakeResponse) -> Result<(), StoreError> {
+    let found = peer.feature_version;
     let known = core.settings.feature_version_max;
     if found > known {
         Err(StoreError::FeatureVersion { found, known })
@@ -88,10 +88,10 @@ pub(super) fn check_peer(core: &RaftNodeState, peer: &HelloResponse) -> Result<(
 /// Checks that a node being added supports the cluster's feature version.
 pub(super) fn check_candidate(
     core: &RaftNodeState,
-    candidate: &HelloResponse,
+    candidate: &HandshakeResponse,
 ) -> Result<(), RpcError> {
     let needed = core.state_machine.read_local(MetaState::feature_version);
-    let known = candidate.rules_max.max(1);
+    let known = candidate.feature_version_max;
     if known >= needed {
         return Ok(());
     }

@@ -5,11 +5,19 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use dfs_common::{ClusterId, ErrorCode, SessionId};
 use dfs_daemon::atomic_file;
 use dfs_proto::status::RpcError;
-use openraft::ServerState;
+use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use tokio::sync::{mpsc, watch};
 
-use crate::{change_feed::{ChangeBatch, FeedPosition}, fsm::{ApplyResult, Command, MetaState}};
-use super::{MembershipProgress, core::{Phase, RaftNodeState}, leader_transfer, members, proposer, types::{LogId, MetaNode, RaftId}};
+use super::{
+    MembershipProgress,
+    core::{Phase, RaftNodeState},
+    leader_transfer, members, proposer,
+    types::{LogId, MetaNode, RaftId},
+};
+use crate::{
+    change_feed::{ChangeBatch, FeedPosition},
+    fsm::{ApplyResult, Command, MetaState},
+};
 
 /// A metadata node in the membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -110,7 +118,10 @@ impl RaftHandle {
     /// # Errors
     /// `NotLeader` with the leader's address, if known; `Unavailable` if no quorum confirmed the
     /// leadership.
-    pub async fn read_linearizable<R>(&self, f: impl FnOnce(&MetaState) -> R) -> Result<R, RpcError> {
+    pub async fn read_linearizable<R>(
+        &self,
+        f: impl FnOnce(&MetaState) -> R,
+    ) -> Result<R, RpcError> {
         let core = &self.core;
         core.wait_for_transfer().await;
         let term = core.serving()?;
@@ -236,7 +247,7 @@ impl RaftHandle {
             return status;
         };
         let metrics = raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         status.term = metrics.current_term;
         status.last_log_index = metrics.last_log_index.unwrap_or(0);
         status.applied_index = index(metrics.last_applied);
@@ -281,7 +292,7 @@ impl RaftHandle {
         let Some(raft) = core.raft.get() else {
             return Vec::new();
         };
-        let metrics = raft.metrics().borrow().clone();
+        let metrics = raft.metrics().borrow_watched().clone();
         let me = core.settings.me.raft_id;
         let last = metrics.last_log_index.unwrap_or(0);
         let membership = metrics.membership_config.membership();
@@ -336,12 +347,12 @@ impl RaftHandle {
             .get()
             .ok_or_else(|| unavailable("the node is starting"))?;
         let mut metrics = raft.metrics();
-        let before = index(metrics.borrow().snapshot);
+        let before = index(metrics.borrow_watched().snapshot);
         if before >= index(self.core.state_machine.applied()) {
             return Ok(before);
         }
         self.trigger_snapshot().await?;
-        let written = metrics.wait_for(|now| index(now.snapshot) > before).await;
+        let written = metrics.wait_until(|now| index(now.snapshot) > before).await;
         written
             .map(|now| index(now.snapshot))
             .map_err(|_| unavailable("the node has stopped"))
@@ -403,7 +414,7 @@ impl RaftHandle {
             let unknown = || RpcError::new(ErrorCode::NotFound, format!("{name} is not a member"));
             find(name).ok_or_else(unknown)
         });
-        let (id, pause) = leader_transfer::hand_over(&self.core, target.transpose()?).await?;
+        let (id, pause) = leader_transfer::transfer(&self.core, target.transpose()?).await?;
         let name = members.into_iter().find(|found| found.member.raft_id == id);
         Ok((
             name.map(|found| found.member.name).unwrap_or_default(),
@@ -419,7 +430,7 @@ impl RaftHandle {
             return Vec::new();
         };
         let metrics = raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let voters = membership
             .voter_ids()

@@ -15,11 +15,12 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use dfs_common::ClusterId;
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_proto::v1::{HelloRequest, HelloResponse};
+use dfs_proto::v1::{HandshakeRequest, HandshakeResponse};
 
 use super::{
-    bootstrap::{hello, handshake_all, recorded_address, update_identity},
-    core::{RaftNodeState, Phase},
+    RaftNodeError,
+    bootstrap::{handshake_all, handshake_request, recorded_address, update_identity},
+    core::{Phase, RaftNodeState},
     feature_version,
     settings::RaftSettings,
     types::{MetaNode, RaftId},
@@ -65,7 +66,7 @@ pub(crate) async fn watch(core: Arc<RaftNodeState>) {
 pub(super) async fn check_peers(
     core: &Arc<RaftNodeState>,
     foreign_peers: &mut HashSet<String>,
-) -> Result<Vec<RaftId>, String> {
+) -> Result<Vec<RaftId>, RaftNodeError> {
     let Some(ours) = core.cluster.get().copied() else {
         return Ok(Vec::new());
     };
@@ -77,10 +78,13 @@ pub(super) async fn check_peers(
     {
         check_peer(core, address, response).await?;
     }
-    Ok(responses.iter().map(|(_, response)| response.raft_id).collect())
+    Ok(responses
+        .iter()
+        .map(|(_, response)| response.raft_id)
+        .collect())
 }
 
-fn cluster_of(response: &HelloResponse) -> Option<ClusterId> {
+fn cluster_of(response: &HandshakeResponse) -> Option<ClusterId> {
     ClusterId::from_slice(&response.cluster_id).filter(|id| !id.is_zero())
 }
 
@@ -92,9 +96,9 @@ fn cluster_of(response: &HelloResponse) -> Option<ClusterId> {
 fn check_clusters(
     core: &RaftNodeState,
     ours: ClusterId,
-    responses: &[(String, HelloResponse)],
+    responses: &[(String, HandshakeResponse)],
     foreign_peers: &mut HashSet<String>,
-) -> Result<(), String> {
+) -> Result<(), RaftNodeError> {
     let RaftSettings { me, peers, .. } = &core.settings;
     // The address of a former member may have been reused.
     let is_peer = |address: &str, id| {
@@ -128,62 +132,51 @@ fn check_clusters(
             .any(|(_, response)| cluster_of(response) == Some(ours));
     match others.pop() {
         Some((theirs, witness)) if others.len() + 1 > peers.len() / 2 && !is_known => {
-            Err(core.dir.other_cluster(ours, theirs, witness).to_string())
+            Err(core.dir.other_cluster(ours, theirs, witness).into())
         }
         Some(_) | None => Ok(()),
     }
 }
 
 /// Handles the handshake response of a node in the same cluster.
-async fn check_peer(core: &Arc<RaftNodeState>, address: &str, response: &HelloResponse) -> Result<(), String> {
+async fn check_peer(
+    core: &Arc<RaftNodeState>,
+    address: &str,
+    response: &HandshakeResponse,
+) -> Result<(), RaftNodeError> {
     let witness = || format!("{} at {address}", response.name);
     let epoch = core.cluster.epoch();
     if response.epoch != epoch {
         return if response.epoch > epoch {
-            Err(core.dir.stale_epoch(response.epoch, witness()).to_string())
+            Err(core.dir.stale_epoch(response.epoch, witness()).into())
         } else {
             Ok(())
         };
     }
-    feature_version::check_peer(core, response).map_err(|error| error.to_string())?;
-    if response.leading && !response.listed {
+    feature_version::check_peer(core, response)?;
+    if response.leading && !response.requester_is_member {
         failpoint::hit(Failpoint::RemovalReceived);
-        update_identity(core, |dir| dir.set_removed())
-            .await
-            .map_err(|error| error.to_string())?;
-        return Err(core.dir.removed().to_string());
+        update_identity(core, |dir| dir.set_removed()).await?;
+        return Err(core.dir.removed().into());
     }
-    if response.leading && !response.rival.is_empty() {
+    if response.leading && !response.duplicate_address.is_empty() {
         // Otherwise a supervisor would restart this node until it finds the other process briefly
         // down.
-        update_identity(core, |dir| dir.set_removed())
-            .await
-            .map_err(|error| error.to_string())?;
-        return Err(format!(
-            "another process is already running as {}, at {}. If it has replaced this node, \
-             the data in {} is stale: move it away. To add this machine as an additional \
-             member, start it with another --name and --join",
-            core.settings.me.name,
-            response.rival,
-            core.settings.data_dir.display()
-        ));
+        update_identity(core, |dir| dir.set_removed()).await?;
+        return Err(RaftNodeError::Replaced {
+            name: core.settings.me.name.clone(),
+            address: response.duplicate_address.clone(),
+            data_dir: core.settings.data_dir.clone(),
+        });
     }
-    let Some(raft) = core.raft.get() else {
-        return Ok(());
-    };
-    let node = raft
-        .metrics()
-        .borrow()
-        .membership_config
-        .membership()
-        .get_node(&response.raft_id)
-        .cloned();
+    let node = core.membership().get_node(&response.raft_id).cloned();
     let is_other = response.raft_id != core.settings.me.raft_id;
-    if let Some(node) = node.filter(|node| is_other && node.name == response.name && response.ready) {
+    if let Some(node) = node.filter(|node| is_other && node.name == response.name && response.ready)
+    {
         let claim = IdentityClaim {
-            incarnation: response.process,
+            incarnation: response.incarnation,
             address,
-            recorded: &response.recorded,
+            recorded: &response.recorded_address,
         };
         verify_claim(core, response.raft_id, &node, claim).await;
     }
@@ -214,7 +207,7 @@ pub(super) async fn verify_claim(
     claim: IdentityClaim<'_>,
 ) -> Option<String> {
     let IdentityClaim {
-        incarnation: process,
+        incarnation,
         address,
         recorded,
     } = claim;
@@ -226,14 +219,14 @@ pub(super) async fn verify_claim(
         return None; // the process is starting and will report its address soon
     }
     // Clear `established` so that the peer does not run this check in turn.
-    let question = || HelloRequest {
+    let probe = || HandshakeRequest {
         established: false,
-        ..hello(core)
+        ..handshake_request(core)
     };
     let response = core
         .peers
         .at(&node.address)
-        .handshake(question(), PROBE_TIMEOUT)
+        .handshake(probe(), PROBE_TIMEOUT)
         .await
         .ok();
     let ours = core
@@ -242,7 +235,7 @@ pub(super) async fn verify_claim(
         .map(|id| id.as_bytes().to_vec())
         .unwrap_or_default();
     let has_duplicate = response.is_some_and(|response| {
-        let is_other = response.process != process && response.initialized;
+        let is_other = response.incarnation != incarnation && response.initialized;
         let is_ours = response.cluster_id == ours && response.epoch == core.cluster.epoch();
         is_other && is_ours && response.raft_id == id && response.name == node.name
     });
@@ -251,9 +244,9 @@ pub(super) async fn verify_claim(
         let response = core
             .peers
             .at(address)
-            .handshake(question(), PROBE_TIMEOUT)
+            .handshake(probe(), PROBE_TIMEOUT)
             .await;
-        if response.is_ok_and(|response| response.process == process) {
+        if response.is_ok_and(|response| response.incarnation == incarnation) {
             core.peers.record_address(id, node, address);
         }
         return None;

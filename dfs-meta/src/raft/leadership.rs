@@ -2,28 +2,20 @@
 //! log compaction.
 //!
 //! A node may serve if it is the leader, has applied an entry of its own term, knows the cluster
-//! id, and was recently confirmed by a quorum. openraft appends an entry at the start of each term,
-//! but a restarted leader may resume its old term without one. It must then also have applied the
-//! whole log that it found at startup, because any of those entries may have been acknowledged.
+//! id, and was recently confirmed by a quorum.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
-use openraft::{RaftMetrics, ServerState};
+use openraft::{ServerState, async_runtime::WatchReceiver as _};
 
 use super::{
-    Leadership, Member,
+    Leadership, RaftNodeError,
+    bootstrap::update_identity,
     core::RaftNodeState,
     proposer,
-    types::{LogId, MetaNode, Raft, RaftId},
+    types::{LeaderId, LogId, Raft, RaftId, RaftMetrics},
 };
 use crate::fsm::MetaState;
-
-/// Term and last log index at process start.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct LogAtStartup {
-    pub(crate) term: u64,
-    pub(crate) last_index: u64,
-}
 
 /// A snapshot requires at least one new log entry per this many inodes. Writing a snapshot takes
 /// 1.6 s per million inodes, while replaying an entry takes microseconds.
@@ -51,11 +43,16 @@ impl Compaction {
         let bytes_max = core.settings.log_bytes_max;
         // A member that installs a snapshot needs the entries after it next. Without them it would
         // need another snapshot, and under load might never catch up.
-        if core.peers.need_log() && log.live_bytes() <= bytes_max.saturating_mul(CATCH_UP_LOG_FACTOR) {
+        if core.peers.need_log()
+            && log.live_bytes() <= bytes_max.saturating_mul(CATCH_UP_LOG_FACTOR)
+        {
             return None;
         }
         let behind = applied.saturating_sub(snapshot);
-        let inodes = || core.state_machine.read_local(|state| state.counters().inodes);
+        let inodes = || {
+            core.state_machine
+                .read_local(|state| state.counters().inodes)
+        };
         if behind >= core.settings.snapshot_threshold && behind >= inodes() / INODES_PER_ENTRY {
             return Some(Self::Snapshot);
         }
@@ -82,18 +79,16 @@ struct ServingState {
 }
 
 impl ServingState {
-    fn of(
-        core: &RaftNodeState,
-        metrics: &RaftMetrics<RaftId, MetaNode>,
-        found: LogAtStartup,
-        confirmed: bool,
-    ) -> Self {
+    fn of(core: &RaftNodeState, metrics: &RaftMetrics, confirmed: bool) -> Self {
         let term = metrics.current_term;
         let leads = metrics.state == ServerState::Leader;
-        let complete = metrics.last_applied.is_some_and(|applied| {
-            let of_this_term = applied.leader_id.term == term;
-            of_this_term && (term != found.term || applied.index >= found.last_index)
-        });
+        let own_id = LeaderId {
+            term,
+            node_id: core.settings.me.raft_id,
+        };
+        let complete = metrics
+            .last_applied
+            .is_some_and(|applied| applied.leader_id == own_id);
         let ready = complete && core.cluster.get().is_some();
         Self {
             term,
@@ -110,87 +105,83 @@ impl ServingState {
 }
 
 /// Runs until the node stops.
-pub(crate) async fn run(core: Arc<RaftNodeState>, raft: Raft, found: LogAtStartup) {
+pub(crate) async fn run(core: Arc<RaftNodeState>, raft: Raft) {
     let mut metrics = raft.metrics();
     let mut confirmed = core.confirmed.subscribe();
     let mut last = ServingState::default();
     // The last request, with the snapshot index and log length at that time. It is repeated when
     // these change, because openraft ignores requests while it writes a snapshot.
-    let mut asked = None;
+    let mut last_request = None;
     loop {
         record_cluster_id(&core).await;
-        let (seen, failure, applied, snapshot) = {
+        let (current, failure, applied, snapshot) = {
             let metrics = metrics.borrow_and_update();
-            let failure = metrics
-                .running_state
-                .as_ref()
-                .err()
-                .map(ToString::to_string);
+            let failure = metrics.running_state.clone().err();
             let applied = metrics.last_applied;
             let snapshot = metrics.snapshot;
             let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
-            let seen = ServingState::of(&core, &metrics, found, *confirmed.borrow_and_update());
-            (seen, failure, index(applied), index(snapshot))
+            let current = ServingState::of(&core, &metrics, *confirmed.borrow_and_update());
+            (current, failure, index(applied), index(snapshot))
         };
         if let Some(failure) = failure {
             if !core.cancel.is_cancelled() {
-                core.fail(format!("Raft has stopped: {failure}"));
+                core.fail(RaftNodeError::raft(failure));
             }
             return;
         }
-        if seen != last {
-            publish(&core, &raft, seen, last);
-            last = seen;
+        if current != last {
+            publish(&core, current, last);
+            last = current;
         }
-        if let Some(cut) = Compaction::due(&core, applied, snapshot)
-            && let ask = (
-                cut,
+        if let Some(compaction) = Compaction::due(&core, applied, snapshot)
+            && let request = (
+                compaction,
                 snapshot,
                 applied / core.settings.snapshot_threshold.max(1),
             )
-            && asked != Some(ask)
+            && last_request != Some(request)
         {
-            asked = Some(ask);
+            last_request = Some(request);
             // These fail only when the node is stopping.
-            match cut {
+            match compaction {
                 Compaction::Snapshot => drop(proposer::trigger_snapshot(&raft).await),
                 Compaction::Purge => drop(raft.trigger().purge_log(snapshot).await),
             }
         }
-        let changed = tokio::select! {
+        let is_running = tokio::select! {
             () = core.cancel.cancelled() => return,
-            changed = metrics.changed() => changed,
-            changed = confirmed.changed() => changed,
+            changed = metrics.changed() => changed.is_ok(),
+            changed = confirmed.changed() => changed.is_ok(),
             () = core.bad_snapshot.notified() => {
                 core.state_machine.mark_snapshot_unreadable();
                 // This fails only when the node is stopping.
                 drop(proposer::trigger_snapshot(&raft).await);
-                Ok(())
+                true
             }
         };
-        if changed.is_err() {
+        if !is_running {
             return;
         }
     }
 }
 
-fn publish(core: &RaftNodeState, raft: &Raft, seen: ServingState, last: ServingState) {
-    core.serving_term
-        .store(if seen.serves() { seen.term } else { 0 }, Ordering::Release);
-    let leader = seen.leader.map(|id| member(core, raft, id));
-    if seen.leader != last.leader || seen.term != last.term {
+fn publish(core: &RaftNodeState, current: ServingState, last: ServingState) {
+    let leader = current
+        .leader
+        .map(|id| core.peers.member(id, core.membership().get_node(&id)));
+    if current.leader != last.leader || current.term != last.term {
         let name = leader.as_ref().map_or("none", |leader| &leader.name);
-        tracing::info!(term = seen.term, leader = name, "metadata leader");
+        tracing::info!(term = current.term, leader = name, "metadata leader");
     }
-    if seen.serves() != last.serves() {
+    if current.serves() != last.serves() {
         tracing::info!(
-            term = seen.term,
-            serving = seen.serves(),
+            term = current.term,
+            serving = current.serves(),
             "this node serves as the leader"
         );
         let agreed = core.state_machine.read_local(MetaState::settings);
         let configured = core.settings.cluster;
-        if seen.serves() && agreed.chunk_size != configured.chunk_size {
+        if current.serves() && agreed.chunk_size != configured.chunk_size {
             let agreed = agreed.chunk_size;
             let configured = configured.chunk_size;
             tracing::warn!(
@@ -198,30 +189,17 @@ fn publish(core: &RaftNodeState, raft: &Raft, seen: ServingState, last: ServingS
                 configured,
                 "the chunk size is fixed when a cluster is formed; the option is ignored"
             );
-        } else if seen.serves() && agreed != configured {
+        } else if current.serves() && agreed != configured {
             let why = "these options only apply when a cluster is formed; use `dfsctl replication set` \
              to change the settings";
             tracing::info!(?agreed, ?configured, "{why}");
         }
     }
-    let now = Leadership {
-        term: seen.term,
-        is_leader: seen.serves(),
+    core.set_leadership(Leadership {
+        term: current.term,
+        is_leader: current.serves(),
         leader,
-    };
-    core.leadership
-        .send_if_modified(|was| *was != now && std::mem::replace(was, now.clone()) != now);
-}
-
-fn member(core: &RaftNodeState, raft: &Raft, id: RaftId) -> Member {
-    let metrics = raft.metrics();
-    let node = metrics
-        .borrow()
-        .membership_config
-        .membership()
-        .get_node(&id)
-        .cloned();
-    core.peers.member(id, node.as_ref())
+    });
 }
 
 /// Records the cluster id in the identity file once it is committed.
@@ -234,13 +212,8 @@ async fn record_cluster_id(core: &Arc<RaftNodeState>) {
     };
     let known = core.cluster.get_or_set(cluster);
     tracing::info!(%cluster, "this node belongs to a cluster");
-    let dir = core.dir.clone();
     let epoch = core.cluster.epoch();
-    let stamped = dfs_rpc::sim_hooks::spawn_blocking(move || dir.set_cluster(known, epoch)).await;
-    if let Err(error) = stamped
-        .map_err(|e| e.to_string())
-        .and_then(|done| done.map_err(|e| e.to_string()))
-    {
+    if let Err(error) = update_identity(core, move |dir| dir.set_cluster(known, epoch)).await {
         core.fail(error);
     }
 }

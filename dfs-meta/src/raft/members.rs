@@ -23,21 +23,21 @@ use dfs_common::{ClusterId, ErrorCode};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
-    v1::{HelloRequest, HelloResponse},
+    v1::{HandshakeRequest, HandshakeResponse},
 };
 use futures::future::join_all;
 use openraft::{
     ChangeMembers,
-    error::{ChangeMembershipError, ClientWriteError, RaftError},
+    async_runtime::WatchReceiver as _,
+    errors::{ChangeMembershipError, ClientWriteError, RaftError},
 };
 use tokio::sync::mpsc;
 
 use super::{
     Member,
-    bootstrap::{HANDSHAKE_TIMEOUT, hello},
+    bootstrap::{HANDSHAKE_TIMEOUT, handshake_request},
     core::RaftNodeState,
-    leader_transfer::{hand_over, matched},
-    lease, feature_version,
+    feature_version, leader_transfer,
     types::{MetaNode, RaftId},
 };
 
@@ -71,10 +71,6 @@ pub struct MembershipProgress {
     pub want: u64,
 }
 
-fn refused(code: ErrorCode, why: impl Into<String>) -> RpcError {
-    RpcError::new(code, why)
-}
-
 /// The leader's effective membership.
 struct CurrentMembership {
     voters: BTreeSet<RaftId>,
@@ -83,7 +79,7 @@ struct CurrentMembership {
 
 impl CurrentMembership {
     fn of(core: &RaftNodeState) -> Result<Self, RpcError> {
-        let (_, membership) = lease::leading(core).ok_or_else(|| core.not_leader())?;
+        let (_, membership) = core.leading().ok_or_else(|| core.not_leader())?;
         let voters = membership.voter_ids().collect();
         Ok(Self {
             voters,
@@ -102,7 +98,7 @@ impl CurrentMembership {
             .map(|(id, _)| *id);
         found.ok_or_else(|| {
             let names: Vec<_> = self.nodes.values().map(|node| node.name.as_str()).collect();
-            refused(
+            RpcError::new(
                 ErrorCode::NotFound,
                 format!(
                     "{name} is not a member; the members are {}",
@@ -121,7 +117,7 @@ impl CurrentMembership {
         ids.iter().map(name).collect::<Vec<_>>().join(", ")
     }
 
-    /// Rejects a change unless a quorum of the voters in `after` responds now. They are probed
+    /// Rejects a change unless a quorum of the voters in `after` responds current. They are probed
     /// because a change that depends on a node that just died could start but never commit. `fresh`
     /// has just responded and is not probed.
     async fn check_quorum(
@@ -144,7 +140,7 @@ impl CurrentMembership {
             return Ok(());
         }
         let down: BTreeSet<RaftId> = after.difference(&up).copied().collect();
-        Err(refused(
+        Err(RpcError::new(
             ErrorCode::NotPermitted,
             format!(
                 "this change would leave only {} of {} voters reachable ({}), which is not a majority; bring {} back first",
@@ -159,12 +155,16 @@ impl CurrentMembership {
 
 /// Sends a handshake to a member. Returns `None` if it does not respond or another node responds at
 /// its address.
-pub(super) async fn probe(core: &RaftNodeState, id: RaftId, node: &MetaNode) -> Option<HelloResponse> {
+pub(super) async fn probe(
+    core: &RaftNodeState,
+    id: RaftId,
+    node: &MetaNode,
+) -> Option<HandshakeResponse> {
     let address = core.peers.member(id, Some(node)).address;
     let response = core
         .peers
         .at(&address)
-        .handshake(hello(core), HANDSHAKE_TIMEOUT)
+        .handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
         .await
         .ok()?;
     (response.raft_id == id && response.epoch == core.cluster.epoch()).then_some(response)
@@ -181,17 +181,20 @@ pub(crate) async fn add(
     core.wait_for_transfer().await;
     core.serving()?;
     core.lease.renew(core).await?;
-    let _change = core.membership_lock.try_lock().map_err(|_| busy())?;
-    let now = CurrentMembership::of(core)?;
-    let leaves = replaces.map(|name| now.id_of(name)).transpose()?;
+    let _membership_lock = core.membership_lock.try_lock().map_err(|_| busy())?;
+    let current = CurrentMembership::of(core)?;
+    let leaves = replaces.map(|name| current.id_of(name)).transpose()?;
     if leaves == Some(core.settings.me.raft_id) {
-        drop(_change);
+        drop(_membership_lock);
         return step_down(core).await;
     }
-    let known = now.nodes.get(&new.raft_id).cloned();
-    check_identity(&now, &new, known.as_ref(), leaves)?;
-    if let Some(node) = known.as_ref().filter(|_| now.voters.contains(&new.raft_id)) {
-        return move_voter(core, &now, &new, node).await;
+    let known = current.nodes.get(&new.raft_id).cloned();
+    check_identity(&current, &new, known.as_ref(), leaves)?;
+    if let Some(node) = known
+        .as_ref()
+        .filter(|_| current.voters.contains(&new.raft_id))
+    {
+        return move_voter(core, &current, &new, node).await;
     }
     report_step(
         steps,
@@ -201,22 +204,18 @@ pub(crate) async fn add(
     )
     .await;
     check_candidate(core, &new, known.is_some()).await?;
-    let mut after = now.voters.clone();
+    let mut after = current.voters.clone();
     after.insert(new.raft_id);
     after.retain(|id| Some(*id) != leaves);
-    now.check_quorum(core, &after, Some(new.raft_id)).await?;
+    current
+        .check_quorum(core, &after, Some(new.raft_id))
+        .await?;
     let node = MetaNode {
         name: new.name.clone(),
         address: new.address.clone(),
     };
     if known.as_ref() != Some(&node) {
-        report_step(
-            steps,
-            format!("adding {} as a learner", new.name),
-            0,
-            0,
-        )
-        .await;
+        report_step(steps, format!("adding {} as a learner", new.name), 0, 0).await;
         change(
             core,
             ChangeMembers::SetNodes(BTreeMap::from([(new.raft_id, node)])),
@@ -231,7 +230,7 @@ pub(crate) async fn add(
         // take long and is safe to abandon.
         () = steps.closed() => {
             tracing::info!(name = new.name, "adding a metadata node was interrupted; it stays a learner");
-            return Err(refused(ErrorCode::Unavailable, format!("adding {} was interrupted", new.name)));
+            return Err(RpcError::new(ErrorCode::Unavailable, format!("adding {} was interrupted", new.name)));
         }
         filled = wait_for_catch_up(core, &new, steps) => filled?,
     }
@@ -244,7 +243,7 @@ pub(crate) async fn add(
         "a metadata node was added"
     );
     if let Some(id) = leaves.filter(|id| *id != new.raft_id) {
-        notify_removed(core, id, now.nodes.get(&id));
+        notify_removed(core, id, current.nodes.get(&id));
     }
     Ok(())
 }
@@ -254,29 +253,29 @@ pub(crate) async fn remove(core: &Arc<RaftNodeState>, name: &str) -> Result<Vec<
     core.wait_for_transfer().await;
     core.serving()?;
     core.lease.renew(core).await?;
-    let _change = core.membership_lock.try_lock().map_err(|_| busy())?;
-    let now = CurrentMembership::of(core)?;
-    let id = now.id_of(name)?;
-    if !now.voters.contains(&id) {
+    let _membership_lock = core.membership_lock.try_lock().map_err(|_| busy())?;
+    let current = CurrentMembership::of(core)?;
+    let id = current.id_of(name)?;
+    if !current.voters.contains(&id) {
         change(core, ChangeMembers::RemoveNodes(BTreeSet::from([id])), true).await?;
     } else {
-        let mut after = now.voters.clone();
+        let mut after = current.voters.clone();
         after.remove(&id);
         if after.is_empty() {
             let why = format!(
                 "{name} is the only metadata node and cannot be removed. Add another one first"
             );
-            return Err(refused(ErrorCode::NotPermitted, why));
+            return Err(RpcError::new(ErrorCode::NotPermitted, why));
         }
-        now.check_quorum(core, &after, None).await?;
+        current.check_quorum(core, &after, None).await?;
         if id == core.settings.me.raft_id {
-            drop(_change);
+            drop(_membership_lock);
             return step_down(core).await.map(|()| Vec::new());
         }
         change(core, ChangeMembers::ReplaceAllVoters(after), false).await?;
     }
     tracing::info!(name, "a metadata node was removed");
-    notify_removed(core, id, now.nodes.get(&id));
+    notify_removed(core, id, current.nodes.get(&id));
     let left = CurrentMembership::of(core)?;
     Ok(left
         .voters
@@ -289,12 +288,12 @@ pub(crate) async fn remove(core: &Arc<RaftNodeState>, name: &str) -> Result<Vec<
 /// Transfers the leadership because the leader itself is being removed. The caller retries on the
 /// new leader.
 async fn step_down(core: &Arc<RaftNodeState>) -> Result<(), RpcError> {
-    hand_over(core, None).await?;
+    leader_transfer::transfer(core, None).await?;
     Err(core.not_leader())
 }
 
 fn busy() -> RpcError {
-    refused(
+    RpcError::new(
         ErrorCode::Unavailable,
         "another membership change is in progress; try again when it is done",
     )
@@ -307,7 +306,7 @@ async fn report_step(steps: &mpsc::Sender<MembershipProgress>, what: String, hav
 
 /// Checks that no other member has the same Raft id or address.
 fn check_identity(
-    now: &CurrentMembership,
+    current: &CurrentMembership,
     new: &Member,
     known: Option<&MetaNode>,
     leaves: Option<RaftId>,
@@ -318,36 +317,40 @@ fn check_identity(
              another name",
             new.name, node.name, new.raft_id
         );
-        return Err(refused(ErrorCode::InvalidArgument, why));
+        return Err(RpcError::new(ErrorCode::InvalidArgument, why));
     }
-    let conflicting = now
+    let conflicting = current
         .nodes
         .iter()
         .find(|(id, node)| **id != new.raft_id && node.address == new.address);
     if let Some((_, node)) = conflicting.filter(|(id, _)| Some(**id) != leaves) {
         let why = format!("{} is the address of {}", new.address, node.name);
-        return Err(refused(ErrorCode::AlreadyExists, why));
+        return Err(RpcError::new(ErrorCode::AlreadyExists, why));
     }
     if leaves == Some(new.raft_id) {
         let why = format!(
             "{} cannot replace itself; to move it, run `dfsctl meta add` with its new address",
             new.name
         );
-        return Err(refused(ErrorCode::InvalidArgument, why));
+        return Err(RpcError::new(ErrorCode::InvalidArgument, why));
     }
     Ok(())
 }
 
 /// Checks that a node can be added. If `is_known`, it is a learner left by an interrupted change
 /// and may have data.
-async fn check_candidate(core: &RaftNodeState, new: &Member, is_known: bool) -> Result<(), RpcError> {
+async fn check_candidate(
+    core: &RaftNodeState,
+    new: &Member,
+    is_known: bool,
+) -> Result<(), RpcError> {
     let Member { name, address, .. } = new;
     let begun = Instant::now();
     let response = loop {
         match core
             .peers
             .at(address)
-            .handshake(hello(core), HANDSHAKE_TIMEOUT)
+            .handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
             .await
         {
             Ok(response) => break response,
@@ -360,7 +363,7 @@ async fn check_candidate(core: &RaftNodeState, new: &Member, is_known: bool) -> 
                     "cannot reach {address} ({error}): start `dfs-meta --name {name} --listen \
                      0.0.0.0:PORT --advertise {address} --join ...` there first"
                 );
-                return Err(refused(ErrorCode::TimedOut, why));
+                return Err(RpcError::new(ErrorCode::TimedOut, why));
             }
         }
     };
@@ -369,7 +372,7 @@ async fn check_candidate(core: &RaftNodeState, new: &Member, is_known: bool) -> 
             "the node at {address} is {}, not {name}: check name and address",
             response.name
         );
-        return Err(refused(ErrorCode::WrongNode, why));
+        return Err(RpcError::new(ErrorCode::WrongNode, why));
     }
     let ours = core.cluster.get().copied();
     let theirs = ClusterId::from_slice(&response.cluster_id).filter(|id| !id.is_zero());
@@ -378,7 +381,7 @@ async fn check_candidate(core: &RaftNodeState, new: &Member, is_known: bool) -> 
             "{name} belongs to another cluster{}: empty its data directory and start it with --join",
             theirs.map_or_else(String::new, |id| format!(", {id}"))
         );
-        return Err(refused(ErrorCode::WrongCluster, why));
+        return Err(RpcError::new(ErrorCode::WrongCluster, why));
     }
     let is_former = response.initialized && response.epoch != core.cluster.epoch();
     if (response.ready && !is_known) || is_former {
@@ -386,20 +389,25 @@ async fn check_candidate(core: &RaftNodeState, new: &Member, is_known: bool) -> 
             "{name} has data from an earlier membership: empty its data directory and start \
              it with --join"
         );
-        return Err(refused(ErrorCode::NotPermitted, why));
+        return Err(RpcError::new(ErrorCode::NotPermitted, why));
     }
     feature_version::check_candidate(core, &response)
 }
 
 /// Changes the address of a voter whose machine was replaced or renumbered.
-async fn move_voter(core: &RaftNodeState, now: &CurrentMembership, new: &Member, node: &MetaNode) -> Result<(), RpcError> {
+async fn move_voter(
+    core: &RaftNodeState,
+    current: &CurrentMembership,
+    new: &Member,
+    node: &MetaNode,
+) -> Result<(), RpcError> {
     let Member {
         raft_id,
         name,
         address,
     } = new;
     if node.address == *address {
-        return Err(refused(
+        return Err(RpcError::new(
             ErrorCode::AlreadyExists,
             format!("{name} at {address} is already a member"),
         ));
@@ -409,7 +417,7 @@ async fn move_voter(core: &RaftNodeState, now: &CurrentMembership, new: &Member,
             "{name} is the leader, at {}: restart it with --advertise {address} instead",
             node.address
         );
-        return Err(refused(ErrorCode::NotPermitted, why));
+        return Err(RpcError::new(ErrorCode::NotPermitted, why));
     }
     if core
         .peers
@@ -420,27 +428,27 @@ async fn move_voter(core: &RaftNodeState, now: &CurrentMembership, new: &Member,
             "{name} is still running at {}: stop it before moving it to {address}",
             node.address
         );
-        return Err(refused(ErrorCode::NotPermitted, why));
+        return Err(RpcError::new(ErrorCode::NotPermitted, why));
     }
     let response = core
         .peers
         .at(address)
-        .handshake(hello(core), HANDSHAKE_TIMEOUT)
+        .handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
         .await;
     let response = response.map_err(|error| {
-        refused(
+        RpcError::new(
             ErrorCode::TimedOut,
             format!("cannot reach {address}: {error}"),
         )
     })?;
     if (response.raft_id, response.name.as_str()) != (*raft_id, name.as_str()) {
-        return Err(refused(
+        return Err(RpcError::new(
             ErrorCode::WrongNode,
             format!("the node at {address} is {}, not {name}", response.name),
         ));
     }
     feature_version::check_candidate(core, &response)?;
-    now.check_quorum(core, &now.voters, None).await?;
+    current.check_quorum(core, &current.voters, None).await?;
     let moved = MetaNode {
         name: name.clone(),
         address: address.clone(),
@@ -454,7 +462,11 @@ async fn move_voter(core: &RaftNodeState, now: &CurrentMembership, new: &Member,
 }
 
 /// Waits until the new member has caught up and reports that it is ready.
-async fn wait_for_catch_up(core: &RaftNodeState, new: &Member, steps: &mpsc::Sender<MembershipProgress>) -> Result<(), RpcError> {
+async fn wait_for_catch_up(
+    core: &RaftNodeState,
+    new: &Member,
+    steps: &mpsc::Sender<MembershipProgress>,
+) -> Result<(), RpcError> {
     let peer = core.peers.at(&new.address);
     let place = MetaNode {
         name: new.name.clone(),
@@ -468,20 +480,31 @@ async fn wait_for_catch_up(core: &RaftNodeState, new: &Member, steps: &mpsc::Sen
         let Some(raft) = core.raft.get() else {
             return Err(core.not_leader());
         };
-        let want = raft.metrics().borrow().last_log_index.unwrap_or(0);
-        let have = matched(core, new.raft_id).unwrap_or(0);
-        report_step(steps, format!("replicating the log to {}", new.name), have, want).await;
+        let want = raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
+        let have = core.matched_index(new.raft_id).unwrap_or(0);
+        report_step(
+            steps,
+            format!("replicating the log to {}", new.name),
+            have,
+            want,
+        )
+        .await;
         if have + CATCH_UP_ENTRIES >= want
             && peer
-                .handshake(hello(core), HANDSHAKE_TIMEOUT)
+                .handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
                 .await
                 .is_ok_and(|response| response.ready)
         {
             return Ok(());
         }
-        let responses = || async { peer.handshake(hello(core), HANDSHAKE_TIMEOUT).await.is_ok() };
+        let responses = || async {
+            peer.handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
+                .await
+                .is_ok()
+        };
         let filled = core.peers.get(new.raft_id, &place);
-        let is_filled = filled.is_receiving_snapshot() && filled.failed_snapshots() - failed < SNAPSHOT_ATTEMPTS_MAX;
+        let is_filled = filled.is_receiving_snapshot()
+            && filled.failed_snapshots() - failed < SNAPSHOT_ATTEMPTS_MAX;
         if have > best || is_filled && responses().await {
             best = have;
             since = Instant::now();
@@ -493,7 +516,7 @@ async fn wait_for_catch_up(core: &RaftNodeState, new: &Member, steps: &mpsc::Sen
                  or `dfsctl meta remove {}`",
                 new.name, new.name
             );
-            return Err(refused(ErrorCode::TimedOut, why));
+            return Err(RpcError::new(ErrorCode::TimedOut, why));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -510,17 +533,18 @@ async fn change(
     let changed =
         tokio::time::timeout(CHANGE_TIMEOUT, raft.change_membership(change, retain)).await;
     let changed = changed.map_err(|_| {
-        let why =
-            format!("the change was not committed within {CHANGE_TIMEOUT:?}; `dfsctl meta status` \
-             shows whether it took effect");
-        refused(ErrorCode::Indeterminate, why)
+        let why = format!(
+            "the change was not committed within {CHANGE_TIMEOUT:?}; `dfsctl meta status` \
+             shows whether it took effect"
+        );
+        RpcError::new(ErrorCode::Indeterminate, why)
     })?;
     changed.map(drop).map_err(|error| match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => core.not_leader(),
         RaftError::APIError(ClientWriteError::ChangeMembershipError(
             ChangeMembershipError::InProgress(_),
         )) => busy(),
-        other => refused(ErrorCode::Unavailable, other.to_string()),
+        other => RpcError::new(ErrorCode::Unavailable, other.to_string()),
     })
 }
 
@@ -531,11 +555,16 @@ fn notify_removed(core: &Arc<RaftNodeState>, id: RaftId, node: Option<&MetaNode>
     };
     let core = core.clone();
     core.clone().tasks.spawn(async move {
-        let request = HelloRequest {
-            look: true,
-            ..hello(&core)
+        let request = HandshakeRequest {
+            membership_changed: true,
+            ..handshake_request(&core)
         };
-        if let Err(error) = core.peers.at(&address).handshake(request, HANDSHAKE_TIMEOUT).await {
+        if let Err(error) = core
+            .peers
+            .at(&address)
+            .handshake(request, HANDSHAKE_TIMEOUT)
+            .await
+        {
             tracing::debug!(address, %error, "cannot notify the removed node");
         }
     });
@@ -561,7 +590,7 @@ pub(crate) async fn complete_changes(core: Arc<RaftNodeState>) {
         if let Err(error) = raised {
             tracing::info!(%error, "cannot raise the cluster feature version yet");
         }
-        let Ok(_change) = core.membership_lock.try_lock() else {
+        let Ok(_membership_lock) = core.membership_lock.try_lock() else {
             continue;
         };
         if let Err(error) = complete(&core).await {
@@ -571,7 +600,7 @@ pub(crate) async fn complete_changes(core: Arc<RaftNodeState>) {
 }
 
 async fn complete(core: &RaftNodeState) -> Result<(), RpcError> {
-    let Some((_, membership)) = lease::leading(core) else {
+    let Some((_, membership)) = core.leading() else {
         return Ok(());
     };
     let configs = membership.membership().get_joint_config();
@@ -584,7 +613,8 @@ async fn complete(core: &RaftNodeState) -> Result<(), RpcError> {
         // A member proves its identity with its recorded address. A lagging member could move again
         // before it learns of this change.
         let is_near = |id| {
-            matched(core, id).unwrap_or(0) + CATCH_UP_ENTRIES >= core.log.last_index().unwrap_or(0)
+            core.matched_index(id).unwrap_or(0) + CATCH_UP_ENTRIES
+                >= core.log.last_index().unwrap_or(0)
         };
         let address = match *id == me.raft_id {
             true => me.address.clone(),

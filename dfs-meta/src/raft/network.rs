@@ -1,251 +1,225 @@
-//! openraft's calls to other nodes, over gRPC.
+//! openraft's network layer over gRPC.
 //!
-//! Payloads are encoded with postcard. Every failure is reported as *unreachable*, which makes openraft pause for
-//! [`BACKOFF`] before it tries again. Its own default of half a second would delay a restarted follower.
+//! Payloads are encoded with postcard. Every failure is reported as *unreachable*, which makes
+//! openraft wait for [`BACKOFF`] before it retries.
 
-use std::{
-    future::Future,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{future::Future, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use dfs_common::ErrorCode;
-use dfs_proto::{status::RpcError, v1::RaftReply};
+use dfs_proto::status::RpcError;
+use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
 use openraft::{
-    OptionalSend, RaftNetworkFactory, Snapshot,
-    error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable},
-    network::{Backoff, RPCOption, RaftNetwork},
+    RaftNetworkFactory, RaftNetworkV2,
+    errors::{RPCError, ReplicationClosed, StreamingError, Unreachable},
+    network::{Backoff, RPCOption, stream_append_sequential},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::{sync::Notify, task::JoinHandle};
 
 use super::{
-    peers::{Call, Peer, Peers},
-    snapshot_transfer,
-    types::{LogId, MetaNode, RaftId, TypeConfig, Vote},
+    append_stream::AppendStream,
+    core::RaftNodeState,
+    peers::{Peer, UnaryRpc},
+    snapshot_transfer::{self, SendError},
+    types::{MetaNode, RaftId, Snapshot, TypeConfig, Vote},
 };
-use crate::fsm::decode_exact;
+use crate::{fsm::decode_exact, store::SnapshotFile};
 
-/// Pause after a failed call.
+/// Delay after a failed call. It is constant so that a restarted follower catches up promptly.
 const BACKOFF: Duration = Duration::from_millis(100);
 
-/// A message with more bytes than this outlives the call that sent it, see [`Large`].
-const LARGE_BYTES: usize = 256 << 10;
-/// Time for a large message: 64 MiB over a slow link.
-const LARGE_TIMEOUT: Duration = Duration::from_secs(30);
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
-type RpcFailure = RPCError<RaftId, MetaNode, RaftError<RaftId>>;
-
-/// Creates the clients of all peers.
-#[derive(Clone)]
-pub(crate) struct Network {
-    peers: Arc<Peers>,
-    /// See [`Core::stands_in`](super::core::Core::stands_in).
-    stands_in: Arc<AtomicU64>,
-    /// See [`Core::bad_snapshot`](super::core::Core::bad_snapshot).
-    bad_snapshot: Arc<Notify>,
+/// Creates the clients with which openraft calls its peers.
+pub(crate) struct NetworkFactory {
+    core: Arc<RaftNodeState>,
 }
 
-impl Network {
-    pub(crate) fn new(
-        peers: Arc<Peers>,
-        stands_in: Arc<AtomicU64>,
-        bad_snapshot: Arc<Notify>,
-    ) -> Self {
-        Self {
-            peers,
-            stands_in,
-            bad_snapshot,
-        }
+impl NetworkFactory {
+    pub(crate) fn new(core: Arc<RaftNodeState>) -> Self {
+        Self { core }
     }
-}
 
-impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Client;
-
-    async fn new_client(&mut self, target: RaftId, node: &MetaNode) -> Client {
-        Client {
-            network: self.clone(),
+    fn client(&self, target: RaftId, node: &MetaNode, append_mode: AppendMode) -> PeerClient {
+        PeerClient {
+            core: self.core.clone(),
             target,
             node: node.clone(),
-            large: None,
+            append_mode,
         }
     }
 }
 
-/// Calls one peer.
-pub(crate) struct Client {
-    network: Network,
+impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
+    type Network = PeerClient;
+
+    async fn new_client(&mut self, target: RaftId, node: &MetaNode) -> PeerClient {
+        self.client(target, node, AppendMode::Pipelined)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: RaftId, node: &MetaNode) -> PeerClient {
+        self.client(target, node, AppendMode::Heartbeat)
+    }
+}
+
+/// How a client sends append requests.
+#[derive(Clone, Copy)]
+enum AppendMode {
+    /// On an `AppendEntries` stream.
+    Pipelined,
+    /// As unary `Heartbeat` calls.
+    Heartbeat,
+}
+
+/// openraft's client for one peer.
+pub(crate) struct PeerClient {
+    core: Arc<RaftNodeState>,
     target: RaftId,
+    /// The membership entry at the time the client was created.
     node: MetaNode,
-    large: Option<Large>,
+    append_mode: AppendMode,
 }
 
-/// A large message that is being sent. openraft gives up a call after one heartbeat and repeats it. Meanwhile, the
-/// message continues; otherwise, an entry that takes longer than a heartbeat would never arrive.
-struct Large {
-    vote: Vote,
-    from: Option<LogId>,
-    upto: Option<LogId>,
-    response: JoinHandle<Result<RaftReply, RpcError>>,
-}
-
-impl Client {
-    /// The peer at its current address.
+impl PeerClient {
+    /// Returns the peer at its current address. openraft keeps its clients when an address changes.
     fn peer(&self) -> Arc<Peer> {
-        self.network.peers.get(self.target, &self.node)
+        let membership = self.core.membership();
+        let node = membership.get_node(&self.target).unwrap_or(&self.node);
+        self.core.peers.get(self.target, node)
     }
 
-    /// Sends a large message, or continues to wait for the one that starts at the same entry.
-    async fn append_large(
-        &mut self,
-        rpc: &AppendEntriesRequest<TypeConfig>,
-        payload: Vec<u8>,
-    ) -> Result<Appended, RpcError> {
-        let upto = rpc.entries.last().map(|entry| entry.log_id);
-        let under_way = self
-            .large
-            .take()
-            .filter(|large| large.vote == rpc.vote && large.from == rpc.prev_log_id);
-        let large = self.large.insert(under_way.unwrap_or_else(|| {
-            let peer = self.network.peers.get(self.target, &self.node);
-            let response =
-                tokio::spawn(async move { peer.call(Call::Append, payload, LARGE_TIMEOUT).await });
-            Large {
-                vote: rpc.vote,
-                from: rpc.prev_log_id,
-                upto,
-                response,
-            }
-        }));
-        // If this is cancelled, the message stays in `large`.
-        let response = (&mut large.response).await;
-        let sent = large.upto;
-        self.large = None;
-        let response = response.map_err(|e| RpcError::new(ErrorCode::Internal, e.to_string()))??;
-        Ok(match decode(Call::Append, &response.payload)? {
-            AppendEntriesResponse::Success if sent < upto => {
-                AppendEntriesResponse::PartialSuccess(sent)
-            }
-            // More may have been sent than is requested now, but openraft counts only what it requested.
-            other => other,
-        })
+    /// Makes a unary call.
+    ///
+    /// openraft drops the future after its own timeout. The call continues in a task, so that the
+    /// peer's reachability and round-trip time are still recorded when responses come too late.
+    async fn call<Q: Serialize, R: DeserializeOwned>(
+        &self,
+        rpc: UnaryRpc,
+        request: &Q,
+    ) -> RpcResult<R> {
+        let payload = encode(request).map_err(unreachable)?;
+        let peer = self.peer();
+        let timeout = self.core.settings.election_timeout_max * 2;
+        let call = tokio::spawn(async move { peer.call(rpc, payload, timeout).await });
+        let response = call.await.map_err(unreachable)?.map_err(unreachable)?;
+        decode(&response.payload).map_err(unreachable)
     }
 }
 
-type Appended = AppendEntriesResponse<RaftId>;
+impl RaftNetworkV2<TypeConfig> for PeerClient {
+    type SnapshotData = SnapshotFile;
 
-fn encode<Q: Serialize>(call: Call, rpc: &Q) -> Result<Vec<u8>, RpcError> {
-    postcard::to_allocvec(rpc)
-        .map_err(|e| RpcError::new(ErrorCode::Internal, format!("{call:?} message: {e}")))
-}
-
-fn decode<A: DeserializeOwned>(call: Call, bytes: &[u8]) -> Result<A, RpcError> {
-    decode_exact(bytes)
-        .map_err(|e| RpcError::new(ErrorCode::Internal, format!("{call:?} answer: {e}")))
-}
-
-/// Makes one typed call.
-pub(crate) async fn exchange<Q: Serialize, A: DeserializeOwned>(
-    peer: &Peer,
-    call: Call,
-    rpc: &Q,
-    timeout: Duration,
-) -> Result<A, RpcError> {
-    decode(
-        call,
-        &peer.call(call, encode(call, rpc)?, timeout).await?.payload,
-    )
-}
-
-/// Sends a voter the leader's `vote`. Returns its answer, and how long it will vote for no other node.
-pub(crate) async fn confirm(
-    peer: &Peer,
-    vote: Vote,
-    timeout: Duration,
-) -> Result<(Appended, Duration), RpcError> {
-    let rpc = AppendEntriesRequest::<TypeConfig> {
-        vote,
-        prev_log_id: None,
-        entries: vec![],
-        leader_commit: None,
-    };
-    let reply = peer
-        .call(Call::Append, encode(Call::Append, &rpc)?, timeout)
-        .await?;
-    Ok((
-        decode(Call::Append, &reply.payload)?,
-        Duration::from_millis(reply.vote_silence_ms.into()),
-    ))
-}
-
-impl RaftNetwork<TypeConfig> for Client {
+    /// Only used for heartbeats; entries go through `stream_append`.
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
+        request: AppendEntriesRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+        self.call(UnaryRpc::Heartbeat, &request).await
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
         option: RPCOption,
-    ) -> Result<Appended, RpcFailure> {
-        let append = async {
-            let payload = encode(Call::Append, &rpc)?;
-            if payload.len() > LARGE_BYTES {
-                return self.append_large(&rpc, payload).await;
-            }
-            decode(
-                Call::Append,
-                &self
-                    .peer()
-                    .call(Call::Append, payload, option.hard_ttl())
-                    .await?
-                    .payload,
-            )
-        };
-        append.await.map_err(|e| Unreachable::new(&e).into())
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        match self.append_mode {
+            AppendMode::Heartbeat => stream_append_sequential(self, input, option),
+            AppendMode::Pipelined => Box::pin(async move {
+                // Connect only when there is something to send.
+                let mut input = input.boxed();
+                let Some(first) = input.next().await else {
+                    return Ok(futures::stream::empty().boxed());
+                };
+                let timeout = self.core.settings.append_timeout();
+                let stream = AppendStream::open(self.peer(), &first, input, timeout)
+                    .await
+                    .map_err(unreachable)?;
+                let responses = stream.into_responses();
+                Ok(responses.map(|result| result.map_err(unreachable)).boxed())
+            }),
+        }
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<RaftId>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<RaftId>, RpcFailure> {
-        let asked = self.network.stands_in.load(Ordering::Acquire) == rpc.vote.leader_id.term;
-        let call = if asked {
-            Call::HandoverVote
-        } else {
-            Call::Vote
-        };
-        let vote = exchange(&self.peer(), call, &rpc, option.hard_ttl()).await;
-        vote.map_err(|e| Unreachable::new(&e).into())
+        request: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        self.call(UnaryRpc::Vote, &request).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        self.call(UnaryRpc::PreVote, &request).await
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
+        // The request releases its receiver from the lease.
+        self.core.lease.revoke(request.from_leader().leader_id.term);
+        self.call(UnaryRpc::TransferLeader, &request).await
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<TypeConfig>,
-        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<RaftId>, StreamingError<TypeConfig, Fatal<RaftId>>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let peer = self.peer();
-        tokio::select! {
-            closed = cancel => Err(closed.into()),
-            sent = snapshot_transfer::send(&peer, vote, snapshot) => sent.map_err(|error| match error {
-                snapshot_transfer::SendError::Peer(error) => Unreachable::new(&error).into(),
-                // A storage error would stop this node, which has the whole state in memory.
-                snapshot_transfer::SendError::Local(error) => {
-                    tracing::error!(%error, "the newest snapshot cannot be read; check the disk. A new one is written");
-                    self.network.bad_snapshot.notify_one();
-                    Unreachable::new(&error).into()
-                }
-            }),
-        }
+        let sent = tokio::select! {
+            closed = cancel => return Err(closed.into()),
+            sent = snapshot_transfer::send(&peer, vote, snapshot) => sent,
+        };
+        sent.map_err(|error| match error {
+            SendError::Peer(error) => Unreachable::new(&error).into(),
+            // A storage error would stop this node, although it has the whole state in memory.
+            SendError::Local(error) => {
+                tracing::error!(%error, "the newest snapshot cannot be read; check the disk. Writing a new one");
+                self.core.bad_snapshot.notify_one();
+                Unreachable::new(&error).into()
+            }
+        })
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(BACKOFF))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(BACKOFF)))
     }
+}
+
+fn unreachable(error: impl std::error::Error + 'static) -> RPCError<TypeConfig> {
+    Unreachable::new(&error).into()
+}
+
+/// Encodes the payload of a request or response.
+pub(super) fn encode<T: Serialize>(message: &T) -> Result<Bytes, RpcError> {
+    postcard::to_allocvec(message)
+        .map(Bytes::from)
+        .map_err(|error| {
+            let message = format!("cannot encode a Raft message: {error}");
+            RpcError::new(ErrorCode::Internal, message)
+        })
+}
+
+/// Decodes the payload of a request or response.
+pub(super) fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, RpcError> {
+    decode_exact(payload).map_err(|error| {
+        let message = format!("cannot decode a Raft message: {error}");
+        RpcError::new(ErrorCode::InvalidArgument, message)
+    })
 }

@@ -1,31 +1,22 @@
 //! Startup and shutdown of the local Raft node.
 
-use std::{
-    sync::{Arc, OnceLock, atomic::AtomicU64},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
-use tokio::{
-    sync::{Notify, mpsc, watch},
-    time::Instant,
-};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use dfs_proto::v1::raft_service_server::RaftServiceServer;
+use tokio::{sync::mpsc, time::Instant};
+use tokio_util::sync::CancellationToken;
 
 use super::{
-    Leadership, RaftHandle,
+    RaftHandle, RaftNodeError,
     bootstrap::{self, StartupState},
-    core::{Phase, RaftNodeState},
-    data_dir::{DataDir, DataDirError},
-    lease::{self, ReadLease},
-    members,
-    peers::{ClusterIdentity, Peers},
-    proposer,
+    core::RaftNodeState,
+    data_dir::DataDir,
+    lease, members, proposer,
     service::RaftRpcService,
     settings::RaftSettings,
+    snapshot_transfer::SnapshotReceiver,
 };
 use crate::{
-    clock::ClusterClock,
     store::{SnapshotDir, StateMachine, StoreError},
     wal::LogStore,
 };
@@ -34,27 +25,10 @@ use crate::{
 /// use most of it.
 const STOP_TIMEOUT: Duration = Duration::from_millis(3600);
 
-/// The node cannot start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The settings are invalid.
-    #[error("{0}")]
-    Settings(String),
-    /// The data directory cannot be used.
-    #[error(transparent)]
-    DataDir(#[from] DataDirError),
-    /// Log or snapshots cannot be used.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    /// openraft refuses to start.
-    #[error("the consensus group cannot start: {0}")]
-    Raft(String),
-}
-
 /// A running node.
 pub struct RaftNode {
     core: Arc<RaftNodeState>,
-    service: RaftRpcService,
+    receiver: Arc<SnapshotReceiver>,
 }
 
 impl RaftNode {
@@ -64,8 +38,8 @@ impl RaftNode {
     ///
     /// # Errors
     /// The settings or the data directory are unusable.
-    pub async fn start(settings: RaftSettings) -> Result<Self, StartError> {
-        settings.check().map_err(StartError::Settings)?;
+    pub async fn start(settings: RaftSettings) -> Result<Self, RaftNodeError> {
+        settings.check()?;
         let opening = settings.clone();
         let opened = dfs_rpc::sim_hooks::spawn_blocking(move || open(&opening)).await;
         let OpenedStorage {
@@ -73,51 +47,29 @@ impl RaftNode {
             log,
             snapshots,
             state_machine,
-            origin,
-        } = opened.map_err(|e| StartError::Raft(e.to_string()))??;
-        let cluster = Arc::new(ClusterIdentity::new(dir.cluster(), dir.epoch()));
+            startup,
+        } = opened.map_err(RaftNodeError::task)??;
         let (proposals, queue) = mpsc::channel(proposer::QUEUE_MAX);
-        let promised = origin != StartupState::Fresh;
-        let votes_from = Instant::now()
-            + if promised {
-                dir.leader_lease()
-            } else {
-                Duration::ZERO
-            };
-        let core = Arc::new(RaftNodeState {
-            incarnation: rand::random(),
-            peers: Arc::new(Peers::new(cluster.clone(), &settings.peers)),
-            dir: Arc::new(dir),
-            cluster,
+        let votes_from = match startup {
+            StartupState::Fresh => Instant::now(),
+            StartupState::Joining | StartupState::Established => {
+                Instant::now() + dir.leader_lease()
+            }
+        };
+        let core = Arc::new(RaftNodeState::new(
+            settings,
+            dir,
             log,
             state_machine,
-            clock: ClusterClock::default(),
-            raft: OnceLock::new(),
-            phase: watch::Sender::new(Phase::Starting),
             votes_from,
-            heard_ns: AtomicU64::new(0),
-            lease: ReadLease::default(),
-            confirmed: watch::Sender::new(false),
-            leadership: watch::Sender::new(Leadership::default()),
-            stands_in: Arc::default(),
-            bad_snapshot: Arc::default(),
-            transferring: watch::Sender::new(false),
-            membership_lock: tokio::sync::Mutex::default(),
-            membership_changed: Notify::new(),
-            discovered_addresses: Mutex::default(),
-            serving_term: AtomicU64::new(0),
             proposals,
-            fatal: watch::Sender::new(None),
-            cancel: CancellationToken::new(),
-            tasks: TaskTracker::new(),
-            settings,
-        });
+        ));
         core.tasks.spawn(proposer::run(core.clone(), queue));
-        core.tasks.spawn(lease::keep(core.clone()));
+        core.tasks.spawn(lease::run(core.clone()));
         core.tasks.spawn(members::complete_changes(core.clone()));
-        let service = RaftRpcService::new(core.clone(), snapshots);
-        let node = Self { core, service };
-        if origin == StartupState::Established {
+        let receiver = Arc::new(SnapshotReceiver::new(snapshots));
+        let node = Self { core, receiver };
+        if startup == StartupState::Established {
             if let Err(error) = bootstrap::resume(&node.core).await {
                 node.stop().await;
                 return Err(error);
@@ -125,7 +77,7 @@ impl RaftNode {
         } else {
             node.core
                 .tasks
-                .spawn(bootstrap::form_or_join(node.core.clone(), origin));
+                .spawn(bootstrap::form_or_join(node.core.clone(), startup));
         }
         Ok(node)
     }
@@ -137,24 +89,18 @@ impl RaftNode {
     }
 
     /// Returns the gRPC service for other metadata nodes, which the caller must add to its server.
+    /// Cancelling `shutdown` ends the replication streams, so that a graceful shutdown completes.
     #[must_use]
-    pub fn service(&self) -> RaftRpcService {
-        self.service.clone()
+    pub fn service(&self, shutdown: CancellationToken) -> RaftServiceServer<RaftRpcService> {
+        RaftRpcService::server(self.core.clone(), self.receiver.clone(), shutdown)
     }
 
     /// Waits for a fatal error and returns it.
     ///
     /// # Cancel safety
     /// Cancel safe.
-    pub async fn failed(&self) -> String {
-        let mut fatal = self.core.fatal.subscribe();
-        // The sender lives as long as the core.
-        let failed = fatal
-            .wait_for(Option::is_some)
-            .await
-            .ok()
-            .and_then(|why| why.clone());
-        failed.unwrap_or_else(|| "the node has stopped".into())
+    pub async fn failed(&self) -> Arc<RaftNodeError> {
+        self.core.failed().await
     }
 
     /// Stops the node. Everything acknowledged is on disk when this returns.
@@ -192,10 +138,10 @@ struct OpenedStorage {
     log: LogStore,
     snapshots: Arc<SnapshotDir>,
     state_machine: StateMachine,
-    origin: StartupState,
+    startup: StartupState,
 }
 
-fn open(settings: &RaftSettings) -> Result<OpenedStorage, StartError> {
+fn open(settings: &RaftSettings) -> Result<OpenedStorage, RaftNodeError> {
     let dir = DataDir::open(&settings.data_dir, &settings.me)?;
     let log = LogStore::open_with(&dir.path().join("raft"), settings.log_segment_bytes)?;
     let path = dir.path().join("snapshots");
@@ -218,13 +164,13 @@ fn open(settings: &RaftSettings) -> Result<OpenedStorage, StartError> {
         log.purged_index(),
         settings.feature_version_max,
     )?;
-    let origin = StartupState::of(&dir, blank);
-    tracing::debug!(?origin, last = log.last_index(), applied = ?state_machine.applied(), "opened the data directory");
+    let startup = StartupState::of(&dir, blank);
+    tracing::debug!(?startup, last = log.last_index(), applied = ?state_machine.applied(), "opened the data directory");
     Ok(OpenedStorage {
         dir,
         log,
         snapshots,
         state_machine,
-        origin,
+        startup,
     })
 }

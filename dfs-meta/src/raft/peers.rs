@@ -7,24 +7,29 @@ use std::{
     collections::HashMap,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use dfs_common::{ClusterId, ErrorCode};
-use dfs_proto::{WIRE_VERSION, status::RpcError, v1::{
-        HelloRequest, HelloResponse, RaftReply, RaftRequest, SnapshotPart,
+use dfs_proto::{
+    WIRE_VERSION,
+    status::RpcError,
+    v1::{
+        HandshakeRequest, HandshakeResponse, RaftRequest, RaftResponse, SnapshotPart,
         raft_service_client::RaftServiceClient,
-    }};
+    },
+};
 use dfs_rpc::transport::{self, Channel};
 use parking_lot::{Mutex, MutexGuard};
 use tokio_stream::Stream;
-use tonic::{Response, Status};
+use tonic::{Response, Status, Streaming};
 
 use super::{
-    Member,
+    Member, RaftSettings,
+    latency::{Latency, LatencyMonitor},
     types::{MetaNode, RaftId},
 };
 
@@ -33,8 +38,6 @@ use super::{
 pub(crate) const MESSAGE_BYTES_MAX: usize = 96 << 20;
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a member may take to catch up after a snapshot, or until the next attempt to send one begins.
-const CATCH_UP_TIME: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 60 });
 
 /// The cluster id, which is unknown until the cluster is formed, and the cluster epoch. The epoch
 /// is set before the id.
@@ -76,14 +79,13 @@ impl ClusterIdentity {
     }
 }
 
-/// The calls between metadata nodes with one message in each direction.
+/// The unary Raft RPCs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Call {
-    Append,
+pub(crate) enum UnaryRpc {
+    Heartbeat,
+    PreVote,
     Vote,
-    /// A vote for a node that the leader asked to take over.
-    HandoverVote,
-    TakeOver,
+    TransferLeader,
 }
 
 /// The registry of peers.
@@ -95,6 +97,8 @@ pub(crate) enum Call {
 pub(crate) struct Peers {
     cluster: SharedClusterIdentity,
     configured: HashMap<RaftId, Member>,
+    round_trip_limit: Duration,
+    snapshot_catch_up_time: Duration,
     known: Mutex<PeerTable>,
 }
 
@@ -115,14 +119,17 @@ struct AddressChange {
 
 impl Peers {
     /// Creates the registry with the peers from the configuration.
-    pub(crate) fn new(cluster: SharedClusterIdentity, configured: &[Member]) -> Self {
-        let configured = configured
+    pub(crate) fn new(cluster: SharedClusterIdentity, settings: &RaftSettings) -> Self {
+        let configured = settings
+            .peers
             .iter()
             .map(|peer| (peer.raft_id, peer.clone()))
             .collect();
         Self {
             cluster,
             configured,
+            round_trip_limit: settings.round_trip_limit(),
+            snapshot_catch_up_time: settings.snapshot_catch_up_time,
             known: Mutex::default(),
         }
     }
@@ -159,7 +166,11 @@ impl Peers {
         match known.members.get(&id) {
             Some(peer) if peer.member == member => peer.clone(),
             Some(_) | None => {
-                let peer = Arc::new(Peer::new(member, self.cluster.clone()));
+                let peer = Arc::new(Peer::new(
+                    member,
+                    self.cluster.clone(),
+                    self.round_trip_limit,
+                ));
                 known.members.insert(id, peer.clone());
                 peer
             }
@@ -177,7 +188,11 @@ impl Peers {
             name: address.to_owned(),
             address: address.to_owned(),
         };
-        let peer = Arc::new(Peer::new(member, self.cluster.clone()));
+        let peer = Arc::new(Peer::new(
+            member,
+            self.cluster.clone(),
+            self.round_trip_limit,
+        ));
         known.by_address.insert(address.to_owned(), peer.clone());
         peer
     }
@@ -226,7 +241,15 @@ impl Peers {
     /// Whether any member is receiving a snapshot, or just did, and therefore needs the entries
     /// after it.
     pub(crate) fn need_log(&self) -> bool {
-        self.known().members.values().any(|peer| peer.needs_log())
+        self.known()
+            .members
+            .values()
+            .any(|peer| peer.needs_log(self.snapshot_catch_up_time))
+    }
+
+    /// The leader lease that the peer last reported; `None` if it has never responded.
+    pub(crate) fn leader_lease(&self, id: RaftId) -> Option<Duration> {
+        *self.known().members.get(&id)?.leader_lease.lock()
     }
 
     fn known(&self) -> MutexGuard<'_, PeerTable> {
@@ -250,16 +273,23 @@ impl Drop for CountGuard<'_> {
     }
 }
 
-const UNKNOWN: u8 = 0;
-const UP: u8 = 1;
-const DOWN: u8 = 2;
+/// The outcome of the last call to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reachability {
+    Unknown,
+    Up,
+    Down,
+}
 
 #[derive(Debug)]
 pub(crate) struct Peer {
     member: Member,
     cluster: SharedClusterIdentity,
     client: Option<RaftServiceClient<Channel>>,
-    state: AtomicU8,
+    reachability: Mutex<Reachability>,
+    round_trip_limit: Duration,
+    latency: Mutex<LatencyMonitor>,
+    leader_lease: Mutex<Option<Duration>>,
     created: Instant,
     /// Number of snapshots being sent to or installed on the peer.
     snapshots: AtomicUsize,
@@ -273,7 +303,7 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    fn new(member: Member, cluster: SharedClusterIdentity) -> Self {
+    fn new(member: Member, cluster: SharedClusterIdentity, round_trip_limit: Duration) -> Self {
         let client = match transport::connect(&member.address, CONNECT_TIMEOUT) {
             Ok(channel) => Some(
                 RaftServiceClient::new(channel)
@@ -289,7 +319,10 @@ impl Peer {
             member,
             cluster,
             client,
-            state: AtomicU8::new(UNKNOWN),
+            reachability: Mutex::new(Reachability::Unknown),
+            round_trip_limit,
+            latency: Mutex::default(),
+            leader_lease: Mutex::default(),
             created: Instant::now(),
             snapshots: AtomicUsize::new(0),
             failed_snapshots: AtomicUsize::new(0),
@@ -303,23 +336,72 @@ impl Peer {
         &self.member
     }
 
-    /// Sends one message and waits for the answer.
+    /// Sends one request and waits for the response.
     pub(crate) async fn call(
         &self,
-        call: Call,
-        payload: Vec<u8>,
+        rpc: UnaryRpc,
+        payload: Bytes,
         timeout: Duration,
-    ) -> Result<RaftReply, RpcError> {
-        let mut request = self.request(payload.into());
-        request.handover = matches!(call, Call::HandoverVote);
+    ) -> Result<RaftResponse, RpcError> {
+        let request = self.request(payload);
+        let start = Instant::now();
+        let response = self
+            .call_tracked(timeout, |mut client| async move {
+                match rpc {
+                    UnaryRpc::Heartbeat => client.heartbeat(request).await,
+                    UnaryRpc::PreVote => client.pre_vote(request).await,
+                    UnaryRpc::Vote => client.vote(request).await,
+                    UnaryRpc::TransferLeader => client.transfer_leader(request).await,
+                }
+            })
+            .await?;
+        self.record_leader_lease(&response);
+        // The other calls include a disk flush.
+        if matches!(rpc, UnaryRpc::Heartbeat | UnaryRpc::PreVote) {
+            self.record_round_trip(start.elapsed());
+        }
+        Ok(response)
+    }
+
+    /// Opens a replication stream. The peer accepts it after validating the first request.
+    pub(crate) async fn open_append_stream(
+        &self,
+        requests: impl Stream<Item = RaftRequest> + Send + 'static,
+        timeout: Duration,
+    ) -> Result<Streaming<RaftResponse>, RpcError> {
         self.call_tracked(timeout, |mut client| async move {
-            match call {
-                Call::Append => client.append_entries(request).await,
-                Call::Vote | Call::HandoverVote => client.vote(request).await,
-                Call::TakeOver => client.take_over(request).await,
-            }
+            client.append_entries(requests).await
         })
         .await
+    }
+
+    /// Records the lease that a response grants. This must precede passing the response to
+    /// openraft, so that a quorum round never relies on an unknown lease.
+    pub(crate) fn record_leader_lease(&self, response: &RaftResponse) {
+        *self.leader_lease.lock() = Some(Duration::from_millis(response.leader_lease_ms));
+    }
+
+    fn record_round_trip(&self, round_trip: Duration) {
+        let peer = &self.member.name;
+        let limit = self.round_trip_limit;
+        let change = self.latency.lock().record(round_trip, limit);
+        match change {
+            Some(Latency::High) => tracing::warn!(
+                peer,
+                ?round_trip,
+                ?limit,
+                "high latency to a metadata node; requests start to fail above the limit. Check \
+                 the network, or raise --election-timeout-max on all metadata nodes"
+            ),
+            Some(Latency::Normal) => {
+                tracing::info!(
+                    peer,
+                    ?round_trip,
+                    "latency to a metadata node is normal again"
+                );
+            }
+            None => {}
+        }
     }
 
     /// Sends a stream of parts; the first must carry [`Peer::request`].
@@ -327,7 +409,7 @@ impl Peer {
         &self,
         parts: impl Stream<Item = SnapshotPart> + Send + 'static,
         timeout: Duration,
-    ) -> Result<RaftReply, RpcError> {
+    ) -> Result<RaftResponse, RpcError> {
         let _counted = CountGuard::new(&self.snapshots);
         let was_down = self.is_down();
         let installed = self
@@ -354,13 +436,15 @@ impl Peer {
             }
             None => self.record_result(installed.as_ref().err()),
         }
-        if installed.is_ok() {
+        if let Ok(response) = &installed {
+            self.record_leader_lease(response);
             self.rejects_snapshots.store(false, Ordering::Relaxed);
         }
         // Snapshots to a peer that is down or rejects them are retried indefinitely, and must not
         // block log purging.
         if installed.is_ok() || !was_down && rejection.is_none() {
-            self.snapshot_ended_ms.store(self.now_ms(), Ordering::Relaxed);
+            self.snapshot_ended_ms
+                .store(self.now_ms(), Ordering::Relaxed);
         }
         installed.inspect_err(|_| {
             self.failed_snapshots.fetch_add(1, Ordering::Relaxed);
@@ -382,40 +466,28 @@ impl Peer {
         self.snapshots.load(Ordering::Relaxed) > 0
     }
 
-    fn needs_log(&self) -> bool {
+    fn needs_log(&self, catch_up_time: Duration) -> bool {
         self.is_receiving_snapshot()
             || self
                 .since(&self.snapshot_ended_ms)
-                .is_some_and(|ago| ago < CATCH_UP_TIME)
+                .is_some_and(|ago| ago < catch_up_time)
     }
 
     /// Whether the last call failed.
     pub(crate) fn is_down(&self) -> bool {
-        self.state.load(Ordering::Relaxed) == DOWN
+        *self.reachability.lock() == Reachability::Down
     }
 
     /// Exchanges identity and membership with the peer.
     pub(crate) async fn handshake(
         &self,
-        request: HelloRequest,
+        request: HandshakeRequest,
         timeout: Duration,
-    ) -> Result<HelloResponse, RpcError> {
-        self.call_tracked(
-            timeout,
-            |mut client| async move { client.hello(request).await },
-        )
+    ) -> Result<HandshakeResponse, RpcError> {
+        self.call_tracked(timeout, |mut client| async move {
+            client.handshake(request).await
+        })
         .await
-    }
-
-    /// Whether it would vote for this node. Not noted, because the leader's disappearance is noted by others.
-    pub(crate) async fn would_vote(&self, timeout: Duration) -> Result<bool, RpcError> {
-        let request = self.request(Bytes::new());
-        Ok(self
-            .call_untracked(timeout, |mut client| async move {
-                client.pre_vote(request).await
-            })
-            .await?
-            .would_vote)
     }
 
     /// The envelope of a message to this peer.
@@ -432,7 +504,6 @@ impl Peer {
             target: self.member.raft_id,
             payload,
             epoch,
-            handover: false,
         }
     }
 
@@ -473,7 +544,13 @@ impl Peer {
         }
     }
 
-    fn record_result(&self, error: Option<&RpcError>) {
+    /// Returns the previous value.
+    fn set_reachability(&self, reachability: Reachability) -> Reachability {
+        std::mem::replace(&mut self.reachability.lock(), reachability)
+    }
+
+    /// Records the outcome of a call, and logs when the peer goes up or down.
+    pub(crate) fn record_result(&self, error: Option<&RpcError>) {
         let peer = &self.member.name;
         let address = &self.member.address;
         match error {
@@ -481,19 +558,19 @@ impl Peer {
             Some(error)
                 if !matches!(error.code, ErrorCode::TimedOut | ErrorCode::Indeterminate) =>
             {
-                let state = self.state.swap(DOWN, Ordering::Relaxed);
-                if state != DOWN && error.code != ErrorCode::Unavailable {
+                let state = self.set_reachability(Reachability::Down);
+                if state != Reachability::Down && error.code != ErrorCode::Unavailable {
                     tracing::warn!(peer, address, %error, "a metadata node rejects requests from this node");
                 }
             }
             Some(error) => {
-                if self.state.swap(DOWN, Ordering::Relaxed) == UP {
+                if self.set_reachability(Reachability::Down) == Reachability::Up {
                     tracing::info!(peer, address, %error, "metadata node is unreachable");
                 }
             }
             None => {
                 self.last_seen_ms.store(self.now_ms(), Ordering::Relaxed);
-                if self.state.swap(UP, Ordering::Relaxed) != UP {
+                if self.set_reachability(Reachability::Up) != Reachability::Up {
                     tracing::info!(peer, address, "metadata node is reachable");
                 }
             }

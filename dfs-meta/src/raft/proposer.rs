@@ -7,15 +7,15 @@ use std::{sync::Arc, time::Duration};
 
 use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
-use openraft::error::ClientWriteError;
+use openraft::{errors::ClientWriteError, impls::ProgressResponder};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::{
     core::RaftNodeState,
     peers::MESSAGE_BYTES_MAX,
-    types::{BatchOutcomes, Raft},
+    types::{BatchOutcomes, Raft, SharedBatch},
 };
-use crate::fsm::{CommandBatch, Command, ApplyResult};
+use crate::fsm::{ApplyResult, Command, CommandBatch};
 
 /// Maximum number of queued commands.
 pub(crate) const QUEUE_MAX: usize = 4096;
@@ -40,14 +40,21 @@ pub(crate) struct Proposal {
 }
 
 /// Queues a command and waits for its outcome.
-pub(crate) async fn propose(core: &RaftNodeState, command: Command) -> Result<ApplyResult, RpcError> {
+pub(crate) async fn propose(
+    core: &RaftNodeState,
+    command: Command,
+) -> Result<ApplyResult, RpcError> {
     core.wait_for_transfer().await;
     core.serving()?;
     let size = postcard::serialize_with_flavor(&command, postcard::ser_flavors::Size::default());
-    let bytes = size.map_err(|e| RpcError::new(ErrorCode::Internal, format!("cannot encode the command: {e}")))?;
+    let bytes = size.map_err(|e| {
+        RpcError::new(
+            ErrorCode::Internal,
+            format!("cannot encode the command: {e}"),
+        )
+    })?;
     if bytes > COMMAND_BYTES_MAX {
-        let message =
-            format!("the change has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}");
+        let message = format!("the change has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}");
         return Err(RpcError::new(ErrorCode::TooLarge, message));
     }
     let deadline = tokio::time::Instant::now() + DEADLINE;
@@ -79,7 +86,10 @@ pub(crate) async fn propose(core: &RaftNodeState, command: Command) -> Result<Ap
     match tokio::time::timeout_at(deadline, outcome).await {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(_)) => Err(indeterminate(core, "the node is stopping")),
-        Err(_) => Err(indeterminate(core, "the change was not committed within the deadline")),
+        Err(_) => Err(indeterminate(
+            core,
+            "the change was not committed within the deadline",
+        )),
     }
 }
 
@@ -104,6 +114,8 @@ pub(crate) async fn run(core: Arc<RaftNodeState>, mut queue: mpsc::Receiver<Prop
                 None => queue.recv().await?,
             };
             let slot = slots.clone().acquire_owned().await.ok()?;
+            // The followers alone can commit entries, so the local disk may fall behind.
+            core.log.wait_for_capacity().await;
             Some((first, slot))
         };
         let (first, slot) = tokio::select! {
@@ -156,7 +168,9 @@ impl Batcher {
             }
         }
         // Log timestamps are monotonic, whatever the clocks of successive leaders say.
-        self.last_ns = core.clock.now_ns(self.last_ns.max(core.state_machine.now_ns()));
+        self.last_ns = core
+            .clock
+            .now_ns(self.last_ns.max(core.state_machine.now_ns()));
         (
             CommandBatch {
                 now_ns: self.last_ns,
@@ -169,39 +183,68 @@ impl Batcher {
 }
 
 /// Proposes a batch. A separate task delivers its outcomes.
-async fn submit(core: &Arc<RaftNodeState>, batch: CommandBatch, replies: Replies, slot: OwnedSemaphorePermit) {
+async fn submit(
+    core: &Arc<RaftNodeState>,
+    batch: CommandBatch,
+    replies: Replies,
+    slot: OwnedSemaphorePermit,
+) {
     if batch.commands.is_empty() {
         return;
     }
-    core.wait_for_transfer().await;
-    let (term, raft) = match (core.serving(), core.raft.get()) {
-        (Ok(term), Some(raft)) => (term, raft),
-        (Err(error), _) => return fail_all(replies, &error),
-        (Ok(_), None) => return fail_all(replies, &core.not_leader()),
+    let (term, raft) = match check_writable(core).await {
+        Ok(writable) => writable,
+        Err(error) => return fail_all(replies, &error),
     };
+    let (responder, response) = ProgressResponder::complete_only();
     // openraft preserves the order of these calls.
-    let response = match raft.client_write_ff(Arc::new(batch)).await {
-        Ok(response) => response,
-        Err(fatal) => return fail_all(replies, &indeterminate(core, &fatal.to_string())),
-    };
+    if let Err(fatal) = raft
+        .client_write_ff(SharedBatch::new(batch), Some(responder))
+        .await
+    {
+        return fail_all(replies, &indeterminate(core, &fatal.to_string()));
+    }
     let core = core.clone();
     core.clone().tasks.spawn(async move {
-        let response = tokio::select! {
-            response = response => response.map_err(|_| "the node is stopping".to_owned()),
-            () = leadership_ends(&core, term) => Err("the leader was replaced".to_owned()),
-            () = tokio::time::sleep(DEADLINE) => Err("the change was not committed within the deadline".to_owned()),
-        };
-        match response {
-            Ok(Ok(write)) => deliver_outcomes(&core, write.data, replies),
-            // The entry may already have been in the log when another leader took over, and may survive on other nodes.
-            Ok(Err(ClientWriteError::ForwardToLeader(_))) => {
-                fail_all(replies, &indeterminate(&core, "the leader was replaced"));
+        let result = tokio::select! {
+            biased;
+            response = response => match response {
+                Ok(Ok(written)) => Ok(written.data),
+                // The entry was never appended.
+                Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(core.not_leader()),
+                // The entry may survive on other nodes.
+                Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => {
+                    Err(indeterminate(&core, "the leader was replaced"))
+                }
+                Ok(Err(error)) => Err(indeterminate(&core, &error.to_string())),
+                Err(_) => Err(indeterminate(&core, "the node is stopping")),
+            },
+            () = leadership_ends(&core, term) => {
+                Err(indeterminate(&core, "the leader was replaced"))
             }
-            Ok(Err(error)) => fail_all(replies, &indeterminate(&core, &error.to_string())),
-            Err(why) => fail_all(replies, &indeterminate(&core, &why)),
+            () = tokio::time::sleep(DEADLINE) => {
+                Err(indeterminate(&core, "the change was not committed within the deadline"))
+            }
+        };
+        match result {
+            Ok(outcomes) => deliver_outcomes(&core, outcomes, replies),
+            Err(error) => fail_all(replies, &error),
         }
         drop(slot);
     });
+}
+
+/// Returns the term in which this node may append an entry.
+async fn check_writable(core: &RaftNodeState) -> Result<(u64, &Raft), RpcError> {
+    core.wait_for_transfer().await;
+    let term = core.serving()?;
+    let raft = core.raft.get().ok_or_else(|| core.not_leader())?;
+    // openraft rejects proposals while no quorum has responded recently. Wait for a round instead,
+    // which also fails if the disk is stalled.
+    if !core.lease.holds() {
+        core.lease.renew(core).await?;
+    }
+    Ok((term, raft))
 }
 
 async fn leadership_ends(core: &RaftNodeState, term: u64) {
@@ -216,7 +259,11 @@ async fn leadership_ends(core: &RaftNodeState, term: u64) {
 
 fn deliver_outcomes(core: &RaftNodeState, applied: BatchOutcomes, replies: Replies) {
     if applied.0.len() != replies.len() {
-        let message = format!("got {} outcomes for {} commands", applied.0.len(), replies.len());
+        let message = format!(
+            "got {} outcomes for {} commands",
+            applied.0.len(),
+            replies.len()
+        );
         tracing::error!("{message}");
         return fail_all(
             replies,
@@ -244,26 +291,23 @@ pub(crate) async fn init_cluster(
     core: &RaftNodeState,
     raft: &Raft,
     commands: Vec<Command>,
-) -> Result<(), String> {
+) -> Result<(), RpcError> {
     let now_ns = core.clock.now_ns(core.state_machine.now_ns());
     let batch = CommandBatch {
         now_ns,
         entropy: rand::random(),
         commands,
     };
-    let response = raft
-        .client_write_ff(Arc::new(batch))
+    let written = tokio::time::timeout(DEADLINE, raft.client_write(SharedBatch::new(batch)))
         .await
-        .map_err(|e| e.to_string())?;
-    let response = tokio::time::timeout(DEADLINE, response)
-        .await
-        .map_err(|e| e.to_string())?;
-    let written = response
-        .map_err(|e| e.to_string())?
-        .map_err(|e| e.to_string())?;
+        .map_err(|_| indeterminate(core, "the change was not committed within the deadline"))?
+        .map_err(|error| RpcError::new(ErrorCode::Unavailable, error.to_string()))?;
     match written.data.0.into_iter().next() {
         Some(Ok(_)) => Ok(()),
-        other => Err(format!("{other:?}")),
+        other => Err(RpcError::new(
+            ErrorCode::Internal,
+            format!("unexpected outcome {other:?}"),
+        )),
     }
 }
 

@@ -14,14 +14,34 @@
 //!
 //! The new epoch fences the nodes of the old cluster: messages from another epoch are rejected.
 
-use std::{collections::{BTreeMap, BTreeSet}, fs, path::{Path, PathBuf}, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use dfs_common::{ClusterId, units::format_utc};
-use dfs_daemon::{backup::{BackupError, self}, clock::unix_now_ns, failpoint::{Failpoint, self}};
-use openraft::{CommittedLeaderId, Membership, storage::{RaftLogStorage as _, RaftStateMachine as _}};
+use dfs_daemon::{
+    backup::{self, BackupError},
+    clock::unix_now_ns,
+    failpoint::{self, Failpoint},
+};
+use openraft::{
+    Membership,
+    storage::{RaftLogStorage as _, RaftStateMachine as _},
+};
 
-use crate::{fsm::{FEATURE_VERSION_MAX, MetaState, RestoreInfo, SnapshotError}, store::{SnapshotDir, SnapshotHeader, StateMachine, StoreError}, wal::{LogStore, SalvagedLog, self}};
-use super::{DataDirError, Member, StartError, data_dir::DataDir, types::{LogId, MetaNode, SnapshotMeta, StoredMembership, Vote}};
+use super::{
+    DataDirError, Member, RaftNodeError,
+    data_dir::DataDir,
+    types::{LeaderId, LogId, MetaNode, SnapshotMeta, StoredMembership, Vote},
+};
+use crate::{
+    fsm::{FEATURE_VERSION_MAX, MetaState, RestoreInfo, SnapshotError},
+    store::{SnapshotDir, SnapshotHeader, StateMachine, StoreError},
+    wal::{self, LogStore, SalvagedLog},
+};
 
 /// An error from a restore or rescue.
 #[derive(Debug, thiserror::Error)]
@@ -82,7 +102,7 @@ pub enum RecoveryError {
     },
     /// The directory or its contents cannot be used.
     #[error(transparent)]
-    Start(#[from] StartError),
+    Start(#[from] RaftNodeError),
     /// An I/O error.
     #[error("cannot use {path}: {source}")]
     Io {
@@ -105,8 +125,8 @@ impl From<StoreError> for RecoveryError {
     }
 }
 
-fn raft(error: impl ToString) -> RecoveryError {
-    RecoveryError::Start(StartError::Raft(error.to_string()))
+fn raft(error: impl std::error::Error + Send + Sync + 'static) -> RecoveryError {
+    RecoveryError::Start(RaftNodeError::raft(error))
 }
 
 /// The state from which the recovered cluster starts.
@@ -180,7 +200,10 @@ pub async fn restore(
         }
     }
     let last = LogId::new(
-        CommittedLeaderId::new(head.last_term, me.raft_id),
+        LeaderId {
+            term: head.last_term,
+            node_id: me.raft_id,
+        },
         head.last_index,
     );
     // Cluster time may have been ahead of the wall clock. Deletion times must not lie in the
@@ -292,8 +315,8 @@ fn nothing_to_rescue(path: &Path) -> RecoveryError {
 async fn replay(dir: &DataDir) -> Result<(RescueReport, RecoveredState), RecoveryError> {
     let path = dir.path().join("snapshots");
     let snapshots = Arc::new(SnapshotDir::open(&path)?);
-    let mut replica = StateMachine::open(snapshots, &path, None, FEATURE_VERSION_MAX)?;
-    let covered = replica.applied().map(|id| id.index);
+    let mut state_machine = StateMachine::open(snapshots, &path, None, FEATURE_VERSION_MAX)?;
+    let covered = state_machine.applied().map(|id| id.index);
     let after_snapshot = covered.map_or(0, |index| index + 1);
     let mut next = after_snapshot;
     let log = SalvagedLog::open(&dir.path().join("raft"), next)?;
@@ -302,10 +325,10 @@ async fn replay(dir: &DataDir) -> Result<(RescueReport, RecoveredState), Recover
         let entries = log.read(next)?;
         let Some(last) = entries.last() else { break };
         next = last.log_id.index + 1;
-        replica.apply(entries).await.map_err(raft)?;
+        state_machine.apply_entries(entries).await.map_err(raft)?;
     }
-    let (last, membership) = replica.applied_state().await.map_err(raft)?;
-    let (state, _) = replica.clone_state();
+    let (last, membership) = state_machine.applied_state().await.map_err(raft)?;
+    let (state, _) = state_machine.clone_state();
     let (Some(last), Some(cluster)) = (last, state.cluster_id()) else {
         return Err(match log.purged {
             Some(purged) => StoreError::NoSnapshot {
@@ -344,7 +367,7 @@ async fn replay(dir: &DataDir) -> Result<(RescueReport, RecoveredState), Recover
             .max(covered)
             .unwrap_or(0)
             .min(last.index),
-        last_ns: replica.now_ns(),
+        last_ns: state_machine.now_ns(),
         complete: dir.is_complete(),
         inodes: counters.inodes,
         chunks: counters.chunks,
@@ -352,7 +375,7 @@ async fn replay(dir: &DataDir) -> Result<(RescueReport, RecoveredState), Recover
         lost: log.lost,
     };
     let voted = log.vote.map_or(0, |vote| vote.leader_id.term);
-    let now_ns = replica.now_ns();
+    let now_ns = state_machine.now_ns();
     let epoch = dir.epoch();
     let has_lost = inspect.lost.is_some();
     let origin = RecoveredState {
@@ -410,11 +433,11 @@ async fn bootstrap_single_node(
     let membership = Membership::new(
         vec![BTreeSet::from([me.raft_id])],
         BTreeMap::from([(me.raft_id, node)]),
-    );
+    )
+    .map_err(raft)?;
     let meta = SnapshotMeta {
         last_log_id: Some(last),
         last_membership: StoredMembership::new(Some(last), membership),
-        snapshot_id: format!("{}-anew", last.index),
     };
     let place = dir.path().join("snapshots");
     let snapshots = SnapshotDir::open(&place)?;
@@ -455,7 +478,7 @@ mod tests {
     use dfs_common::{FileId, FileKind, InodeId, Uuid};
 
     use super::*;
-    use crate::fsm::{CommandBatch, Command, FsOp, CommandReply, ClusterSettings};
+    use crate::fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp};
 
     const YEAR_NS: i64 = 365 * 86_400_000_000_000;
 
@@ -569,7 +592,8 @@ mod tests {
             client_id: Uuid([9; 16]),
             description: String::new(),
         };
-        let CommandReply::Session { session } = apply(&mut state, removed_ns, vec![init, keep, open])
+        let CommandReply::Session { session } =
+            apply(&mut state, removed_ns, vec![init, keep, open])
         else {
             panic!("a session was opened");
         };

@@ -1,133 +1,176 @@
-//! The calls that other metadata nodes make to this one.
+//! The gRPC service that other metadata nodes call.
 //!
-//! A message for another node, from another cluster, or with an incompatible wire version is refused, so that a wrong
-//! or reused address never affects the consensus group. While a node is joining, it accepts entries and snapshots but
-//! refuses to vote: see the module `bootstrap`.
+//! Every Raft message is validated before openraft sees it. Messages for another node, from another
+//! cluster or epoch, with an incompatible wire version or with an implausible term are rejected, so
+//! that a wrong or reused address cannot affect the group. A joining node accepts entries and
+//! snapshots but does not vote; see the module `bootstrap`.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_common::{ClusterId, ErrorCode};
-use dfs_daemon::clock::boot_now_ns;
-use dfs_proto::{WIRE_VERSION, status::RpcError, v1::{
-        HelloMember, HelloRequest, HelloResponse, PreVoteReply, RaftReply, RaftRequest,
-        SnapshotPart, raft_service_server::RaftService, raft_service_server::RaftServiceServer,
-    }};
-use dfs_rpc::transport::check_address;
-use openraft::{
-    error::RaftError,
-    raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest},
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_proto::{
+    WIRE_VERSION,
+    status::RpcError,
+    v1::{
+        HandshakeMember, HandshakeRequest, HandshakeResponse, RaftRequest, RaftResponse,
+        SnapshotPart,
+        raft_service_server::{RaftService, RaftServiceServer},
+    },
 };
-use serde::{Serialize, de::DeserializeOwned};
+use dfs_rpc::transport::check_address;
+use futures::{StreamExt as _, stream::BoxStream};
+use openraft::{
+    async_runtime::WatchReceiver as _,
+    raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest},
+};
+use parking_lot::Mutex;
+use serde::Serialize;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     bootstrap::recorded_address,
-    core::{RaftNodeState, Phase},
-    leader_transfer,
+    core::{Phase, RaftNodeState},
     identity::{IdentityClaim, verify_claim},
-    lease::disk_is_stalled,
+    network::{decode, encode},
     peers::MESSAGE_BYTES_MAX,
-    prevote::has_leader,
-    snapshot_transfer::SnapshotReceiver,
-    types::{Raft, RaftId, TypeConfig, Vote},
+    snapshot_transfer::{SnapshotReceiver, TransferHeader},
+    types::{Raft, TypeConfig, Vote},
 };
-use crate::{
-    fsm::{MetaState, decode_exact},
-    store::SnapshotDir,
-};
+use crate::fsm::MetaState;
 
-/// The service, to be added to the node's listener.
+/// Largest accepted difference between the term of a message and the local term. A century of
+/// elections stays below it, and it takes 2^32 hostile messages to overflow the term.
+const MAX_TERM_JUMP: u64 = 1 << 32;
+
+/// The Raft service of a metadata node.
 #[derive(Clone)]
 pub struct RaftRpcService {
     core: Arc<RaftNodeState>,
     receiver: Arc<SnapshotReceiver>,
+    /// Ends the replication streams.
+    shutdown: CancellationToken,
 }
 
 impl RaftRpcService {
-    pub(crate) fn new(core: Arc<RaftNodeState>, snapshots: Arc<SnapshotDir>) -> Self {
-        Self {
+    pub(super) fn server(
+        core: Arc<RaftNodeState>,
+        receiver: Arc<SnapshotReceiver>,
+        shutdown: CancellationToken,
+    ) -> RaftServiceServer<Self> {
+        let service = Self {
             core,
-            receiver: Arc::new(SnapshotReceiver::new(snapshots)),
-        }
-    }
-
-    /// The service in the form that a gRPC server takes.
-    #[must_use]
-    pub fn into_server(self) -> RaftServiceServer<Self> {
-        RaftServiceServer::new(self)
+            receiver,
+            shutdown,
+        };
+        RaftServiceServer::new(service)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Checks the envelope.
-    fn check(&self, request: &RaftRequest) -> Result<&Raft, RpcError> {
+    /// Checks that a request is meant for this node, and that the node can handle it.
+    fn check_envelope(&self, request: &RaftRequest) -> Result<&Raft, RpcError> {
         let me = &self.core.settings.me;
         if request.wire_version.abs_diff(WIRE_VERSION) > 1 {
             let message = format!(
-                "{} speaks version {WIRE_VERSION}, the message is of version {}",
+                "{} uses wire version {WIRE_VERSION}, but the request has version {}",
                 me.name, request.wire_version
             );
             return Err(RpcError::new(ErrorCode::Incompatible, message));
         }
         if request.target != me.raft_id {
             let message = format!(
-                "this is {} (raft id {}), the message is for raft id {}",
+                "this is {} (raft id {}), but the request is for raft id {}",
                 me.name, me.raft_id, request.target
             );
             return Err(RpcError::new(ErrorCode::WrongNode, message));
         }
-        if let Some(ours) = self.core.cluster.get()
-            && request.cluster_id != ours.as_bytes()
-        {
-            let theirs = ClusterId::from_slice(&request.cluster_id)
-                .map_or("(none)".into(), |id| id.to_string());
-            let message = format!(
-                "{} is of cluster {ours}, the message is of cluster {theirs}",
-                me.name
-            );
-            return Err(RpcError::new(ErrorCode::WrongCluster, message));
+        if let Some(ours) = self.core.cluster.get() {
+            if request.cluster_id != ours.as_bytes() {
+                let theirs = ClusterId::from_slice(&request.cluster_id)
+                    .map_or("(none)".into(), |id| id.to_string());
+                let message = format!(
+                    "{} is in cluster {ours}, but the request is from cluster {theirs}",
+                    me.name
+                );
+                return Err(RpcError::new(ErrorCode::WrongCluster, message));
+            }
+            let epoch = self.core.cluster.epoch();
+            if request.epoch != epoch {
+                let message = format!(
+                    "{} is in epoch {epoch}, but the request is from epoch {}: the metadata was \
+                     restored or rescued in between",
+                    me.name, request.epoch
+                );
+                return Err(RpcError::new(ErrorCode::WrongCluster, message));
+            }
         }
-        let epoch = self.core.cluster.epoch();
-        if self.core.cluster.get().is_some() && request.epoch != epoch {
-            let message = format!(
-                "{} is of epoch {epoch}, the message is of epoch {}: the metadata was restored or rescued in between",
-                me.name, request.epoch
-            );
-            return Err(RpcError::new(ErrorCode::WrongCluster, message));
-        }
-        // The node could not answer, and each message would wait for the disk in memory.
-        if disk_is_stalled(&self.core) {
-            let message = format!("the disk of {} does not answer", me.name);
-            return Err(RpcError::new(ErrorCode::Unavailable, message));
-        }
-        let starting = || RpcError::new(ErrorCode::Unavailable, format!("{} is starting", me.name));
-        self.core.raft.get().ok_or_else(starting)
+        // Otherwise requests would pile up in memory behind the disk.
+        self.core.check_disk()?;
+        self.core
+            .raft
+            .get()
+            .ok_or_else(|| self.unavailable("is starting"))
     }
 
-    /// Checks whether this node may vote. It refuses for a while after its start, to protect the lease of a leader.
-    /// With `handover`, that leader has given up its lease.
-    fn may_vote(&self, handover: bool) -> Result<(), RpcError> {
-        let refuse = |why: &str| {
-            Err(RpcError::new(
-                ErrorCode::Unavailable,
-                format!("{} {why}", self.core.settings.me.name),
-            ))
-        };
-        if *self.core.phase.borrow() != Phase::Member {
-            return refuse("does not vote before it has caught up");
-        }
-        if !handover && Instant::now() < self.core.votes_from {
-            return refuse("does not vote right after its start");
-        }
-        Ok(())
+    fn decode_append(
+        &self,
+        request: &RaftRequest,
+    ) -> Result<(&Raft, AppendEntriesRequest<TypeConfig>), RpcError> {
+        let raft = self.check_envelope(request)?;
+        let append: AppendEntriesRequest<TypeConfig> = decode(&request.payload)?;
+        check_leader_vote(raft, &append.vote)?;
+        Ok((raft, append))
     }
 
-    async fn handshake_response(&self, asking: &HelloRequest) -> HelloResponse {
+    /// Decodes a vote or pre-vote request, and checks that this node may vote.
+    fn decode_vote(
+        &self,
+        request: &RaftRequest,
+    ) -> Result<(&Raft, VoteRequest<TypeConfig>), RpcError> {
+        let raft = self.check_envelope(request)?;
+        let mut vote: VoteRequest<TypeConfig> = decode(&request.payload)?;
+        check_term(raft, &vote.vote)?;
+        self.check_member()?;
+        // A transfer overrides only the lease of the leader that began it, which has a lower term.
+        // openraft would also let a delayed request override the lease of a rival in its own term.
+        vote.leadership_transfer &= vote.vote.leader_id.term > current_term(raft);
+        if !vote.leadership_transfer && Instant::now() < self.core.votes_from {
+            return Err(self.unavailable("does not vote until its previous lease has expired"));
+        }
+        Ok((raft, vote))
+    }
+
+    fn check_member(&self) -> Result<(), RpcError> {
+        match *self.core.phase.borrow() {
+            Phase::Member => Ok(()),
+            Phase::Starting | Phase::Joining => {
+                Err(self.unavailable("does not vote until it has caught up"))
+            }
+        }
+    }
+
+    fn unavailable(&self, predicate: &str) -> RpcError {
+        let message = format!("{} {predicate}", self.core.settings.me.name);
+        RpcError::new(ErrorCode::Unavailable, message)
+    }
+
+    fn encode_response<T: Serialize>(&self, response: &T) -> Result<RaftResponse, RpcError> {
+        let lease = self.core.settings.leader_lease();
+        Ok(RaftResponse {
+            payload: encode(response)?,
+            leader_lease_ms: u64::try_from(lease.as_millis()).unwrap_or(u64::MAX),
+        })
+    }
+
+    async fn handshake_response(&self, request: &HandshakeRequest) -> HandshakeResponse {
         let core = &self.core;
         let me = &core.settings.me;
-        let mut hello = HelloResponse {
+        let leader = core.leadership.borrow().leader.clone();
+        let mut response = HandshakeResponse {
             cluster_id: core
                 .cluster
                 .get()
@@ -136,24 +179,18 @@ impl RaftRpcService {
             raft_id: me.raft_id,
             name: me.name.clone(),
             initialized: core.cluster.get().is_some(),
-            leader: core
-                .leadership
-                .borrow()
-                .leader
-                .as_ref()
-                .map(|leader| leader.address.clone())
-                .unwrap_or_default(),
+            leader: leader.map(|leader| leader.address).unwrap_or_default(),
             epoch: core.cluster.epoch(),
             address: me.address.clone(),
             ready: *core.phase.borrow() == Phase::Member,
-            process: core.incarnation,
-            recorded: recorded_address(core),
-            rules: core.state_machine.read_local(MetaState::feature_version),
-            rules_max: core.settings.feature_version_max,
-            ..HelloResponse::default()
+            incarnation: core.incarnation,
+            recorded_address: recorded_address(core),
+            feature_version: core.state_machine.read_local(MetaState::feature_version),
+            feature_version_max: core.settings.feature_version_max,
+            ..HandshakeResponse::default()
         };
         let Some(raft) = core.raft.get() else {
-            return hello;
+            return response;
         };
         let state = raft.with_raft_state(|state| {
             let effective = state.membership_state.effective().clone();
@@ -161,21 +198,21 @@ impl RaftRpcService {
             (*state.vote_ref(), effective, committed)
         });
         let Ok((vote, effective, committed)) = state.await else {
-            return hello;
+            return response;
         };
         let last = core.log.last_index().unwrap_or(0);
-        // Before the first leader, the log has only the membership at index 0, which is the same on every node.
-        hello.initialized |= vote.committed || last > 0;
-        hello.term = vote.leader_id.term;
-        hello.last_log_index = last;
-        let id = asking.raft_id;
-        hello.member = effective.voter_ids().any(|voter| voter == id);
-        // Until a change is committed, the asking node must not conclude that it was removed.
-        hello.listed = effective.get_node(&id).is_some() || committed.get_node(&id).is_some();
-        let is_voter = |id: RaftId| effective.voter_ids().any(|voter| voter == id);
-        hello.members = effective
+        // Before the first leader, the log holds only the initial membership at index 0.
+        response.initialized |= vote.committed || last > 0;
+        response.term = vote.leader_id.term;
+        response.last_log_index = last;
+        let id = request.raft_id;
+        response.requester_is_voter = effective.voter_ids().any(|voter| voter == id);
+        // The requester must not conclude that it was removed before the change is committed.
+        response.requester_is_member =
+            effective.get_node(&id).is_some() || committed.get_node(&id).is_some();
+        response.members = effective
             .nodes()
-            .map(|(id, node)| HelloMember {
+            .map(|(id, node)| HandshakeMember {
                 raft_id: *id,
                 name: node.name.clone(),
                 address: if *id == me.raft_id {
@@ -183,37 +220,38 @@ impl RaftRpcService {
                 } else {
                     core.peers.member(*id, Some(node)).address
                 },
-                voter: is_voter(*id),
+                voter: effective.voter_ids().any(|voter| voter == *id),
             })
             .collect();
-        if let Some(node) = effective
-            .get_node(&id)
-            .filter(|node| node.name == asking.name)
-            && asking.established
-            && asking.cluster_id == hello.cluster_id
-            && asking.epoch == hello.epoch
-            && check_address(&asking.address).is_ok()
+        if let Some(node) = effective.get_node(&id)
+            && node.name == request.name
+            && request.established
+            && request.cluster_id == response.cluster_id
+            && request.epoch == response.epoch
+            && check_address(&request.address).is_ok()
         {
             let claim = IdentityClaim {
-                incarnation: asking.process,
-                address: &asking.address,
-                recorded: &asking.recorded,
+                incarnation: request.incarnation,
+                address: &request.address,
+                recorded: &request.recorded_address,
             };
-            hello.rival = verify_claim(core, id, node, claim).await.unwrap_or_default();
+            response.duplicate_address = verify_claim(core, id, node, claim)
+                .await
+                .unwrap_or_default();
         }
-        hello.leading = core.serving().is_ok() && core.lease.renew(core).await.is_ok();
-        hello
+        response.leading = core.serving().is_ok() && core.lease.renew(core).await.is_ok();
+        response
     }
 }
 
-/// Largest accepted difference between the term of a message and the local term. A century of elections stays below it,
-/// and it takes 2^32 hostile messages to overflow the term.
-const MAX_TERM_JUMP: u64 = 1 << 32;
+fn current_term(raft: &Raft) -> u64 {
+    raft.metrics().borrow_watched().current_term
+}
 
-/// Rejects a term that no election can have produced. An absolute limit would not do: a message just below the limit
-/// would make every later election invalid.
+/// Rejects a term that no election can have produced. An absolute limit would not work: a message
+/// just below the limit would make every later election invalid.
 fn check_term(raft: &Raft, vote: &Vote) -> Result<(), RpcError> {
-    let local = raft.metrics().borrow().current_term;
+    let local = current_term(raft);
     let term = vote.leader_id.term;
     if term.saturating_sub(local) > MAX_TERM_JUMP {
         let message = format!(
@@ -224,123 +262,146 @@ fn check_term(raft: &Raft, vote: &Vote) -> Result<(), RpcError> {
     Ok(())
 }
 
-fn decode<T: DeserializeOwned>(payload: &Bytes) -> Result<T, RpcError> {
-    decode_exact(payload)
-        .map_err(|e| RpcError::new(ErrorCode::InvalidArgument, format!("message: {e}")))
+/// Checks the vote of a request that only a leader may send. openraft assumes that it is committed.
+fn check_leader_vote(raft: &Raft, vote: &Vote) -> Result<(), RpcError> {
+    check_term(raft, vote)?;
+    if !vote.committed {
+        let message = format!("cannot accept vote {vote}: its sender was not elected");
+        return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+    }
+    Ok(())
 }
 
-fn reply<T: Serialize>(response: &T) -> Result<Response<RaftReply>, Status> {
-    let payload = postcard::to_allocvec(response)
-        .map_err(|e| Status::from(RpcError::new(ErrorCode::Internal, format!("answer: {e}"))))?;
-    Ok(Response::new(RaftReply {
-        payload: payload.into(),
-        vote_silence_ms: 0,
-    }))
-}
-
-fn stopped(error: impl ToString) -> RpcError {
+fn stopped(error: impl std::error::Error) -> RpcError {
     RpcError::new(ErrorCode::Unavailable, error.to_string())
 }
 
 #[tonic::async_trait]
 impl RaftService for RaftRpcService {
+    type AppendEntriesStream = BoxStream<'static, Result<RaftResponse, Status>>;
+
     async fn append_entries(
         &self,
-        request: Request<RaftRequest>,
-    ) -> Result<Response<RaftReply>, Status> {
-        let request = request.into_inner();
-        let raft = self.check(&request)?;
-        let rpc: AppendEntriesRequest<TypeConfig> = decode(&request.payload)?;
-        check_term(raft, &rpc.vote)?;
-        let response = raft
-            .append_entries(rpc)
-            .await
-            .map_err(|e: RaftError<RaftId>| stopped(e))?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-            self.core.heard_ns.store(boot_now_ns(), Ordering::Release);
-        }
-        let mut reply = reply(&response)?;
-        let silence = self.core.settings.leader_lease().as_millis();
-        reply.get_mut().vote_silence_ms = u32::try_from(silence).unwrap_or(u32::MAX);
-        Ok(reply)
-    }
-
-    async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<RaftReply>, Status> {
-        let request = request.into_inner();
-        let raft = self.check(&request)?;
-        self.may_vote(request.handover)?;
-        let rpc: VoteRequest<RaftId> = decode(&request.payload)?;
-        check_term(raft, &rpc.vote)?;
-        if request.handover {
-            leader_transfer::let_go(raft, rpc.vote).await?;
-        }
-        let response = raft
-            .vote(rpc)
-            .await
-            .map_err(|e: RaftError<RaftId>| stopped(e))?;
-        if response.vote_granted {
-            // If this node leads, no promise kept it from voting. So its lease ends here, before the other node can be
-            // elected.
-            let until = response.vote.leader_id.term;
-            let ended = |term| (term <= until).then_some(0);
-            let _ = self
-                .core
-                .serving_term
-                .fetch_update(Ordering::AcqRel, Ordering::Acquire, ended);
-        }
-        reply(&response)
-    }
-
-    async fn install_snapshot(
-        &self,
-        request: Request<Streaming<SnapshotPart>>,
-    ) -> Result<Response<RaftReply>, Status> {
-        let mut parts = request.into_inner();
-        let first = parts.message().await?.and_then(|part| part.header);
-        let header = first.ok_or_else(|| {
-            RpcError::new(ErrorCode::InvalidArgument, "snapshot without a header")
+        request: Request<Streaming<RaftRequest>>,
+    ) -> Result<Response<Self::AppendEntriesStream>, Status> {
+        let mut requests = request.into_inner();
+        let first = requests.message().await?.ok_or_else(|| {
+            RpcError::new(ErrorCode::InvalidArgument, "the append stream is empty")
         })?;
-        let raft = self.check(&header)?;
-        let received = self.receiver.receive(&header, parts).await?;
-        check_term(raft, &received.vote)?;
-        let response = raft
-            .install_full_snapshot(received.vote, received.snapshot)
-            .await
-            .map_err(stopped)?;
-        drop(received.permit);
-        reply(&response)
+        let (raft, first) = self.decode_append(&first)?;
+
+        // An invalid request ends the input. Its error follows the responses to earlier requests.
+        let rejection = Arc::new(Mutex::new(None));
+        let rest = requests.scan(
+            (self.clone(), rejection.clone()),
+            |(service, rejection), request| {
+                let append = request
+                    .and_then(|request| Ok(service.decode_append(&request)?.1))
+                    .map_err(|status| *rejection.lock() = Some(status));
+                std::future::ready(append.ok())
+            },
+        );
+        let input = tokio_stream::once(first)
+            .chain(rest)
+            .take_until(self.shutdown.clone().cancelled_owned());
+        let service = self.clone();
+        let responses = raft
+            .stream_append(input)
+            .map(move |result| Ok(service.encode_response(&result.map_err(stopped)?)?))
+            .chain(futures::stream::iter(std::iter::from_fn(move || {
+                rejection.lock().take().map(Err)
+            })))
+            .take_until(self.shutdown.clone().cancelled_owned());
+        Ok(Response::new(responses.boxed()))
     }
 
-    async fn hello(
-        &self,
-        request: Request<HelloRequest>,
-    ) -> Result<Response<HelloResponse>, Status> {
-        let request = request.into_inner();
-        if request.look {
-            self.core.membership_changed.notify_one();
-        }
-        Ok(Response::new(self.handshake_response(&request).await))
-    }
-
-    async fn take_over(
+    async fn heartbeat(
         &self,
         request: Request<RaftRequest>,
-    ) -> Result<Response<RaftReply>, Status> {
-        let request = request.into_inner();
-        let raft = self.check(&request)?;
-        self.may_vote(true)?;
-        let vote: Vote = decode(&request.payload)?;
-        check_term(raft, &vote)?;
-        leader_transfer::stand(&self.core, raft, vote).await?;
-        reply(&())
+    ) -> Result<Response<RaftResponse>, Status> {
+        let (raft, heartbeat) = self.decode_append(request.get_ref())?;
+        if !heartbeat.entries.is_empty() {
+            let message = "a heartbeat must not carry entries";
+            return Err(RpcError::new(ErrorCode::InvalidArgument, message).into());
+        }
+        // openraft acknowledges a heartbeat only after all earlier entries are flushed, so a slow
+        // fsync would cost the leader its quorum. The acknowledgement only grants the lease, so it
+        // can be sent as soon as the vote is accepted. openraft handles both calls in order.
+        let vote = heartbeat.vote;
+        let response = tokio::select! {
+            biased;
+            response = raft.append_entries(heartbeat) => response.map_err(stopped)?,
+            Ok(true) = raft.with_raft_state(move |state| *state.vote_ref() == vote) => {
+                AppendEntriesResponse::Success
+            }
+        };
+        Ok(Response::new(self.encode_response(&response)?))
     }
 
     async fn pre_vote(
         &self,
         request: Request<RaftRequest>,
-    ) -> Result<Response<PreVoteReply>, Status> {
-        self.check(request.get_ref())?;
-        let would_vote = self.may_vote(false).is_ok() && !has_leader(&self.core);
-        Ok(Response::new(PreVoteReply { would_vote }))
+    ) -> Result<Response<RaftResponse>, Status> {
+        let (raft, vote) = self.decode_vote(request.get_ref())?;
+        let response = raft.pre_vote(vote).await.map_err(stopped)?;
+        Ok(Response::new(self.encode_response(&response)?))
+    }
+
+    async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
+        let (raft, vote) = self.decode_vote(request.get_ref())?;
+        let response = raft.vote(vote).await.map_err(stopped)?;
+        Ok(Response::new(self.encode_response(&response)?))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<RaftRequest>,
+    ) -> Result<Response<RaftResponse>, Status> {
+        let raft = self.check_envelope(request.get_ref())?;
+        let transfer: TransferLeaderRequest<TypeConfig> = decode(&request.get_ref().payload)?;
+        check_leader_vote(raft, transfer.from_leader())?;
+        // The target campaigns even while elections are disabled.
+        self.check_member()?;
+        if *transfer.to_node_id() == self.core.settings.me.raft_id {
+            failpoint::hit(Failpoint::LeaderTransferReceived);
+        }
+        let response = raft
+            .handle_transfer_leader(transfer)
+            .await
+            .map_err(stopped)?;
+        Ok(Response::new(self.encode_response(&response)?))
+    }
+
+    async fn install_snapshot(
+        &self,
+        request: Request<Streaming<SnapshotPart>>,
+    ) -> Result<Response<RaftResponse>, Status> {
+        let mut parts = request.into_inner();
+        let first = parts.message().await?.and_then(|part| part.header);
+        let envelope = first.ok_or_else(|| {
+            RpcError::new(ErrorCode::InvalidArgument, "the snapshot has no header")
+        })?;
+        let raft = self.check_envelope(&envelope)?;
+        let header: TransferHeader = decode(&envelope.payload)?;
+        let vote = header.vote;
+        check_leader_vote(raft, &vote)?;
+        let received = self.receiver.receive(header, parts).await?;
+        let response = raft
+            .install_full_snapshot(vote, received.snapshot)
+            .await
+            .map_err(stopped)?;
+        drop(received.permit);
+        Ok(Response::new(self.encode_response(&response)?))
+    }
+
+    async fn handshake(
+        &self,
+        request: Request<HandshakeRequest>,
+    ) -> Result<Response<HandshakeResponse>, Status> {
+        let request = request.into_inner();
+        if request.membership_changed {
+            self.core.membership_changed.notify_one();
+        }
+        Ok(Response::new(self.handshake_response(&request).await))
     }
 }

@@ -1,130 +1,192 @@
-//! Settings of a node of the group, and the timings that follow from them.
+//! Settings of a Raft node, and the timeouts derived from them.
+//!
+//! | timeout | formula | default |
+//! |---|---|---|
+//! | leader lease | `election_timeout_max / 2` | 500 ms |
+//! | read lease | 3/4 of the leader lease | 375 ms |
+//! | heartbeat and vote | at least 3/5 of the leader lease | 300 ms |
+//! | round-trip limit | 1/2 of the leader lease | 250 ms |
+//! | append, stalled disk | `election_timeout_max * 3` | 3 s |
 
 use std::{path::PathBuf, time::Duration};
 
 use super::Member;
 use crate::fsm;
 
-/// Settings of a node.
+/// Default of [`RaftSettings::log_bytes_max`]; far more than a healthy log holds.
+pub const LOG_BYTES_MAX: u64 = 256 << 20;
+/// Default of [`RaftSettings::snapshot_catch_up_time`].
+pub const SNAPSHOT_CATCH_UP_TIME: Duration = Duration::from_secs(60);
+/// Number of entries purged at once, because each purge writes a WAL record.
+const PURGE_BATCH: u64 = 256;
+/// Maximum number of entries in one append request. The log store limits their size.
+const MESSAGE_ENTRIES_MAX: u64 = 256;
+const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
+
+/// Settings of a Raft node.
 #[derive(Clone, Debug)]
 pub struct RaftSettings {
     /// This node.
     pub me: Member,
-    /// All nodes of a new cluster, including this one. Afterwards, they are only used to find the others.
+    /// All nodes of a new cluster, including this one. Once the cluster is formed, they are only
+    /// used for discovery.
     pub peers: Vec<Member>,
-    /// Addresses of members of the cluster that this node will be added to. If there are any, it never forms a cluster
-    /// itself.
+    /// Addresses of members of the cluster that this node will be added to. If set, the node never
+    /// forms a cluster itself.
     pub join: Vec<String>,
-    /// Its data directory.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// How often the leader sends a heartbeat.
+    /// How often the leader sends heartbeats.
     pub heartbeat_interval: Duration,
-    /// Shortest silence of the leader after which a follower stands for election.
+    /// Minimum time without contact with the leader before a follower starts an election. Values
+    /// below 4/5 of the maximum are raised to that.
     pub election_timeout_min: Duration,
-    /// Longest such silence.
+    /// Maximum time without contact with the leader before a follower starts an election.
     pub election_timeout_max: Duration,
-    /// Smallest number of entries between two snapshots. A large state is written less often.
+    /// Minimum number of entries between two snapshots. A large state is written less often.
     pub snapshot_threshold: u64,
-    /// Number of entries that stay in the log although the snapshot covers them, so that a follower that was away
-    /// briefly needs no snapshot.
+    /// Number of entries retained although a snapshot covers them, so that a follower that was
+    /// briefly down needs no snapshot.
     pub log_retain_entries: u64,
-    /// Size in bytes at which a new log file is started. Files whose entries are all purged are removed.
+    /// Size of a WAL segment in bytes.
     pub log_segment_bytes: u64,
-    /// Encoded size in bytes at which the log is shortened, however few entries it has.
+    /// Encoded size in bytes at which the log is compacted, however few entries it has.
     pub log_bytes_max: u64,
-    /// The highest rules by which this node can apply the log: [`fsm::RULES`], except in tests.
+    /// How long log compaction is deferred after a snapshot was sent, so that its receiver can
+    /// catch up from the log.
+    pub snapshot_catch_up_time: Duration,
+    /// The highest feature version that this node supports; lowered only by tests.
     pub feature_version_max: u32,
-    /// How long removed and replaced content can be restored in a cluster that this node forms.
-    pub trash_retention: std::time::Duration,
+    /// Trash retention of a cluster that this node forms.
+    pub trash_retention: Duration,
     /// Settings of a cluster that this node forms.
     pub cluster: fsm::ClusterSettings,
 }
 
-/// [`RaftSettings::log_bytes_max`] in production: far more than a healthy log has.
-pub const LOG_BYTES_MAX: u64 = 256 << 20;
-
-/// Number of entries to purge at once, because each purge writes a durable record. Fewer if fewer are kept.
-const PURGE_BATCH: u64 = 256;
-/// Most entries in one message to a follower. Their bytes are limited by the log.
-const MESSAGE_ENTRIES_MAX: u64 = 256;
+/// The Raft timeouts are inconsistent.
+#[derive(Debug, thiserror::Error)]
+pub enum SettingsError {
+    /// The heartbeat interval is too short.
+    #[error("--raft-heartbeat {0:?} is too short: the minimum is {HEARTBEAT_INTERVAL_MIN:?}")]
+    HeartbeatTooShort(Duration),
+    /// The range of election timeouts is empty.
+    #[error("--election-timeout-min {min:?} must be shorter than --election-timeout-max {max:?}")]
+    EmptyElectionRange {
+        /// The minimum election timeout.
+        min: Duration,
+        /// The maximum election timeout.
+        max: Duration,
+    },
+    /// Too few heartbeats fit into an election timeout.
+    #[error(
+        "--election-timeout-max {max:?} must be at least six times --raft-heartbeat {heartbeat:?}"
+    )]
+    ElectionTimeoutTooShort {
+        /// The maximum election timeout.
+        max: Duration,
+        /// The heartbeat interval.
+        heartbeat: Duration,
+    },
+}
 
 impl RaftSettings {
-    /// How long a follower refuses to vote for another node after it has heard from a leader. The leader's lease
-    /// depends on this.
+    /// How long a follower refuses to vote after contact with a leader.
     ///
-    /// Before openraft stands for election, it waits this long plus a random time of up to the same length. With half
-    /// of the longest election timeout, the sum stays within the configured limit.
+    /// openraft starts an election after this time plus a random time of at most the same length,
+    /// so the sum stays within `election_timeout_max`.
     #[must_use]
     pub fn leader_lease(&self) -> Duration {
         self.election_timeout_max / 2
     }
 
-    /// How long the leader may answer reads after a quorum round, counted from the start of the round, if a majority
-    /// keeps the given [`RaftSettings::leader_lease`].
-    ///
-    /// Three quarters of it. The rest is the margin for clocks that run at different speeds.
+    /// How long after the start of a quorum round the leader may serve reads, if the voters grant
+    /// `leader_lease`. The remaining quarter is a margin for clock drift.
     #[must_use]
-    pub fn read_lease(vote_silence: Duration) -> Duration {
-        vote_silence * 3 / 4
+    pub fn read_lease(leader_lease: Duration) -> Duration {
+        leader_lease * 3 / 4
     }
 
-    /// How long the disk of the leader's log may take for a write before the leader gives way to another node. Longer
-    /// than the pauses of a healthy but busy disk, because an election takes time too.
+    /// Timeout of heartbeats and vote requests. openraft also uses it as the minimum of the random
+    /// part of the election timeout.
+    pub(crate) fn rpc_timeout(&self) -> Duration {
+        let lease = self.leader_lease();
+        self.election_timeout_min
+            .saturating_sub(lease)
+            .max(lease * 3 / 5)
+    }
+
+    /// The longest round-trip time at which the leader keeps its quorum without interruption. Each
+    /// peer has one heartbeat in flight, so the newest acknowledged one is up to two round trips
+    /// old.
+    pub(crate) fn round_trip_limit(&self) -> Duration {
+        self.leader_lease() / 2
+    }
+
+    /// How long a log write may take before the disk counts as stalled. Longer than the pauses of a
+    /// busy disk, because an election is disruptive too.
     pub(crate) fn disk_stall_timeout(&self) -> Duration {
         self.election_timeout_max * 3
     }
 
-    /// Smallest random part of the election timeout. This is also how long a candidate waits for votes, so it must not
-    /// be too short.
-    fn random_min(&self) -> Duration {
-        let wanted = self.election_timeout_min.saturating_sub(self.leader_lease());
-        wanted
-            .max(self.heartbeat_interval + self.heartbeat_interval / 2)
-            .max(self.leader_lease() / 2)
+    /// Timeout of an append request, which includes the follower's flush.
+    pub(crate) fn append_timeout(&self) -> Duration {
+        self.disk_stall_timeout()
     }
 
-    /// Checks the timings.
+    /// Validates the timeouts.
     ///
     /// # Errors
-    /// A message that names the options.
-    pub fn check(&self) -> Result<(), String> {
+    /// The timeouts are inconsistent. The message names the options.
+    pub fn check(&self) -> Result<(), SettingsError> {
         let heartbeat = self.heartbeat_interval;
         let min = self.election_timeout_min;
         let max = self.election_timeout_max;
-        if heartbeat < Duration::from_millis(10) {
-            return Err(format!(
-                "--raft-heartbeat {heartbeat:?} is too short: at least 10ms"
-            ));
+        if heartbeat < HEARTBEAT_INTERVAL_MIN {
+            return Err(SettingsError::HeartbeatTooShort(heartbeat));
         }
         if min >= max {
-            return Err(format!(
-                "--election-timeout-min {min:?} must be shorter than --election-timeout-max {max:?}"
-            ));
+            return Err(SettingsError::EmptyElectionRange { min, max });
         }
         if max < heartbeat * 6 {
-            return Err(format!(
-                "--election-timeout-max {max:?} must be at least six times --raft-heartbeat {heartbeat:?}"
-            ));
+            return Err(SettingsError::ElectionTimeoutTooShort { max, heartbeat });
         }
         Ok(())
     }
 
-    /// The configuration of openraft. The module `prevote` decides when the node may stand for election.
+    /// Builds the openraft configuration.
     pub(crate) fn openraft(&self) -> openraft::Config {
-        let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let lease_ms = millis(self.leader_lease());
+        let rpc_timeout_ms = millis(self.rpc_timeout()).min(lease_ms - 1);
         openraft::Config {
             cluster_name: "dfs".into(),
-            heartbeat_interval: ms(self.heartbeat_interval),
-            election_timeout_min: ms(self.random_min()),
-            election_timeout_max: ms(self.leader_lease()),
+            // The module `lease` triggers the heartbeats, so this only sets their timeout and the
+            // resolution of the election timer.
+            enable_heartbeat: false,
+            heartbeat_interval: rpc_timeout_ms - 1,
+            election_timeout_min: rpc_timeout_ms,
+            election_timeout_max: lease_ms,
+            // The module `bootstrap` enables elections once the node may vote.
+            enable_elect: false,
+            enable_pre_vote: Some(true),
+            // A leader that reaches only a minority pauses its heartbeats, so that this minority
+            // can vote for a node that reaches a quorum.
+            quorum_loss_probe_interval: Some(2 * lease_ms),
+            // Entries are replicated before the local flush. A leader that resumed its term after a
+            // crash could assign their log ids again.
+            enable_leader_restore: Some(false),
+            // A wiped follower rejoins with an empty log; the module `bootstrap` makes that safe.
+            allow_log_reversion: Some(true),
             max_payload_entries: MESSAGE_ENTRIES_MAX,
             replication_lag_threshold: self.log_retain_entries,
-            // The watcher triggers snapshots.
+            // The module `leadership` triggers snapshots.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.log_retain_entries,
             purge_batch_size: PURGE_BATCH.min(self.log_retain_entries),
-            enable_elect: false,
             ..openraft::Config::default()
         }
     }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

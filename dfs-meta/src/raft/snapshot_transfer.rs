@@ -14,20 +14,19 @@ use dfs_proto::{
     status::RpcError,
     v1::{RaftRequest, SnapshotPart},
 };
-use openraft::{Snapshot, raft::SnapshotResponse};
+use openraft::raft::SnapshotResponse;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::{
+    network::{decode, encode},
     peers::Peer,
-    types::{RaftId, SnapshotMeta, TypeConfig, Vote},
+    types::{Snapshot, SnapshotMeta, TypeConfig, Vote},
 };
-use crate::{
-    fsm::decode_exact,
-    store::{SnapshotDir, SnapshotFile, StoreError},
-};
+use crate::store::{SnapshotDir, SnapshotFile, StoreError};
 
 /// Size of one part in bytes.
 const PART_BYTES: usize = 1 << 20;
@@ -42,6 +41,15 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long a snapshot that could not be stored or read is rejected without being received again.
 const REJECTION_TTL: Duration = Duration::from_secs(60);
 
+/// The payload of the first part.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct TransferHeader {
+    pub(crate) vote: Vote,
+    pub(crate) meta: SnapshotMeta,
+    /// See [`SnapshotFile::id`].
+    pub(crate) file_id: u64,
+}
+
 /// An error from sending a snapshot.
 #[derive(Debug)]
 pub(crate) enum SendError {
@@ -55,18 +63,21 @@ pub(crate) enum SendError {
 pub(crate) async fn send(
     peer: &Peer,
     vote: Vote,
-    snapshot: Snapshot<TypeConfig>,
-) -> Result<SnapshotResponse<RaftId>, SendError> {
-    let internal = |e: postcard::Error| SendError::Local(io::Error::other(e));
-    let header = postcard::to_allocvec(&(vote, &snapshot.meta)).map_err(internal)?;
-    let header = peer.request(header.into());
+    snapshot: Snapshot,
+) -> Result<SnapshotResponse<TypeConfig>, SendError> {
+    let header = TransferHeader {
+        vote,
+        meta: snapshot.meta.clone(),
+        file_id: snapshot.snapshot.id(),
+    };
+    let header = peer.request(encode(&header).map_err(|e| SendError::Local(io::Error::other(e)))?);
     let rejected_before = peer.rejects_snapshots();
     let (parts, stream) = mpsc::channel(QUEUE_PARTS);
     // Do not log the retries, ten per second, to a peer that is down or rejects snapshots.
     if !peer.is_down() && !rejected_before {
         tracing::info!(peer = peer.member().name, bytes = snapshot.snapshot.length(), meta = %snapshot.meta, "sending a snapshot");
     }
-    let file = Arc::new(*snapshot.snapshot);
+    let file = Arc::new(snapshot.snapshot);
     let feed = feed(Arc::clone(&file), header, parts);
     let install = peer.install(ReceiverStream::new(stream), TRANSFER_TIMEOUT);
     tokio::pin!(feed, install);
@@ -100,13 +111,7 @@ pub(crate) async fn send(
         "a lagging metadata node has installed a snapshot"
     );
     // The peer may run another version; this is not a local failure.
-    let unknown = |e| {
-        SendError::Peer(RpcError::new(
-            ErrorCode::Internal,
-            format!("cannot decode the snapshot response: {e}"),
-        ))
-    };
-    decode_exact(&reply.payload).map_err(unknown)
+    decode(&reply.payload).map_err(SendError::Peer)
 }
 
 async fn feed(
@@ -154,7 +159,7 @@ pub(crate) struct SnapshotReceiver {
 
 #[derive(Debug)]
 struct RejectedSnapshot {
-    snapshot: String,
+    file_id: u64,
     at: Instant,
     /// Free disk space at that time.
     free_bytes: u64,
@@ -164,8 +169,7 @@ struct RejectedSnapshot {
 
 /// A snapshot that was received completely.
 pub(crate) struct ReceivedSnapshot {
-    pub(crate) vote: Vote,
-    pub(crate) snapshot: Snapshot<TypeConfig>,
+    pub(crate) snapshot: Snapshot,
     /// Held until the snapshot is installed.
     pub(crate) permit: OwnedSemaphorePermit,
 }
@@ -188,27 +192,23 @@ impl SnapshotReceiver {
     /// only committed entries.
     pub(crate) async fn receive(
         &self,
-        header: &RaftRequest,
+        header: TransferHeader,
         parts: Streaming<SnapshotPart>,
     ) -> Result<ReceivedSnapshot, RpcError> {
         let busy = |_| RpcError::new(ErrorCode::Unavailable, "another snapshot is being received");
         let permit = self.permit.clone().try_acquire_owned().map_err(busy)?;
-        let malformed =
-            |e| RpcError::new(ErrorCode::InvalidArgument, format!("cannot decode the snapshot header: {e}"));
-        let (vote, meta): (Vote, SnapshotMeta) =
-            decode_exact(&header.payload).map_err(malformed)?;
+        let TransferHeader { meta, file_id, .. } = header;
         let dir = self.dir.clone();
         let free = storing(move || dir.free_bytes()).await?;
-        self.check_rejected(&meta, free)?;
+        self.check_rejected(file_id, free)?;
         let file = self
             .store(&meta, parts)
             .await
-            .inspect_err(|error| self.record_rejection(&meta, free, error))?;
+            .inspect_err(|error| self.record_rejection(file_id, free, error))?;
         Ok(ReceivedSnapshot {
-            vote,
             snapshot: Snapshot {
                 meta,
-                snapshot: Box::new(file),
+                snapshot: file,
             },
             permit,
         })
@@ -242,9 +242,10 @@ impl SnapshotReceiver {
         })
         .await?
         .map_err(|reason| {
-            let message =
-                format!("this version of dfs-meta cannot read the snapshot ({reason}): upgrade this \
-                 node");
+            let message = format!(
+                "this version of dfs-meta cannot read the snapshot ({reason}): upgrade this \
+                 node"
+            );
             RpcError::new(ErrorCode::Incompatible, message)
         })?;
         failpoint::hit(Failpoint::SnapshotReceived);
@@ -257,14 +258,14 @@ impl SnapshotReceiver {
     }
 
     /// Prevents the leader from resending a snapshot that does not fit in a tight loop.
-    fn record_rejection(&self, snapshot: &SnapshotMeta, free_bytes: u64, error: &RpcError) {
+    fn record_rejection(&self, file_id: u64, free_bytes: u64, error: &RpcError) {
         // Other errors are transport failures.
         if matches!(error.code, ErrorCode::Io | ErrorCode::Incompatible) {
             tracing::error!(%error, "cannot use the leader's snapshot; retrying after {REJECTION_TTL:?}");
-            let snapshot = snapshot.snapshot_id.clone();
+
             let error = error.clone();
             let rejected = RejectedSnapshot {
-                snapshot,
+                file_id,
                 at: Instant::now(),
                 free_bytes,
                 error,
@@ -274,10 +275,10 @@ impl SnapshotReceiver {
     }
 
     /// Fails if this snapshot was rejected recently, unless disk space has been freed since.
-    fn check_rejected(&self, snapshot: &SnapshotMeta, free_bytes: u64) -> Result<(), RpcError> {
+    fn check_rejected(&self, file_id: u64, free_bytes: u64) -> Result<(), RpcError> {
         match &*self.rejected.lock() {
             Some(rejected)
-                if rejected.snapshot == snapshot.snapshot_id
+                if rejected.file_id == file_id
                     && rejected.at.elapsed() < REJECTION_TTL
                     && free_bytes <= rejected.free_bytes + rejected.free_bytes / 8 =>
             {

@@ -1,38 +1,43 @@
 //! Tests of whole Raft groups in one process, over real connections.
 
-mod group;
 mod feature_version;
+mod group;
+mod validation;
 
 use std::{
     collections::HashSet,
     fs,
     os::unix::fs::symlink,
     path::Path,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, Uuid};
 use dfs_daemon::{clock::boot_now_ns, metrics};
-use dfs_proto::{WIRE_VERSION, status::RpcError, v1::{HelloRequest, RaftRequest, SnapshotPart, raft_service_client::RaftServiceClient}};
+use dfs_proto::v1::{HandshakeRequest, SnapshotPart};
 use futures::future::join_all;
 use group::{Group, TIMEOUT, open_session, restart};
-use openraft::{RaftMetrics, ServerState};
+use openraft::{async_runtime::WatchReceiver as _, raft::VoteRequest};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
 use super::{
     RaftHandle, RaftNode, RaftSettings,
     core::Phase,
-    leader_transfer, identity, members, inspect, rescue,
-    types::{MetaNode, SnapshotMeta, Vote},
+    identity, inspect, leader_transfer,
     leadership::Compaction,
+    members, rescue,
+    snapshot_transfer::TransferHeader,
+    types::{LeaderId, LogId, MetaNode, RaftMetrics, SnapshotMeta, Vote},
 };
-use crate::{leader, fsm::Command};
+use crate::{fsm::Command, leader};
 
 fn sessions(group: &Group, at: usize) -> usize {
-    group.handle(at).read_local(|state| state.sessions().count())
+    group
+        .handle(at)
+        .read_local(|state| state.sessions().count())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -76,7 +81,11 @@ async fn three_nodes_elect_commit_and_fail_over() {
         Some(group.settings(leader).me.address),
         "the error names the leader"
     );
-    let rejected = group.handle(follower).read_linearizable(|_| ()).await.unwrap_err();
+    let rejected = group
+        .handle(follower)
+        .read_linearizable(|_| ())
+        .await
+        .unwrap_err();
     assert_eq!(rejected.code, ErrorCode::NotLeader);
 
     let leader = timeout(TIMEOUT, async {
@@ -258,7 +267,7 @@ async fn log_is_not_retained_for_member_that_rejects_snapshots() {
         },
     );
     for _ in 0..2 {
-        peer.handshake(HelloRequest::default(), TIMEOUT)
+        peer.handshake(HandshakeRequest::default(), TIMEOUT)
             .await
             .expect("the peer responds to other calls");
         let rejected = peer
@@ -271,7 +280,10 @@ async fn log_is_not_retained_for_member_that_rejects_snapshots() {
             Some(Compaction::Snapshot),
             "the peer will reject the next snapshot too"
         );
-        assert!(peer.rejects_snapshots() && !peer.is_down(), "the peer is up");
+        assert!(
+            peer.rejects_snapshots() && !peer.is_down(),
+            "the peer is up"
+        );
     }
     group.end().await;
 }
@@ -288,12 +300,13 @@ async fn unusable_snapshot_is_rejected_by_header_on_retry() {
             address: me.address,
         },
     );
-    let header = |id: &str| {
-        let meta = SnapshotMeta {
-            snapshot_id: id.into(),
-            ..SnapshotMeta::default()
+    let header = |file_id| {
+        let header = TransferHeader {
+            vote: Vote::new_committed(1, 1),
+            meta: SnapshotMeta::default(),
+            file_id,
         };
-        let payload = postcard::to_allocvec(&(Vote::new(1, 1), meta)).unwrap();
+        let payload = postcard::to_allocvec(&header).unwrap();
         SnapshotPart {
             header: Some(peer.request(payload.into())),
             data: Bytes::new(),
@@ -304,12 +317,12 @@ async fn unusable_snapshot_is_rejected_by_header_on_retry() {
         data: Bytes::from_static(b"too short"),
     };
     let first = peer
-        .install(tokio_stream::iter([header("a"), damaged]), TIMEOUT)
+        .install(tokio_stream::iter([header(1), damaged]), TIMEOUT)
         .await
         .expect_err("damaged");
     assert_eq!(first.code, ErrorCode::Io, "{first}");
     // The stream never ends, so the receiver must reject it by its header.
-    let endless = tokio_stream::once(header("a")).chain(tokio_stream::pending());
+    let endless = tokio_stream::once(header(1)).chain(tokio_stream::pending());
     let again = peer.install(endless, TIMEOUT).await.expect_err("known");
     assert_eq!((again.code, again.message), (first.code, first.message));
     // Another snapshot is received, even if it covers the same entries.
@@ -318,7 +331,7 @@ async fn unusable_snapshot_is_rejected_by_header_on_retry() {
         data: Bytes::from_static(&[7; 100]),
     };
     let other = peer
-        .install(tokio_stream::iter([header("b"), longer]), TIMEOUT)
+        .install(tokio_stream::iter([header(2), longer]), TIMEOUT)
         .await
         .expect_err("damaged");
     assert!(
@@ -441,9 +454,8 @@ async fn write_snapshot(handle: &RaftHandle) {
     let write = async {
         loop {
             let upto = handle.trigger_snapshot().await.unwrap();
-            let written = |now: &RaftMetrics<_, _>| {
-                now.snapshot.is_some_and(|snapshot| snapshot.index >= upto)
-            };
+            let written =
+                |now: &RaftMetrics| now.snapshot.is_some_and(|snapshot| snapshot.index >= upto);
             // The request is ignored while another snapshot is being written.
             if raft
                 .wait(Some(TIMEOUT / 4))
@@ -635,13 +647,19 @@ async fn replaced_machine_cannot_rejoin() {
     // Test both cases: another node leads, or the replacement itself.
     for target in [None, Some(place.raft_id)] {
         if target.is_some() {
-            timeout(TIMEOUT, leader_transfer::hand_over(&group.handle(leader).core, target))
-                .await
-                .expect("ends")
-                .unwrap();
+            timeout(
+                TIMEOUT,
+                leader_transfer::transfer(&group.handle(leader).core, target),
+            )
+            .await
+            .expect("ends")
+            .unwrap();
         }
         let back = restart(copy(&kept, "first")).await;
-        let why = timeout(TIMEOUT, back.node.failed()).await.expect("ends");
+        let why = timeout(TIMEOUT, back.node.failed())
+            .await
+            .expect("ends")
+            .to_string();
         assert!(
             why.contains(&format!(
                 "another process is already running as {}, at {}",
@@ -673,7 +691,10 @@ async fn replaced_machine_cannot_rejoin() {
     });
     assert!(has_moved.await.is_err(), "the stale node was readmitted");
     group.restart(lost).await;
-    let why = timeout(TIMEOUT, back.node.failed()).await.expect("ends");
+    let why = timeout(TIMEOUT, back.node.failed())
+        .await
+        .expect("ends")
+        .to_string();
     assert!(why.contains("another process is"), "{why}");
     back.stop().await;
     group.stop(leader).await;
@@ -682,20 +703,73 @@ async fn replaced_machine_cannot_rejoin() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_with_minority_steps_down() {
+async fn leader_with_minority_releases_its_followers() {
     let mut group = Group::start(5).await;
     group.open_session().await;
     let leader = group.leader().await;
     for away in 2..5 {
         group.stop((leader + away) % 5).await;
     }
-    let raft = group.handle(leader).core.raft.get().unwrap().clone();
-    let resigned = |metrics: &RaftMetrics<_, _>| metrics.state != ServerState::Leader;
-    raft.wait(Some(TIMEOUT))
-        .metrics(resigned, "resigns")
+    // The remaining follower must become free to vote for a node that reaches a quorum.
+    let follower = group
+        .handle((leader + 1) % 5)
+        .core
+        .raft
+        .get()
+        .unwrap()
+        .clone();
+    timeout(TIMEOUT, async {
+        loop {
+            let term = follower.metrics().borrow_watched().current_term;
+            let last = LogId::new(
+                LeaderId {
+                    term,
+                    node_id: u64::MAX,
+                },
+                u64::MAX - 1,
+            );
+            let request = VoteRequest::new(Vote::new(term + 1, 9), Some(last));
+            if follower.pre_vote(request).await.unwrap().vote_granted {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await
+    .expect("the heartbeats pause");
+    drop(follower);
+    group.restart((leader + 2) % 5).await;
+    group.open_session().await;
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_leader_transfer_revokes_the_read_lease() {
+    let mut group = Group::start(3).await;
+    group.open_session().await;
+    let leader = group.leader().await;
+    let target = (leader + 1) % 3;
+    group.stop(target).await;
+    // Bypass the module `leader_transfer`, as openraft does when a leader is removed.
+    let core = group.handle(leader).core.clone();
+    let target_id = group.settings(target).me.raft_id;
+    let before_ns = boot_now_ns();
+    core.raft
+        .get()
+        .unwrap()
+        .trigger()
+        .transfer_leader(target_id)
         .await
         .unwrap();
-    group.restart((leader + 2) % 5).await;
+    timeout(TIMEOUT, async {
+        while core.lease.holds_at(before_ns) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    })
+    .await
+    .expect("the lease is revoked");
+    drop(core);
+    // The failed transfer costs an election.
     group.open_session().await;
     group.end().await;
 }
@@ -713,7 +787,10 @@ async fn leader_without_quorum_rejects_reads_and_writes() {
         .expect("stops serving")
         .unwrap();
     let mut registry = metrics::Registry::default();
-    let control = leader::Controller::new(group.handle(leader).clone(), leader::LeaderSettings::default());
+    let control = leader::Controller::new(
+        group.handle(leader).clone(),
+        leader::LeaderSettings::default(),
+    );
     crate::metrics::register(&mut registry, group.handle(leader).clone(), control);
     let page = metrics::encode_text(&registry).unwrap();
     assert!(
@@ -749,17 +826,8 @@ async fn partitioned_follower_does_not_disrupt_leader() {
         let leader = group.leader().await;
         let follower = (leader + 1) % 3;
         group.close_listener(follower).await;
-        let core = group.handle(follower).core.clone();
-        let silent = || boot_now_ns() - core.heard_ns.load(Ordering::Acquire);
-        // Three election timeouts.
-        let enough = u64::try_from(group.election_max[follower].as_nanos()).unwrap() * 3;
-        timeout(TIMEOUT, async {
-            while silent() < enough {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        })
-        .await
-        .expect("time passes");
+        // Nothing observable happens while pre-vote works, so wait for three election timeouts.
+        tokio::time::sleep(group.election_max[follower] * 3).await;
         // On a busy machine, the third node may have missed heartbeats too and been elected, with this one's vote.
         if group.handle(leader).leadership().borrow().is_leader {
             break (leader, follower);
@@ -775,10 +843,14 @@ async fn partitioned_follower_does_not_disrupt_leader() {
             .get()
             .unwrap()
             .metrics()
-            .borrow()
+            .borrow_watched()
             .vote
     };
-    assert_eq!(vote(&group).leader_id.term, term, "the follower started an election");
+    assert_eq!(
+        vote(&group).leader_id.term,
+        term,
+        "the follower started an election"
+    );
     group.reopen_listener(follower).await;
     group.open_session().await;
     let last = group.handle(leader).core.log.last_index().unwrap();
@@ -867,10 +939,7 @@ async fn commands_are_applied_in_submission_order() {
         .into_iter()
         .map(Result::unwrap)
         .collect();
-    assert!(
-        opened.is_sorted(),
-        "session ids are assigned in log order"
-    );
+    assert!(opened.is_sorted(), "session ids are assigned in log order");
     let entries = handle.status().applied_index;
     assert!(entries < 1000, "4000 commands took {entries} entries");
     group.end().await;
@@ -892,56 +961,6 @@ async fn concurrent_proposals_share_an_entry() {
         assert!(entries < 64 * 50 / 4, "{nodes} nodes: {entries} entries");
         group.end().await;
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn invalid_envelopes_are_rejected() {
-    let group = Group::start(1).await;
-    group.open_session().await;
-    let address = group.settings(0).me.address;
-    let channel = dfs_rpc::transport::connect(&address, Duration::from_secs(1)).unwrap();
-    let mut client = RaftServiceClient::new(channel);
-    let good = RaftRequest {
-        wire_version: WIRE_VERSION,
-        target: 1,
-        ..RaftRequest::default()
-    };
-    for (request, code) in [
-        (
-            RaftRequest {
-                target: 9,
-                ..good.clone()
-            },
-            ErrorCode::WrongNode,
-        ),
-        (
-            RaftRequest {
-                wire_version: WIRE_VERSION + 2,
-                ..good.clone()
-            },
-            ErrorCode::Incompatible,
-        ),
-        (
-            RaftRequest {
-                cluster_id: vec![7; 16].into(),
-                ..good.clone()
-            },
-            ErrorCode::WrongCluster,
-        ),
-        (
-            RaftRequest {
-                payload: vec![0xff; 64].into(),
-                ..good.clone()
-            },
-            ErrorCode::InvalidArgument,
-        ),
-    ] {
-        let error = RpcError::from(client.append_entries(request.clone()).await.unwrap_err());
-        assert_eq!(error.code, code, "{error}");
-        let error = RpcError::from(client.vote(request).await.unwrap_err());
-        assert_eq!(error.code, code, "{error}");
-    }
-    group.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -1001,7 +1020,10 @@ async fn node_stops_when_peers_are_in_another_cluster() {
         ..settings
     };
     let node = Arc::new(RaftNode::start(mixed).await.unwrap());
-    let why = timeout(TIMEOUT, node.failed()).await.expect("notices");
+    let why = timeout(TIMEOUT, node.failed())
+        .await
+        .expect("notices")
+        .to_string();
     assert!(why.contains("cluster") && why.contains("--peers"), "{why}");
     node.stop().await;
     drop(node);

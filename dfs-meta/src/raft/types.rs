@@ -1,21 +1,21 @@
-//! The types that openraft is instantiated with.
+//! The openraft type configuration.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, ops::Deref, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    fsm::{CommandBatch, ApplyResult},
-    store::SnapshotFile,
+    fsm::{ApplyResult, CommandBatch},
+    store::{SnapshotFile, StateMachine},
 };
 
-/// Id of a metadata node in the group.
+/// Id of a metadata node in the Raft group.
 pub(crate) type RaftId = u64;
 
-/// A member in the replicated membership, so that every node knows where the others are.
+/// A node's entry in the replicated membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MetaNode {
-    /// Name, like `meta-1`.
+    /// Node name, such as `meta-1`.
     pub(crate) name: String,
     /// `host:port`.
     pub(crate) address: String,
@@ -27,49 +27,69 @@ impl fmt::Display for MetaNode {
     }
 }
 
-/// Result of applying one entry: an outcome for each command of its batch.
+/// The payload of a log entry. It is shared by the log cache, the state machine and the replication
+/// streams.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct SharedBatch(Arc<CommandBatch>);
+
+impl SharedBatch {
+    pub(crate) fn new(batch: CommandBatch) -> Self {
+        Self(Arc::new(batch))
+    }
+}
+
+impl Deref for SharedBatch {
+    type Target = CommandBatch;
+
+    fn deref(&self) -> &CommandBatch {
+        &self.0
+    }
+}
+
+impl fmt::Display for SharedBatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} commands", self.commands.len())
+    }
+}
+
+/// The result of applying one entry: an outcome for each command in its batch.
 #[derive(Debug, Default)]
 pub(crate) struct BatchOutcomes(pub(crate) Vec<ApplyResult>);
 
-// openraft requires answers to be serializable, although it never sends them: outcomes go from the state machine to the
-// proposer in the same process.
+// openraft requires responses to be serializable but never serializes them: outcomes go from the
+// state machine to the proposer in the same process.
 impl Serialize for BatchOutcomes {
     fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
-        Err(serde::ser::Error::custom(
-            "outcomes do not leave the process",
-        ))
+        Err(serde::ser::Error::custom("outcomes are process-local"))
     }
 }
 
 impl<'de> Deserialize<'de> for BatchOutcomes {
     fn deserialize<D: Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
-        Err(serde::de::Error::custom(
-            "outcomes do not enter the process",
-        ))
+        Err(serde::de::Error::custom("outcomes are process-local"))
     }
 }
 
 openraft::declare_raft_types!(
-    /// The types for openraft. A batch is shared, because the log's cache, the state machine and the replication
-    /// streams hold it at the same time.
+    /// The types with which openraft is instantiated.
     pub(crate) TypeConfig:
-        D = Arc<CommandBatch>,
+        D = SharedBatch,
         R = BatchOutcomes,
         NodeId = RaftId,
         Node = MetaNode,
-        SnapshotData = SnapshotFile,
 );
 
-/// An entry of the log.
-pub(crate) type Entry = openraft::Entry<TypeConfig>;
-/// Position in the log: term, leader, index.
-pub(crate) type LogId = openraft::LogId<RaftId>;
-/// The candidate or leader that a node has promised to follow.
-pub(crate) type Vote = openraft::Vote<RaftId>;
-/// Membership with its position in the log.
-pub(crate) type StoredMembership = openraft::StoredMembership<RaftId, MetaNode>;
-/// What a snapshot covers.
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<RaftId, MetaNode>;
-/// A failure of the disk, which stops the node.
-pub(crate) type StorageError = openraft::StorageError<RaftId>;
-pub(crate) type Raft = openraft::Raft<TypeConfig>;
+/// A term and the node that campaigned in it.
+pub(crate) type LeaderId = openraft::vote::leader_id_adv::LeaderId<u64, RaftId>;
+/// The leader that created a log entry, and the entry's index.
+pub(crate) type LogId = openraft::LogId<LeaderId>;
+/// The candidate that a node voted for. It is *committed* once that candidate is elected.
+pub(crate) type Vote = openraft::Vote<LeaderId>;
+pub(crate) type Entry = <TypeConfig as openraft::RaftTypeConfig>::Entry;
+/// A membership with the id of the entry that set it.
+pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, RaftId, MetaNode>;
+/// The last log id and the membership of a snapshot.
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, RaftId, MetaNode>;
+pub(crate) type Snapshot = openraft::Snapshot<LeaderId, RaftId, MetaNode, SnapshotFile>;
+pub(crate) type RaftMetrics = openraft::RaftMetrics<TypeConfig>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;

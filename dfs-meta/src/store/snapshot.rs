@@ -19,12 +19,16 @@ use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use dfs_daemon::{backup::{ChecksumWriter, TRAILER_BYTES}, failpoint::{self, Failpoint}, atomic_file};
+use dfs_daemon::{
+    atomic_file,
+    backup::{ChecksumWriter, TRAILER_BYTES},
+    failpoint::{self, Failpoint},
+};
 use serde::{Deserialize, Serialize};
 
 use super::StoreError;
 use crate::{
-    fsm::{SnapshotError, MetaState, decode_exact},
+    fsm::{MetaState, SnapshotError, decode_exact},
     raft::types::{LogId, SnapshotMeta},
 };
 
@@ -53,6 +57,7 @@ pub(crate) struct SnapshotFile {
     file: io::Result<File>,
     path: PathBuf,
     length: u64,
+    id: u64,
     /// Whether the file is removed when this is dropped. Not set once the snapshot is installed.
     temporary: bool,
     /// The decoded contents, between [`SnapshotFile::read`] and [`SnapshotFile::take`].
@@ -67,6 +72,7 @@ impl SnapshotFile {
             file: Ok(file),
             path,
             length,
+            id: 0,
             temporary,
             contents: None,
         })
@@ -80,6 +86,12 @@ impl SnapshotFile {
 
     fn load(&self) -> Result<(SnapshotHeader, MetaState), StoreError> {
         load(&self.path, self.file().map_err(StoreError::io(&self.path))?)
+    }
+
+    /// For a file from [`SnapshotDir::get`], a random id that changes whenever a snapshot is
+    /// written. It distinguishes a rewritten snapshot from the corrupt one that it replaces.
+    pub(crate) fn id(&self) -> u64 {
+        self.id
     }
 
     /// File size in bytes.
@@ -130,6 +142,8 @@ impl Drop for SnapshotFile {
 pub(crate) struct SnapshotDir {
     path: PathBuf,
     temporaries: AtomicU64,
+    /// See [`SnapshotFile::id`].
+    newest_id: AtomicU64,
     /// Whether the newest snapshot is unreadable, so that older ones must be retained.
     is_newest_bad: AtomicBool,
 }
@@ -164,6 +178,7 @@ impl SnapshotDir {
         Ok(Self {
             path: path.to_owned(),
             temporaries: AtomicU64::new(temporaries),
+            newest_id: AtomicU64::new(rand::random()),
             is_newest_bad: AtomicBool::new(false),
         })
     }
@@ -230,14 +245,17 @@ impl SnapshotDir {
     /// callers handle both failures alike.
     pub(crate) fn get(&self, meta: &SnapshotMeta) -> SnapshotFile {
         let path = self.path_of(meta.last_log_id);
-        let broken = |error| SnapshotFile {
-            file: Err(error),
-            path: path.clone(),
-            length: 0,
-            temporary: false,
-            contents: None,
-        };
-        SnapshotFile::open(path.clone(), false).unwrap_or_else(broken)
+        let mut file =
+            SnapshotFile::open(path.clone(), false).unwrap_or_else(|error| SnapshotFile {
+                file: Err(error),
+                path,
+                length: 0,
+                id: 0,
+                temporary: false,
+                contents: None,
+            });
+        file.id = self.newest_id.load(Ordering::Acquire);
+        file
     }
 
     /// Writes a snapshot durably, deleting older ones first if space is short. Returns `None` if
@@ -322,7 +340,9 @@ impl SnapshotDir {
     /// Appends bytes to an incoming snapshot, deleting older snapshots if the disk is full.
     pub(crate) fn append(&self, incoming: &mut IncomingSnapshot, bytes: &[u8]) -> io::Result<()> {
         match incoming.push(bytes) {
-            Err(error) if atomic_file::is_full(&error) && self.remove_older()? => incoming.push(bytes),
+            Err(error) if atomic_file::is_full(&error) && self.remove_older()? => {
+                incoming.push(bytes)
+            }
             pushed => pushed,
         }
     }
@@ -362,9 +382,11 @@ impl SnapshotDir {
 
     fn commit(&self, tmp: &Path, meta: &SnapshotMeta) -> Result<SnapshotFile, StoreError> {
         let path = self.path_of(meta.last_log_id);
-        atomic_file::rename_with_failpoint(Failpoint::SnapshotRenamed, tmp, &path).map_err(StoreError::io(&path))?;
+        atomic_file::rename_with_failpoint(Failpoint::SnapshotRenamed, tmp, &path)
+            .map_err(StoreError::io(&path))?;
         failpoint::hit(Failpoint::SnapshotDurable);
         let file = SnapshotFile::open(path.clone(), false).map_err(StoreError::io(&path))?;
+        self.newest_id.store(rand::random(), Ordering::Release);
         let all = self.list()?;
         // The unreadable snapshot may be newer than this one.
         if all.first() == Some(&path) {
@@ -511,9 +533,7 @@ fn read_header(body: &mut impl Read) -> io::Result<SnapshotHeader> {
     let mut magic = [0; MAGIC.len()];
     body.read_exact(&mut magic)?;
     if &magic != MAGIC {
-        return Err(io::Error::other(
-            "its magic number is unknown",
-        ));
+        return Err(io::Error::other("its magic number is unknown"));
     }
     let mut length = [0; 4];
     body.read_exact(&mut length)?;
@@ -553,7 +573,7 @@ fn verify(mut file: &File) -> io::Result<Result<u64, String>> {
 
 #[cfg(test)]
 mod tests {
-    use openraft::CommittedLeaderId;
+    use crate::raft::types::LeaderId;
 
     use super::*;
 
@@ -596,7 +616,15 @@ mod tests {
     fn snapshot_is_retained_while_newer_one_is_unreadable() -> Result<(), StoreError> {
         let tmp = tempfile::tempdir().expect("tmp");
         let dir = SnapshotDir::open(tmp.path())?;
-        let at = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
+        let at = |index| {
+            Some(LogId::new(
+                LeaderId {
+                    term: 1,
+                    node_id: 1,
+                },
+                index,
+            ))
+        };
         let write = |index| {
             let meta = SnapshotMeta {
                 last_log_id: at(index),

@@ -6,16 +6,35 @@
 //! node would be unresponsive for seconds, and the others would elect a new leader that has to
 //! apply the same entries.
 
-use std::{cell::Cell, ops::Deref, sync::{Arc, atomic::{AtomicI64, Ordering}}, time::Duration};
+use std::{
+    cell::Cell,
+    io,
+    ops::Deref,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Duration,
+};
 
 use dfs_common::{ClusterId, SessionId};
-use dfs_daemon::failpoint::{Failpoint, self};
-use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError, storage::RaftStateMachine};
+use dfs_daemon::failpoint::{self, Failpoint};
+use futures::{Stream, TryStreamExt as _};
+use openraft::{
+    EntryPayload, RaftSnapshotBuilder,
+    storage::{EntryResponder, RaftStateMachine},
+};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
-use crate::{change_feed::ChangeFeed, fsm::{Invalidation, MetaState}, raft::types::{BatchOutcomes, Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig}};
 use super::{SnapshotDir, SnapshotFile, SnapshotHeader, StoreError};
+use crate::{
+    change_feed::ChangeFeed,
+    fsm::{Invalidation, MetaState},
+    raft::types::{
+        BatchOutcomes, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
+    },
+};
 
 /// The state with its position in the log.
 #[derive(Default)]
@@ -75,7 +94,7 @@ impl StateMachine {
         snapshots: Arc<SnapshotDir>,
         path: &std::path::Path,
         purged: Option<u64>,
-        rules: u32,
+        feature_version_max: u32,
     ) -> Result<Self, StoreError> {
         let restored = snapshots.newest()?;
         let found = restored
@@ -103,7 +122,7 @@ impl StateMachine {
             applied_state: Arc::new(RwLock::new(position)),
             now_ns,
             snapshots,
-            feature_version_max: rules,
+            feature_version_max,
             newest_event,
             changes,
         })
@@ -136,8 +155,8 @@ impl StateMachine {
     }
 
     /// Size of the newest snapshot on disk, 0 if there is none.
-    pub(crate) fn snapshot_bytes(&self) -> std::io::Result<u64> {
-        self.snapshots.newest_bytes().map_err(std::io::Error::other)
+    pub(crate) fn snapshot_bytes(&self) -> io::Result<u64> {
+        self.snapshots.newest_bytes().map_err(io::Error::other)
     }
 
     /// The id of the cluster, once it has one.
@@ -167,15 +186,44 @@ impl StateMachine {
     async fn blocking<R: Send + 'static>(
         &self,
         f: impl FnOnce(&SnapshotDir) -> Result<R, StoreError> + Send + 'static,
-    ) -> std::io::Result<R> {
+    ) -> io::Result<R> {
         let snapshots = self.snapshots.clone();
         let done = dfs_rpc::sim_hooks::spawn_blocking(move || f(&snapshots)).await;
-        Ok(done.map_err(std::io::Error::other)??)
+        Ok(done.map_err(io::Error::other)??)
+    }
+
+    /// Applies committed entries and returns the outcomes of each.
+    ///
+    /// # Errors
+    /// An entry requires an unsupported feature version. Nothing is applied then.
+    pub(crate) async fn apply_entries(
+        &mut self,
+        entries: Vec<Entry>,
+    ) -> io::Result<Vec<BatchOutcomes>> {
+        let known = self.feature_version_max;
+        let cost = {
+            let position = self.read();
+            if let Some(found) = position.first_unsupported(&entries, known) {
+                // Applying the entry would make this node diverge. The error stops the node; after
+                // an upgrade it continues from here.
+                return Err(StoreError::FeatureVersion { found, known }.into());
+            }
+            position.apply_cost(&entries)
+        };
+        let outcomes = if cost > BLOCKING_CHUNKS_MAX {
+            self.apply_on_clone(entries).await?
+        } else {
+            let mut position = self.write();
+            let output = position.apply_all(entries);
+            self.publish(&position, output)
+        };
+        self.publish_newest_event(self.read_local(MetaState::last_event));
+        Ok(outcomes)
     }
 
     /// Applies `entries` to a clone of the state while readers use the original, then swaps the
     /// two. The caller is the only writer, so no change is lost.
-    async fn apply_on_clone(&self, entries: Vec<Entry>) -> std::io::Result<Vec<BatchOutcomes>> {
+    async fn apply_on_clone(&self, entries: Vec<Entry>) -> io::Result<Vec<BatchOutcomes>> {
         let mut position = {
             let now = self.read();
             let state = now.state.clone();
@@ -194,7 +242,7 @@ impl StateMachine {
         };
         let (made, done) = dfs_rpc::sim_hooks::spawn_blocking(work)
             .await
-            .map_err(std::io::Error::other)?;
+            .map_err(io::Error::other)?;
         let mut position = self.write();
         // A snapshot may have been written in the meantime.
         let snapshot = position.snapshot.take();
@@ -212,7 +260,7 @@ impl StateMachine {
         done.applied
     }
 
-    async fn install(&self, meta: SnapshotMeta, mut snapshot: SnapshotFile) -> std::io::Result<()> {
+    async fn install(&self, meta: SnapshotMeta, mut snapshot: SnapshotFile) -> io::Result<()> {
         if self.applied() >= meta.last_log_id {
             tracing::info!(%meta, "ignoring a snapshot that is not newer than the state");
             return Ok(());
@@ -259,25 +307,21 @@ struct ApplyOutput {
 }
 
 impl AppliedState {
-    fn weight(&self, entries: &[Entry]) -> u64 {
-        let weight = |entry: &Entry| match &entry.payload {
+    fn apply_cost(&self, entries: &[Entry]) -> u64 {
+        let cost = |entry: &Entry| match &entry.payload {
             EntryPayload::Normal(batch) => self.state.apply_cost(batch),
             EntryPayload::Blank | EntryPayload::Membership(_) => 0,
         };
-        entries.iter().map(weight).sum()
+        entries.iter().map(cost).sum()
     }
 
-    /// Returns the first entry that requires or sets a feature version above `known`, with that
-    /// version.
-    fn first_unsupported(&self, entries: &[Entry], known: u32) -> Option<(LogId, u32)> {
+    /// Returns the first feature version above `known` that an entry requires or sets.
+    fn first_unsupported(&self, entries: &[Entry], known: u32) -> Option<u32> {
         let needed = |entry: &Entry| match &entry.payload {
             EntryPayload::Normal(batch) => self.state.feature_version_after(batch),
             EntryPayload::Blank | EntryPayload::Membership(_) => self.state.feature_version(),
         };
-        entries
-            .iter()
-            .map(|entry| (entry.log_id, needed(entry)))
-            .find(|(_, rules)| *rules > known)
+        entries.iter().map(needed).find(|version| *version > known)
     }
 
     fn apply_all(&mut self, entries: Vec<Entry>) -> ApplyOutput {
@@ -318,98 +362,59 @@ impl AppliedState {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotFile;
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let position = self.read();
         Ok((position.applied, position.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<BatchOutcomes>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
-        let entries: Vec<Entry> = entries.into_iter().collect();
-        let (is_long, first_unsupported) = {
-            let now = self.read();
-            (
-                now.weight(&entries) > BLOCKING_CHUNKS_MAX,
-                now.first_unsupported(&entries, self.feature_version_max),
-            )
-        };
-        if let Some((log_id, found)) = first_unsupported {
-            // Applying the entry would make this node diverge. The error stops the node; after an
-            // upgrade it continues from here.
-            let error = StoreError::FeatureVersion {
-                found,
-                known: self.feature_version_max,
-            };
-            return Err(StorageIOError::apply(log_id, &error).into());
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        let outcomes = self.apply_entries(entries).await?;
+        for (responder, outcomes) in responders.into_iter().zip(outcomes) {
+            if let Some(responder) = responder {
+                responder.send(outcomes);
+            }
         }
-        let applied = if is_long {
-            self.apply_on_clone(entries)
-                .await
-                .map_err(|e| StorageIOError::write_state_machine(&e))?
-        } else {
-            let mut position = self.write();
-            let done = position.apply_all(entries);
-            self.publish(&position, done)
-        };
-        let newest = self.read_local(MetaState::last_event);
-        self.publish_newest_event(newest);
-        Ok(applied)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let position = self.read();
-        let index = position.applied.map_or(0, |id| id.index);
         let meta = SnapshotMeta {
             last_log_id: position.applied,
             last_membership: position.membership.clone(),
-            snapshot_id: format!("{index}-{:08x}", rand::random::<u32>()),
         };
-        let now_ns = position.now_ns;
-        let state = position.state.clone();
-        drop(position);
         SnapshotBuilder {
-            head: SnapshotHeader { meta, now_ns },
-            state,
+            head: SnapshotHeader {
+                meta,
+                now_ns: position.now_ns,
+            },
+            state: position.state.clone(),
             state_machine: self.clone(),
         }
-    }
-
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, StorageError> {
-        // Only for openraft's own transfer, which is not used: the service receives snapshots, because it knows when
-        // they are complete.
-        let file = self
-            .blocking(|dir| dir.receive()?.finish().map_err(StoreError::io("snapshots")))
-            .await;
-        file.map(Box::new)
-            .map_err(|e| StorageIOError::write_snapshot(None, &e).into())
     }
 
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
-        snapshot: Box<SnapshotFile>,
-    ) -> Result<(), StorageError> {
-        let installed = self.install(meta.clone(), *snapshot).await;
-        installed.map_err(|e| StorageIOError::write_snapshot(Some(meta.signature()), &e).into())
+        snapshot: SnapshotFile,
+    ) -> io::Result<()> {
+        self.install(meta.clone(), snapshot).await
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let Some(meta) = self.read().snapshot.clone() else {
             return Ok(None);
         };
         let wanted = meta.clone();
-        let snapshot = self.blocking(move |dir| Ok(dir.get(&wanted))).await;
-        let snapshot =
-            snapshot.map_err(|e| StorageIOError::read_snapshot(Some(meta.signature()), &e))?;
-        Ok(Some(Snapshot {
-            meta,
-            snapshot: Box::new(snapshot),
-        }))
+        let snapshot = self.blocking(move |dir| Ok(dir.get(&wanted))).await?;
+        Ok(Some(Snapshot { meta, snapshot }))
     }
 }
 
@@ -424,7 +429,9 @@ pub(crate) struct SnapshotBuilder {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
+    type SnapshotData = SnapshotFile;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let state = std::mem::take(&mut self.state);
         let started = std::time::Instant::now();
         let meta = self.head.meta.clone();
@@ -435,7 +442,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 .state_machine
                 .blocking(move |dir| dir.write(&head, &state))
                 .await;
-            match written.map_err(|e| StorageIOError::write_snapshot(Some(meta.signature()), &e))? {
+            match written? {
                 Some(snapshot) => break snapshot,
                 // An error would stop this node, and every other node with an equally small disk.
                 // The log can still grow meanwhile.
@@ -458,20 +465,19 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         // Dropping the clone frees the old versions of everything that changed meanwhile, which can
         // take long.
         drop(dfs_rpc::sim_hooks::spawn_blocking(move || drop(state)));
-        Ok(Snapshot {
-            meta,
-            snapshot: Box::new(snapshot),
-        })
+        Ok(Snapshot { meta, snapshot })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use crate::raft::types::{LeaderId, SharedBatch};
     use dfs_common::{ChunkId, FileId, InodeId, NodeId, SetAttr, Uuid};
-    use openraft::CommittedLeaderId;
 
     use super::*;
-    use crate::fsm::{CommandBatch, Command, CommittedChunk, FsOp, FEATURE_VERSION_MAX, ClusterSettings};
+    use crate::fsm::{
+        ClusterSettings, Command, CommandBatch, CommittedChunk, FEATURE_VERSION_MAX, FsOp,
+    };
 
     fn commands() -> Vec<Command> {
         let name = b"large".to_vec();
@@ -549,13 +555,19 @@ mod tests {
         let mut state_machine =
             StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
         let entry = |index, commands| {
-            let payload = EntryPayload::Normal(Arc::new(CommandBatch {
+            let payload = EntryPayload::Normal(SharedBatch::new(CommandBatch {
                 now_ns: 1,
                 entropy: 0,
                 commands,
             }));
             Entry {
-                log_id: LogId::new(CommittedLeaderId::new(1, 1), index),
+                log_id: LogId::new(
+                    LeaderId {
+                        term: 1,
+                        node_id: 1,
+                    },
+                    index,
+                ),
                 payload,
             }
         };
@@ -564,13 +576,23 @@ mod tests {
             description: String::new(),
         };
         state_machine
-            .apply([entry(1, vec![Command::SetFeatureVersion { version: FEATURE_VERSION_MAX }])])
+            .apply_entries(vec![entry(
+                1,
+                vec![Command::SetFeatureVersion {
+                    version: FEATURE_VERSION_MAX,
+                }],
+            )])
             .await
             .expect("known");
         let before = state_machine.clone_state();
-        let set = vec![session(), Command::SetFeatureVersion { version: FEATURE_VERSION_MAX + 1 }];
+        let set = vec![
+            session(),
+            Command::SetFeatureVersion {
+                version: FEATURE_VERSION_MAX + 1,
+            },
+        ];
         let error = state_machine
-            .apply([entry(2, vec![session()]), entry(3, set)])
+            .apply_entries(vec![entry(2, vec![session()]), entry(3, set)])
             .await
             .expect_err("unknown")
             .to_string();
@@ -583,7 +605,7 @@ mod tests {
         assert!(state_machine.clone_state() == before);
         // Applying continues from the same position.
         state_machine
-            .apply([entry(2, vec![session()])])
+            .apply_entries(vec![entry(2, vec![session()])])
             .await
             .expect("known");
         assert_eq!(
@@ -600,16 +622,25 @@ mod tests {
         let mut state_machine =
             StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
         let mut apply = async |index, now_ns, commands| {
-            let payload = EntryPayload::Normal(Arc::new(CommandBatch {
+            let payload = EntryPayload::Normal(SharedBatch::new(CommandBatch {
                 now_ns,
                 entropy: 0,
                 commands,
             }));
             let entry = Entry {
-                log_id: LogId::new(CommittedLeaderId::new(1, 1), index),
+                log_id: LogId::new(
+                    LeaderId {
+                        term: 1,
+                        node_id: 1,
+                    },
+                    index,
+                ),
                 payload,
             };
-            state_machine.apply([entry]).await.expect("applied");
+            state_machine
+                .apply_entries(vec![entry])
+                .await
+                .expect("applied");
             state_machine.read_local(|state| {
                 let aged = state.older_than(state.garbage(), now_ns, 60_000_000_000);
                 (state.garbage().count(), aged.count())
@@ -619,7 +650,10 @@ mod tests {
         let start_ns = 1000 * HOUR_NS;
         assert_eq!(apply(1, start_ns, commands()).await, (1, 0));
         let corrected_ns = start_ns + 24 * HOUR_NS;
-        assert_eq!(apply(2, corrected_ns, vec![Command::Reclassify]).await, (1, 0));
+        assert_eq!(
+            apply(2, corrected_ns, vec![Command::Reclassify]).await,
+            (1, 0)
+        );
         assert_eq!(
             apply(3, corrected_ns + 59_000_000_000, vec![Command::Reclassify]).await,
             (1, 0)
@@ -638,12 +672,18 @@ mod tests {
             StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
         let mut alone = MetaState::default();
         for (index, command) in (1..).zip(commands()) {
-            let batch = Arc::new(CommandBatch {
+            let batch = SharedBatch::new(CommandBatch {
                 now_ns: 1_000 * index as i64,
                 entropy: 0,
                 commands: vec![command],
             });
-            let log_id = LogId::new(CommittedLeaderId::new(1, 1), index);
+            let log_id = LogId::new(
+                LeaderId {
+                    term: 1,
+                    node_id: 1,
+                },
+                index,
+            );
             let entry = Entry {
                 log_id,
                 payload: EntryPayload::Normal(batch.clone()),
@@ -655,7 +695,10 @@ mod tests {
                 index >= 7,
                 "only the commit and the unlink of the large file are expensive"
             );
-            let applied = state_machine.apply([entry]).await.expect("applied");
+            let applied = state_machine
+                .apply_entries(vec![entry])
+                .await
+                .expect("applied");
             assert_eq!(applied[0].0, alone.apply(&batch));
             assert!(applied[0].0.iter().all(Result::is_ok), "{applied:?}");
             assert_eq!(

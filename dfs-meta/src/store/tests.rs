@@ -3,17 +3,28 @@
 use std::{error::Error, fs, os::unix::fs::symlink, path::Path, sync::Arc};
 
 use dfs_common::checksum::crc32c;
-use openraft::{EntryPayload, LogState, RaftLogReader, RaftSnapshotBuilder, entry::RaftEntry as _, storage::{RaftLogStorage, RaftLogStorageExt as _, RaftStateMachine}, testing::{StoreBuilder, Suite}};
+use openraft::{
+    EntryPayload, LogState, RaftLogReader, RaftSnapshotBuilder, StorageError,
+    entry::RaftEntry as _,
+    storage::{RaftLogStorage, RaftLogStorageExt as _, RaftStateMachine},
+    testing::log::{StoreBuilder, Suite},
+};
 
-use crate::{fsm::{Command, CommandBatch, FEATURE_VERSION_MAX}, raft::types::{Entry, LogId, StorageError, TypeConfig, Vote}, wal::{LogStore, Wal, codec, self}};
 use super::{SnapshotDir, StateMachine, StoreError};
+use crate::{
+    fsm::{Command, CommandBatch, FEATURE_VERSION_MAX},
+    raft::types::{Entry, LeaderId, LogId, SharedBatch, TypeConfig, Vote},
+    wal::{self, LogStore, Wal, codec},
+};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
 struct Builder;
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError> {
+    async fn build(
+        &self,
+    ) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let (log, state_machine) = open(dir.path());
         Ok((dir, log, state_machine))
@@ -28,11 +39,22 @@ fn open(dir: &Path) -> (LogStore, StateMachine) {
 
 fn open_state_machine(dir: &Path, purged: Option<u64>) -> Result<StateMachine, StoreError> {
     let path = dir.join("snapshots");
-    StateMachine::open(Arc::new(SnapshotDir::open(&path)?), &path, purged, FEATURE_VERSION_MAX)
+    StateMachine::open(
+        Arc::new(SnapshotDir::open(&path)?),
+        &path,
+        purged,
+        FEATURE_VERSION_MAX,
+    )
 }
 
 fn at(index: u64) -> LogId {
-    LogId::new(openraft::CommittedLeaderId::new(1, 1), index)
+    LogId::new(
+        LeaderId {
+            term: 1,
+            node_id: 1,
+        },
+        index,
+    )
 }
 
 fn blank(index: u64) -> Entry {
@@ -56,13 +78,13 @@ fn session(index: u64, bytes: usize) -> Entry {
     };
     Entry {
         log_id: at(index),
-        payload: EntryPayload::Normal(Arc::new(batch)),
+        payload: EntryPayload::Normal(SharedBatch::new(batch)),
     }
 }
 
-#[test]
-fn openraft_storage_suite() {
-    Suite::test_all(Builder).unwrap();
+#[tokio::test]
+async fn openraft_storage_suite() {
+    Suite::test_all(Builder).await.unwrap();
 }
 
 #[tokio::test]
@@ -75,7 +97,7 @@ async fn acknowledged_state_survives_restart() {
         .await
         .unwrap();
     log.save_committed(Some(at(90))).await.unwrap();
-    log.truncate(at(95)).await.unwrap();
+    log.truncate_after(Some(at(94))).await.unwrap();
     log.purge(at(9)).await.unwrap();
     log.blocking_append([blank(95)]).await.unwrap();
     let before = log.try_get_log_entries(..).await.unwrap();
@@ -111,7 +133,13 @@ async fn purge_removes_entries_that_conflict_with_snapshot() -> Outcome {
     let mut log = LogStore::open(dir.path())?;
     log.blocking_append((0..20).map(blank)).await?;
     // The snapshot has another entry 10, committed in a later term.
-    let agreed = LogId::new(openraft::CommittedLeaderId::new(2, 2), 10);
+    let agreed = LogId::new(
+        LeaderId {
+            term: 2,
+            node_id: 2,
+        },
+        10,
+    );
     log.purge(agreed).await?;
     let state = LogState {
         last_purged_log_id: Some(agreed),
@@ -121,6 +149,36 @@ async fn purge_removes_entries_that_conflict_with_snapshot() -> Outcome {
     log.close().await?;
     drop(log);
     assert_eq!(LogStore::open(dir.path())?.get_log_state().await?, state);
+    Ok(())
+}
+
+#[tokio::test]
+async fn log_is_aligned_with_snapshot_at_startup() -> Outcome {
+    let other = |index| {
+        LogId::new(
+            LeaderId {
+                term: 2,
+                node_id: 2,
+            },
+            index,
+        )
+    };
+    // The snapshot is within the log, conflicts with it, or is ahead of it.
+    for (snapshot, purged, last) in [
+        (at(10), None, at(19)),
+        (other(10), Some(other(10)), other(10)),
+        (at(30), Some(at(30)), at(30)),
+    ] {
+        let dir = tempfile::tempdir()?;
+        let mut log = LogStore::open(dir.path())?;
+        log.blocking_append((0..20).map(blank)).await?;
+        log.align_with_snapshot(snapshot).await?;
+        let expected = LogState {
+            last_purged_log_id: purged,
+            last_log_id: Some(last),
+        };
+        assert_eq!(log.get_log_state().await?, expected);
+    }
     Ok(())
 }
 
@@ -192,28 +250,6 @@ fn walk(path: &Path) -> u64 {
             }
         })
         .sum()
-}
-
-#[test]
-fn a_log_of_an_earlier_version_is_refused_and_kept() -> Outcome {
-    for left in ["CURRENT", "log-0001"] {
-        let dir = tempfile::tempdir()?;
-        fs::write(dir.path().join(left), "kept")?;
-        let error = LogStore::open(dir.path())
-            .err()
-            .expect("refused")
-            .to_string();
-        assert!(
-            error.contains(left) && error.contains("dfsctl meta backup"),
-            "{error}"
-        );
-        assert_eq!(
-            fs::read_dir(dir.path())?.count(),
-            1,
-            "nothing is made or removed"
-        );
-    }
-    Ok(())
 }
 
 #[test]
@@ -310,7 +346,7 @@ async fn log_behind_watermark_is_rejected() -> Outcome {
     let mut log = LogStore::open(dir.path())?;
     log.save_vote(&Vote::new(1, 1)).await?;
     log.blocking_append((0..10).map(blank)).await?;
-    log.truncate(at(8)).await?;
+    log.truncate_after(Some(at(7))).await?;
     log.close().await?;
     drop(log);
     let mut log = LogStore::open(dir.path())?;
@@ -405,7 +441,7 @@ async fn snapshots(dir: &Path, upto: &[u64]) -> StateMachine {
     let mut next = 1;
     for upto in upto {
         state_machine
-            .apply((next..=*upto).map(|index| session(index, 5)))
+            .apply_entries((next..=*upto).map(|index| session(index, 5)).collect())
             .await
             .unwrap();
         next = upto + 1;
@@ -503,7 +539,7 @@ async fn inaccessible_snapshot_does_not_block_others() {
     let mut state_machine = open_state_machine(dir.path(), Some(10)).unwrap();
     assert_eq!(state_machine.applied().map(|id| id.index), Some(10));
     state_machine
-        .apply((11..=30).map(|index| session(index, 5)))
+        .apply_entries((11..=30).map(|index| session(index, 5)).collect())
         .await
         .unwrap();
     state_machine
@@ -523,7 +559,10 @@ async fn inaccessible_snapshot_does_not_block_others() {
             .map(|id| id.index),
         Some(30)
     );
-    assert!(state_machine.begin_receiving_snapshot().await.is_ok());
+    SnapshotDir::open(&dir.path().join("snapshots"))
+        .unwrap()
+        .receive()
+        .unwrap();
 }
 
 #[tokio::test]

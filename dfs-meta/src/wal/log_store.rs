@@ -17,8 +17,8 @@ use std::{
 
 use dfs_daemon::failpoint::{self, Failpoint};
 use openraft::{
-    LogState, OptionalSend, RaftLogReader, StorageIOError,
-    storage::{LogFlushed, RaftLogStorage},
+    LogState, RaftLogReader,
+    storage::{IOFlushed, RaftLogStorage},
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -28,7 +28,7 @@ use super::{
     watermark::{DurableWatermark, WatermarkFile},
     writer::{Done, WalWriter, WriteRequest, WriterProgress},
 };
-use crate::raft::types::{Entry, LogId, StorageError, TypeConfig, Vote};
+use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
 
 /// Maximum encoded size of the cached entries.
 const TAIL_BYTES_MAX: u64 = 32 << 20;
@@ -84,8 +84,8 @@ impl LogStore {
 
     /// Like [`LogStore::open`], but with the given segment size.
     pub(crate) fn open_with(root: &Path, segment_bytes: u64) -> Result<Self, StoreError> {
-        let (disk, contents) = Wal::open(root, segment_bytes)?;
-        let disk = Arc::new(disk);
+        let (wal, contents) = Wal::open(root, segment_bytes)?;
+        let wal = Arc::new(wal);
         let watermark = WatermarkFile::open(root)?;
         let purged_next = contents.purged.map_or(0, |id| id.index + 1);
         let mut view = LogView {
@@ -108,7 +108,7 @@ impl LogStore {
                 let record = format!("entry {next}");
                 let reason = "it is missing".to_owned();
                 return Err(StoreError::Corrupt {
-                    path: disk.path().to_owned(),
+                    path: wal.path().to_owned(),
                     record,
                     reason,
                 });
@@ -122,16 +122,16 @@ impl LogStore {
                 next: view.tail_from,
                 vote: view.vote,
             },
-            disk.path(),
+            wal.path(),
         )?;
         let progress = Arc::new(WriterProgress::default());
         progress
             .flushed_next
             .store(view.tail_from, Ordering::Relaxed);
-        let writer = WalWriter::start(disk.clone(), watermark, progress.clone())?;
+        let writer = WalWriter::start(wal.clone(), watermark, progress.clone())?;
         Ok(Self {
             shared: Arc::new(LogStoreInner {
-                wal: disk,
+                wal,
                 progress,
                 view: Mutex::new(view),
                 writer,
@@ -187,6 +187,41 @@ impl LogStore {
             .await
     }
 
+    /// Waits until the writer's queue has space for more appends.
+    pub(crate) async fn wait_for_capacity(&self) {
+        self.shared.progress.wait_for_capacity().await;
+    }
+
+    /// Purges the log up to `snapshot` unless it contains that entry. A crash can leave a snapshot
+    /// that is ahead of the log or conflicts with it, and openraft refuses to start on the latter.
+    pub(crate) async fn align_with_snapshot(&mut self, snapshot: LogId) -> io::Result<()> {
+        let is_aligned = {
+            let view = self.view();
+            view.purged >= Some(snapshot)
+                || view
+                    .entries
+                    .get(&snapshot.index)
+                    .is_some_and(|span| span.id == snapshot)
+        };
+        if !is_aligned {
+            self.purge(snapshot).await?;
+        }
+        Ok(())
+    }
+
+    /// Durably discards the entries from index `since` on.
+    async fn truncate_from(&self, since: u64) -> io::Result<()> {
+        self.view().truncate(since);
+        let truncated = self
+            .request(|done| WriteRequest::Truncate { since, done })
+            .await;
+        self.shared
+            .progress
+            .flushed_next
+            .fetch_min(since, Ordering::AcqRel);
+        truncated
+    }
+
     fn view(&self) -> MutexGuard<'_, LogView> {
         self.shared.view.lock()
     }
@@ -203,9 +238,9 @@ impl LogStore {
     }
 
     async fn request(&self, make: impl FnOnce(Done) -> WriteRequest) -> io::Result<()> {
-        let (done, answer) = oneshot::channel();
+        let (done, completion) = oneshot::channel();
         self.shared.writer.send(make(done))?;
-        answer
+        completion
             .await
             .unwrap_or_else(|_| Err(io::Error::other("the log is closed")))
     }
@@ -226,8 +261,8 @@ impl LogStore {
         if from >= old_to {
             return Ok(recent);
         }
-        let disk = self.shared.wal.clone();
-        let old = dfs_rpc::sim_hooks::spawn_blocking(move || disk.read(from, old_to))
+        let wal = self.shared.wal.clone();
+        let old = dfs_rpc::sim_hooks::spawn_blocking(move || wal.read(from, old_to))
             .await
             .map_err(io::Error::other)??;
         // Purged entries may still be on disk.
@@ -309,15 +344,19 @@ impl LogView {
         self.entries = self.entries.split_off(&(upto.index + 1));
         self.tail = self.tail.split_off(&(upto.index + 1));
         self.tail_from = self.tail_from.max(upto.index + 1);
-        self.last = self.last.max(self.purged);
+        self.last = self
+            .entries
+            .last_key_value()
+            .map(|(_, last)| last.id)
+            .or(self.purged);
     }
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
-    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let from = match range.start_bound() {
             Bound::Included(index) => *index,
             Bound::Excluded(index) => index + 1,
@@ -328,16 +367,14 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        self.read(from, to)
-            .await
-            .map_err(|e| StorageIOError::read_logs(&e).into())
+        self.read(from, to).await
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, StorageError> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.view().vote)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let end = {
             let view = self.view();
             let mut spans = view.entries.range(start..end);
@@ -348,14 +385,22 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 .find(|(_, span)| span.end > full)
                 .map_or(end, |(index, _)| *index)
         };
-        self.try_get_log_entries(start..end).await
+        let mut entries = self.read(start, end).await?;
+        // A cancelled replication stream may race with a purge. It must not send a log with a gap.
+        if entries
+            .first()
+            .is_some_and(|first| first.log_id.index != start)
+        {
+            entries.clear();
+        }
+        Ok(entries)
     }
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let view = self.view();
         Ok(LogState {
             last_purged_log_id: view.purged,
@@ -367,29 +412,22 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let save = async {
-            let bytes = codec::encode(vote).map_err(io::Error::other)?;
-            let committed = self.committed_record()?;
-            self.request(|done| WriteRequest::Vote {
-                vote: *vote,
-                bytes,
-                committed,
-                done,
-            })
-            .await
-        };
-        save.await.map_err(|e| StorageIOError::write_vote(&e))?;
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let bytes = codec::encode(vote).map_err(io::Error::other)?;
+        let committed = self.committed_record()?;
+        self.request(|done| WriteRequest::Vote {
+            vote: *vote,
+            bytes,
+            committed,
+            done,
+        })
+        .await?;
         failpoint::hit(Failpoint::VoteSaved);
         self.view().vote = Some(*vote);
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.view().vote)
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         // Written with the next append: it only saves work at the next start.
         let mut view = self.view();
         view.committed = committed;
@@ -397,62 +435,45 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         // After a crash the record may be ahead of the log if a truncation followed it.
         let view = self.view();
         Ok(view.committed.min(view.last))
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<TypeConfig>,
-    ) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        I: IntoIterator<Item = Entry> + Send,
+        I::IntoIter: Send,
     {
-        let append = || {
-            let mut records = Vec::new();
-            let mut decoded = Vec::new();
-            for entry in entries {
-                let bytes = codec::encode(&entry).map_err(io::Error::other)?;
-                let size = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-                records.push((entry.log_id.index, bytes));
-                decoded.push((entry, size));
-            }
-            let mut view = self.view();
-            for (entry, size) in decoded {
-                view.push(entry, size);
-            }
-            view.trim(self.shared.progress.flushed_next.load(Ordering::Acquire));
-            drop(view);
-            let committed = self.committed_record()?;
-            self.shared.writer.send(WriteRequest::Append {
-                records,
-                committed,
-                callback,
-            })
-        };
-        append().map_err(|e: io::Error| StorageIOError::write_logs(&e).into())
+        let mut records = Vec::new();
+        let mut decoded = Vec::new();
+        for entry in entries {
+            let bytes = codec::encode(&entry).map_err(io::Error::other)?;
+            let size = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+            records.push((entry.log_id.index, bytes));
+            decoded.push((entry, size));
+        }
+        let mut view = self.view();
+        for (entry, size) in decoded {
+            view.push(entry, size);
+        }
+        view.trim(self.shared.progress.flushed_next.load(Ordering::Acquire));
+        drop(view);
+        let committed = self.committed_record()?;
+        self.shared.writer.send(WriteRequest::Append {
+            records,
+            committed,
+            callback,
+        })
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.view().truncate(log_id.index);
-        let truncated = self
-            .request(|done| WriteRequest::Truncate {
-                since: log_id.index,
-                done,
-            })
-            .await;
-        self.shared
-            .progress
-            .flushed_next
-            .fetch_min(log_id.index, Ordering::AcqRel);
-        truncated.map_err(|e| StorageIOError::write_logs(&e).into())
+    async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
+        self.truncate_from(last_log_id.map_or(0, |id| id.index + 1))
+            .await
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         // A different entry at this index means that the snapshot came from another node and a
         // crash may have interrupted its installation. That entry and its successors were never
         // committed.
@@ -462,30 +483,25 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .get(&log_id.index)
             .is_some_and(|span| span.id != log_id);
         if is_other {
-            self.truncate(log_id).await?;
+            self.truncate_from(log_id.index).await?;
         }
         self.view().purge(log_id);
-        let purge = async {
-            let bytes = codec::encode(&log_id).map_err(io::Error::other)?;
-            self.request(|done| WriteRequest::Purge {
-                upto: log_id.index,
-                bytes,
-                done,
-            })
-            .await
-        };
-        purge.await.map_err(|e| StorageIOError::write_logs(&e))?;
-        failpoint::hit(Failpoint::LogPurged);
-        Ok(())
+        // A purge need not be durable, and waiting for it would block openraft's heartbeats.
+        let bytes = codec::encode(&log_id).map_err(io::Error::other)?;
+        self.shared.writer.send(WriteRequest::Purge {
+            upto: log_id.index,
+            bytes,
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use openraft::{CommittedLeaderId, entry::RaftEntry as _};
+    use openraft::entry::RaftEntry as _;
     use proptest::prelude::*;
 
     use super::*;
+    use crate::raft::types::LeaderId;
 
     #[derive(Clone, Debug)]
     enum Step {
@@ -507,7 +523,7 @@ mod tests {
 
             #[test]
             fn bytes_from_is_sum_of_entry_sizes(steps in prop::collection::vec(step(), 1..100)) {
-                let id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
+                let id = |index| LogId::new(LeaderId { term: 1, node_id: 1 }, index);
                 let mut view = LogView::default();
     let mut sizes = Vec::new();
     let mut first = 0;

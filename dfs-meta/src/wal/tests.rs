@@ -5,14 +5,14 @@ use std::error::Error;
 use proptest::prelude::*;
 
 use super::*;
-use crate::raft::types::{Entry, LogId};
+use crate::raft::types::{Entry, LeaderId, LogId};
 
 const SMALL: u64 = 2000;
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
 fn id(term: u64, index: u64) -> LogId {
-    LogId::new(openraft::CommittedLeaderId::new(term, 1), index)
+    LogId::new(LeaderId { term, node_id: 1 }, index)
 }
 
 fn record(value: &impl serde::Serialize) -> Vec<u8> {

@@ -19,9 +19,9 @@ use std::{
 
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_rpc::sim_hooks;
-use openraft::storage::LogFlushed;
+use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use super::{
     StoreError, Wal,
@@ -31,8 +31,11 @@ use crate::raft::types::{TypeConfig, Vote};
 
 /// Maximum number of requests that share one flush.
 const FLUSH_REQUESTS_MAX: usize = 1024;
-/// Most requests that wait for the thread. openraft waits for each append, so there are never more than a few.
+/// Capacity of the queue.
 const QUEUE_MAX: usize = 1024;
+/// Number of pending requests at which the leader stops proposing. A follower's requests are
+/// bounded by the replication window.
+const BACKPRESSURE_REQUESTS: usize = 256;
 /// How often the committed log id is written. It only speeds up a restart, and the extra record
 /// would add half to the size of each small append.
 const COMMITTED_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,7 +48,7 @@ pub(crate) enum WriteRequest {
     Append {
         records: Vec<(u64, Vec<u8>)>,
         committed: Option<Vec<u8>>,
-        callback: LogFlushed<TypeConfig>,
+        callback: IOFlushed<TypeConfig>,
     },
     /// A vote and its encoded record.
     Vote {
@@ -57,11 +60,7 @@ pub(crate) enum WriteRequest {
     /// Discards the entries from this index on.
     Truncate { since: u64, done: Done },
     /// Discards the entries up to this index. `bytes` is the encoded log id.
-    Purge {
-        upto: u64,
-        bytes: Vec<u8>,
-        done: Done,
-    },
+    Purge { upto: u64, bytes: Vec<u8> },
     /// Ends the thread after a last flush.
     Close {
         committed: Option<Vec<u8>>,
@@ -80,6 +79,8 @@ pub(crate) struct WriterProgress {
     /// Bytes on disk, as last determined.
     pub(crate) size_bytes: AtomicU64,
     pending: Mutex<PendingWrites>,
+    /// Notified when requests complete.
+    drained: Notify,
 }
 
 /// Requests that the thread has not completed yet.
@@ -115,6 +116,15 @@ impl WriterProgress {
         let mut pending = self.pending.lock();
         pending.requests = pending.requests.saturating_sub(requests);
         pending.since = (pending.requests > 0).then(Instant::now);
+        drop(pending);
+        self.drained.notify_one();
+    }
+
+    /// Waits until fewer than [`BACKPRESSURE_REQUESTS`] are pending. Supports one waiter.
+    pub(crate) async fn wait_for_capacity(&self) {
+        while self.pending.lock().requests >= BACKPRESSURE_REQUESTS {
+            self.drained.notified().await;
+        }
     }
 }
 
@@ -213,8 +223,9 @@ impl Drop for WalWriter {
 enum Completion {
     Append {
         next: u64,
-        callback: LogFlushed<TypeConfig>,
+        callback: IOFlushed<TypeConfig>,
     },
+    Purge,
     Done(Done),
 }
 
@@ -327,10 +338,10 @@ impl Thread {
                 self.wal.truncate(since);
                 (lowered, Completion::Done(done))
             }
-            WriteRequest::Purge { upto, bytes, done } => {
+            WriteRequest::Purge { upto, bytes } => {
                 self.watermark.next = self.watermark.next.max(upto + 1);
                 self.wal.purge(upto, bytes);
-                (Ok(()), Completion::Done(done))
+                (Ok(()), Completion::Purge)
             }
             WriteRequest::Close { committed, done } => {
                 self.committed(committed);
@@ -361,8 +372,10 @@ impl Thread {
                     if result.is_ok() {
                         self.progress.flushed_next.store(next, Ordering::Release);
                     }
-                    callback.log_io_completed(result);
+                    callback.io_completed(result);
                 }
+                // A failure is reported by the next request.
+                Completion::Purge => failpoint::hit(Failpoint::LogPurged),
                 // The caller may be gone.
                 Completion::Done(done) => drop(done.send(result)),
             }

@@ -32,7 +32,7 @@ pub(super) async fn lead(group: &Group, at: usize) {
             }
             // A node that was just started does not vote yet.
             drop(
-                leader_transfer::hand_over(
+                leader_transfer::transfer(
                     &group.handle(leader).core,
                     Some(group.settings(at).me.raft_id),
                 )
@@ -50,7 +50,10 @@ async fn fatal_error(settings: RaftSettings) -> String {
     match start(settings).await {
         Err(error) => error.to_string(),
         Ok(node) => {
-            let why = timeout(TIMEOUT, node.failed()).await.expect("notices");
+            let why = timeout(TIMEOUT, node.failed())
+                .await
+                .expect("notices")
+                .to_string();
             node.stop().await;
             why
         }

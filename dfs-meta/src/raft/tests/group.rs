@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     fsm::{self, Command, CommandReply},
     raft::{
-        DataDirError, LOG_BYTES_MAX, Member, RaftHandle, RaftNode, RaftSettings, StartError,
+        DataDirError, LOG_BYTES_MAX, Member, RaftHandle, RaftNode, RaftNodeError, RaftSettings,
         StoreError, core::Phase,
     },
 };
@@ -69,7 +69,7 @@ impl Group {
             listeners.push(listener);
         }
         let rules = vec![1; peers.len()];
-        let election_max = vec![Duration::from_millis(800); peers.len()];
+        let election_max = vec![Duration::from_secs(1); peers.len()];
         let mut group = Self {
             dir,
             peers,
@@ -100,10 +100,11 @@ impl Group {
             join: Vec::new(),
             data_dir: self.path(at),
             heartbeat_interval: Duration::from_millis(100),
-            election_timeout_min: Duration::from_millis(400),
+            election_timeout_min: Duration::from_millis(800),
             election_timeout_max: self.election_max[at],
             snapshot_threshold: self.snapshot_threshold,
             log_retain_entries: 1000,
+            snapshot_catch_up_time: Duration::from_secs(2),
             log_segment_bytes: crate::wal::SEGMENT_BYTES,
             log_bytes_max: self.log_bytes_max,
             feature_version_max: self.feature_versions[at],
@@ -244,16 +245,16 @@ impl RunningNode {
 }
 
 /// Starts a node without a listener.
-pub(super) async fn start(settings: RaftSettings) -> Result<RaftNode, StartError> {
+pub(super) async fn start(settings: RaftSettings) -> Result<RaftNode, RaftNodeError> {
     let node = timeout(TIMEOUT, async {
         loop {
             match RaftNode::start(settings.clone()).await {
                 // Tasks of the stopped node may still hold the directory lock.
                 Err(
-                    StartError::DataDir(DataDirError::Dir(
+                    RaftNodeError::DataDir(DataDirError::Dir(
                         dfs_daemon::data_dir::DataDirError::Locked { .. },
                     ))
-                    | StartError::Store(StoreError::Open { .. }),
+                    | RaftNodeError::Store(StoreError::Open { .. }),
                 ) => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
@@ -275,7 +276,7 @@ pub(super) async fn run(settings: RaftSettings, listener: TcpListener) -> Runnin
 
 fn serve(node: RaftNode, listener: TcpListener) -> RunningNode {
     let cancel = CancellationToken::new();
-    let router = transport::server().add_service(node.service().into_server());
+    let router = transport::server().add_service(node.service(cancel.clone()));
     let stop = cancel.clone().cancelled_owned();
     let serving = tokio::spawn(async move {
         // Connections would outlive a server that is merely dropped.

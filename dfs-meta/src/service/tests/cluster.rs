@@ -103,6 +103,7 @@ impl TestCluster {
             election_timeout_max: Duration::from_millis(800),
             snapshot_threshold: 8192,
             log_retain_entries: 1000,
+            snapshot_catch_up_time: Duration::from_secs(2),
             log_segment_bytes: crate::wal::SEGMENT_BYTES,
             log_bytes_max: raft::LOG_BYTES_MAX,
             feature_version_max: 1,

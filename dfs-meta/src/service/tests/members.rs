@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dfs_common::ErrorCode;
 use dfs_proto::v1::{
-    self, HelloRequest, HelloResponse, PreVoteReply, RaftReply, RaftRequest, SnapshotPart,
+    self, HandshakeRequest, HandshakeResponse, RaftRequest, RaftResponse, SnapshotPart,
     raft_service_server::{RaftService, RaftServiceServer},
 };
 use dfs_rpc::transport;
@@ -25,31 +25,44 @@ fn reject<T>() -> RpcResult<T> {
 
 #[tonic::async_trait]
 impl RaftService for StuckPeer {
-    async fn append_entries(&self, _: Request<RaftRequest>) -> RpcResult<RaftReply> {
+    type AppendEntriesStream = Streaming<RaftResponse>;
+
+    async fn append_entries(
+        &self,
+        _: Request<Streaming<RaftRequest>>,
+    ) -> RpcResult<Self::AppendEntriesStream> {
         reject()
     }
 
-    async fn vote(&self, _: Request<RaftRequest>) -> RpcResult<RaftReply> {
+    async fn heartbeat(&self, _: Request<RaftRequest>) -> RpcResult<RaftResponse> {
         reject()
     }
 
-    async fn install_snapshot(&self, _: Request<Streaming<SnapshotPart>>) -> RpcResult<RaftReply> {
+    async fn vote(&self, _: Request<RaftRequest>) -> RpcResult<RaftResponse> {
         reject()
     }
 
-    async fn hello(&self, _: Request<HelloRequest>) -> RpcResult<HelloResponse> {
-        Ok(Response::new(HelloResponse {
+    async fn install_snapshot(
+        &self,
+        _: Request<Streaming<SnapshotPart>>,
+    ) -> RpcResult<RaftResponse> {
+        reject()
+    }
+
+    async fn handshake(&self, _: Request<HandshakeRequest>) -> RpcResult<HandshakeResponse> {
+        Ok(Response::new(HandshakeResponse {
             raft_id: 4,
             name: "meta-4".into(),
+            feature_version_max: crate::fsm::FEATURE_VERSION_MAX,
             ..Default::default()
         }))
     }
 
-    async fn take_over(&self, _: Request<RaftRequest>) -> RpcResult<RaftReply> {
+    async fn transfer_leader(&self, _: Request<RaftRequest>) -> RpcResult<RaftResponse> {
         reject()
     }
 
-    async fn pre_vote(&self, _: Request<RaftRequest>) -> RpcResult<PreVoteReply> {
+    async fn pre_vote(&self, _: Request<RaftRequest>) -> RpcResult<RaftResponse> {
         reject()
     }
 }

@@ -1,0 +1,193 @@
+//! Forged and misdirected Raft messages must not affect the group.
+
+use std::time::Duration;
+
+use dfs_common::ErrorCode;
+use dfs_proto::{
+    WIRE_VERSION,
+    status::RpcError,
+    v1::{RaftRequest, SnapshotPart, raft_service_client::RaftServiceClient},
+};
+use dfs_rpc::transport::{self, Channel};
+use openraft::{
+    raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest},
+    storage::RaftLogStorage as _,
+};
+
+use super::group::Group;
+use crate::{
+    raft::{
+        RecoveryError,
+        network::encode,
+        rescue,
+        snapshot_transfer::TransferHeader,
+        types::{SnapshotMeta, TypeConfig, Vote},
+    },
+    wal::LogStore,
+};
+
+#[derive(Clone, Copy, Debug)]
+enum Rpc {
+    AppendEntries,
+    Heartbeat,
+    PreVote,
+    Vote,
+    TransferLeader,
+    InstallSnapshot,
+}
+
+const ALL_RPCS: [Rpc; 6] = [
+    Rpc::AppendEntries,
+    Rpc::Heartbeat,
+    Rpc::PreVote,
+    Rpc::Vote,
+    Rpc::TransferLeader,
+    Rpc::InstallSnapshot,
+];
+
+fn connect(group: &Group, at: usize) -> RaftServiceClient<Channel> {
+    let address = group.settings(at).me.address;
+    RaftServiceClient::new(transport::connect(&address, Duration::from_secs(1)).unwrap())
+}
+
+/// Builds a well-formed request to node `at` that carries `vote`.
+fn request(group: &Group, at: usize, rpc: Rpc, vote: Vote) -> RaftRequest {
+    let target = group.settings(at).me.raft_id;
+    let payload = match rpc {
+        Rpc::AppendEntries | Rpc::Heartbeat => encode(&AppendEntriesRequest::<TypeConfig> {
+            vote,
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        }),
+        Rpc::PreVote | Rpc::Vote => encode(&VoteRequest::<TypeConfig>::new(vote, None)),
+        Rpc::TransferLeader => encode(&TransferLeaderRequest::<TypeConfig>::new(
+            vote, target, None,
+        )),
+        Rpc::InstallSnapshot => encode(&TransferHeader {
+            vote,
+            meta: SnapshotMeta::default(),
+            file_id: 1,
+        }),
+    };
+    let cluster = group
+        .handle(at)
+        .cluster_id()
+        .expect("the cluster is formed");
+    RaftRequest {
+        wire_version: WIRE_VERSION,
+        cluster_id: cluster.as_bytes().to_vec().into(),
+        target,
+        payload: payload.unwrap(),
+        epoch: group.handle(at).epoch(),
+    }
+}
+
+/// Sends a request that must be rejected, and returns the error.
+async fn rejection(group: &Group, at: usize, rpc: Rpc, request: RaftRequest) -> RpcError {
+    let mut client = connect(group, at);
+    let status = match rpc {
+        Rpc::AppendEntries => client
+            .append_entries(tokio_stream::once(request))
+            .await
+            .err(),
+        Rpc::Heartbeat => client.heartbeat(request).await.err(),
+        Rpc::PreVote => client.pre_vote(request).await.err(),
+        Rpc::Vote => client.vote(request).await.err(),
+        Rpc::TransferLeader => client.transfer_leader(request).await.err(),
+        Rpc::InstallSnapshot => {
+            let part = SnapshotPart {
+                header: Some(request),
+                ..SnapshotPart::default()
+            };
+            client
+                .install_snapshot(tokio_stream::once(part))
+                .await
+                .err()
+        }
+    };
+    status
+        .unwrap_or_else(|| panic!("{rpc:?} was accepted"))
+        .into()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invalid_envelopes_are_rejected() {
+    let group = Group::start(1).await;
+    group.open_session().await;
+    let term = group.handle(0).status().term;
+    type Corruption = fn(&mut RaftRequest);
+    let corruptions: [(Corruption, ErrorCode); 6] = [
+        (|request| request.target = 9, ErrorCode::WrongNode),
+        (|request| request.wire_version += 2, ErrorCode::Incompatible),
+        (
+            |request| request.cluster_id.clear(),
+            ErrorCode::WrongCluster,
+        ),
+        (
+            |request| request.cluster_id = vec![7; 16].into(),
+            ErrorCode::WrongCluster,
+        ),
+        (|request| request.epoch += 1, ErrorCode::WrongCluster),
+        (
+            |request| request.payload = vec![0xff; 64].into(),
+            ErrorCode::InvalidArgument,
+        ),
+    ];
+    for rpc in ALL_RPCS {
+        for (corrupt, code) in corruptions {
+            let mut request = request(&group, 0, rpc, Vote::new_committed(term + 1, 99));
+            corrupt(&mut request);
+            let error = rejection(&group, 0, rpc, request).await;
+            assert_eq!(error.code, code, "{rpc:?}: {error}");
+        }
+    }
+    assert_eq!(group.handle(0).status().term, term);
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forged_maximum_term_does_not_disable_the_group() {
+    let mut group = Group::start(3).await;
+    group.open_session().await;
+    let applied = group.handle(group.leader().await).status().applied_index;
+    let forged = Vote::new_committed(u64::MAX, 99);
+    for at in 0..3 {
+        group.applied(at, applied).await;
+        for rpc in ALL_RPCS {
+            let error = rejection(&group, at, rpc, request(&group, at, rpc, forged)).await;
+            assert!(error.message.contains("implausibly"), "{rpc:?}: {error}");
+        }
+        // Later messages of a stream are validated too. The first one is merely stale.
+        let stale = Vote::new_committed(0, 0);
+        let requests = [stale, forged].map(|vote| request(&group, at, Rpc::AppendEntries, vote));
+        let response = connect(&group, at)
+            .append_entries(tokio_stream::iter(requests))
+            .await;
+        let mut responses = response.unwrap().into_inner();
+        while let Ok(Some(_)) = responses.message().await {}
+    }
+    group.open_session().await;
+    for at in 0..3 {
+        assert!(group.handle(at).status().term < 1000);
+        group.stop(at).await;
+    }
+    for at in 0..3 {
+        group.restart(at).await;
+    }
+    group.open_session().await;
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rescue_fails_cleanly_at_the_maximum_term() {
+    let mut group = Group::start(1).await;
+    group.open_session().await;
+    group.stop(0).await;
+    let mut log = LogStore::open(&group.path(0).join("raft")).unwrap();
+    log.save_vote(&Vote::new(u64::MAX, 99)).await.unwrap();
+    log.close().await.unwrap();
+    drop(log);
+    let error = rescue(&group.path(0), None, None).await.unwrap_err();
+    assert!(matches!(error, RecoveryError::TermOverflow), "{error}");
+}

@@ -17,6 +17,7 @@ use crate::{
     network::{self, Network, Site},
     process::Process,
     program::run_on,
+    proxy::DelayProxy,
     wait,
 };
 
@@ -32,6 +33,7 @@ pub struct Builder {
     expected: ExpectedLogs,
     /// Number of machines for mounts, if each process has its own machine.
     machines: Option<usize>,
+    delay_proxies: bool,
 }
 
 impl Builder {
@@ -96,6 +98,15 @@ impl Builder {
         self
     }
 
+    /// Puts a [`DelayProxy`] in front of each metadata node, for [`Cluster::set_meta_round_trip`], and
+    /// allows WARN lines in the logs. Cannot be combined with [`Builder::machines`].
+    #[must_use]
+    pub fn delay_proxies(mut self) -> Self {
+        self.delay_proxies = true;
+        self.expected.warnings = true;
+        self
+    }
+
     /// Starts the cluster and waits until all storage nodes are alive.
     ///
     /// # Errors
@@ -124,6 +135,7 @@ impl Builder {
                 .map(|i| site.address(&format!("storage-{i}"), 4000 + i))
                 .collect(),
             processes: Vec::new(),
+            proxies: Vec::new(),
             mounts: 0,
             expected: self.expected.clone(),
             finished: false,
@@ -134,7 +146,15 @@ impl Builder {
         };
         fs::create_dir_all(cluster.dir().join("log"))?;
         for i in 1..=self.metas {
-            let process = cluster.describe_meta(i, &self.meta_flags)?;
+            let mut flags = self.meta_flags.clone();
+            if self.delay_proxies {
+                let listen = cluster.site.address(&format!("meta-{i}"), 4200 + i);
+                cluster
+                    .proxies
+                    .push(DelayProxy::start(&cluster.metas[i - 1], &listen)?);
+                set(&mut flags, "--listen", &listen);
+            }
+            let process = cluster.describe_meta(i, &flags)?;
             cluster.processes.push(process);
         }
         for i in 1..=self.storages {
@@ -168,6 +188,7 @@ pub struct Cluster {
     metas: Vec<String>,
     storages: Vec<String>,
     processes: Vec<Process>,
+    proxies: Vec<DelayProxy>,
     mounts: usize,
     expected: ExpectedLogs,
     finished: bool,
@@ -189,6 +210,7 @@ impl Cluster {
             storage_flags: Vec::new(),
             expected: ExpectedLogs::default(),
             machines: None,
+            delay_proxies: false,
         }
     }
 
@@ -290,6 +312,15 @@ impl Cluster {
         self.dir().join("log").join(format!("{name}.log"))
     }
 
+    /// Sets the round-trip time of all connections to the metadata nodes. Requires
+    /// [`Builder::delay_proxies`].
+    pub fn set_meta_round_trip(&self, round_trip: std::time::Duration) {
+        assert!(!self.proxies.is_empty(), "the cluster has no delay proxies");
+        for proxy in &self.proxies {
+            proxy.set_round_trip(round_trip);
+        }
+    }
+
     fn describe_meta(&self, i: usize, flags: &[(String, String)]) -> Result<Process> {
         let name = format!("meta-{i}");
         let peers: Vec<_> = self
@@ -336,6 +367,7 @@ impl Cluster {
         args.extend(
             common
                 .iter()
+                .filter(|(flag, _)| flags.iter().all(|(custom, _)| custom != flag))
                 .flat_map(|(flag, value)| [(*flag).to_owned(), (*value).to_owned()]),
         );
         args.extend(
@@ -466,8 +498,10 @@ impl Cluster {
         let log = self.log(name);
         // It may have joined before.
         let joins = || {
-            fs::read_to_string(&log)
-                .map_or(0, |log| log.matches("has caught up and is now a full member").count())
+            fs::read_to_string(&log).map_or(0, |log| {
+                log.matches("has caught up and is now a full member")
+                    .count()
+            })
         };
         let before = joins();
         self.start(name)?;

@@ -22,6 +22,7 @@ pub mod mount;
 pub mod network;
 pub mod process;
 pub mod program;
+pub mod proxy;
 pub mod rng;
 pub mod tools;
 pub mod wait;

@@ -4,6 +4,8 @@ use std::{fs, path::Path};
 
 /// Logged when a write takes seconds, which happens on busy machines.
 const SLOW_DISK: &str = "the disk has not responded";
+/// Logged when Raft heartbeats are slow for seconds, which also happens on busy machines.
+const HIGH_LATENCY: &str = "high latency to a metadata node";
 
 /// The log lines that a test expects.
 #[derive(Clone, Debug, Default)]
@@ -38,7 +40,9 @@ fn is_unexpected(line: &str, expected: &ExpectedLogs) -> bool {
         Some(_) => true,
         None => false,
     };
-    bad && !line.contains(SLOW_DISK) && !expected.lines.iter().any(|text| line.contains(text))
+    bad && !line.contains(SLOW_DISK)
+        && !line.contains(HIGH_LATENCY)
+        && !expected.lines.iter().any(|text| line.contains(text))
 }
 
 /// The last `count` lines of `log`.

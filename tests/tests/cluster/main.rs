@@ -19,6 +19,7 @@ mod full;
 mod handles;
 mod hangs;
 mod inotify;
+mod latency;
 mod limits;
 mod links;
 mod locks;

@@ -4,6 +4,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    os::unix::fs::PermissionsExt as _,
     path::Path,
     sync::atomic::{AtomicBool, Ordering},
     thread,
@@ -16,6 +17,12 @@ use serde_json::{Value, json};
 
 /// Size of a small file, which has one chunk.
 const SMALL: usize = 10_000;
+
+fn ensure_mode(path: &Path, expected: u32) -> Result<()> {
+    let mode = fs::metadata(path)?.permissions().mode() & 0o777;
+    ensure!(mode == expected, "{} has mode {mode:o}", path.display());
+    Ok(())
+}
 
 /// Writes files one after the other and reads earlier ones back until stopped. A failed write is
 /// retried under the same name. Returns the number of acknowledged files.
@@ -157,13 +164,16 @@ fn clients_find_fully_replaced_membership() -> Result<()> {
         cluster.forget_meta(old);
     }
     let replaced = Instant::now();
-    wait::until("the new members receive heartbeats from every storage node", || {
-        let silent_ms = |node: &Value| node["last_seen_ms"].as_u64().unwrap_or(u64::MAX);
-        let status = cluster.status().unwrap_or_default();
-        let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
-        let since = u64::try_from(replaced.elapsed().as_millis()).unwrap_or(u64::MAX);
-        nodes.len() == 3 && nodes.iter().all(|node| silent_ms(node) + 1000 < since)
-    })?;
+    wait::until(
+        "the new members receive heartbeats from every storage node",
+        || {
+            let silent_ms = |node: &Value| node["last_seen_ms"].as_u64().unwrap_or(u64::MAX);
+            let status = cluster.status().unwrap_or_default();
+            let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
+            let since = u64::try_from(replaced.elapsed().as_millis()).unwrap_or(u64::MAX);
+            nodes.len() == 3 && nodes.iter().all(|node| silent_ms(node) + 1000 < since)
+        },
+    )?;
     for old in 1..=3 {
         assert_removed(&mut cluster, &format!("meta-{old}"))?;
     }
@@ -293,7 +303,8 @@ fn leader_transfer_needs_no_election_timeout() -> Result<()> {
         ])?)?;
         println!("{response}");
         ensure!(
-            response["leader"] == to && response["pause_us"].as_u64().context("a pause")? < 4_000_000,
+            response["leader"] == to
+                && response["pause_us"].as_u64().context("a pause")? < 4_000_000,
             "{response}"
         );
         ensure!(cluster.leader()? == to);
@@ -520,10 +531,17 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
     let before = tree(&mount.join("d"))?;
     let backup = cluster.scratch()?.join("meta.backup").display().to_string();
     println!("{}", cluster.dfsctl_ok(&["meta", "backup", &backup])?);
+    ensure_mode(Path::new(&backup), 0o600)?;
+    for name in ["meta-1", "storage-1"] {
+        ensure_mode(&cluster.data_dir(name), 0o700)?;
+    }
     let response: Value = serde_json::from_str(
         &cluster::dfsctl(&["meta", "backup", "--verify", &backup, "--json"])?.stdout,
     )?;
-    ensure!(response["backup"]["inodes"].as_u64() >= Some(22), "{response}");
+    ensure!(
+        response["backup"]["inodes"].as_u64() >= Some(22),
+        "{response}"
+    );
     for i in 0..10 {
         files::write(
             &mount.join(format!("d/new{i}")),
@@ -578,6 +596,7 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
     ];
     let output = cluster::dfsctl(&[&["meta", "restore"], &from[..]].concat())?;
     ensure!(output.code == 0, "{output:?}");
+    ensure_mode(Path::new(&data), 0o700)?;
     let restored: Value = serde_json::from_str(&output.stdout)?;
     ensure!(
         restored["data_dir"] == data && restored["backup"] == response["backup"],

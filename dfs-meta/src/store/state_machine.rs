@@ -598,7 +598,7 @@ mod tests {
             .to_string();
         assert!(
             error.contains(
-                "feature version 3, but this dfs-meta supports only up to 2. Nothing was changed"
+                "feature version 2, but this dfs-meta supports only up to 1. Nothing was changed"
             ),
             "{error}"
         );

@@ -11,7 +11,6 @@ pub struct TransferStats {
     bytes_written: AtomicU64,
     bytes_read: AtomicU64,
     repair_bytes: AtomicU64,
-    repair_bytes_in_flight: AtomicU64,
     streams: Arc<AtomicU32>,
 }
 
@@ -34,12 +33,6 @@ impl TransferStats {
         self.repair_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the bytes that the targets of running repairs have received so far.
-    #[must_use]
-    pub fn repair_bytes_in_flight(&self) -> u64 {
-        self.repair_bytes_in_flight.load(Ordering::Relaxed)
-    }
-
     /// Returns the number of chunk streams in progress.
     #[must_use]
     pub fn active_streams(&self) -> u32 {
@@ -57,13 +50,6 @@ impl TransferStats {
     pub(crate) fn record_repair_read(&self, bytes: u64) {
         self.record_read(bytes);
         self.repair_bytes.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    /// Replaces one repair's contribution to [`TransferStats::repair_bytes_in_flight`].
-    pub(crate) fn update_repair_progress(&self, old: u32, new: u32) {
-        let delta = u64::from(new).wrapping_sub(old.into());
-        self.repair_bytes_in_flight
-            .fetch_add(delta, Ordering::Relaxed);
     }
 
     /// Counts a stream as active until the guard is dropped.

@@ -101,10 +101,9 @@ impl Controller {
 
     /// Runs the background tasks of `leader` until its term ends or `cancel` fires.
     async fn lead(&self, leader: Arc<Leader>, cancel: &CancellationToken) {
-        let mut leadership = self.inner.leadership.clone();
         let term = leader.term.number();
         tracing::info!(term, "leader tasks started");
-        let me = leadership.borrow_and_update().leader.clone();
+        let me = self.inner.leadership.borrow().leader.clone();
         if let Some(me) = me {
             leader.events.record(EventKind::LeaderChanged {
                 raft_id: me.raft_id,
@@ -113,14 +112,8 @@ impl Controller {
             });
         }
         let tasks = leader.spawn_tasks();
-        while leader.term.is_active() {
-            match cancel.run_until_cancelled(leadership.changed()).await {
-                Some(Ok(())) => {}
-                // The process is stopping. Requests in progress may still use the components.
-                Some(Err(_)) | None => return tasks.shutdown().await,
-            }
-        }
-        leader.term.end();
+        // Cancellation does not end the term, so that requests in progress can complete.
+        cancel.run_until_cancelled(leader.term.wait_until_ended()).await;
         tasks.shutdown().await;
     }
 }

@@ -706,7 +706,7 @@ mod tests {
         assert_eq!(write_warning(3, 2, 3), None);
         assert!(write_warning(3, 2, 2).is_some_and(|text| text.contains("2 of 3 replicas")));
         assert!(
-            write_warning(3, 2, 1).is_some_and(|text| text.starts_with("1 other node is") && text.contains("refused"))
+            write_warning(3, 2, 1).is_some_and(|text| text.starts_with("1 other node is") && text.contains("rejected"))
         );
         assert_eq!(write_warning(1, 1, 1), None);
         assert!(write_warning(1, 1, 0).is_some_and(|text| text.starts_with("0 other nodes are")));

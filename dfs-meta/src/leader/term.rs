@@ -1,14 +1,12 @@
 //! The connection between the components of one leadership term and the Raft group.
 
-use std::{
-    sync::atomic::{AtomicBool, Ordering},
-    time::Instant,
-};
+use std::time::Instant;
 
 use dfs_common::SessionId;
 use dfs_fsm::{Command, CommandReply, MetaState};
 use dfs_proto::status::RpcError;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::{LeaderError, LeaderSettings};
 use crate::raft::{Leadership, RaftHandle};
@@ -25,7 +23,7 @@ pub(super) struct LeaderTerm {
     number: u64,
     started_ns: i64,
     started: Instant,
-    has_ended: AtomicBool,
+    ended: CancellationToken,
 }
 
 impl LeaderTerm {
@@ -34,7 +32,7 @@ impl LeaderTerm {
             leadership: raft.leadership(),
             started_ns: raft.now_ns(),
             started: Instant::now(),
-            has_ended: AtomicBool::new(false),
+            ended: CancellationToken::new(),
             raft,
             settings,
             number,
@@ -74,15 +72,23 @@ impl LeaderTerm {
         let leadership = self.leadership.borrow();
         leadership.is_leader
             && leadership.term == self.number
-            && !self.has_ended.load(Ordering::Acquire)
+            && !self.ended.is_cancelled()
     }
 
     /// Ends the term permanently, even if this node regains its quorum in the same Raft term.
     pub(super) fn end(&self) {
-        self.has_ended.store(true, Ordering::Release);
+        self.ended.cancel();
     }
 
-    /// Fails with `NotLeader` if the term has ended.
+    /// Waits until this node loses the leadership, the Raft group stops, or [`Self::end`] is called.
+    pub(super) async fn wait_until_ended(&self) {
+        let mut leadership = self.leadership.clone();
+        let lost = leadership.wait_for(|now| !now.is_leader || now.term != self.number);
+        self.ended.run_until_cancelled(lost).await;
+        self.end();
+    }
+
+    /// Fails with a retryable error if the term has ended.
     pub(super) fn ensure_active(&self) -> Result<(), RpcError> {
         if self.is_active() {
             Ok(())

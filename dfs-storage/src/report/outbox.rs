@@ -122,11 +122,9 @@ async fn send_repair_results(
     while queue.recv_many(&mut outcomes, BATCH_MAX).await > 0 {
         let outcomes = std::mem::take(&mut outcomes);
         let Ok(member) = node.member() else { continue };
-        let arrived_bytes = node.stats().repair_bytes_in_flight();
         let request = v1::ReportRepairResultRequest {
             node_id: member.node.0,
             outcomes,
-            in_flight_bytes: arrived_bytes,
         };
         let sent = meta
             .call_metadata(RETRY_FOR, |mut client| {

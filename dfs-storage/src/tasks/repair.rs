@@ -15,7 +15,7 @@ use std::{
     future::pending,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
@@ -192,20 +192,9 @@ struct RunningRepair {
     repairs: RepairRunner,
     job: RepairTask,
     is_syncing: AtomicBool,
-    /// Bytes that the target has received.
-    arrived: AtomicU32,
 }
 
 impl RunningRepair {
-    /// Records how many bytes the target has received.
-    fn arrived(&self, bytes: u32) {
-        let before = self.arrived.swap(bytes, Ordering::Relaxed);
-        self.repairs
-            .node
-            .stats()
-            .update_repair_progress(before, bytes);
-    }
-
     /// Lets the next job send while the target of this one syncs.
     fn overlap(&self) {
         self.is_syncing.store(true, Ordering::Relaxed);
@@ -216,7 +205,6 @@ impl RunningRepair {
 
 impl Drop for RunningRepair {
     fn drop(&mut self) {
-        self.arrived(0);
         self.repairs
             .queue()
             .done(&self.job, self.is_syncing.load(Ordering::Relaxed));
@@ -274,7 +262,6 @@ impl RepairRunner {
                 repairs: self.clone(),
                 job,
                 is_syncing: AtomicBool::new(false),
-                arrived: AtomicU32::new(0),
             };
             self.node
                 .tasks()
@@ -306,8 +293,6 @@ impl RepairRunner {
         } else {
             failpoint::hit(Failpoint::RepairCopied);
         }
-        // Bytes of a finished job must not also be reported as in flight.
-        running.arrived(0);
         self.report(job, result.as_ref().err());
     }
 
@@ -355,7 +340,6 @@ impl RepairRunner {
         };
         let complete = Notify::new();
         let send = replicate::send(channel, header, batches, policy, |bytes| {
-            running.arrived(bytes);
             if bytes >= job.length {
                 complete.notify_one();
             }

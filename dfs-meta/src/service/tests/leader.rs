@@ -86,7 +86,7 @@ async fn ended_term_rejects_requests_and_its_successor_starts_empty() {
         .await;
     assert_eq!(
         renewed.map_err(|error| error.code),
-        Err(ErrorCode::NotLeader)
+        Err(ErrorCode::Unavailable)
     );
     let lock = exclusive_lock(&client);
     assert_eq!(code(client.meta.lock(lock).await), ErrorCode::Overloaded);

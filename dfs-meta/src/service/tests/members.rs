@@ -92,7 +92,7 @@ async fn learner_can_be_removed_after_cancelled_add() {
         .expect("goes on")
         .expect("is not done")
         .step
-        .starts_with("filling")
+        .starts_with("replicating the log")
     {}
     assert_eq!(cluster.raft().members().len(), 2);
     drop(steps);

@@ -262,7 +262,6 @@ impl FakeStorageNodes {
                         target: job.target,
                         ..Default::default()
                     }],
-                    in_flight_bytes: 0,
                 };
                 self.0[i]
                     .meta
@@ -1239,7 +1238,6 @@ async fn repair_admin_rpcs_report_and_control_repair() {
     let report = v1::ReportRepairResultRequest {
         node_id: source.id,
         outcomes: vec![outcome],
-        in_flight_bytes: 0,
     };
     client
         .meta

@@ -30,7 +30,8 @@ struct ControllerInner {
 }
 
 impl Controller {
-    /// Creates the controller. Background tasks run only while [`run`] is polled and this node leads.
+    /// Creates the controller. Background tasks run only while [`run`] is polled and this node
+    /// leads.
     #[must_use]
     pub fn new(raft: RaftHandle, settings: LeaderSettings) -> Self {
         let inner = ControllerInner {
@@ -113,7 +114,9 @@ impl Controller {
         }
         let tasks = leader.spawn_tasks();
         // Cancellation does not end the term, so that requests in progress can complete.
-        cancel.run_until_cancelled(leader.term.wait_until_ended()).await;
+        cancel
+            .run_until_cancelled(leader.term.wait_until_ended())
+            .await;
         tasks.shutdown().await;
     }
 }

@@ -126,8 +126,8 @@ fn is_recurring(event: &EventKind) -> bool {
     }
 }
 
-/// Queues events and proposes them in batches. Effects of commands are recorded by the state machine
-/// itself, not here.
+/// Queues events and proposes them in batches. Effects of commands are recorded by the state
+/// machine itself, not here.
 pub(crate) struct EventRecorder {
     term: Arc<LeaderTerm>,
     batcher: Mutex<EventBatcher>,

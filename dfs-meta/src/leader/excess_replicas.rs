@@ -116,7 +116,8 @@ impl ReplicaTrimmer {
     /// Expires stalled trims and starts new ones.
     pub(super) fn tick(&self) {
         let mut state = self.state.lock();
-        // Read under the lock, so that a replica whose deletion has completed is not in the snapshot.
+        // Read under the lock, so that a replica whose deletion has completed is not in the
+        // snapshot.
         let metadata = self.term.snapshot();
         let candidates = self.placement.candidates(&metadata);
         let now = Instant::now();
@@ -201,7 +202,8 @@ impl ReplicaTrimmer {
         }
     }
 
-    /// Sets the replicas that a rebalance is moving away, which are trimmed in preference to others.
+    /// Sets the replicas that a rebalance is moving away, which are trimmed in preference to
+    /// others.
     pub(super) fn set_move_sources(&self, sources: BTreeMap<ChunkId, NodeId>) {
         self.state.lock().move_sources = sources;
     }
@@ -304,7 +306,8 @@ impl ReplicaTrimmer {
             .collect()
     }
 
-    /// Drops the pending deletions of `chunks` on `node`, which can be a repair target for them again.
+    /// Drops the pending deletions of `chunks` on `node`, which can be a repair target for them
+    /// again.
     pub(super) fn end_deletions(&self, node: NodeId, chunks: &[ChunkId]) {
         let mut state = self.state.lock();
         let ended: Vec<ChunkId> = chunks
@@ -329,8 +332,8 @@ impl ReplicaTrimmer {
         self.state.lock().planner.cancel_all(chunks);
     }
 
-    /// Clears the repair backoffs of `chunks`, or of all chunks if the slice is empty, but keeps the
-    /// blocks of pending deletions. Returns the number cleared.
+    /// Clears the repair backoffs of `chunks`, or of all chunks if the slice is empty, but keeps
+    /// the blocks of pending deletions. Returns the number cleared.
     pub(super) fn clear_repair_backoffs(&self, chunks: &[ChunkId]) -> usize {
         let state = self.state.lock();
         self.repair

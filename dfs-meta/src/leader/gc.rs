@@ -161,8 +161,9 @@ impl GarbageCollector {
         advanced.and(expired).and(evicted).and(released)
     }
 
-    /// Proposes an empty entry if the log is idle while there is trash or garbage. The state machine
-    /// would otherwise treat the gap as a clock jump, which does not count towards their age.
+    /// Proposes an empty entry if the log is idle while there is trash or garbage. The state
+    /// machine would otherwise treat the gap as a clock jump, which does not count towards their
+    /// age.
     async fn advance_cluster_time(&self) -> Result<(), RpcError> {
         let idle_ns = self
             .term

@@ -1,5 +1,5 @@
-//! Applies the heartbeat of a storage node to the leader's components, and collects the commands for
-//! the response.
+//! Applies the heartbeat of a storage node to the leader's components, and collects the commands
+//! for the response.
 //!
 //! ```text
 //!   node ── heartbeat: load, incremental report, deletions, verifications, full report page ──► leader
@@ -28,7 +28,8 @@ use super::{
     volumes::QuarantinedReplica,
 };
 
-/// How long a response may be delayed to wait for a repair job. Well below the heartbeat's deadline.
+/// How long a response may be delayed to wait for a repair job. Well below the heartbeat's
+/// deadline.
 const JOB_WAIT: Duration = Duration::from_millis(250);
 
 /// The periodic report of a storage node.
@@ -115,8 +116,8 @@ enum ReplicaStatus {
     WrongLength,
 }
 
-/// Processes a heartbeat and returns the commands for its node. After an error, the node retransmits
-/// the same incremental report.
+/// Processes a heartbeat and returns the commands for its node. After an error, the node
+/// retransmits the same incremental report.
 pub(crate) async fn handle(
     leader: &Leader,
     heartbeat: Heartbeat,
@@ -287,7 +288,12 @@ async fn drop_quarantined(
         if let Some(live) = live_before.get(&chunk) {
             let last = *live <= 1;
             if last {
-                tracing::error!(%chunk, %node, reason, "the last live replica of a chunk is corrupt and was quarantined");
+                tracing::error!(
+                    %chunk,
+                    %node,
+                    reason,
+                    "the last live replica of a chunk is corrupt and was quarantined"
+                );
             } else {
                 tracing::warn!(%chunk, %node, reason, "a replica is corrupt and was quarantined");
             }
@@ -426,7 +432,12 @@ async fn apply_verifications(
         .replicas_found(node, chunks.iter().copied());
     for chunk in chunks {
         if let Some(reason) = leader.verify_queue.complete(node, *chunk) {
-            tracing::info!(%chunk, %node, reason, "a replica that was reported as corrupt is intact");
+            tracing::info!(
+                %chunk,
+                %node,
+                reason,
+                "a replica that was reported as corrupt is intact"
+            );
         }
     }
     leader.trimmer.verified(node, chunks).await

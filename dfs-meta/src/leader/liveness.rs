@@ -192,7 +192,12 @@ impl LivenessMonitor {
         if state.nearly_full.contains(&node) {
             if !is_used_to(RECOVERED_PERCENT, used_bytes, capacity_bytes) {
                 state.nearly_full.remove(&node);
-                tracing::info!(%node, used_bytes, capacity_bytes, "storage node is no longer nearly full");
+                tracing::info!(
+                    %node,
+                    used_bytes,
+                    capacity_bytes,
+                    "storage node is no longer nearly full"
+                );
                 self.events.record(EventKind::SpaceRecovered {
                     node,
                     used_bytes,
@@ -230,7 +235,11 @@ impl LivenessMonitor {
     pub(super) fn record_return(&self, node: NodeId) {
         let (mut state, now) = self.lock();
         if let Some(times) = state.detector.record_return(node, now) {
-            tracing::warn!(%node, times, "storage node is flapping: placement avoids it for a while");
+            tracing::warn!(
+                %node,
+                times,
+                "storage node is flapping: placement avoids it for a while"
+            );
             self.events.record(EventKind::NodeFlapping {
                 node,
                 times: times.into(),
@@ -345,8 +354,8 @@ impl LivenessMonitor {
         Ok(())
     }
 
-    /// Proposes the liveness that the failure detector has determined for `node`, if it differs from
-    /// the replicated one.
+    /// Proposes the liveness that the failure detector has determined for `node`, if it differs
+    /// from the replicated one.
     pub(super) async fn evaluate(&self, node: NodeId) -> Result<(), RpcError> {
         let now_ns = self.term.now_ns();
         let current = self.term.read_local(|state| {
@@ -374,7 +383,12 @@ impl LivenessMonitor {
             Err(error) => return Err(error),
         }
         if health == NodeLiveness::Dead {
-            tracing::warn!(%node, %from, ?last_seen, "storage node is dead: re-replicating its chunks");
+            tracing::warn!(
+                %node,
+                %from,
+                ?last_seen,
+                "storage node is dead: re-replicating its chunks"
+            );
         } else {
             tracing::info!(%node, %from, to = %health, ?last_seen, "storage node changed state");
         }

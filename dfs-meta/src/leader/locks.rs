@@ -62,8 +62,8 @@ struct LockState {
 }
 
 impl LockState {
-    /// Adds the locks that a session reports, and returns those that another session holds. Only the
-    /// first report counts, because this leader has seen every change since.
+    /// Adds the locks that a session reports, and returns those that another session holds. Only
+    /// the first report counts, because this leader has seen every change since.
     fn recover(
         &mut self,
         session: SessionId,
@@ -189,7 +189,12 @@ impl LockManager {
     pub(super) fn recover(&self, session: SessionId, locks: Vec<(InodeId, Lock)>) {
         let conflicts = self.state.lock().recover(session, locks);
         for (ino, lock) in conflicts {
-            tracing::warn!(%session, %ino, pid = lock.pid, "cannot restore a client's lock: another session holds it");
+            tracing::warn!(
+                %session,
+                %ino,
+                pid = lock.pid,
+                "cannot restore a client's lock: another session holds it"
+            );
         }
     }
 

@@ -184,7 +184,8 @@ impl LostReplicaTracker {
         }
     }
 
-    /// Discards the entries of a node whose volume has recovered. It reports again what is still lost.
+    /// Discards the entries of a node whose volume has recovered. It reports again what is still
+    /// lost.
     pub(super) fn volume_recovered(&self, node: NodeId) {
         self.table.lock().remove_node(node);
     }

@@ -127,7 +127,12 @@ pub(crate) async fn change_node(
         leader.liveness.expect_return(id);
     }
     term.apply(Command::Administer { node: id, action }).await?;
-    tracing::info!(node = %id, name = preview.node.name, ?change, "storage node changed by an administrator");
+    tracing::info!(
+        node = %id,
+        name = preview.node.name,
+        ?change,
+        "storage node changed by an administrator"
+    );
     preview.done = true;
     leader.repair.wake();
     Ok(preview)
@@ -153,8 +158,8 @@ fn uncommitted_chunks_blocker(leader: &Leader, node: &StorageNode) -> Option<Str
     })
 }
 
-/// Rejects a forced removal that would discard readable chunks. The node may have returned since the
-/// administrator accepted the loss.
+/// Rejects a forced removal that would discard readable chunks. The node may have returned since
+/// the administrator accepted the loss.
 fn check_forced_removal(leader: &Leader, preview: &NodeChangePreview) -> Result<(), LeaderError> {
     let node = preview.node.id;
     let chunks = preview.impact.lost.chunks;
@@ -353,12 +358,13 @@ fn preview(
             .iter()
             .filter(|c| c.state == NodeState::Alive && c.id != node.id)
     };
-    let free_space = |c: &Candidate| {
-        c.capacity_bytes
-            .saturating_sub(c.used_bytes)
-            .saturating_sub(reserve)
-    };
-    let free_bytes = targets().map(free_space).fold(0, u64::saturating_add);
+    let free_bytes = targets()
+        .map(|c| {
+            c.capacity_bytes
+                .saturating_sub(c.used_bytes)
+                .saturating_sub(reserve)
+        })
+        .fold(0, u64::saturating_add);
     let targets = targets().count();
     let blockers = match change {
         NodeChange::Drain => drain_blockers(state, &impact, free_bytes, targets),
@@ -706,7 +712,9 @@ mod tests {
         assert_eq!(write_warning(3, 2, 3), None);
         assert!(write_warning(3, 2, 2).is_some_and(|text| text.contains("2 of 3 replicas")));
         assert!(
-            write_warning(3, 2, 1).is_some_and(|text| text.starts_with("1 other node is") && text.contains("rejected"))
+            write_warning(3, 2, 1).is_some_and(
+                |text| text.starts_with("1 other node is") && text.contains("rejected")
+            )
         );
         assert_eq!(write_warning(1, 1, 1), None);
         assert!(write_warning(1, 1, 0).is_some_and(|text| text.starts_with("0 other nodes are")));

@@ -1,8 +1,8 @@
 //! Resolves orphan chunks: replicas that storage nodes have reported and no version references.
 //!
 //! Most orphans are committed a moment later, and are then recorded as replicas. The rest belong to
-//! failed or overwritten writes and are deleted after a grace period. The state machine checks every
-//! deletion again, so a concurrent commit is safe.
+//! failed or overwritten writes and are deleted after a grace period. The state machine checks
+//! every deletion again, so a concurrent commit is safe.
 
 pub mod table;
 
@@ -115,8 +115,8 @@ impl OrphanCollector {
         }
     }
 
-    /// Locks the table and applies all queued messages, so that every access sees the effects of the
-    /// requests that completed before it.
+    /// Locks the table and applies all queued messages, so that every access sees the effects of
+    /// the requests that completed before it.
     fn table(&self) -> MappedMutexGuard<'_, OrphanTable> {
         let mut state = self.state.lock();
         while let Ok(message) = state.messages.try_recv() {

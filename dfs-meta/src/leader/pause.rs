@@ -1,8 +1,8 @@
 //! Detects that this process was suspended, alone or with its machine.
 //!
 //! A suspended leader receives no heartbeats or renewals, and must not attribute that to their
-//! senders. This matters mostly for a single metadata node, which is still the leader afterwards; in
-//! a larger group another node has usually taken over.
+//! senders. This matters mostly for a single metadata node, which is still the leader afterwards;
+//! in a larger group another node has usually taken over.
 
 use std::time::{Duration, Instant};
 

@@ -73,7 +73,8 @@ impl PendingReplicas {
     }
 
     /// Returns the number of chunks in `metadata` that are under-replicated only because they are
-    /// new. A chunk with fewer live replicas than its writer listed has lost one and does not count.
+    /// new. A chunk with fewer live replicas than its writer listed has lost one and does not
+    /// count.
     pub(crate) fn count(&self, metadata: &MetaState) -> u64 {
         let grace = self.term.settings().repair.grace;
         let now = Instant::now();

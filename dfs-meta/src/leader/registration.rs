@@ -31,9 +31,9 @@ pub struct NodeRegistration {
     pub incarnation: u64,
 }
 
-/// Records that a node is starting. It indexes its chunks before it registers, which takes minutes on
-/// a full volume. While it keeps announcing itself it is not declared dead, so that a restart causes
-/// no repair.
+/// Records that a node is starting. It indexes its chunks before it registers, which takes minutes
+/// on a full volume. While it keeps announcing itself it is not declared dead, so that a restart
+/// causes no repair.
 pub(crate) fn announce_startup(leader: &Leader, uuid: Uuid) {
     if let Some(node) = find_by_uuid(leader, uuid) {
         leader.liveness.expect_return(node.id);
@@ -118,7 +118,16 @@ pub(crate) async fn register(
     if chunk_count < recorded {
         leader.chunk_reports.volume_lost(node);
     }
-    tracing::info!(%node, name, address, rack, capacity_bytes, chunk_count, created, "storage node registered");
+    tracing::info!(
+        %node,
+        name,
+        address,
+        rack,
+        capacity_bytes,
+        chunk_count,
+        created,
+        "storage node registered"
+    );
     leader.liveness.evaluate(node).await?;
     Ok(node)
 }

@@ -134,7 +134,12 @@ impl RepairScheduler {
         let timed_out =
             self.with_round(|round| round.state.planner.expire(round.now, &round.candidates));
         for job in timed_out {
-            tracing::info!(chunk = %job.chunk, source = %job.source, target = %job.target, "repair job timed out");
+            tracing::info!(
+                chunk = %job.chunk,
+                source = %job.source,
+                target = %job.target,
+                "repair job timed out"
+            );
         }
         self.plan();
     }
@@ -394,8 +399,8 @@ impl PlanningRound<'_> {
         }
     }
 
-    /// Plans up to `window` chunks after `start` that have at most `live_max` live replicas. Returns
-    /// the last position, or `None` if the scan reached the end.
+    /// Plans up to `window` chunks after `start` that have at most `live_max` live replicas.
+    /// Returns the last position, or `None` if the scan reached the end.
     fn scan_queue(
         &mut self,
         start: QueuePosition,

@@ -4,7 +4,7 @@
 //! the cluster in its current state.
 
 use dfs_common::{NodeId, node::NodeState};
-use dfs_fsm::{self as fsm, ChunkTotals, ClusterCounters, Command, MetaState};
+use dfs_fsm::{self as fsm, ClusterCounters, Command, MetaState};
 use dfs_proto::status::RpcError;
 
 use super::{
@@ -22,8 +22,8 @@ pub struct ReplicationPreview {
     pub warnings: Vec<String>,
 }
 
-/// Changes the replication factor and the write quorum, unless `dry_run` is set. Returns the settings
-/// now in effect and the preview of the change.
+/// Changes the replication factor and the write quorum, unless `dry_run` is set. Returns the
+/// settings now in effect and the preview of the change.
 pub(crate) async fn change(
     leader: &Leader,
     replication: u32,
@@ -94,12 +94,13 @@ fn preview(
     // Excess replicas may remain from an earlier setting, so check whether the final state fits. A
     // node holds at most one replica of each chunk.
     let logical_bytes = counters.file_bytes + counters.trash_bytes + counters.garbage_bytes;
-    let usable_space = |c: &Candidate| {
-        free_space(c)
-            .saturating_add(stored_on(c.id))
-            .min(logical_bytes)
-    };
-    let fits = in_service().map(usable_space).fold(0, u64::saturating_add);
+    let fits = in_service()
+        .map(|c| {
+            free_space(c)
+                .saturating_add(stored_on(c.id))
+                .min(logical_bytes)
+        })
+        .fold(0, u64::saturating_add);
     let needed = logical_bytes.saturating_mul(nodes.min(replication as usize) as u64);
     if replication > before.replication && needed > fits {
         return Err(LeaderError::ReplicasDoNotFit {
@@ -132,16 +133,15 @@ fn preview(
 
 /// Returns the bytes to copy until every chunk has this many replicas.
 fn bytes_to_copy(replicas: u32, counters: &ClusterCounters) -> u64 {
-    let missing = |(live, totals): (u64, &ChunkTotals)| {
-        u64::from(replicas)
-            .saturating_sub(live)
-            .saturating_mul(totals.bytes)
-    };
     // Chunks without a live replica cannot be copied.
     let current = (0..)
         .zip(&counters.by_live)
         .skip(1)
-        .map(missing)
+        .map(|(live, totals)| {
+            u64::from(replicas)
+                .saturating_sub(live)
+                .saturating_mul(totals.bytes)
+        })
         .fold(0, u64::saturating_add);
     let trash = counters
         .trash_bytes

@@ -87,8 +87,8 @@ pub(crate) async fn record_repair_results(
     Ok(())
 }
 
-/// Records the replicas of successful jobs, including jobs that this leader does not know. If a chunk
-/// is no longer referenced, a full chunk report finds its new replica.
+/// Records the replicas of successful jobs, including jobs that this leader does not know. If a
+/// chunk is no longer referenced, a full chunk report finds its new replica.
 async fn record_new_replicas(leader: &Leader, results: &[&RepairResult]) -> Result<(), RpcError> {
     let progress = repair_progress(leader, results);
     for result in results {
@@ -116,15 +116,16 @@ async fn record_new_replicas(leader: &Leader, results: &[&RepairResult]) -> Resu
             to_ns: now_ns,
         });
     }
-    // After the events, because finishing the last job lets the scheduler report the end of the repair.
+    // After the events, because finishing the last job lets the scheduler report the end of the
+    // repair.
     leader
         .repair
         .finish(results.iter().map(|result| (result.job, None)));
     Ok(())
 }
 
-/// Returns, for each repaired chunk, its number of live replicas before the repair and its length in
-/// bytes. Moves are omitted; they are recorded when the old replica is gone.
+/// Returns, for each repaired chunk, its number of live replicas before the repair and its length
+/// in bytes. Moves are omitted; they are recorded when the old replica is gone.
 fn repair_progress(leader: &Leader, results: &[&RepairResult]) -> Vec<(u32, u64)> {
     let metadata = leader.term.snapshot();
     let mut progress = Vec::new();
@@ -166,7 +167,14 @@ async fn record_failure(
             .drop_replicas(source, vec![chunk], reason)
             .await;
     }
-    tracing::info!(%chunk, %source, %target, %code, message, "repair job failed and will be retried");
+    tracing::info!(
+        %chunk,
+        %source,
+        %target,
+        %code,
+        message,
+        "repair job failed and will be retried"
+    );
     leader.events.record(EventKind::RepairFailed {
         chunk,
         source,
@@ -203,7 +211,13 @@ pub(crate) async fn record_bad_replica(
             .verify_queue
             .report(node, chunk, &reason, Instant::now())
     {
-        tracing::info!(%chunk, %node, reason, missing, "a client reported a bad replica; asking its node to verify it");
+        tracing::info!(
+            %chunk,
+            %node,
+            reason,
+            missing,
+            "a client reported a bad replica; asking its node to verify it"
+        );
     }
     Ok(())
 }

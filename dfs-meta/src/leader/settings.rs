@@ -42,7 +42,8 @@ pub struct LeaderSettings {
     pub trash_spare: u64,
     /// How long a placement may be used.
     pub placement_valid: Duration,
-    /// Bytes of a storage node that placement leaves free, in addition to what the node itself reserves.
+    /// Bytes of a storage node that placement leaves free, in addition to what the node itself
+    /// reserves.
     pub reserve_bytes: u64,
     /// How long the nodes of a chunk must have been in their current state before an excess replica
     /// is deleted, because a node that has returned may fail again.
@@ -130,7 +131,8 @@ impl Default for LeaderSettings {
 }
 
 impl LeaderSettings {
-    /// Sets the session lease, and the renewal interval to a sixth of it, so that five renewals may be lost.
+    /// Sets the session lease, and the renewal interval to a sixth of it, so that five renewals may
+    /// be lost.
     #[must_use]
     pub fn with_session_lease(mut self, lease: Duration) -> Self {
         self.session_lease = lease;

@@ -48,8 +48,8 @@ impl<C: Send + Sync + 'static> TaskSet<C> {
         });
     }
 
-    /// Spawns a task that runs `round` in a loop; `round` waits for its own trigger. After a failure
-    /// the task sleeps for one tick.
+    /// Spawns a task that runs `round` in a loop; `round` waits for its own trigger. After a
+    /// failure the task sleeps for one tick.
     pub(super) fn continuous(&mut self, name: &'static str, round: fn(&C) -> Round<'_>) {
         let context = Arc::clone(&self.context);
         let tick = self.tick;

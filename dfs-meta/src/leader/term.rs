@@ -53,8 +53,8 @@ impl LeaderTerm {
     }
 
     /// Returns an id that, unlike the Raft term, also changes when the leader restarts within its
-    /// term. It is the start time in nanoseconds, so the ids of jobs, commands and requests count up
-    /// from it and are never reused by a later leader.
+    /// term. It is the start time in nanoseconds, so the ids of jobs, commands and requests count
+    /// up from it and are never reused by a later leader.
     pub(super) fn incarnation(&self) -> u64 {
         self.started_ns.unsigned_abs()
     }
@@ -70,9 +70,7 @@ impl LeaderTerm {
 
     pub(super) fn is_active(&self) -> bool {
         let leadership = self.leadership.borrow();
-        leadership.is_leader
-            && leadership.term == self.number
-            && !self.ended.is_cancelled()
+        leadership.is_leader && leadership.term == self.number && !self.ended.is_cancelled()
     }
 
     /// Ends the term permanently, even if this node regains its quorum in the same Raft term.
@@ -80,7 +78,8 @@ impl LeaderTerm {
         self.ended.cancel();
     }
 
-    /// Waits until this node loses the leadership, the Raft group stops, or [`Self::end`] is called.
+    /// Waits until this node loses the leadership, the Raft group stops, or [`Self::end`] is
+    /// called.
     pub(super) async fn wait_until_ended(&self) {
         let mut leadership = self.leadership.clone();
         let lost = leadership.wait_for(|now| !now.is_leader || now.term != self.number);

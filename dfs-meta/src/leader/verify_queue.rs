@@ -35,8 +35,8 @@ pub(crate) struct VerifyQueue {
 }
 
 impl VerifyQueue {
-    /// Queues the replica of `chunk` on `node`. Returns `false` if it is already queued or the queue
-    /// is full.
+    /// Queues the replica of `chunk` on `node`. Returns `false` if it is already queued or the
+    /// queue is full.
     pub(super) fn report(&self, node: NodeId, chunk: ChunkId, reason: &str, now: Instant) -> bool {
         let mut requests = self.requests.lock();
         if requests.len() >= QUEUE_MAX || requests.contains_key(&(node, chunk)) {
@@ -52,8 +52,8 @@ impl VerifyQueue {
         true
     }
 
-    /// Queues replicas that were reported lost, because a commit needs them. `lost` maps each chunk to
-    /// the nodes that have lost it.
+    /// Queues replicas that were reported lost, because a commit needs them. `lost` maps each chunk
+    /// to the nodes that have lost it.
     pub(crate) fn recheck_lost(&self, lost: &HashMap<ChunkId, Vec<NodeId>>) {
         let now = Instant::now();
         for (chunk, nodes) in lost {

@@ -76,15 +76,15 @@ impl VolumeTable {
     /// previous heartbeat to this leader.
     fn update(&mut self, node: NodeId, reports: Vec<DiskReport>, executed_command: u64) -> bool {
         let entry = self.nodes.entry(node).or_default();
-        let had_failed = |disk: &DiskReport| {
-            entry
-                .reports
-                .iter()
-                .any(|old| old.id == disk.id && old.failure.is_some())
-        };
         let has_new_failure = reports
             .iter()
-            .any(|disk| disk.failure.is_some() && !had_failed(disk));
+            .filter(|disk| disk.failure.is_some())
+            .any(|disk| {
+                !entry
+                    .reports
+                    .iter()
+                    .any(|old| old.id == disk.id && old.failure.is_some())
+            });
         entry.reports = reports;
         entry.executed_command = executed_command;
         self.last_command = self.last_command.max(executed_command);
@@ -202,8 +202,8 @@ impl VolumeMonitor {
         }
     }
 
-    /// Queues a scrub command for `nodes`, or for all nodes if the slice is empty. Returns its id and
-    /// the nodes that will receive it with their next heartbeat.
+    /// Queues a scrub command for `nodes`, or for all nodes if the slice is empty. Returns its id
+    /// and the nodes that will receive it with their next heartbeat.
     pub(crate) async fn control_scrub(
         &self,
         action: ScrubAction,

@@ -277,20 +277,19 @@ impl ReportSchedule {
 
     /// Returns the purpose of an outstanding request; `None` if the id is not outstanding.
     fn purpose(&self, node: NodeId, number: u64) -> Option<ReportPurpose> {
-        let is_outstanding = |purpose: &ReportPurpose| {
-            let asked = self
-                .runs
-                .get(&(node, *purpose))
-                .and_then(|run| run.outstanding.as_ref());
-            asked.is_some_and(|asked| asked.id == number)
-        };
         [ReportPurpose::Rescan, ReportPurpose::Full]
             .into_iter()
-            .find(is_outstanding)
+            .find(|purpose| {
+                let asked = self
+                    .runs
+                    .get(&(node, *purpose))
+                    .and_then(|run| run.outstanding.as_ref());
+                asked.is_some_and(|asked| asked.id == number)
+            })
     }
 
     /// Compares a page with the replicas captured for its request. Returns `None` if the request
-    /// was superseded. The request stays outstanding until [`ReportSchedule::completed`] is called,
+    /// was superseded. The request stays outstanding until [`Self::complete_page`] is called,
     /// because applying the differences may be cancelled.
     ///
     /// # Errors

@@ -119,19 +119,13 @@ impl TrimPlanner {
         let Some(worst) = victim(replicas, candidates, replication) else {
             return false;
         };
-        let can_go = |id: &NodeId| {
-            let is_there =
-                placement::find(candidates, *id).is_some_and(|c| c.state == NodeState::Alive);
-            is_there && replicas.contains(id)
-        };
-        let victim = moved_from.filter(can_go).unwrap_or(worst);
-        let is_alive = |id: &NodeId| {
-            placement::find(candidates, *id).is_some_and(|c| c.state == NodeState::Alive)
-        };
+        let victim = moved_from
+            .filter(|id| replicas.contains(id) && is_alive(candidates, *id))
+            .unwrap_or(worst);
         let others: Replicas = replicas
             .iter()
             .copied()
-            .filter(|id| *id != victim && is_alive(id))
+            .filter(|id| *id != victim && is_alive(candidates, *id))
             .collect();
         self.requested
             .extend(others.iter().map(|node| (*node, chunk)));
@@ -195,15 +189,12 @@ impl TrimPlanner {
 
     /// Cancels trims that have timed out or depend on a node that is no longer alive.
     pub fn expire(&mut self, candidates: &[Candidate], now: Instant) {
-        let is_alive = |id: &NodeId| {
-            placement::find(candidates, *id).is_some_and(|c| c.state == NodeState::Alive)
-        };
         let over: Vec<ChunkId> = self
             .trims
             .iter()
             .filter(|(_, trim)| {
                 now.saturating_duration_since(trim.since) > VERIFY_TIMEOUT
-                    || !trim.others.iter().all(is_alive)
+                    || !trim.others.iter().all(|id| is_alive(candidates, *id))
             })
             .map(|(chunk, _)| *chunk)
             .collect();
@@ -217,6 +208,10 @@ impl TrimPlanner {
         }
         Some(trim)
     }
+}
+
+fn is_alive(candidates: &[Candidate], node: NodeId) -> bool {
+    placement::find(candidates, node).is_some_and(|c| c.state == NodeState::Alive)
 }
 
 #[cfg(test)]

@@ -79,7 +79,8 @@ impl ClusterTime {
     /// time, any other with cluster time.
     fn age_ns(self, since_ns: i64) -> i64 {
         let true_ns = self.now_ns.saturating_sub(self.skew_ns);
-        // A timestamp from right before the jump may be slightly ahead of the true time, which is only an estimate.
+        // A timestamp from right before the jump may be slightly ahead of the true time, which is
+        // only an estimate.
         let is_right = self.skew_ns == 0 || since_ns <= true_ns.saturating_add(SKEW_MIN_NS);
         if is_right {
             true_ns.saturating_sub(since_ns)
@@ -303,8 +304,8 @@ mod tests {
         assert_eq!(expired(trash(), 100, 130, 1), [file(1)]);
         assert_eq!(expired(trash(), 100, 100, 10), []);
         assert_eq!(expired(trash(), 0, 25, 10), [file(1), file(2)]);
-        // The clock was set ahead by 1000 s after the second entry came in, and the third entry has a timestamp of that
-        // clock.
+        // The clock was set ahead by 1000 s after the second entry came in, and the third entry has
+        // a timestamp of that clock.
         let s = 1_000_000_000;
         let trash = || [(10 * s, file(1)), (20 * s, file(2)), (1030 * s, file(3))].into_iter();
         let expired_at = |now_s: i64| {

@@ -38,7 +38,8 @@ const REPORTERS_MAX: usize = 8;
 /// Number of returns within [`FLAP_RESET_TIME`] that cause no hold-down, such as a restart for an
 /// upgrade.
 const FLAPS_TOLERATED: u32 = 1;
-/// Length of the first hold-down, as a multiple of [`DetectorTimeouts::suspect`]. It doubles with each further return.
+/// Length of the first hold-down, as a multiple of [`DetectorTimeouts::suspect`]. It doubles with
+/// each further return.
 const HOLD_FACTOR_FIRST: u32 = 2;
 /// Maximum hold-down period.
 const HOLD_MAX: Duration = Duration::from_secs(15 * 60);
@@ -262,14 +263,12 @@ impl FailureDetector {
         now: Instant,
     ) -> Option<NodeLiveness> {
         let last_seen = self.last_seen(node, now);
-        let is_expected = || {
-            let expected = self
-                .nodes
-                .get(&node)
-                .and_then(|history| history.return_announced);
-            expected.is_some_and(|at| now.saturating_duration_since(at) <= self.timing.dead)
-        };
-        let next = if last_seen > self.timing.dead && !in_maintenance && !is_expected() {
+        let is_expected = self
+            .nodes
+            .get(&node)
+            .and_then(|history| history.return_announced)
+            .is_some_and(|at| now.saturating_duration_since(at) <= self.timing.dead);
+        let next = if last_seen > self.timing.dead && !in_maintenance && !is_expected {
             NodeLiveness::Dead
         } else if last_seen > self.timing.suspect
             || self.is_reported_down(node, now)
@@ -318,13 +317,17 @@ impl FailureDetector {
         let Some(history) = self.nodes.get(&node) else {
             return false;
         };
-        let counts = |reporter: &&FailureReporter| match reporter {
-            FailureReporter::Node(by) => !self.is_partitioned(*by),
-            FailureReporter::Successor => true,
-            FailureReporter::Client => false,
-        };
         history.is_shut_down
-            || history.reporters.iter().filter(counts).count() >= 2
+            || history
+                .reporters
+                .iter()
+                .filter(|reporter| match reporter {
+                    FailureReporter::Node(by) => !self.is_partitioned(*by),
+                    FailureReporter::Successor => true,
+                    FailureReporter::Client => false,
+                })
+                .count()
+                >= 2
             || (self.has_missed_heartbeat(node, now) && !history.reporters.is_empty())
     }
 }
@@ -645,8 +648,8 @@ mod tests {
         let mut health = NodeLiveness::Alive;
         let mut changes = 0;
         for _ in 0..1200 {
-            // While the node counts as alive, others try to reach it every second and fail; a heartbeat arrives every
-            // third second.
+            // While the node counts as alive, others try to reach it every second and fail; a
+            // heartbeat arrives every third second.
             now += secs(1);
             if health == NodeLiveness::Alive {
                 detector.report_failure(N, FailureReporter::Node(NodeId(2)), now);
@@ -712,8 +715,8 @@ mod tests {
     }
 
     proptest! {
-        /// However irregular heartbeats are, a node that sends one within each suspect time stays alive, even if
-        /// leaders change.
+        /// However irregular heartbeats are, a node that sends one within each suspect time stays
+        /// alive, even if leaders change.
         #[test]
         fn timely_heartbeats_keep_node_alive(
             gaps_ms in proptest::collection::vec(0..10_000u64, 1..100),
@@ -733,7 +736,8 @@ mod tests {
             }
         }
 
-        /// A hold-down never exceeds its maximum, and never ends earlier because the node returned once more.
+        /// A hold-down never exceeds its maximum, and never ends earlier because the node returned
+        /// once more.
         #[test]
         fn hold_downs_grow_and_are_bounded(gaps_s in proptest::collection::vec(0..600u64, 1..40)) {
             let mut now = Instant::now();

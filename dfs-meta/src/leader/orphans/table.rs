@@ -121,24 +121,23 @@ impl OrphanTable {
 
     /// Yields, for each orphan on `node`, the version whose commit may still reference it.
     pub fn files_on(&self, node: NodeId) -> impl Iterator<Item = FileId> + '_ {
-        let may_be_committed = |orphans: &Orphan| {
-            let committed = self.committed.peek(&orphans.file);
-            committed.is_none_or(|at| orphans.first_seen > *at + REPORT_DELAY_MAX)
-        };
-        let on_it = self
+        let tracked = self
             .chunks
             .iter()
-            .filter(move |((of, _), _)| *of == node)
-            .map(|(_, orphans)| orphans);
+            .filter(move |((of, _), orphan)| {
+                *of == node
+                    && self
+                        .committed
+                        .peek(&orphan.file)
+                        .is_none_or(|at| orphan.first_seen > *at + REPORT_DELAY_MAX)
+            })
+            .map(|(_, orphan)| orphan.file);
         let overflowed = self
             .overflow
             .keys()
             .filter(move |(_, of)| *of == node)
             .map(|(file, _)| *file);
-        on_it
-            .filter(move |orphans| may_be_committed(orphans))
-            .map(|orphans| orphans.file)
-            .chain(overflowed)
+        tracked.chain(overflowed)
     }
 
     /// Records a commit under a write lease. The commit records the version's chunks, so its
@@ -164,8 +163,8 @@ impl OrphanTable {
 
     /// Removes a replica that was deleted or is now referenced.
     pub fn remove(&mut self, node: NodeId, chunk: ChunkId) {
-        if let Some(orphans) = self.chunks.remove(&(node, chunk)) {
-            self.due.remove(&(orphans.next, node, chunk));
+        if let Some(orphan) = self.chunks.remove(&(node, chunk)) {
+            self.due.remove(&(orphan.next, node, chunk));
         }
     }
 
@@ -215,8 +214,8 @@ impl OrphanTable {
     /// Restarts the grace period of an orphan whose write lease is still open, so that an
     /// interrupted long upload can be resumed just like a short one.
     pub fn restart_grace(&mut self, node: NodeId, chunk: ChunkId, now: Instant) {
-        if let Some(orphans) = self.chunks.get_mut(&(node, chunk)) {
-            orphans.grace_start = now;
+        if let Some(orphan) = self.chunks.get_mut(&(node, chunk)) {
+            orphan.grace_start = now;
         }
     }
 
@@ -231,18 +230,18 @@ impl OrphanTable {
                 break;
             }
             self.due.pop_first();
-            let Some(orphans) = self.chunks.get_mut(&(node, chunk)) else {
+            let Some(orphan) = self.chunks.get_mut(&(node, chunk)) else {
                 continue;
             };
-            let age = now.saturating_duration_since(orphans.grace_start);
-            orphans.delay = (orphans.delay * 2).min(RECHECK_DELAY_MAX);
-            orphans.next = now + orphans.delay;
-            self.due.insert((orphans.next, node, chunk));
-            let overdue = age >= grace || self.ended.contains(&orphans.file);
+            let age = now.saturating_duration_since(orphan.grace_start);
+            orphan.delay = (orphan.delay * 2).min(RECHECK_DELAY_MAX);
+            orphan.next = now + orphan.delay;
+            self.due.insert((orphan.next, node, chunk));
+            let overdue = age >= grace || self.ended.contains(&orphan.file);
             taken.push(DueOrphan {
                 node,
                 chunk,
-                file: orphans.file,
+                file: orphan.file,
                 overdue,
             });
         }

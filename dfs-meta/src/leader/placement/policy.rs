@@ -1,10 +1,10 @@
 //! The placement policy: chooses the nodes for new replicas. Pure: the caller passes candidates and
 //! randomness.
 //!
-//! The policy is the derived order of [`PlacementScore`]; the lowest score wins. [`OutstandingBytes`] counts
-//! bytes that were placed on a node but are not in its heartbeat yet, so that a burst of small
-//! files is spread over all nodes instead of hitting the one that was emptiest at its last
-//! heartbeat.
+//! The policy is the derived order of [`PlacementScore`]; the lowest score wins.
+//! [`OutstandingBytes`] counts bytes that were placed on a node but are not in its heartbeat yet,
+//! so that a burst of small files is spread over all nodes instead of hitting the one that was
+//! emptiest at its last heartbeat.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -193,18 +193,24 @@ pub fn target<'a, R: Rng>(
 ) -> Option<(&'a Candidate, Availability)> {
     let (having, others): (Vec<&Candidate>, Vec<&Candidate>) =
         candidates.iter().partition(|c| holders.contains(&c.id));
-    let living = || {
-        having
-            .iter()
-            .copied()
-            .filter(|h| h.state != NodeState::Dead && !h.leaving)
-    };
+    let living = having
+        .iter()
+        .copied()
+        .filter(|h| h.state != NodeState::Dead && !h.leaving);
     others
         .into_iter()
         .filter(|c| c.state == NodeState::Alive && c.has_space(bytes, reserve))
         .map(|c| (c, ready(c.id)))
         .filter(|(_, ready)| *ready != Availability::No)
-        .min_by_key(|(c, ready)| score(c, living(), *ready == Availability::Soon, "", rng.random()))
+        .min_by_key(|(c, ready)| {
+            score(
+                c,
+                living.clone(),
+                *ready == Availability::Soon,
+                "",
+                rng.random(),
+            )
+        })
 }
 
 /// Scores `candidate`, given the other nodes that have or will have a replica.
@@ -236,7 +242,6 @@ fn eligible(
     rules: PlacementRules<'_>,
 ) -> Result<Vec<usize>, LeaderError> {
     let live = |c: &Candidate| c.state == NodeState::Alive;
-    let fits = |c: &Candidate| c.has_space(rules.chunk_bytes, rules.reserve_bytes);
     let alive = candidates.iter().filter(|c| live(c)).count();
     if alive < rules.write_quorum {
         return Err(LeaderError::NotEnoughNodes {
@@ -246,7 +251,10 @@ fn eligible(
         });
     }
     let usable: Vec<usize> = (0..candidates.len())
-        .filter(|i| live(&candidates[*i]) && fits(&candidates[*i]))
+        .filter(|i| {
+            live(&candidates[*i])
+                && candidates[*i].has_space(rules.chunk_bytes, rules.reserve_bytes)
+        })
         .collect();
     if usable.len() < rules.write_quorum {
         return Err(LeaderError::NoSpace {

@@ -273,7 +273,8 @@ impl RebalanceDriver {
         outcome
     }
 
-    /// Removes moves whose old replica is gone or that can no longer complete, and records the former.
+    /// Removes moves whose old replica is gone or that can no longer complete, and records the
+    /// former.
     fn remove_finished_moves(
         &self,
         planner: &mut RebalancePlanner,
@@ -322,8 +323,8 @@ impl RebalanceDriver {
                 RoundOutcome::Balanced
             };
         }
-        // Excess replicas from an earlier leader are trimmed first, because their source is unknown.
-        // That cannot happen while a node is away.
+        // Excess replicas from an earlier leader are trimmed first, because their source is
+        // unknown. That cannot happen while a node is away.
         if !is_node_away && view.metadata.counters().over_replicated > state.planner.active() as u64
         {
             return RoundOutcome::Continue;
@@ -385,7 +386,8 @@ impl RebalanceDriver {
         let reserve = self.term.settings().reserve_bytes;
         let mut sources = usage.sources();
         sources.retain(|source| !planner.is_exhausted(*source));
-        // Each node gets a share of the scan, or one whose chunks cannot move would block the others.
+        // Each node gets a share of the scan, or one whose chunks cannot move would block the
+        // others.
         let window = (WINDOW_CHUNKS / sources.len().max(1)).max(1);
         for source in sources {
             let mut last = planner.resume_scan(source);

@@ -2,11 +2,11 @@
 //! that fix them. Pure.
 //!
 //! New replicas are spread as well as the nodes at that time allow, but racks may be labelled,
-//! added or replaced later. [`PlacementAudit`] therefore scans all chunks repeatedly and incrementally.
-//! `dfsctl` shows the count, and a running rebalance moves the misplaced chunks.
+//! added or replaced later. [`PlacementAudit`] therefore scans all chunks repeatedly and
+//! incrementally. `dfsctl` shows the count, and a running rebalance moves the misplaced chunks.
 //!
-//! Each such move lowers the sum of [`Candidate::shared_domains`] over all pairs of replicas, and moves
-//! that balance utilization never raise it. Neither kind undoes the other, so both terminate.
+//! Each such move lowers the sum of [`Candidate::shared_domains`] over all pairs of replicas, and
+//! moves that balance utilization never raise it. Neither kind undoes the other, so both terminate.
 
 use std::{
     cmp::Reverse,
@@ -68,8 +68,11 @@ impl<'a> Topology<'a> {
     #[must_use]
     pub fn improving_move(&self, replicas: &[NodeId]) -> Option<(NodeId, NodeId)> {
         let at = |id: &NodeId| self.candidates.binary_search_by_key(id, |c| c.id).ok();
-        let is_there = |at: &usize| !self.candidates[*at].is_gone();
-        let held: Vec<usize> = replicas.iter().filter_map(at).filter(is_there).collect();
+        let held: Vec<usize> = replicas
+            .iter()
+            .filter_map(at)
+            .filter(|at| !self.candidates[*at].is_gone())
+            .collect();
         let moves = held.iter().filter_map(|from| {
             let now = self.shared_domains(*from, *from, &held);
             if now == 0 {
@@ -179,8 +182,10 @@ impl PlacementAudit {
         rebalance_ns: Option<i64>,
         now: Instant,
     ) -> bool {
-        let position = |c: &Candidate| (c.id, c.state, c.rack.clone(), c.host.clone());
-        let nodes: Vec<NodeLocation> = candidates.iter().map(position).collect();
+        let nodes: Vec<NodeLocation> = candidates
+            .iter()
+            .map(|c| (c.id, c.state, c.rack.clone(), c.host.clone()))
+            .collect();
         self.is_outdated = nodes != self.nodes;
         if self.rebalance_ns != rebalance_ns {
             self.rebalance_ns = rebalance_ns;
@@ -191,10 +196,11 @@ impl PlacementAudit {
         }
         self.is_done &= !self.is_outdated;
         if self.scan.is_none() {
-            let is_old = |ended: Instant| now.saturating_duration_since(ended) >= AUDIT_INTERVAL;
             let is_due = self.is_outdated
                 || (rebalance_ns.is_some() && !self.is_done)
-                || self.result.is_none_or(|(_, ended)| is_old(ended));
+                || self.result.is_none_or(|(_, ended)| {
+                    now.saturating_duration_since(ended) >= AUDIT_INTERVAL
+                });
             if !is_due || !self.found.is_empty() {
                 return false;
             }

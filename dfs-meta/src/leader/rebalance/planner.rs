@@ -106,8 +106,8 @@ impl ClusterUsage {
     /// Whether a node is within the tolerance.
     #[must_use]
     pub fn is_balanced(&self, node: &NodeUsage) -> bool {
-        // Only whole chunks can be moved. So a node may be off by one chunk, and a larger node by the same share of its
-        // capacity.
+        // Only whole chunks can be moved. So a node may be off by one chunk, and a larger node by
+        // the same share of its capacity.
         let allowed = (self.share(node) * TOLERANCE_PER_MILLE / 1000)
             .max(self.chunk_size * u128::from(node.capacity_bytes) / self.smallest);
         self.excess(node).unsigned_abs() <= allowed
@@ -158,17 +158,20 @@ impl ClusterUsage {
         };
         let length = i128::from(length);
         let given = 2 * self.excess(source) - length;
-        let takes = |node: &&NodeUsage| {
-            let taken = 2 * self.excess(node) + length;
-            let lessens = given.saturating_mul(node.capacity_bytes.into())
-                > taken.saturating_mul(source.capacity_bytes.into());
-            let is_below = self.excess(node) < 0;
-            node.node != from
-                && is_below
-                && lessens
-                && !(self.is_balanced(source) && self.is_balanced(node))
-        };
-        let mut targets: Vec<&NodeUsage> = self.nodes.iter().filter(takes).collect();
+        let mut targets: Vec<&NodeUsage> = self
+            .nodes
+            .iter()
+            .filter(|node| {
+                let taken = 2 * self.excess(node) + length;
+                let lessens = given.saturating_mul(node.capacity_bytes.into())
+                    > taken.saturating_mul(source.capacity_bytes.into());
+                let is_below = self.excess(node) < 0;
+                node.node != from
+                    && is_below
+                    && lessens
+                    && !(self.is_balanced(source) && self.is_balanced(node))
+            })
+            .collect();
         targets.sort_by_key(|node| (self.level(node), node.node));
         targets.into_iter().map(|node| node.node).collect()
     }
@@ -366,17 +369,16 @@ pub fn destination(
             .map(|other| of.shared_domains(other))
             .sum::<usize>()
     };
-    let fits = |target: &&Candidate| {
-        !replicas.contains(&target.id)
-            && !target.recently_failed
-            && target.has_space(length.into(), reserve)
-            && shared_domains(target) <= shared_domains(source)
-    };
     usage
         .targets(from, length)
         .into_iter()
         .filter_map(sure)
-        .find(fits)
+        .find(|target| {
+            !replicas.contains(&target.id)
+                && !target.recently_failed
+                && target.has_space(length.into(), reserve)
+                && shared_domains(target) <= shared_domains(source)
+        })
         .map(|target| target.id)
 }
 

@@ -260,7 +260,8 @@ impl RepairPlanner {
         &self.repair_meter
     }
 
-    /// Estimates the time to copy `bytes` more at the recent rate; `None` if repair makes no progress.
+    /// Estimates the time to copy `bytes` more at the recent rate; `None` if repair makes no
+    /// progress.
     #[must_use]
     pub fn time_left(&self, bytes: u64, now: Instant) -> Option<Duration> {
         if bytes == 0 {
@@ -397,19 +398,12 @@ impl RepairPlanner {
     /// Removes jobs whose lease has expired or whose source or target is no longer alive, so that
     /// they are planned again. Returns the jobs that timed out.
     pub fn expire(&mut self, now: Instant, candidates: &[Candidate]) -> Vec<RepairJob> {
-        let alive = |node: NodeId| {
-            placement::find(candidates, node).is_some_and(|c| c.state == NodeState::Alive)
-        };
-        let usable = |job: &RepairJob| {
-            alive(job.target)
-                && placement::find(candidates, job.source).is_some_and(|c| can_send(c.state))
-        };
         let gone: Vec<(u64, bool)> = self
             .jobs
             .values()
             .filter_map(|job| {
                 let late = now.saturating_duration_since(job.since) > job.lease;
-                (late || !usable(job)).then_some((job.id, late && job.issued))
+                (late || !has_usable_nodes(job, candidates)).then_some((job.id, late && job.issued))
             })
             .collect();
         let mut late = Vec::new();
@@ -519,9 +513,10 @@ impl RepairPlanner {
         keep: impl Fn(ChunkId, NodeId) -> bool,
     ) -> usize {
         let before = self.backoffs.len();
-        let is_selected = |chunk: &ChunkId| chunks.is_empty() || chunks.contains(chunk);
-        self.backoffs
-            .retain(|(chunk, node), _| !is_selected(chunk) || keep(*chunk, *node));
+        self.backoffs.retain(|(chunk, node), _| {
+            let is_selected = chunks.is_empty() || chunks.contains(chunk);
+            !is_selected || keep(*chunk, *node)
+        });
         for chunk in chunks {
             self.record_under_replicated(
                 *chunk,
@@ -914,14 +909,16 @@ impl RepairPlanner {
             code: cause.code,
             message: cause.message.chars().take(CAUSE_MAX).collect(),
         };
-        let initial = || Backoff {
-            until: now,
-            failures: 0,
-            last: now,
-            was_source: false,
-            cause: cause.clone(),
-        };
-        let backoff = self.backoffs.entry((chunk, node)).or_insert_with(initial);
+        let backoff = self
+            .backoffs
+            .entry((chunk, node))
+            .or_insert_with(|| Backoff {
+                until: now,
+                failures: 0,
+                last: now,
+                was_source: false,
+                cause: cause.clone(),
+            });
         let wait: Duration = self
             .settings
             .backoff
@@ -932,6 +929,12 @@ impl RepairPlanner {
         backoff.was_source = false;
         backoff.cause = cause;
     }
+}
+
+/// Returns whether the source of `job` can still send and its target is still alive.
+fn has_usable_nodes(job: &RepairJob, candidates: &[Candidate]) -> bool {
+    placement::find(candidates, job.source).is_some_and(|c| can_send(c.state))
+        && placement::find(candidates, job.target).is_some_and(|c| c.state == NodeState::Alive)
 }
 
 fn failure((chunk, node): (ChunkId, NodeId), backoff: &Backoff, now: Instant) -> RepairFailure {

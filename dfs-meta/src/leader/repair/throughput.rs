@@ -10,8 +10,8 @@ use std::{
 const WINDOW: Duration = Duration::from_secs(10);
 /// Results within this time share a bucket.
 const BUCKET: Duration = Duration::from_millis(100);
-/// A repair has stopped if no job completes for this long, or for twice the duration of the last job
-/// if that is longer.
+/// A repair has stopped if no job completes for this long, or for twice the duration of the last
+/// job if that is longer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The totals of one repair.

@@ -77,9 +77,10 @@ impl LoadTable {
         }
         let target = self.nodes.entry(job.target).or_default();
         // Failures from long ago are irrelevant to this repair.
-        let is_old =
-            |(_, at): (usize, Instant)| job.since.saturating_duration_since(at) > TARGET_LIMIT_TTL;
-        if !target.is_target() && target.target_limit.is_none_or(is_old) {
+        let is_limit_expired = target
+            .target_limit
+            .is_none_or(|(_, at)| job.since.saturating_duration_since(at) > TARGET_LIMIT_TTL);
+        if !target.is_target() && is_limit_expired {
             target.target_limit = None;
             target.received = None;
         }

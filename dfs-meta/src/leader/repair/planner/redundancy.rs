@@ -28,8 +28,7 @@ impl<'a> Redundancy<'a> {
                 .filter_map(|id| placement::find(candidates, *id))
         };
         let sources: Vec<&Candidate> = holders().filter(|c| can_send(c.state)).collect();
-        let counts = |c: &&Candidate| !c.leaving && !c.is_gone();
-        let replicas = holders().filter(counts).count();
+        let replicas = holders().filter(|c| !c.leaving && !c.is_gone()).count();
         let urgent = sources.len() == 1 && policy.replication > 1;
         Self {
             sources,

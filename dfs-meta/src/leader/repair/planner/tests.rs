@@ -220,7 +220,8 @@ fn source_and_target_queues_are_bounded() {
     );
 }
 
-/// Two nodes in each of three racks. Node 5 is dead, and each chunk was on it and in both other racks.
+/// Two nodes in each of three racks. Node 5 is dead, and each chunk was on it and in both other
+/// racks.
 fn lost_in_the_third_rack() -> Fixture {
     let mut fixture = Fixture::new(&[Alive, Alive, Alive, Alive, Dead, Alive]);
     for (node, rack) in fixture.nodes.iter_mut().zip(["a", "a", "b", "b", "c", "c"]) {

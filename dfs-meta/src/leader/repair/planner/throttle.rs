@@ -1,7 +1,8 @@
 //! A token bucket for the bytes of planned jobs.
 //!
-//! A job may be planned as long as the bucket is not empty, and then takes all its bytes. So the bucket may go below
-//! zero by up to one chunk. This keeps the long-run rate exact, whatever the size of the chunks.
+//! A job may be planned as long as the bucket is not empty, and then takes all its bytes. So the
+//! bucket may go below zero by up to one chunk. This keeps the long-run rate exact, whatever the
+//! size of the chunks.
 
 use std::time::{Duration, Instant};
 

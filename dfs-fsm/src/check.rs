@@ -177,8 +177,8 @@ impl Checker<'_> {
         let mut named: BTreeMap<FileId, u32> = BTreeMap::new();
         for (ino, inode) in &state.inodes {
             if let InodeKind::File { version } = inode.kind {
-                let is_unpublished = state.uncommitted.contains_key(ino);
-                self.require(version.is_some() != is_unpublished, || {
+                let is_uncommitted = state.uncommitted.contains_key(ino);
+                self.require(version.is_some() != is_uncommitted, || {
                     format!("file {ino}: version {version:?}")
                 });
                 version
@@ -455,17 +455,17 @@ impl Checker<'_> {
         self.require(lost.is_empty(), || {
             format!("pending deletes on unknown nodes: {lost:?}")
         });
-        let mut doomed_on: BTreeMap<NodeId, PendingDeleteStats> = BTreeMap::new();
+        let mut delete_totals: BTreeMap<NodeId, PendingDeleteStats> = BTreeMap::new();
         for ((node, _), length) in &state.pending_deletes {
-            let on = doomed_on.entry(*node).or_default();
+            let on = delete_totals.entry(*node).or_default();
             on.replicas = on.replicas + 1;
             on.bytes = on.bytes + u64::from(*length);
         }
         self.require(
-            doomed_on.iter().eq(state.pending_delete_stats.iter()),
+            delete_totals.iter().eq(state.pending_delete_stats.iter()),
             || {
                 format!(
-                    "pending deletes: {:?}, counted {doomed_on:?}",
+                    "pending deletes: {:?}, counted {delete_totals:?}",
                     state.pending_delete_stats
                 )
             },
@@ -473,31 +473,31 @@ impl Checker<'_> {
     }
 
     fn counters(&mut self) {
-        let mut recounted = self.state.clone();
-        recounted.rebuild_chunk_stats();
+        let mut recomputed = self.state.clone();
+        recomputed.rebuild_chunk_stats();
         let recorded = self.state.counters();
-        let counted = recounted.counters();
+        let counted = recomputed.counters();
         self.require(recorded == counted, || {
             format!("stats {recorded:?}, counted {counted:?}")
         });
-        let is_ordered = self.state.under_replicated == recounted.under_replicated;
+        let is_ordered = self.state.under_replicated == recomputed.under_replicated;
         self.require(is_ordered, || "the order of danger is wrong".to_owned());
-        let is_indexed = self.state.over_replicated == recounted.over_replicated;
+        let is_indexed = self.state.over_replicated == recomputed.over_replicated;
         self.require(is_indexed, || {
             "chunks with too many replicas are not indexed".to_owned()
         });
         let said_risks = &self.state.risks;
-        let counted_risks = &recounted.risks;
+        let counted_risks = &recomputed.risks;
         self.require(said_risks == counted_risks, || {
             format!("risks {said_risks:?}, counted {counted_risks:?}")
         });
-        let said_rests = &self.state.drain_remaining;
-        let counted_rests = &recounted.drain_remaining;
-        self.require(said_rests == counted_rests, || {
-            format!("resting {said_rests:?}, counted {counted_rests:?}")
+        let recorded_remaining = &self.state.drain_remaining;
+        let counted_remaining = &recomputed.drain_remaining;
+        self.require(recorded_remaining == counted_remaining, || {
+            format!("resting {recorded_remaining:?}, counted {counted_remaining:?}")
         });
         let said_ties = &self.state.dependencies;
-        let counted_ties = &recounted.dependencies;
+        let counted_ties = &recomputed.dependencies;
         self.require(said_ties == counted_ties, || {
             format!("ties {said_ties:?}, counted {counted_ties:?}")
         });

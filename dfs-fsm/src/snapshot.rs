@@ -291,15 +291,15 @@ impl MetaState {
                 })?;
             }
         }
-        for (node, recount) in &self.reclassifications {
+        for (node, reclassification) in &self.reclassifications {
             out.put(&SnapshotRecord::Reclassification {
                 node: *node,
-                ranges: recount.ranges().to_vec(),
+                ranges: reclassification.ranges().to_vec(),
             })?;
         }
-        if let Some(recount) = &self.replication_change {
+        if let Some(reclassification) = &self.replication_change {
             out.put(&SnapshotRecord::ReplicationChange {
-                ranges: recount.ranges().to_vec(),
+                ranges: reclassification.ranges().to_vec(),
             })?;
         }
         if let Some(earlier) = self.earlier_quorum {

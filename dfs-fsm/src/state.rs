@@ -346,8 +346,8 @@ impl MetaState {
             Command::SetTrashRetention { retention_ns } => self.set_trash_retention(*retention_ns),
             Command::DropTrash { file_ids } => Ok(self.drop_trash(file_ids)),
             Command::SetRepairLimits { limits } => self.set_repair_limits(*limits),
-            Command::RecordEvents { events: facts } => {
-                for kind in facts {
+            Command::RecordEvents { events: event_list } => {
+                for kind in event_list {
                     self.record_rebalance_progress(kind);
                     self.event(now_ns, kind.clone());
                 }

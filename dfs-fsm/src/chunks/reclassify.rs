@@ -86,7 +86,7 @@ impl MetaState {
     pub(crate) fn replica_class_of(&self, node: NodeId, id: ChunkId) -> ReplicaClass {
         self.reclassifications
             .get(&node)
-            .and_then(|recount| recount.of(id))
+            .and_then(|reclassification| reclassification.of(id))
             .unwrap_or_else(|| self.replica_class(node))
     }
 
@@ -160,14 +160,14 @@ impl MetaState {
         while let Some(due) = self
             .reclassifications
             .get(&node)
-            .and_then(|recount| recount.due(after))
+            .and_then(|reclassification| reclassification.due(after))
         {
             if left == 0 {
                 return false;
             }
             let (ids, until) = self.replicas_in(node, &due, left);
-            if let Some(recount) = self.reclassifications.get_mut(&node) {
-                recount.advance(&due, until, after);
+            if let Some(reclassification) = self.reclassifications.get_mut(&node) {
+                reclassification.advance(&due, until, after);
             }
             left = left.saturating_sub(ids.len());
             ids.into_iter()
@@ -203,11 +203,11 @@ impl MetaState {
     /// Returns whether none are left.
     fn drop_replicas_step(&mut self, node: NodeId) -> bool {
         let held: Vec<ChunkId> = self.chunks_on(node, None).take(RECLASSIFY_STEP).collect();
-        let doomed = self.pending_deletes(node).map(|(chunk, _)| chunk);
-        let doomed: Vec<ChunkId> = doomed.take(RECLASSIFY_STEP - held.len()).collect();
+        let to_delete = self.pending_deletes(node).map(|(chunk, _)| chunk);
+        let to_delete: Vec<ChunkId> = to_delete.take(RECLASSIFY_STEP - held.len()).collect();
         held.into_iter()
             .for_each(|id| self.remove_replica(id, node));
-        for id in doomed {
+        for id in to_delete {
             self.remove_pending_delete(node, id);
         }
         !self.chunks_by_node.contains_key(&node) && !self.pending_delete_stats.contains_key(&node)

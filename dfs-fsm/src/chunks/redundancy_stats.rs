@@ -150,12 +150,12 @@ impl MetaState {
             }
         }
         for node in &exposure.leavers {
-            let mut rests = self.drain_remaining.get(node).copied().unwrap_or_default();
-            rests.count(exposure.length, enter);
-            if rests == ChunkTotals::default() {
+            let mut remaining_to_move = self.drain_remaining.get(node).copied().unwrap_or_default();
+            remaining_to_move.count(exposure.length, enter);
+            if remaining_to_move == ChunkTotals::default() {
                 self.drain_remaining.remove(node);
             } else {
-                self.drain_remaining.insert(*node, rests);
+                self.drain_remaining.insert(*node, remaining_to_move);
             }
         }
         self.count_dependency(&exposure.last, |ties| {
@@ -210,16 +210,16 @@ impl MetaState {
     pub fn scan_risks(&self) -> ClusterRisks {
         let mut risks = self.node_risks();
         let mut unreadable = 0;
-        let is_silent = |node: &NodeId| {
+        let is_unresponsive = |node: &NodeId| {
             self.node(*node)
                 .is_some_and(|node| node.health == NodeLiveness::Suspect)
         };
-        for silent in self
+        for unresponsive in self
             .nodes()
-            .filter(|node| is_silent(&node.id) && node.replica_class() != ReplicaClass::Lost)
+            .filter(|node| is_unresponsive(&node.id) && node.replica_class() != ReplicaClass::Lost)
         {
             for (id, chunk) in self
-                .chunks_on(silent.id, None)
+                .chunks_on(unresponsive.id, None)
                 .filter_map(|id| Some((id, self.chunk(id)?)))
             {
                 let live = || {
@@ -229,16 +229,18 @@ impl MetaState {
                         .filter(|node| self.replica_class_of(**node, id) != ReplicaClass::Lost)
                 };
                 // A chunk on several unresponsive nodes is only counted for the first of them.
-                if !chunk.is_current() || live().find(|node| is_silent(node)) != Some(&silent.id) {
+                if !chunk.is_current()
+                    || live().find(|node| is_unresponsive(node)) != Some(&unresponsive.id)
+                {
                     continue;
                 }
-                let answering = live().filter(|node| !is_silent(node)).count();
-                unreadable += u64::from(answering == 0);
+                let responsive = live().filter(|node| !is_unresponsive(node)).count();
+                unreadable += u64::from(responsive == 0);
                 for node in live() {
                     let risk = risks.entry(*node).or_default();
                     for (left, enter) in [
                         (chunk.live() as usize - 1, false),
-                        (answering - usize::from(!is_silent(node)), true),
+                        (responsive - usize::from(!is_unresponsive(node)), true),
                     ] {
                         match left {
                             0 => risk.lost.count(chunk.length.into(), enter),

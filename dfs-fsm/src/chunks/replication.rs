@@ -76,7 +76,7 @@ impl MetaState {
     pub(crate) fn target_replication(&self, id: ChunkId) -> u32 {
         self.replication_change
             .as_ref()
-            .and_then(|recount| recount.of(id))
+            .and_then(|reclassification| reclassification.of(id))
             .unwrap_or(self.settings.replication)
     }
 
@@ -97,7 +97,7 @@ impl MetaState {
         while let Some(due) = self
             .replication_change
             .as_ref()
-            .and_then(|recount| recount.due(wanted))
+            .and_then(|reclassification| reclassification.due(wanted))
         {
             if left == 0 {
                 return;
@@ -106,8 +106,8 @@ impl MetaState {
             chunks
                 .iter()
                 .for_each(|(id, chunk)| self.tally(*id, chunk, false));
-            if let Some(recount) = &mut self.replication_change {
-                recount.advance(&due, until, wanted);
+            if let Some(reclassification) = &mut self.replication_change {
+                reclassification.advance(&due, until, wanted);
             }
             chunks
                 .iter()

@@ -164,11 +164,11 @@ mod tests {
         let mut state = grown();
         state.resume_from(77, RESTORED, 1);
         let node = state.nodes().next().unwrap().id;
-        let doom = || Command::DeleteOrphans {
+        let delete_command = || Command::DeleteOrphans {
             node,
             chunks: vec![(ChunkId([3; 32]), FileId([3; 16]))],
         };
-        let error = apply(&mut state, doom()).unwrap_err();
+        let error = apply(&mut state, delete_command()).unwrap_err();
         assert_eq!(error.code(), ErrorCode::NotPermitted);
         assert!(!state.is_pending_delete(node, ChunkId([3; 32])));
         apply(&mut state, Command::FinishRestore).unwrap();
@@ -178,7 +178,7 @@ mod tests {
                 .code(),
             ErrorCode::NotFound
         );
-        apply(&mut state, doom()).unwrap();
+        apply(&mut state, delete_command()).unwrap();
         assert!(state.is_pending_delete(node, ChunkId([3; 32])));
     }
 }

@@ -65,9 +65,13 @@ impl ChunkMap {
     }
 
     /// `None` unless these are several pages that are full, except for the last one.
-    pub(crate) fn from_blocks(pages: Vec<Shared<MapBlock>>, page_slots: usize) -> Option<Self> {
+    pub(crate) fn from_blocks(
+        pages: Vec<Shared<MapBlock>>,
+        slots_per_block: usize,
+    ) -> Option<Self> {
         let (_, full) = pages.split_last()?;
-        let is_valid = !full.is_empty() && full.iter().all(|page| page.chunks.len() == page_slots);
+        let is_valid =
+            !full.is_empty() && full.iter().all(|page| page.chunks.len() == slots_per_block);
         is_valid.then(|| Self::Blocks(pages.into()))
     }
 

@@ -108,10 +108,10 @@ impl MetaState {
     /// Whether a version that is current, or was until now, is also current in the last backup. May
     /// be wrong for one that was committed in the same second.
     pub(crate) fn is_in_backup(&self, id: FileId) -> bool {
-        let published_s = self.versions.get(&id).map(|version| version.committed_s);
-        published_s
+        let commit_time_s = self.versions.get(&id).map(|version| version.committed_s);
+        commit_time_s
             .zip(self.backup_s)
-            .is_some_and(|(published_s, backup_s)| published_s <= backup_s)
+            .is_some_and(|(commit_time_s, backup_s)| commit_time_s <= backup_s)
     }
 
     fn has_many(&self, path: &Arc<[u8]>) -> bool {

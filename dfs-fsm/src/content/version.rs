@@ -355,7 +355,7 @@ impl MetaState {
         let pending = self.own_lease(session, file_id)?;
         let ino = pending.ino;
         let chunk_size = pending.chunk_size;
-        let publications = pending.commits;
+        let commit_count = pending.commits;
         self.check_committable(ino, content.size == 0)?;
         for chunk in &content.new_chunks {
             self.record_chunk(chunk.chunk, chunk.length, chunk.sha256, &chunk.replicas);
@@ -369,7 +369,7 @@ impl MetaState {
                 current
             }
             None => {
-                let id = file_id.commit_id(publications);
+                let id = file_id.commit_id(commit_count);
                 self.install_version(now_ns, file_id, id, content);
                 id
             }
@@ -420,19 +420,19 @@ impl MetaState {
         pending.commits += 1;
         let ino = pending.ino;
         let chunk_size = pending.chunk_size;
-        let publications = pending.commits;
+        let commit_count = pending.commits;
         let replaced = self.current_version(ino);
         let chunks = self.new_chunk_map(content.slots.iter(), self.slots_of(replaced));
         // Add new references before removing old ones: a shared chunk must never be without a reference.
         self.count_slots(&chunks, None, Some(VersionState::Current));
-        let published_s = seconds(now_ns);
+        let commit_time_s = seconds(now_ns);
         self.versions.insert(
             id,
             Shared::new(FileVersion {
                 ino,
                 size: content.size,
                 chunk_size,
-                committed_s: published_s,
+                committed_s: commit_time_s,
                 chunks,
             }),
         );
@@ -454,7 +454,7 @@ impl MetaState {
         };
         // The writer's own previous commit is only an intermediate state, unless a backup refers to
         // it.
-        let is_own = publications > 1 && replaced == file_id.commit_id(publications - 2);
+        let is_own = commit_count > 1 && replaced == file_id.commit_id(commit_count - 2);
         match self
             .origin(ino)
             .filter(|_| !is_own || self.is_in_backup(replaced))
@@ -487,10 +487,10 @@ impl MetaState {
         let Some(pending) = self.write_leases.get_mut(&file_id) else {
             return;
         };
-        let is_held = |chunk: &ChunkId| {
+        let is_staged = |chunk: &ChunkId| {
             pending.staged.contains(chunk) && pending.staged.remove(chunk).is_some()
         };
-        let dropped: Vec<ChunkId> = slots.iter().copied().filter(is_held).collect();
+        let dropped: Vec<ChunkId> = slots.iter().copied().filter(is_staged).collect();
         for chunk in dropped {
             self.change_chunk(chunk, |chunk| decrement(&mut chunk.staged));
         }
@@ -570,10 +570,10 @@ impl MetaState {
             });
         }
         let known = self.chunks.get(&chunk.chunk);
-        let facts = known
+        let event_list = known
             .map(|known| (known.length, known.sha256))
             .or_else(|| new.get(&chunk.chunk).copied());
-        if facts.is_some_and(|facts| facts != (chunk.length, chunk.sha256)) {
+        if event_list.is_some_and(|event_list| event_list != (chunk.length, chunk.sha256)) {
             return Err(InvalidChunk::ContentMismatch);
         }
         let is_safe =

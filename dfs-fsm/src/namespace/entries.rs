@@ -317,12 +317,12 @@ impl MetaState {
         let ino = self.make(now_ns, new, body)?;
         if kind == FileKind::File {
             let chunk_size = self.settings.chunk_size;
-            let published_s = seconds(now_ns);
+            let commit_time_s = seconds(now_ns);
             let version = FileVersion {
                 ino,
                 size: 0,
                 chunk_size,
-                committed_s: published_s,
+                committed_s: commit_time_s,
                 chunks: ChunkMap::few(&[]),
             };
             self.versions.insert(file_id, Shared::new(version));
@@ -378,16 +378,16 @@ impl MetaState {
         parent: InodeId,
         name: &[u8],
     ) -> ApplyResult {
-        let refuse = |code| Self::name_error(code, parent, name);
+        let reject = |code| Self::name_error(code, parent, name);
         self.check_new(parent, name)?;
         let entry = self
             .resolve(Some(session), parent, name)
-            .ok_or_else(|| refuse(ErrorCode::NotFound))?;
+            .ok_or_else(|| reject(ErrorCode::NotFound))?;
         let mut left = self
             .attr(entry.ino())
-            .ok_or_else(|| refuse(ErrorCode::NotFound))?;
+            .ok_or_else(|| reject(ErrorCode::NotFound))?;
         if left.kind == FileKind::Directory {
-            return Err(refuse(ErrorCode::IsDirectory));
+            return Err(reject(ErrorCode::IsDirectory));
         }
         match entry {
             ResolvedEntry::Reserved(ino) => {
@@ -416,14 +416,14 @@ impl MetaState {
         parent: InodeId,
         name: &[u8],
     ) -> ApplyResult {
-        let refuse = |code| Self::name_error(code, parent, name);
+        let reject = |code| Self::name_error(code, parent, name);
         self.check_new(parent, name)?;
         let entry = self
             .resolve(Some(session), parent, name)
-            .ok_or_else(|| refuse(ErrorCode::NotFound))?;
-        self.directory(entry.ino()).map_err(refuse)?;
+            .ok_or_else(|| reject(ErrorCode::NotFound))?;
+        self.directory(entry.ino()).map_err(reject)?;
         if self.is_occupied(entry.ino()) {
-            return Err(refuse(ErrorCode::NotEmpty));
+            return Err(reject(ErrorCode::NotEmpty));
         }
         self.drop_dentry(now_ns, parent, name, TrashReason::Removed);
         self.entries_changed(now_ns, parent);

@@ -303,7 +303,7 @@ impl SnapshotLoader {
                 ino,
                 size,
                 chunk_size,
-                committed_s: published_s,
+                committed_s: commit_time_s,
                 freed_ns,
             } => {
                 ensure(chunk_size > 0, "a version has chunk size zero")?;
@@ -311,7 +311,7 @@ impl SnapshotLoader {
                     ino,
                     size,
                     chunk_size,
-                    committed_s: published_s,
+                    committed_s: commit_time_s,
                     chunks: ChunkMap::few(&[]),
                 };
                 self.open = Some(OpenVersion {
@@ -372,7 +372,7 @@ impl SnapshotLoader {
                 session,
                 ino,
                 chunk_size,
-                commits: publications,
+                commits: commit_count,
                 opened_ns,
             } => {
                 ensure(
@@ -387,7 +387,7 @@ impl SnapshotLoader {
                     session,
                     ino,
                     chunk_size,
-                    commits: publications,
+                    commits: commit_count,
                     opened_ns,
                     staged: OrdSet::new(),
                 };

@@ -14,7 +14,7 @@ use crate::{
 const MINUTE_NS: i64 = 60_000_000_000;
 
 /// The reason given by the error.
-fn refused(fixture: &mut Fixture, node: u32, action: AdminAction) -> String {
+fn rejected(fixture: &mut Fixture, node: u32, action: AdminAction) -> String {
     let error = fixture.administer(node, action).expect_err("refused");
     assert_eq!(error.code(), ErrorCode::NotPermitted);
     error.to_string()
@@ -133,7 +133,7 @@ fn last_replicas_on_draining_nodes_are_at_risk() {
         "what it alone has is not elsewhere"
     );
     assert!(
-        refused(&mut fixture, 1, AdminAction::Remove { force: false })
+        rejected(&mut fixture, 1, AdminAction::Remove { force: false })
             .contains("1 chunk with no replica on another responsive node")
     );
     fixture.must(fixture.register(1));
@@ -188,7 +188,9 @@ fn undrain_restores_replica_counts() {
         })
     );
     fixture.set_health(2, NodeLiveness::Dead);
-    assert!(refused(&mut fixture, 2, AdminAction::Drain).contains("is dead and cannot be drained"));
+    assert!(
+        rejected(&mut fixture, 2, AdminAction::Drain).contains("is dead and cannot be drained")
+    );
 }
 
 #[test]
@@ -199,23 +201,23 @@ fn drained_node_can_be_removed_and_cannot_rejoin() {
     fixture.publish(s, ROOT, "g", &[2]);
     fixture.ok(s, unlink(ROOT, "g"));
     fixture.release();
-    assert_eq!(fixture.doomed(1), [2]);
+    assert_eq!(fixture.to_delete(1), [2]);
     assert!(
-        refused(&mut fixture, 1, AdminAction::Remove { force: false })
+        rejected(&mut fixture, 1, AdminAction::Remove { force: false })
             .contains("is in service: drain it first")
     );
     fixture
         .administer(1, AdminAction::Drain)
         .expect("may be drained");
     assert!(
-        refused(&mut fixture, 1, AdminAction::Remove { force: false })
+        rejected(&mut fixture, 1, AdminAction::Remove { force: false })
             .contains("1 chunk is left to move")
     );
     copy(&mut fixture, 1, 4);
     fixture
         .administer(1, AdminAction::Remove { force: false })
         .expect("it is empty in effect");
-    assert!(fixture.doomed(1).is_empty());
+    assert!(fixture.to_delete(1).is_empty());
     assert_eq!(
         fixture
             .state
@@ -232,7 +234,7 @@ fn drained_node_can_be_removed_and_cannot_rejoin() {
         "{error}"
     );
     assert!(
-        refused(&mut fixture, 1, AdminAction::Undrain)
+        rejected(&mut fixture, 1, AdminAction::Undrain)
             .contains("was already removed from the cluster")
     );
     let back = Command::SetNodeHealth {
@@ -282,14 +284,14 @@ fn lossy_removal_requires_force_and_records_event() {
         chunks: vec![chunk_id(1)],
     });
     assert!(
-        refused(&mut fixture, 1, AdminAction::Remove { force: false })
+        rejected(&mut fixture, 1, AdminAction::Remove { force: false })
             .contains("2 chunks with no replica on another responsive node")
     );
-    let mut told = Vec::new();
+    let mut observed_time = Vec::new();
     let impact = fixture
         .state
         .impact(NodeId(1), || true, &mut |chunk, lost| {
-            told.push((chunk.0[0], lost))
+            observed_time.push((chunk.0[0], lost))
         });
     assert_eq!(
         (
@@ -299,7 +301,7 @@ fn lossy_removal_requires_force_and_records_event() {
         ),
         (3, 2, 1)
     );
-    assert_eq!(told, [(1, true), (2, true), (3, false)]);
+    assert_eq!(observed_time, [(1, true), (2, true), (3, false)]);
     fixture
         .administer(1, AdminAction::Remove { force: true })
         .expect("accepted");
@@ -382,7 +384,7 @@ fn dead_node_can_be_removed_after_repair() {
         ),
         (1, 1)
     );
-    let reason = refused(&mut fixture, 1, AdminAction::Remove { force: false });
+    let reason = rejected(&mut fixture, 1, AdminAction::Remove { force: false });
     assert!(
         reason.contains("holds replicas of 1 under-replicated chunk"),
         "{reason}"
@@ -452,7 +454,7 @@ fn garbage_blocks_node_removal_until_released() {
         ErrorCode::NodeStateConflict
     );
     assert!(
-        refused(&mut fixture, 1, AdminAction::Remove { force: false })
+        rejected(&mut fixture, 1, AdminAction::Remove { force: false })
             .contains("1 chunk is left to move")
     );
     fixture.release();
@@ -507,7 +509,7 @@ fn maintenance_is_bounded_and_ends() {
         .expect("again");
     fixture.administer(1, AdminAction::Drain).expect("instead");
     assert!(
-        refused(&mut fixture, 1, AdminAction::StartMaintenance { until_ns })
+        rejected(&mut fixture, 1, AdminAction::StartMaintenance { until_ns })
             .contains("is draining")
     );
     let events = kinds(&fixture);
@@ -528,7 +530,7 @@ fn node_death_ends_maintenance() {
         (NodeState::Dead, AdminState::InService)
     );
     assert!(
-        refused(&mut fixture, 1, AdminAction::StartMaintenance { until_ns }).contains("is dead")
+        rejected(&mut fixture, 1, AdminAction::StartMaintenance { until_ns }).contains("is dead")
     );
 }
 

@@ -8,16 +8,16 @@ use crate::{Command, CommittedChunk, FsOp, MetaState, ReleaseCost};
 const PAGE: usize = 2;
 
 /// A file of five chunks, 1 to 5, and its writer.
-fn written(page_slots: usize) -> (Fixture, SessionId, InodeId, FileId) {
+fn written(slots_per_block: usize) -> (Fixture, SessionId, InodeId, FileId) {
     let mut fixture = Fixture::new();
-    fixture.state.block_slots = page_slots;
+    fixture.state.block_slots = slots_per_block;
     let s = fixture.session(1);
     let (attr, writer) = fixture.create(s, ROOT, "f");
-    fixture.ok(s, publication(writer, &[1, 2, 3, 4, 5]));
+    fixture.ok(s, commit_op(writer, &[1, 2, 3, 4, 5]));
     (fixture, s, attr.ino, writer)
 }
 
-fn publication(writer: FileId, chunks: &[u8]) -> FsOp {
+fn commit_op(writer: FileId, chunks: &[u8]) -> FsOp {
     let chunks: Vec<_> = chunks.iter().map(|n| stored(*n, &[1, 2])).collect();
     commit(writer, &chunks, false)
 }
@@ -45,7 +45,7 @@ fn counts(fixture: &Fixture, n: u8) -> Option<(u32, u32, u32)> {
 fn commit_replaces_only_changed_blocks() {
     let (mut fixture, s, ino, writer) = written(PAGE);
     assert_eq!(pages(&fixture, ino), [0, 1, 2]);
-    fixture.ok(s, publication(writer, &[1, 2, 3, 6, 5]));
+    fixture.ok(s, commit_op(writer, &[1, 2, 3, 6, 5]));
     assert_eq!(
         (pages(&fixture, ino), fixture.content(ino)),
         (vec![0, 3, 2], vec![1, 2, 3, 6, 5])
@@ -59,18 +59,18 @@ fn commit_replaces_only_changed_blocks() {
         [1, 3, 4].map(|n| counts(&fixture, n)),
         [Some((1, 0, 0)), Some((1, 0, 0)), None]
     );
-    assert_eq!(fixture.doomed(1), [4]);
+    assert_eq!(fixture.to_delete(1), [4]);
     assert_eq!(
         fixture.state.blocks.keys().copied().collect::<Vec<_>>(),
         [0, 2, 3]
     );
 
     // The last page grows, and what is behind the new end goes.
-    fixture.ok(s, publication(writer, &[1, 2, 3, 6, 5, 7, 8]));
+    fixture.ok(s, commit_op(writer, &[1, 2, 3, 6, 5, 7, 8]));
     assert_eq!(pages(&fixture, ino), [0, 3, 4, 5]);
-    fixture.ok(s, publication(writer, &[1, 2, 3]));
+    fixture.ok(s, commit_op(writer, &[1, 2, 3]));
     assert_eq!(pages(&fixture, ino), [0, 6]);
-    fixture.ok(s, publication(writer, &[1, 2]));
+    fixture.ok(s, commit_op(writer, &[1, 2]));
     assert_eq!(
         (pages(&fixture, ino), fixture.content(ino)),
         (vec![], vec![1, 2]),
@@ -78,7 +78,7 @@ fn commit_replaces_only_changed_blocks() {
     );
     fixture.release();
     assert_eq!(
-        (fixture.state.blocks.len(), fixture.doomed(1)),
+        (fixture.state.blocks.len(), fixture.to_delete(1)),
         (0, vec![3, 4, 5, 6, 7, 8])
     );
 }
@@ -91,7 +91,7 @@ fn block_has_strongest_state_of_its_versions() {
     });
     let first = fixture.state.current_version(ino).expect("published");
     let other = fixture.open_write(s, ino);
-    fixture.ok(s, publication(other, &[1, 2, 3, 4, 6]));
+    fixture.ok(s, commit_op(other, &[1, 2, 3, 4, 6]));
     assert!(fixture.state.trashed(first).is_some());
     assert_eq!(
         [1, 5].map(|n| counts(&fixture, n)),
@@ -135,7 +135,7 @@ fn block_has_strongest_state_of_its_versions() {
     );
     fixture.release();
     assert_eq!(
-        (fixture.content(restored), fixture.doomed(1)),
+        (fixture.content(restored), fixture.to_delete(1)),
         (vec![1, 2, 3, 4, 6], vec![5])
     );
 }
@@ -167,7 +167,7 @@ fn chunk_committed_by_other_writer_is_unstaged() {
         });
     }
     for file in [writer, other] {
-        fixture.ok(s, publication(file, &[6, 2, 3, 4, file.0[15]]));
+        fixture.ok(s, commit_op(file, &[6, 2, 3, 4, file.0[15]]));
         assert_eq!(
             fixture
                 .state
@@ -193,14 +193,14 @@ fn apply_cost_counts_modified_records() {
         session: s,
         seq: 9,
         acked: 0,
-        op: publication(writer, chunks),
+        op: commit_op(writer, chunks),
     };
     // Three pages before and after, and what is in those that differ.
     assert_eq!(weight(&fixture, publish(&[1, 2, 3, 4, 5])), 6);
     assert_eq!(weight(&fixture, publish(&[1, 2, 3, 6, 5])), 6 + 4);
     assert_eq!(weight(&fixture, publish(&[6, 7, 8, 9, 10])), 6 + 10);
-    fixture.ok(s, publication(writer, &[1, 2, 3, 6, 5]));
-    fixture.ok(s, publication(writer, &[1, 2, 7, 6, 5]));
+    fixture.ok(s, commit_op(writer, &[1, 2, 3, 6, 5]));
+    fixture.ok(s, commit_op(writer, &[1, 2, 7, 6, 5]));
     let garbage: Vec<FileId> = fixture.state.garbage().map(|(_, id)| id).collect();
     let release = |file_ids: &[FileId]| Command::ReleaseVersions {
         file_ids: file_ids.to_vec(),
@@ -299,8 +299,8 @@ fn incremental_commit_requires_current_base() {
 #[test]
 fn snapshot_with_invalid_blocks_is_rejected() {
     let (fixture, ..) = written(PAGE);
-    let error = |page_slots| {
-        read(&bytes_of(&fixture.state), page_slots)
+    let error = |slots_per_block| {
+        read(&bytes_of(&fixture.state), slots_per_block)
             .map(|_: MetaState| ())
             .expect_err("other pages")
     };

@@ -65,7 +65,7 @@ fn early_ack_stages_chunk_until_commit() {
     );
     fixture.ok(s, commit(id, &[stored(1, &[])], true));
     assert!(fixture.state.chunk(chunk_id(2)).is_none());
-    assert_eq!(fixture.doomed(1), [2]);
+    assert_eq!(fixture.to_delete(1), [2]);
 }
 
 #[test]
@@ -143,10 +143,10 @@ fn unreferenced_chunk_is_pending_delete_until_acknowledged() {
     );
     assert_eq!(
         (
-            fixture.doomed(1),
-            fixture.doomed(2),
-            fixture.doomed(3),
-            fixture.doomed(4)
+            fixture.to_delete(1),
+            fixture.to_delete(2),
+            fixture.to_delete(3),
+            fixture.to_delete(4)
         ),
         (vec![2], vec![2], vec![2], vec![])
     );
@@ -155,7 +155,7 @@ fn unreferenced_chunk_is_pending_delete_until_acknowledged() {
     };
     assert!(skipped(fixture.must(added)).is_empty());
     assert_eq!(
-        fixture.doomed(1),
+        fixture.to_delete(1),
         [2],
         "a doomed chunk that is reported again stays doomed"
     );
@@ -164,7 +164,7 @@ fn unreferenced_chunk_is_pending_delete_until_acknowledged() {
         chunks: vec![chunk_id(2), chunk_id(1)],
     };
     assert_eq!(skipped(fixture.must(confirm)), [1]);
-    assert!(fixture.doomed(1).is_empty());
+    assert!(fixture.to_delete(1).is_empty());
     assert_eq!(fixture.state.counters().pending_deletes, 2);
 }
 
@@ -206,7 +206,7 @@ fn referenced_chunks_are_not_deleted_as_orphans() {
         })),
         [1]
     );
-    assert_eq!(fixture.doomed(4), [2]);
+    assert_eq!(fixture.to_delete(4), [2]);
     assert!(
         fixture
             .apply(Command::DeleteOrphans {

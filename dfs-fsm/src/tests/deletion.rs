@@ -177,8 +177,8 @@ impl World {
 
     /// The leader tells a node what to delete, possibly not for the first time.
     fn order(&mut self, node: u32) {
-        let doomed = self.fixture.doomed(node);
-        self.orders.extend(doomed.into_iter().map(|n| (node, n)));
+        let to_delete = self.fixture.to_delete(node);
+        self.orders.extend(to_delete.into_iter().map(|n| (node, n)));
     }
 
     fn delete(&mut self, raw: Raw) {

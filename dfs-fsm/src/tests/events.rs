@@ -11,7 +11,7 @@ use crate::{
     cluster::event::{EVENT_BYTES_MAX, EVENTS_MAX},
 };
 
-fn facts_after(fixture: &Fixture, after: u64) -> Vec<EventKind> {
+fn events_since(fixture: &Fixture, after: u64) -> Vec<EventKind> {
     fixture
         .state
         .events_after(after)
@@ -22,9 +22,9 @@ fn facts_after(fixture: &Fixture, after: u64) -> Vec<EventKind> {
 #[test]
 fn first_event_is_cluster_created() {
     let fixture = Fixture::new();
-    let facts = facts_after(&fixture, 0);
+    let event_list = events_since(&fixture, 0);
     assert_eq!(
-        facts[0],
+        event_list[0],
         EventKind::ClusterCreated {
             replication: 3,
             write_quorum: 2,
@@ -37,13 +37,16 @@ fn first_event_is_cluster_created() {
         created: true,
     };
     assert_eq!(
-        facts
+        event_list
             .iter()
             .filter(|kind| kind.name() == "node-registered")
             .count(),
         4
     );
-    assert!((1..=4).all(|n| facts.contains(&joined(n))), "{facts:?}");
+    assert!(
+        (1..=4).all(|n| event_list.contains(&joined(n))),
+        "{event_list:?}"
+    );
 }
 
 #[test]
@@ -64,7 +67,7 @@ fn node_death_event_reports_impact() {
         missing,
     };
     assert_eq!(
-        facts_after(&fixture, before),
+        events_since(&fixture, before),
         [died(1, 0, 0), died(2, 2, 0), died(3, 0, 2)]
     );
 }
@@ -74,7 +77,7 @@ fn registration_event_is_recorded_once_per_incarnation() {
     let mut fixture = Fixture::new();
     let before = fixture.state.last_event();
     fixture.must(fixture.register(1));
-    assert_eq!(facts_after(&fixture, before), []);
+    assert_eq!(events_since(&fixture, before), []);
     let Command::RegisterNode {
         uuid,
         name,
@@ -95,7 +98,7 @@ fn registration_event_is_recorded_once_per_incarnation() {
         incarnation: 99,
     });
     assert_eq!(
-        facts_after(&fixture, before),
+        events_since(&fixture, before),
         [EventKind::NodeRegistered {
             node: NodeId(1),
             address,
@@ -128,13 +131,13 @@ fn wiped_node_is_recorded() {
         capacity_bytes,
         incarnation,
     });
-    let facts = facts_after(&fixture, before);
+    let event_list = events_since(&fixture, before);
     assert!(
-        facts.contains(&EventKind::NodeWiped {
+        event_list.contains(&EventKind::NodeWiped {
             node: NodeId(1),
             replicas: 0
         }),
-        "{facts:?}"
+        "{event_list:?}"
     );
 }
 

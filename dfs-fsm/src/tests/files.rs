@@ -145,15 +145,15 @@ fn empty_new_file_does_not_replace_committed_file() {
     let mut fixture = Fixture::new();
     let a = fixture.session(1);
     let b = fixture.session(2);
-    let (_, silent) = fixture.create(a, ROOT, "log");
+    let (_, unresponsive) = fixture.create(a, ROOT, "log");
     let log = fixture.publish(b, ROOT, "log", &[1]);
     assert_eq!(
-        fixture.code(a, commit(silent, &[], true)),
+        fixture.code(a, commit(unresponsive, &[], true)),
         ErrorCode::AlreadyExists
     );
     assert_eq!(fixture.look(b, ROOT, "log"), Ok(log.clone()));
     // What is written later is committed, as by any writer.
-    let written = fixture.attr(a, commit(silent, &[stored(2, &[1, 2])], true));
+    let written = fixture.attr(a, commit(unresponsive, &[stored(2, &[1, 2])], true));
     assert_eq!(fixture.look(b, ROOT, "log"), Ok(written.clone()));
     // Who opens the committed file can empty it.
     let writer = fixture.open_write(b, written.ino);
@@ -376,7 +376,7 @@ fn unlinked_uncommitted_file_stays_writable() {
     );
     fixture.release();
     assert_eq!(fixture.state.counters().versions, 0);
-    assert_eq!(fixture.doomed(1), [1, 2]);
+    assert_eq!(fixture.to_delete(1), [1, 2]);
 }
 
 #[test]
@@ -431,7 +431,7 @@ fn each_commit_has_its_own_file_id() {
     );
     fixture.release();
     assert_eq!(fixture.state.layout_of(id), Err(ErrorCode::VersionDeleted));
-    assert_eq!(fixture.doomed(1), [1]);
+    assert_eq!(fixture.to_delete(1), [1]);
 }
 
 #[test]
@@ -483,16 +483,16 @@ fn recently_observed_ctime_is_preserved() {
         (attr.mtime_ns, attr.ctime_ns)
     };
     fixture.now_ns += 2_000_000_000;
-    let told = |changed_ns| SetTime::Observed {
+    let observed_time = |changed_ns| SetTime::Observed {
         at_ns: 7,
         ctime_ns: changed_ns,
     };
     assert_eq!(
-        publish(&mut fixture, 1, told(created_ns + 1)),
+        publish(&mut fixture, 1, observed_time(created_ns + 1)),
         (7, created_ns + 1)
     );
     assert_eq!(
-        publish(&mut fixture, 2, told(created_ns + 1)),
+        publish(&mut fixture, 2, observed_time(created_ns + 1)),
         (7, fixture.now_ns),
         "other content has another time"
     );
@@ -502,10 +502,10 @@ fn recently_observed_ctime_is_preserved() {
         (8, fixture.now_ns),
         "nobody was told"
     );
-    let told_ns = fixture.now_ns + 1;
+    let observed_ns = fixture.now_ns + 1;
     fixture.now_ns += 60_000_000_000;
     assert_eq!(
-        publish(&mut fixture, 4, told(told_ns)),
+        publish(&mut fixture, 4, observed_time(observed_ns)),
         (7, fixture.now_ns),
         "too long ago for a backup"
     );
@@ -726,6 +726,9 @@ fn session_end_discards_uncommitted_files() {
     assert!(
         fixture.state.chunk(chunk_id(5)).is_none() && fixture.state.chunk(chunk_id(6)).is_none()
     );
-    assert_eq!((fixture.doomed(1), fixture.doomed(2)), (vec![], vec![]));
+    assert_eq!(
+        (fixture.to_delete(1), fixture.to_delete(2)),
+        (vec![], vec![])
+    );
     fixture.ok(b, create_exclusive(ROOT, "g", file_id(70)));
 }

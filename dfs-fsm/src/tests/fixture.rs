@@ -58,9 +58,9 @@ pub(super) fn bytes_of(state: &MetaState) -> Vec<u8> {
 }
 
 /// Reads a snapshot of a state with pages of this size.
-pub(super) fn read(bytes: &[u8], page_slots: usize) -> Result<MetaState, SnapshotError> {
+pub(super) fn read(bytes: &[u8], slots_per_block: usize) -> Result<MetaState, SnapshotError> {
     MetaState {
-        block_slots: page_slots,
+        block_slots: slots_per_block,
         ..MetaState::empty()
     }
     .read_into(&mut &bytes[..])
@@ -387,7 +387,7 @@ impl Fixture {
         self.must(Command::ReleaseVersions { file_ids });
     }
 
-    pub(super) fn doomed(&self, node: u32) -> Vec<u8> {
+    pub(super) fn to_delete(&self, node: u32) -> Vec<u8> {
         self.state
             .pending_deletes(NodeId(node))
             .map(|(id, _)| id.0[0])

@@ -59,11 +59,11 @@ pub(super) struct Model {
     lost: BTreeMap<Ino, (Name, TrashReason)>,
     now_s: i64,
     /// Slots of a page.
-    pub(super) page_slots: usize,
+    pub(super) slots_per_block: usize,
     /// The pages of each version, by the version and the place in which they were first.
     pages: BTreeMap<FileId, Vec<(FileId, usize)>>,
     pub(super) chunks: BTreeMap<u8, BTreeSet<u32>>,
-    pub(super) doomed: BTreeSet<(u32, u8)>,
+    pub(super) to_delete: BTreeSet<(u32, u8)>,
     pub(super) nodes: BTreeMap<u32, nodes::Node>,
     pub(super) rebalances: bool,
     pub(super) sessions: BTreeSet<u64>,
@@ -72,28 +72,33 @@ pub(super) struct Model {
 }
 
 /// Result of an operation: its inode, and whether it already existed.
-pub(super) type Answer = Result<(Option<Ino>, bool), ErrorCode>;
+pub(super) type ModelResult = Result<(Option<Ino>, bool), ErrorCode>;
 
 impl Model {
-    pub(super) fn new(page_slots: usize) -> Self {
+    pub(super) fn new(slots_per_block: usize) -> Self {
         let nodes = (1..=4).map(|n| (n, nodes::Node::NEW)).collect();
         Self {
             next_ino: 2,
             things: BTreeMap::from([(1, Thing::Directory)]),
             nodes,
-            page_slots,
+            slots_per_block,
             ..Self::default()
         }
     }
 
     /// Applies a command. `id` is the version that the real state machine committed, if any.
-    pub(super) fn apply(&mut self, now_ns: i64, command: &Command, id: Option<FileId>) -> Answer {
+    pub(super) fn apply(
+        &mut self,
+        now_ns: i64,
+        command: &Command,
+        id: Option<FileId>,
+    ) -> ModelResult {
         self.now_s = now_ns / 1_000_000_000;
         let before = self.named_files();
-        let answer = self.run(now_ns, command, id);
+        let model_result = self.run(now_ns, command, id);
         self.lose(&before, command);
         self.sweep();
-        answer
+        model_result
     }
 
     /// The committed names of each file, in order, with their paths.
@@ -171,7 +176,7 @@ impl Model {
         }
     }
 
-    fn run(&mut self, now_ns: i64, command: &Command, id: Option<FileId>) -> Answer {
+    fn run(&mut self, now_ns: i64, command: &Command, id: Option<FileId>) -> ModelResult {
         match command {
             Command::Mutate { session, op, .. } if self.sessions.contains(&session.0) => {
                 self.op(session.0, op, id)
@@ -239,14 +244,14 @@ impl Model {
                 }
             }
             Command::ConfirmDeleted { node, chunks } => {
-                self.doomed.retain(|(holder, n)| {
+                self.to_delete.retain(|(holder, n)| {
                     *holder != node.0 || !chunks.contains(&super::fixture::chunk_id(*n))
                 });
             }
             Command::DeleteOrphans { node, chunks } => {
                 for (chunk, file) in chunks {
                     if !self.chunks.contains_key(&chunk.0[0]) && !self.writers.contains_key(file) {
-                        self.doomed.insert((node.0, chunk.0[0]));
+                        self.to_delete.insert((node.0, chunk.0[0]));
                     }
                 }
             }
@@ -280,7 +285,7 @@ impl Model {
     }
 
     fn may_hold(&self, chunk: u8, node: u32) -> bool {
-        !self.doomed.contains(&(node, chunk))
+        !self.to_delete.contains(&(node, chunk))
             && self.nodes[&node].admin != AdminState::Decommissioned
     }
 
@@ -359,7 +364,7 @@ impl Model {
         self.next_ino - 1
     }
 
-    fn op(&mut self, session: u64, op: &FsOp, id: Option<FileId>) -> Answer {
+    fn op(&mut self, session: u64, op: &FsOp, id: Option<FileId>) -> ModelResult {
         match op {
             FsOp::Create {
                 parent,
@@ -405,25 +410,25 @@ impl Model {
             FsOp::Link { ino, parent, name } => self.link(session, ino.0, parent.0, name),
             FsOp::Unlink { parent, name } => {
                 self.directory(parent.0)?;
-                let (ino, is_published) = self
+                let (ino, is_committed) = self
                     .find(session, parent.0, name)
                     .ok_or(ErrorCode::NotFound)?;
                 if self.is_directory(ino) {
                     return Err(ErrorCode::IsDirectory);
                 }
-                self.remove_name(session, parent.0, name, is_published);
+                self.remove_name(session, parent.0, name, is_committed);
                 Ok((None, false))
             }
             FsOp::Rmdir { parent, name } => {
                 self.directory(parent.0)?;
-                let (ino, is_published) = self
+                let (ino, is_committed) = self
                     .find(session, parent.0, name)
                     .ok_or(ErrorCode::NotFound)?;
                 self.directory(ino)?;
                 if self.is_occupied(ino) {
                     return Err(ErrorCode::NotEmpty);
                 }
-                self.remove_name(session, parent.0, name, is_published);
+                self.remove_name(session, parent.0, name, is_committed);
                 Ok((None, false))
             }
             FsOp::Rename {
@@ -487,8 +492,10 @@ impl Model {
                             .1
                     }
                 };
-                let mut chunks: Vec<_> =
-                    before.iter().map(|n| super::fixture::stored(*n, &[])).collect();
+                let mut chunks: Vec<_> = before
+                    .iter()
+                    .map(|n| super::fixture::stored(*n, &[]))
+                    .collect();
                 chunks.resize(
                     usize::try_from(size.div_ceil(100)).expect("few"),
                     super::fixture::stored(0, &[]),
@@ -572,7 +579,7 @@ impl Model {
         }
     }
 
-    fn link(&mut self, session: u64, ino: Ino, parent: Ino, name: &Name) -> Answer {
+    fn link(&mut self, session: u64, ino: Ino, parent: Ino, name: &Name) -> ModelResult {
         self.visible(session, ino)?;
         if self.is_directory(ino) {
             return Err(ErrorCode::NotPermitted);
@@ -592,10 +599,10 @@ impl Model {
         Ok((Some(ino), false))
     }
 
-    fn remove_name(&mut self, session: u64, parent: Ino, name: &Name, is_published: bool) {
+    fn remove_name(&mut self, session: u64, parent: Ino, name: &Name, is_committed: bool) {
         let key = (parent, name.clone());
         let reserved = (parent, name.clone(), session);
-        if is_published {
+        if is_committed {
             self.published.remove(&key);
         } else {
             self.reserved.remove(&reserved);
@@ -635,13 +642,13 @@ impl Model {
         to: (Ino, Name),
         no_replace: bool,
         exchange: bool,
-    ) -> Answer {
+    ) -> ModelResult {
         if no_replace && exchange {
             return Err(ErrorCode::InvalidArgument);
         }
         self.directory(from.0)?;
         self.directory(to.0)?;
-        let (source, source_published) = self
+        let (source, source_committed) = self
             .find(session, from.0, &from.1)
             .ok_or(ErrorCode::NotFound)?;
         if no_replace && self.is_taken(to.0, &to.1) {
@@ -652,8 +659,8 @@ impl Model {
         }
         let target = self.find(session, to.0, &to.1);
         if exchange {
-            let (target, target_published) = target.ok_or(ErrorCode::NotFound)?;
-            if !source_published || !target_published {
+            let (target, target_committed) = target.ok_or(ErrorCode::NotFound)?;
+            if !source_committed || !target_committed {
                 return Err(ErrorCode::NotSupported);
             }
             if self.is_directory(target) && self.path_up(from.0).contains(&target) {
@@ -686,8 +693,8 @@ impl Model {
             None => None,
         };
         self.reserved.remove(&reserved);
-        self.remove_name(session, from.0, &from.1, source_published);
-        if source_published {
+        self.remove_name(session, from.0, &from.1, source_committed);
+        if source_committed {
             self.take(&to);
             self.published.insert(to, source);
         } else {
@@ -705,7 +712,7 @@ impl Model {
         chunks: &[CommittedChunk],
         done: bool,
         id: Option<FileId>,
-    ) -> Answer {
+    ) -> ModelResult {
         let writer = self
             .writers
             .get(&file_id)
@@ -825,7 +832,7 @@ impl Model {
 
     /// Finds the pages that a version shares with the one that it replaces.
     fn share_pages(&mut self, id: FileId, slots: &Slots, old: Option<(FileId, &Slots)>) {
-        let size = self.page_slots;
+        let size = self.slots_per_block;
         let old = old.filter(|(_, old)| old.len().min(slots.len()) > size);
         let page = |(at, page)| match old {
             Some((old, slots)) if slots.chunks(size).nth(at) == Some(page) => self.pages[&old][at],
@@ -851,9 +858,11 @@ impl Model {
 
     /// Slots that list a chunk, counting each page once.
     fn versions_with(&self, chunk: u8) -> usize {
-        let pages = self
-            .versions()
-            .flat_map(|(id, slots)| self.pages[id].iter().zip(slots.chunks(self.page_slots)));
+        let pages = self.versions().flat_map(|(id, slots)| {
+            self.pages[id]
+                .iter()
+                .zip(slots.chunks(self.slots_per_block))
+        });
         let pages: BTreeMap<_, _> = pages.collect();
         pages
             .values()
@@ -863,7 +872,7 @@ impl Model {
             .count()
     }
 
-    fn is_held(&self, chunk: u8) -> bool {
+    fn is_staged(&self, chunk: u8) -> bool {
         self.writers
             .values()
             .any(|writer| writer.held.contains(&chunk))
@@ -871,15 +880,15 @@ impl Model {
 
     /// Whether a file lists a chunk, or at least the trash does, or only garbage.
     pub(super) fn standing(&self, chunk: u8) -> (bool, bool, bool) {
-        let is_published = self.current().any(|(_, slots)| slots.contains(&chunk));
+        let is_committed = self.current().any(|(_, slots)| slots.contains(&chunk));
         let is_trash = self
             .trash
             .values()
             .any(|entry| entry.slots.contains(&chunk));
         let is_garbage = self.garbage.values().any(|slots| slots.contains(&chunk));
-        let is_needed = is_published || self.is_held(chunk);
+        let is_needed = is_committed || self.is_staged(chunk);
         (
-            is_published,
+            is_committed,
             !is_needed && is_trash,
             !is_needed && !is_trash && is_garbage,
         )
@@ -918,7 +927,7 @@ impl Model {
             .collect();
         for chunk in unused {
             let holders = self.chunks.remove(&chunk).unwrap_or_default();
-            self.doomed
+            self.to_delete
                 .extend(holders.into_iter().map(|node| (node, chunk)));
         }
     }

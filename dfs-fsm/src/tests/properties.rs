@@ -38,10 +38,10 @@ fn pick<T: Copy>(from: &[T], n: u8) -> Option<T> {
 }
 
 impl Run {
-    fn new(page_slots: usize) -> Self {
+    fn new(slots_per_block: usize) -> Self {
         let mut fixture = Fixture::new();
-        fixture.state.block_slots = page_slots;
-        let mut model = Model::new(page_slots);
+        fixture.state.block_slots = slots_per_block;
+        let mut model = Model::new(slots_per_block);
         let sessions = std::array::from_fn(|n| fixture.session(u8::try_from(n).expect("few") + 1));
         model
             .sessions
@@ -96,7 +96,7 @@ impl Run {
     }
 
     /// Commits new content, or what the file has already with one slot changed, added or removed.
-    fn publication(&self, raw: &Raw, writer: FileId, done: bool) -> FsOp {
+    fn commit_op(&self, raw: &Raw, writer: FileId, done: bool) -> FsOp {
         let nodes: Vec<u32> = (1..=4).filter(|node| raw[6] & (1 << node) != 0).collect();
         let chunk = |n: u8, nodes: &[u32]| match n % 7 {
             0 => CommittedChunk {
@@ -156,7 +156,7 @@ impl Run {
         let chunk = chunk_id(raw[3] % 6 + 1);
         let op = match raw[0] % 46 {
             0..24 => self.op(raw, session),
-            24..29 => self.publication(raw, self.writer(session, raw[2]), raw[7] & 64 != 0),
+            24..29 => self.commit_op(raw, self.writer(session, raw[2]), raw[7] & 64 != 0),
             29 => return Command::CloseSession { session },
             30 | 31 => {
                 let nodes: Vec<u32> = (1..=4).filter(|node| raw[6] & (1 << node) != 0).collect();
@@ -192,14 +192,14 @@ impl Run {
                 };
             }
             36 => {
-                let doomed = self
+                let to_delete = self
                     .model
-                    .doomed
+                    .to_delete
                     .iter()
                     .filter(|(holder, _)| *holder == node.0);
                 return Command::ConfirmDeleted {
                     node,
-                    chunks: doomed.map(|(_, n)| chunk_id(*n)).collect(),
+                    chunks: to_delete.map(|(_, n)| chunk_id(*n)).collect(),
                 };
             }
             40 => {
@@ -356,7 +356,7 @@ impl Run {
             22 => FsOp::AbandonFile {
                 file_id: self.writer(session, raw[2]),
             },
-            _ => self.publication(raw, self.writer(session, raw[2]), false),
+            _ => self.commit_op(raw, self.writer(session, raw[2]), false),
         }
     }
 
@@ -371,13 +371,13 @@ impl Run {
         let outcome = self.fixture.state.apply(&batch).remove(0);
         self.history.push(batch.clone());
         prop_assert_eq!(check(&self.fixture.state), Ok(()));
-        self.finish_recounts()?;
+        self.finish_reclassification()?;
         let published = match &outcome {
             Ok(CommandReply::Mutated { file_id, .. }) => *file_id,
             Ok(_) | Err(_) => None,
         };
-        let answer = self.model.apply(batch.now_ns, &command, published);
-        self.compare_outcome(&outcome, &answer)?;
+        let model_result = self.model.apply(batch.now_ns, &command, published);
+        self.compare_outcome(&outcome, &model_result)?;
         self.compare_trees()?;
         self.compare_chunks()?;
         self.compare_events()?;
@@ -390,7 +390,7 @@ impl Run {
     }
 
     /// The model counts anew each time.
-    fn finish_recounts(&mut self) -> Result<(), TestCaseError> {
+    fn finish_reclassification(&mut self) -> Result<(), TestCaseError> {
         while self.fixture.state.is_reclassifying() {
             let batch = CommandBatch {
                 now_ns: self.now_ns(),
@@ -426,9 +426,9 @@ impl Run {
     fn compare_outcome(
         &self,
         outcome: &ApplyResult,
-        answer: &super::model::Answer,
+        model_result: &super::model::ModelResult,
     ) -> Result<(), TestCaseError> {
-        match (outcome, answer) {
+        match (outcome, model_result) {
             (Err(error), Err(code)) => prop_assert_eq!(error.code(), *code, "{}", error),
             (
                 Ok(CommandReply::Mutated {
@@ -441,7 +441,7 @@ impl Run {
                 prop_assert_eq!((attr.ino.0, *existed), (*ino, *model_existed));
             }
             (Ok(_), Ok(_)) => {}
-            _ => prop_assert!(false, "{outcome:?}, but the model says {answer:?}"),
+            _ => prop_assert!(false, "{outcome:?}, but the model says {model_result:?}"),
         }
         Ok(())
     }
@@ -562,23 +562,23 @@ impl Run {
             );
             prop_assert_eq!(
                 state.drain_remaining(NodeId(*id)).chunks,
-                self.model.rests(*id),
+                self.model.remaining_to_move(*id),
                 "chunks that rest on node {}",
                 id
             );
         }
         prop_assert_eq!(state.rebalance().running, self.model.rebalances);
-        let doomed: Vec<_> = (1..=4)
+        let to_delete: Vec<_> = (1..=4)
             .flat_map(|node| {
                 self.fixture
-                    .doomed(node)
+                    .to_delete(node)
                     .into_iter()
                     .map(move |n| (node, n))
             })
             .collect();
         prop_assert_eq!(
-            doomed,
-            self.model.doomed.iter().copied().collect::<Vec<_>>()
+            to_delete,
+            self.model.to_delete.iter().copied().collect::<Vec<_>>()
         );
         let garbage: Vec<_> = state.garbage().collect();
         prop_assert!(garbage.is_sorted());
@@ -648,10 +648,10 @@ impl Run {
             "a repetition changed something"
         );
         if outcome.is_err() {
-            let mut refused = before.clone();
-            prop_assert!(refused.run(batch.now_ns, *session, op).is_err());
+            let mut rejected = before.clone();
+            prop_assert!(rejected.run(batch.now_ns, *session, op).is_err());
             prop_assert_eq!(
-                bytes_of(&refused),
+                bytes_of(&rejected),
                 bytes_of(before),
                 "a refusal changed something"
             );
@@ -676,9 +676,9 @@ proptest! {
 
     #[test]
     fn random_histories_match_model(
-        steps in proptest::collection::vec(any::<Raw>(), 1..120), page_slots in 1..4_usize,
+        steps in proptest::collection::vec(any::<Raw>(), 1..120), slots_per_block in 1..4_usize,
     ) {
-        let mut run = Run::new(page_slots);
+        let mut run = Run::new(slots_per_block);
         let start = run.fixture.state.clone();
         for raw in &steps {
             run.step(raw)?;
@@ -689,7 +689,7 @@ proptest! {
         for batch in &run.history[..half] {
             replayed.apply(batch);
         }
-        let restored = read(&bytes_of(&replayed), page_slots);
+        let restored = read(&bytes_of(&replayed), slots_per_block);
         let mut restored = restored.map_err(|error| TestCaseError::fail(error.to_string()))?;
         prop_assert!(restored == replayed, "{restored:?}\n\n{replayed:?}");
         for batch in &run.history[half..] {

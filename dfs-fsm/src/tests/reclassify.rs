@@ -85,7 +85,7 @@ fn death_event_includes_unprocessed_replicas() {
     for (node, wanted) in [(2, (10, 0)), (3, (0, 10))] {
         fixture.set_health(node, NodeLiveness::Dead);
         assert!(fixture.state.is_reclassifying());
-        let told = fixture
+        let observed_time = fixture
             .state
             .events_after(0)
             .last()
@@ -94,9 +94,9 @@ fn death_event_includes_unprocessed_replicas() {
             endangered,
             missing,
             ..
-        }) = told
+        }) = observed_time
         else {
-            panic!("{told:?}")
+            panic!("{observed_time:?}")
         };
         assert_eq!((endangered, missing), wanted);
         finish(&mut fixture);
@@ -126,17 +126,17 @@ fn final_event_reports_combined_impact() {
         }
     );
     fixture.set_health(1, NodeLiveness::Alive);
-    let told = last(&fixture);
+    let observed_time = last(&fixture);
     assert!(
         matches!(
-            told,
+            observed_time,
             EventKind::NodeState {
                 endangered: 0,
                 missing: 0,
                 ..
             }
         ),
-        "not known yet: {told:?}"
+        "not known yet: {observed_time:?}"
     );
     finish(&mut fixture);
     assert_eq!(
@@ -173,7 +173,7 @@ fn replicas_of_removed_node_are_dropped_incrementally() {
         "ten copies, and three to be deleted"
     );
     assert_eq!(
-        (fixture.node(1).chunk_count, fixture.doomed(1)),
+        (fixture.node(1).chunk_count, fixture.to_delete(1)),
         (0, vec![])
     );
     assert!(CHUNKS.iter().all(|n| {

@@ -133,8 +133,8 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
         Command::Rebalance { change } => Some(change),
         _ => None,
     });
-    let facts = commands.iter().filter_map(|command| match command {
-        Command::RecordEvents { events: facts } => Some(facts),
+    let event_list = commands.iter().filter_map(|command| match command {
+        Command::RecordEvents { events: event_list } => Some(event_list),
         _ => None,
     });
     let lacking = [
@@ -142,7 +142,7 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
         lacking::<FsOp>(ops),
         lacking::<AdminAction>(actions),
         lacking::<RebalanceChange>(rebalances),
-        lacking::<EventKind>(facts.flatten()),
+        lacking::<EventKind>(event_list.flatten()),
         (0..)
             .zip(variants::<SnapshotRecord>())
             // Only a bug can halt garbage collection; `refcounts` tests that record.
@@ -221,15 +221,15 @@ impl<'de> Deserializer<'de> for &mut Names {
 }
 
 /// One fact of each kind, decoded from the number of its kind and bytes of 1.
-fn facts() -> Vec<EventKind> {
-    let fact = |kind: usize| {
+fn event_list() -> Vec<EventKind> {
+    let event_kind = |kind: usize| {
         let mut bytes = [1; 256];
         bytes[0] = u8::try_from(kind).expect("few kinds");
         postcard::take_from_bytes(&bytes)
             .expect("1 is valid everywhere")
             .0
     };
-    (0..variants::<EventKind>().len()).map(fact).collect()
+    (0..variants::<EventKind>().len()).map(event_kind).collect()
 }
 
 /// What is recorded: each command, such that the snapshots have each record at some time.
@@ -405,7 +405,9 @@ fn script() -> Vec<CommandBatch> {
     fixture.must(Command::Rebalance {
         change: RebalanceChange::Start,
     });
-    fixture.must(Command::RecordEvents { events: facts() });
+    fixture.must(Command::RecordEvents {
+        events: event_list(),
+    });
     fixture.must(Command::Rebalance {
         change: RebalanceChange::End {
             reason: "enough".into(),

@@ -21,10 +21,10 @@ fn invalid_replication_is_rejected() {
     let mut fixture = Fixture::new();
     let before = fixture.state.settings();
     for (replication, write_quorum) in [(0, 0), (3, 0), (3, 4), (17, 2)] {
-        let refused = fixture
+        let rejected = fixture
             .apply(set(replication, write_quorum))
             .expect_err("impossible");
-        assert_eq!(refused.code(), ErrorCode::InvalidArgument, "{refused}");
+        assert_eq!(rejected.code(), ErrorCode::InvalidArgument, "{rejected}");
     }
     assert_eq!(fixture.state.settings(), before);
 }

@@ -19,11 +19,11 @@ fn retried_operation_is_idempotent() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
     let first = fixture.apply(mutate(s, 1, 0, "a"));
-    let refused = fixture.apply(mutate(s, 2, 0, "a"));
+    let rejected = fixture.apply(mutate(s, 2, 0, "a"));
     assert!(first.is_ok());
     let bytes = bytes_of(&fixture.state);
     assert_eq!(fixture.apply(mutate(s, 1, 0, "a")), first);
-    assert_eq!(fixture.apply(mutate(s, 2, 0, "a")), refused);
+    assert_eq!(fixture.apply(mutate(s, 2, 0, "a")), rejected);
     assert_eq!(bytes_of(&fixture.state), bytes);
 }
 

@@ -81,12 +81,12 @@ fn restore_preserves_content_and_attributes() {
     assert_eq!(fixture.state.garbage().count(), 0);
     let after = fixture.attr(s, restore(id, ROOT, "back"));
     assert_ne!(after.ino, before.ino, "inode numbers are never used again");
-    let facts = |a: &dfs_common::Attr| {
+    let event_list = |a: &dfs_common::Attr| {
         (
             a.mode, a.uid, a.gid, a.size, a.mtime_ns, a.atime_ns, a.nlink, a.file_id,
         )
     };
-    assert_eq!(facts(&after), facts(&before));
+    assert_eq!(event_list(&after), event_list(&before));
     assert_eq!(
         fixture.state.getxattr(after.ino, b"user.a"),
         Ok(b"v".to_vec())
@@ -280,16 +280,16 @@ fn file_with_revoked_name_is_trashed_when_lease_ends() {
     let b = fixture.session(2);
     fixture.publish(b, ROOT, "y", &[1]);
     let (_, copy) = fixture.create(a, ROOT, "x");
-    let (_, silent) = fixture.create(a, ROOT, "z");
+    let (_, unresponsive) = fixture.create(a, ROOT, "z");
     fixture.ok(b, rename((ROOT, "y"), (ROOT, "x")));
     fixture.ok(b, rename((ROOT, "x"), (ROOT, "z")));
     let published = fixture.attr(a, commit(copy, &[stored(2, &[1, 2])], true));
     assert_eq!(
-        fixture.code(a, commit(silent, &[], true)),
+        fixture.code(a, commit(unresponsive, &[], true)),
         ErrorCode::AlreadyExists,
         "there is nothing to keep"
     );
-    [copy, silent]
+    [copy, unresponsive]
         .into_iter()
         .for_each(|file_id| drop(fixture.ok(a, FsOp::AbortFile { file_id })));
     assert_eq!(
@@ -368,7 +368,7 @@ fn garbage_age_includes_time_in_trash() {
     );
     assert_eq!(fixture.state.garbage().collect::<Vec<_>>(), [(at_ns, id)]);
     fixture.release();
-    assert_eq!(fixture.doomed(1), [1, 2]);
+    assert_eq!(fixture.to_delete(1), [1, 2]);
     assert_eq!(
         fixture
             .state

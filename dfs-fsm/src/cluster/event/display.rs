@@ -21,8 +21,9 @@ fn danger(endangered: u64, missing: u64) -> String {
         (missing, "without a live replica"),
         (endangered, "with one live replica"),
     ];
-    let told = figures.into_iter().filter(|(chunks, _)| *chunks > 0);
-    told.map(|(chunks, what)| format!(", {} {what}", counted(chunks, "chunk")))
+    let observed_time = figures.into_iter().filter(|(chunks, _)| *chunks > 0);
+    observed_time
+        .map(|(chunks, what)| format!(", {} {what}", counted(chunks, "chunk")))
         .collect()
 }
 

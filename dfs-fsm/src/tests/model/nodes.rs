@@ -5,7 +5,7 @@ use dfs_common::{
     node::{NodeLiveness, NodeState},
 };
 
-use super::{Answer, Model};
+use super::{Model, ModelResult};
 use crate::{AdminAction, AdminState};
 
 /// Wanted number of replicas in these tests.
@@ -46,7 +46,7 @@ impl Node {
 }
 
 impl Model {
-    pub(super) fn set_health(&mut self, id: u32, health: NodeLiveness) -> Answer {
+    pub(super) fn set_health(&mut self, id: u32, health: NodeLiveness) -> ModelResult {
         let node = self.nodes.get_mut(&id).expect("one of ours");
         if node.is_gone() {
             return Err(ErrorCode::NotPermitted);
@@ -63,9 +63,9 @@ impl Model {
         Ok((None, false))
     }
 
-    pub(super) fn administer(&mut self, now_ns: i64, id: u32, action: AdminAction) -> Answer {
+    pub(super) fn administer(&mut self, now_ns: i64, id: u32, action: AdminAction) -> ModelResult {
         let node = self.nodes[&id];
-        let rests = self.rests(id);
+        let remaining_to_move = self.remaining_to_move(id);
         let may_go = self.may_go(id);
         let next = match (action, node.admin) {
             (_, AdminState::Decommissioned) => return Err(ErrorCode::NotPermitted),
@@ -79,7 +79,9 @@ impl Model {
             }
             (AdminAction::Undrain, admin) => admin,
             (AdminAction::FinishDrain, AdminState::Drained) => AdminState::Drained,
-            (AdminAction::FinishDrain, AdminState::Draining) if node.is_live() && rests == 0 => {
+            (AdminAction::FinishDrain, AdminState::Draining)
+                if node.is_live() && remaining_to_move == 0 =>
+            {
                 AdminState::Drained
             }
             (AdminAction::FinishDrain, _) => return Err(ErrorCode::NodeStateConflict),
@@ -110,7 +112,7 @@ impl Model {
             self.chunks
                 .values_mut()
                 .for_each(|holders| holders.retain(|node| *node != id));
-            self.doomed.retain(|(node, _)| *node != id);
+            self.to_delete.retain(|(node, _)| *node != id);
         }
         Ok((None, false))
     }
@@ -124,16 +126,19 @@ impl Model {
     }
 
     /// Number of chunks on a draining node that have too few replicas elsewhere.
-    pub(in super::super) fn rests(&self, id: u32) -> u64 {
+    pub(in super::super) fn remaining_to_move(&self, id: u32) -> u64 {
         let node = self.nodes[&id];
         if !node.is_live() || !node.is_leaving() {
             return 0;
         }
         let counts = |node: Node| node.is_live() && !node.is_leaving();
-        let rests = |(chunk, holders): (&u8, &std::collections::BTreeSet<u32>)| {
+        let remaining_to_move = |(chunk, holders): (&u8, &std::collections::BTreeSet<u32>)| {
             holders.contains(&id) && self.copies(*chunk, None, counts) < WANTED
         };
-        self.chunks.iter().filter(|entry| rests(*entry)).count() as u64
+        self.chunks
+            .iter()
+            .filter(|entry| remaining_to_move(*entry))
+            .count() as u64
     }
 
     /// Whether a node may be removed without accepting losses.
@@ -152,7 +157,7 @@ impl Model {
             is_repaired
                 && (live > 1 || (live == 1 && self.copies(chunk, Some(id), counts) >= WANTED))
         };
-        let is_ready = !node.is_live() || (node.is_leaving() && self.rests(id) == 0);
+        let is_ready = !node.is_live() || (node.is_leaving() && self.remaining_to_move(id) == 0);
         is_ready && held.into_iter().all(|(chunk, _)| is_safe(*chunk))
     }
 }

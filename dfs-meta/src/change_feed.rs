@@ -8,10 +8,9 @@
 use std::collections::VecDeque;
 
 use dfs_common::SessionId;
+use dfs_fsm::Invalidation;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
-
-use crate::fsm::Invalidation;
 
 /// Maximum number of retained changes. Each takes about 50 bytes plus its name.
 const CAPACITY: usize = 65_536;
@@ -76,7 +75,10 @@ impl ChangeFeed {
 
     /// Appends changes. Called under the state's write lock, so a reader of the state also finds
     /// its changes in the feed.
-    pub(crate) fn append(&self, changes: impl IntoIterator<Item = (Option<SessionId>, Invalidation)>) {
+    pub(crate) fn append(
+        &self,
+        changes: impl IntoIterator<Item = (Option<SessionId>, Invalidation)>,
+    ) {
         let mut ring = self.ring();
         let before = ring.end();
         ring.changes.extend(changes);

@@ -15,7 +15,7 @@ use dfs_daemon::{
 use dfs_rpc::transport::check_address;
 
 use crate::{
-    fsm, leader,
+    leader,
     raft::{self, Member},
 };
 
@@ -198,9 +198,9 @@ impl Config {
             log_segment_bytes: self.log_file_size.0,
             log_bytes_max: raft::LOG_BYTES_MAX,
             snapshot_catch_up_time: crate::raft::SNAPSHOT_CATCH_UP_TIME,
-            feature_version_max: fsm::FEATURE_VERSION_MAX,
+            feature_version_max: dfs_fsm::FEATURE_VERSION_MAX,
             trash_retention: self.trash_retention.0,
-            cluster: fsm::ClusterSettings {
+            cluster: dfs_fsm::ClusterSettings {
                 chunk_size: u32::try_from(self.chunk_size.0).unwrap_or(CHUNK_SIZE_MAX),
                 replication: self.replication,
                 write_quorum: self.write_quorum.unwrap_or(self.replication / 2 + 1),
@@ -359,7 +359,7 @@ mod tests {
             (settings.me.raft_id, settings.me.address.as_str()),
             (1, "127.0.0.1:4001")
         );
-        assert_eq!(settings.cluster, fsm::ClusterSettings::default());
+        assert_eq!(settings.cluster, dfs_fsm::ClusterSettings::default());
         assert_eq!(
             raft::RaftSettings::read_lease(settings.leader_lease()),
             Duration::from_millis(300)

@@ -20,5 +20,4 @@ pub mod server;
 pub mod service;
 mod store;
 
-use dfs_fsm as fsm;
 mod wal;

@@ -2,11 +2,9 @@
 //! cost of a scrape does not depend on the number of files.
 
 use dfs_daemon::metrics::{MetricWriter, Registry, register_collector};
+use dfs_fsm::{ClusterCounters, StorageNode};
 
-use crate::{
-    fsm::{ClusterCounters, StorageNode},
-    leader, raft,
-};
+use crate::{leader, raft};
 
 /// Label values for the buckets of [`ClusterCounters::by_live`].
 const LIVE_REPLICA_LABELS: [&str; 5] = ["0", "1", "2", "3", "4+"];

@@ -30,6 +30,7 @@ mod watch;
 use std::sync::Arc;
 
 use dfs_common::{ErrorCode, NodeId, SessionId, node::NodeState};
+use dfs_fsm::MetaState;
 use dfs_proto::{
     convert::NodeAddress,
     status::RpcError,
@@ -45,7 +46,7 @@ use tonic::{
     transport::{Server, server::Router},
 };
 
-use crate::{fsm::MetaState, leader, raft};
+use crate::{leader, raft};
 
 /// Maximum request size in bytes: the `CommitFile` of a 3 TiB file with 4 MiB chunks.
 const REQUEST_BYTES_MAX: usize = 64 << 20;

@@ -4,12 +4,10 @@
 //! the cluster in its current state.
 
 use dfs_common::{NodeId, node::NodeState};
-use dfs_fsm::{self as fsm, ClusterCounters, Command, MetaState};
+use dfs_fsm::{ClusterCounters, Command, MetaState};
 use dfs_proto::status::RpcError;
 
-use super::{
-    Leader, LeaderError, LeaderSettings, error::nodes_in_service, placement::policy::Candidate,
-};
+use super::{Leader, LeaderError, LeaderSettings, error::nodes_in_service, placement::policy::Candidate};
 
 /// The effects of a replication change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +27,7 @@ pub(crate) async fn change(
     replication: u32,
     write_quorum: u32,
     dry_run: bool,
-) -> Result<(fsm::ClusterSettings, ReplicationPreview), RpcError> {
+) -> Result<(dfs_fsm::ClusterSettings, ReplicationPreview), RpcError> {
     let metadata = leader.term.read_linearizable(MetaState::clone).await?;
     let before = metadata.settings();
     let after = before
@@ -64,14 +62,14 @@ pub(crate) async fn change(
 
 /// `stored_on` returns the bytes of all chunks on a node.
 fn preview(
-    before: fsm::ClusterSettings,
-    after: fsm::ClusterSettings,
+    before: dfs_fsm::ClusterSettings,
+    after: dfs_fsm::ClusterSettings,
     counters: &ClusterCounters,
     candidates: &[Candidate],
     stored_on: impl Fn(NodeId) -> u64,
     settings: &LeaderSettings,
 ) -> Result<ReplicationPreview, LeaderError> {
-    let fsm::ClusterSettings {
+    let dfs_fsm::ClusterSettings {
         replication,
         write_quorum,
         ..
@@ -180,7 +178,7 @@ mod tests {
         (stored, stored_on): (u64, u64),
         nodes: &[Candidate],
     ) -> Result<ReplicationPreview, ErrorCode> {
-        let settings = |(replication, write_quorum)| fsm::ClusterSettings {
+        let settings = |(replication, write_quorum)| dfs_fsm::ClusterSettings {
             replication,
             write_quorum,
             ..Default::default()

@@ -37,6 +37,7 @@ use std::{sync::Arc, time::Duration};
 
 use dfs_common::ClusterId;
 use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_fsm::Command;
 use dfs_proto::v1::{HandshakeRequest, HandshakeResponse};
 use dfs_rpc::transport::check_address;
 use futures::future::join_all;
@@ -55,7 +56,6 @@ use super::{
     proposer,
     types::{Raft, Vote},
 };
-use crate::fsm::Command;
 
 /// Interval between two handshake rounds.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(200);

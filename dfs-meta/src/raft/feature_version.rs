@@ -14,14 +14,12 @@
 //! | the old release restores a newer backup | the backup is rejected |
 
 use dfs_common::ErrorCode;
+use dfs_fsm::{Command, MetaState};
 use dfs_proto::{status::RpcError, v1::HandshakeResponse};
 use futures::future::join_all;
 
 use super::{core::RaftNodeState, members::probe, proposer::propose};
-use crate::{
-    fsm::{Command, MetaState},
-    store::StoreError,
-};
+use crate::store::StoreError;
 
 /// On the leader, raises the feature version to the highest one that every member supports. Returns
 /// the version in effect.

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dfs_common::{ClusterId, ErrorCode, SessionId};
 use dfs_daemon::atomic_file;
+use dfs_fsm::{ApplyResult, Command, MetaState};
 use dfs_proto::status::RpcError;
 use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use tokio::sync::{mpsc, watch};
@@ -14,10 +15,7 @@ use super::{
     leader_transfer, members, proposer,
     types::{LogId, MetaNode, RaftId},
 };
-use crate::{
-    change_feed::{ChangeBatch, FeedPosition},
-    fsm::{ApplyResult, Command, MetaState},
-};
+use crate::change_feed::{ChangeBatch, FeedPosition};
 
 /// A metadata node in the membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

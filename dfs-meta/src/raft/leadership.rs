@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use dfs_fsm::MetaState;
 use openraft::{ServerState, async_runtime::WatchReceiver as _};
 
 use super::{
@@ -15,7 +16,6 @@ use super::{
     proposer,
     types::{LeaderId, LogId, Raft, RaftId, RaftMetrics},
 };
-use crate::fsm::MetaState;
 
 /// A snapshot requires at least one new log entry per this many inodes. Writing a snapshot takes
 /// 1.6 s per million inodes, while replaying an entry takes microseconds.

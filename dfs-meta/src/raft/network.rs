@@ -7,6 +7,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::ErrorCode;
+use dfs_fsm::decode_exact;
 use dfs_proto::status::RpcError;
 use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
 use openraft::{
@@ -27,7 +28,7 @@ use super::{
     snapshot_transfer::{self, SendError},
     types::{MetaNode, RaftId, Snapshot, TypeConfig, Vote},
 };
-use crate::{fsm::decode_exact, store::SnapshotFile};
+use crate::store::SnapshotFile;
 
 /// Delay after a failed call. It is constant so that a restarted follower catches up promptly.
 const BACKOFF: Duration = Duration::from_millis(100);

@@ -6,6 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use dfs_common::ErrorCode;
+use dfs_fsm::{ApplyResult, Command, CommandBatch};
 use dfs_proto::status::RpcError;
 use openraft::{errors::ClientWriteError, impls::ProgressResponder};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -15,7 +16,6 @@ use super::{
     peers::MESSAGE_BYTES_MAX,
     types::{BatchOutcomes, Raft, SharedBatch},
 };
-use crate::fsm::{ApplyResult, Command, CommandBatch};
 
 /// Maximum number of queued commands.
 pub(crate) const QUEUE_MAX: usize = 4096;

@@ -27,6 +27,7 @@ use dfs_daemon::{
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
 };
+use dfs_fsm::{FEATURE_VERSION_MAX, MetaState, RestoreInfo, SnapshotError};
 use openraft::{
     Membership,
     storage::{RaftLogStorage as _, RaftStateMachine as _},
@@ -38,7 +39,6 @@ use super::{
     types::{LeaderId, LogId, MetaNode, SnapshotMeta, StoredMembership, Vote},
 };
 use crate::{
-    fsm::{FEATURE_VERSION_MAX, MetaState, RestoreInfo, SnapshotError},
     store::{SnapshotDir, SnapshotHeader, StateMachine, StoreError},
     wal::{self, LogStore, SalvagedLog},
 };
@@ -476,9 +476,9 @@ async fn bootstrap_single_node(
 #[cfg(test)]
 mod tests {
     use dfs_common::{FileId, FileKind, InodeId, Uuid};
+    use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp};
 
     use super::*;
-    use crate::fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp};
 
     const YEAR_NS: i64 = 365 * 86_400_000_000_000;
 

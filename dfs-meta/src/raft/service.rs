@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dfs_common::{ClusterId, ErrorCode};
 use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_fsm::MetaState;
 use dfs_proto::{
     WIRE_VERSION,
     status::RpcError,
@@ -40,7 +41,6 @@ use super::{
     snapshot_transfer::{SnapshotReceiver, TransferHeader},
     types::{Raft, TypeConfig, Vote},
 };
-use crate::fsm::MetaState;
 
 /// Largest accepted difference between the term of a message and the local term. A century of
 /// elections stays below it, and it takes 2^32 hostile messages to overflow the term.

@@ -11,7 +11,6 @@
 use std::{path::PathBuf, time::Duration};
 
 use super::Member;
-use crate::fsm;
 
 /// Default of [`RaftSettings::log_bytes_max`]; far more than a healthy log holds.
 pub const LOG_BYTES_MAX: u64 = 256 << 20;
@@ -60,7 +59,7 @@ pub struct RaftSettings {
     /// Trash retention of a cluster that this node forms.
     pub trash_retention: Duration,
     /// Settings of a cluster that this node forms.
-    pub cluster: fsm::ClusterSettings,
+    pub cluster: dfs_fsm::ClusterSettings,
 }
 
 /// The Raft timeouts are inconsistent.

@@ -16,6 +16,7 @@ use std::{
 use bytes::Bytes;
 use dfs_common::{ErrorCode, Uuid};
 use dfs_daemon::{clock::boot_now_ns, metrics};
+use dfs_fsm::Command;
 use dfs_proto::v1::{HandshakeRequest, SnapshotPart};
 use futures::future::join_all;
 use group::{Group, TIMEOUT, open_session, restart};
@@ -32,7 +33,7 @@ use super::{
     snapshot_transfer::TransferHeader,
     types::{LeaderId, LogId, MetaNode, RaftMetrics, SnapshotMeta, Vote},
 };
-use crate::{fsm::Command, leader};
+use crate::leader;
 
 fn sessions(group: &Group, at: usize) -> usize {
     group

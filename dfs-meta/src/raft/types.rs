@@ -2,12 +2,10 @@
 
 use std::{fmt, ops::Deref, sync::Arc};
 
+use dfs_fsm::{ApplyResult, CommandBatch};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::{
-    fsm::{ApplyResult, CommandBatch},
-    store::{SnapshotFile, StateMachine},
-};
+use crate::store::{SnapshotFile, StateMachine};
 
 /// Id of a metadata node in the Raft group.
 pub(crate) type RaftId = u64;

@@ -3,6 +3,10 @@
 use dfs_common::{
     ErrorCode, FileId, InodeId, NodeId, SessionId, disk_report::DiskReport, node::NodeLiveness,
 };
+use dfs_fsm::{
+    AdminState, ChunkTotals, ClusterCounters, ClusterRisks, Command, NodeRisk, PendingDeleteStats,
+    StorageNode, WriteLease,
+};
 use dfs_proto::{
     convert::{self, id_bytes, state_to_wire},
     status::RpcError,
@@ -14,10 +18,6 @@ use super::{
     session::millis, trash::retention_ms,
 };
 use crate::{
-    fsm::{
-        AdminState, ChunkTotals, ClusterCounters, ClusterRisks, Command, NodeRisk,
-        PendingDeleteStats, StorageNode, WriteLease,
-    },
     leader::{
         health, node_admin, repair,
         stats::{self, NodeStats, ReclaimableSpace},

@@ -7,13 +7,13 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use dfs_daemon::{backup, clock::unix_now_ns};
+use dfs_fsm::{Command, EventKind, MetaState};
 use dfs_proto::{status::RpcError, v1};
 use tokio::{runtime::Handle, sync::mpsc};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::Status;
 
 use super::MetaService;
-use crate::fsm::{Command, EventKind, MetaState};
 
 /// Size of one message, in bytes.
 const PART_BYTES: usize = 1 << 20;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use dfs_fsm::{Event, EventField, EventKind, MetaState, Severity};
 use dfs_proto::{status::RpcError, v1};
 
 use super::{MetaService, invalid};
-use crate::fsm::{Event, EventField, EventKind, MetaState, Severity};
 
 /// Maximum number of events per response, which keeps it below 1 MiB.
 const PAGE_MAX: usize = 1000;

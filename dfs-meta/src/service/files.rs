@@ -4,6 +4,7 @@ use dfs_common::{
     ChunkRef, ErrorCode, FileId, InodeId, Layout, NodeId, SessionId, layout::Replicas,
     node::NodeState,
 };
+use dfs_fsm::{FileLayout, MetaState};
 use dfs_proto::{
     convert::{self, layout_to_wire, replicas_to_wire},
     status::RpcError,
@@ -13,10 +14,7 @@ use dfs_proto::{
 use super::{
     INLINE_CHUNKS_MAX, MetaService, addresses, invalid, namespace::inode_error, session::millis,
 };
-use crate::{
-    fsm::{FileLayout, MetaState},
-    leader::reports::{self, BadReplicaReport},
-};
+use crate::leader::reports::{self, BadReplicaReport};
 
 /// Maximum number of placements per request.
 const PLACEMENTS_MAX: u32 = 256;

@@ -11,10 +11,10 @@
 use std::collections::VecDeque;
 
 use dfs_common::{Attr, ErrorCode, FileKind, InodeId, name::PATH_MAX};
+use dfs_fsm::MetaState;
 use dfs_proto::{status::RpcError, v1};
 
 use super::{MetaService, files::path_error, invalid};
-use crate::fsm::MetaState;
 
 /// Maximum number of files per response.
 const LIST_MAX: usize = 4096;

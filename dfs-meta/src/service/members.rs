@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use dfs_common::ErrorCode;
+use dfs_fsm::EventKind;
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::transport::check_address;
 use tokio::sync::mpsc;
@@ -11,7 +12,6 @@ use tokio_stream::{Stream, wrappers::ReceiverStream};
 use super::{MetaService, invalid};
 use crate::{
     config::{check_name, raft_id},
-    fsm::EventKind,
     leader,
     raft::{Member, MembershipProgress, RaftHandle},
 };

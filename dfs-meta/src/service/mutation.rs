@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, FileId, InodeId, NodeId, SessionId, node::NodeState};
 use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_fsm::{ChunkRecord, Command, CommandReply, CommittedChunk, FsOp, MetaState, StorageNode};
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,
@@ -12,9 +13,6 @@ use dfs_proto::{
 };
 
 use super::{INLINE_CHUNKS_MAX, MetaService, invalid};
-use crate::fsm::{
-    ChunkRecord, Command, CommandReply, CommittedChunk, FsOp, MetaState, StorageNode,
-};
 
 /// Maximum number of replicas that a request may list for one chunk.
 const REPLICAS_MAX: usize = 16;

@@ -1,10 +1,10 @@
 //! Namespace reads.
 
 use dfs_common::{ErrorCode, InodeId};
+use dfs_fsm::{READDIR_MAX, ReplicaClass, StorageNode};
 use dfs_proto::{convert, status::RpcError, v1};
 
 use super::{MetaService, session};
-use crate::fsm::{READDIR_MAX, ReplicaClass, StorageNode};
 
 pub(super) async fn handle_lookup(
     service: &MetaService,

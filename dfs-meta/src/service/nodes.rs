@@ -4,6 +4,7 @@ use bytes::Bytes;
 use dfs_common::{
     ChunkId, ErrorCode, NodeId, Uuid, disk_report::DiskReport, layout::CHUNK_SIZE_MAX,
 };
+use dfs_fsm::ReplicaAck;
 use dfs_proto::{
     WIRE_VERSION,
     convert::{self, disk::sanitize, id_bytes},
@@ -13,16 +14,13 @@ use dfs_proto::{
 use dfs_rpc::transport::check_address;
 
 use super::{MetaService, invalid, session::millis};
-use crate::{
-    fsm::ReplicaAck,
-    leader::{
-        chunk_reports::schedule::{ReportPage, ReportedReplica},
-        heartbeat::{self, Heartbeat, NodeCommands},
-        registration::{self, NodeRegistration},
-        repair::planner::FailureCause,
-        reports::{self, RepairResult},
-        volumes::QuarantinedReplica,
-    },
+use crate::leader::{
+    chunk_reports::schedule::{ReportPage, ReportedReplica},
+    heartbeat::{self, Heartbeat, NodeCommands},
+    registration::{self, NodeRegistration},
+    repair::planner::FailureCause,
+    reports::{self, RepairResult},
+    volumes::QuarantinedReplica,
 };
 
 /// Maximum length of a name, rack or address in bytes.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use dfs_common::ChunkId;
+use dfs_fsm::{MetaState, RepairLimits, StorageNode};
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,
@@ -10,15 +11,12 @@ use dfs_proto::{
 };
 
 use super::{MetaService, admin::chunks_to_wire, invalid, session::millis};
-use crate::{
-    fsm::{MetaState, RepairLimits, StorageNode},
-    leader::{
-        repair::{
-            admin::{self, ChunkRepairStatus, LimitChange, NodeRepairLoad, RepairStats},
-            planner::{PlanOutcome, RepairFailure},
-        },
-        scan_budget::{FILE_SCAN_BUDGET, ScanBudget},
+use crate::leader::{
+    repair::{
+        admin::{self, ChunkRepairStatus, LimitChange, NodeRepairLoad, RepairStats},
+        planner::{PlanOutcome, RepairFailure},
     },
+    scan_budget::{FILE_SCAN_BUDGET, ScanBudget},
 };
 
 /// Maximum number of failures per response.

@@ -1,12 +1,10 @@
 //! Changes to the replication factor and the write quorum.
 
+use dfs_fsm::ClusterSettings;
 use dfs_proto::{status::RpcError, v1};
 
 use super::MetaService;
-use crate::{
-    fsm::ClusterSettings,
-    leader::{self, replication::ReplicationPreview},
-};
+use crate::leader::{self, replication::ReplicationPreview};
 
 pub(super) async fn handle_set_replication(
     service: &MetaService,

@@ -2,6 +2,7 @@
 
 use dfs_common::NodeId;
 use dfs_daemon::clock::unix_now_ns;
+use dfs_fsm::StorageNode;
 use dfs_proto::{
     convert::{disk::scrub_action, state_to_wire},
     status::RpcError,
@@ -9,7 +10,7 @@ use dfs_proto::{
 };
 
 use super::MetaService;
-use crate::{fsm::StorageNode, leader::volumes::NodeScrubStatus};
+use crate::leader::volumes::NodeScrubStatus;
 
 pub(super) async fn handle_scrub_status(
     service: &MetaService,

@@ -1,6 +1,7 @@
 //! Sessions: open, renew, close.
 
 use dfs_common::{ClusterId, ErrorCode, FileId, SessionId, Uuid};
+use dfs_fsm::{ClusterSettings, Command, CommandReply};
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,
@@ -8,10 +9,7 @@ use dfs_proto::{
 };
 
 use super::{MetaService, invalid};
-use crate::{
-    fsm::{ClusterSettings, Command, CommandReply},
-    leader::sessions::table::PinReport,
-};
+use crate::leader::sessions::table::PinReport;
 
 /// Maximum length of a client description in bytes.
 const DESCRIPTION_MAX: usize = 1024;

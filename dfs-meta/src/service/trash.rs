@@ -3,6 +3,7 @@
 //! Each read of the state is bounded by the entries visited, not by the entries found.
 
 use dfs_common::{FileId, InodeId, name::PATH_MAX};
+use dfs_fsm::{Command, CommandReply, EventKind, MetaState, TrashCursor, TrashEntry, TrashReason};
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,
@@ -10,9 +11,6 @@ use dfs_proto::{
 };
 
 use super::{MetaService, invalid, session::millis};
-use crate::fsm::{
-    Command, CommandReply, EventKind, MetaState, TrashCursor, TrashEntry, TrashReason,
-};
 
 /// Maximum number of entries per response and per `DropTrash` command.
 const PAGE_MAX: usize = 1024;
@@ -289,9 +287,9 @@ fn entry_to_wire(id: FileId, entry: &TrashEntry, size: u64, kept_ns: i64) -> v1:
 #[cfg(test)]
 mod tests {
     use dfs_common::{ClusterId, FileKind, SessionId, Uuid};
+    use dfs_fsm::{ClusterSettings, CommandBatch, FsOp};
 
     use super::*;
-    use crate::fsm::{ClusterSettings, CommandBatch, FsOp};
 
     const FIRST: FileId = FileId([1; 16]);
 

@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_common::SessionId;
+use dfs_fsm::Invalidation;
 use dfs_proto::{status::RpcError, v1};
 use tokio::time::{Instant, sleep_until};
 
 use super::MetaService;
-use crate::{
-    fsm::Invalidation,
-    raft::{ChangeBatch, FeedPosition},
-};
+use crate::raft::{ChangeBatch, FeedPosition};
 
 /// Maximum number of changes per response, which keeps it below 1 MiB.
 const CHANGES_MAX: usize = 2048;

@@ -24,13 +24,11 @@ use dfs_daemon::{
     backup::{ChecksumWriter, TRAILER_BYTES},
     failpoint::{self, Failpoint},
 };
+use dfs_fsm::{MetaState, SnapshotError, decode_exact};
 use serde::{Deserialize, Serialize};
 
 use super::StoreError;
-use crate::{
-    fsm::{MetaState, SnapshotError, decode_exact},
-    raft::types::{LogId, SnapshotMeta},
-};
+use crate::raft::types::{LogId, SnapshotMeta};
 
 const MAGIC: &[u8; 8] = b"DFSSNAP1";
 /// Maximum header size in bytes.

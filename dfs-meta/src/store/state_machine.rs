@@ -19,6 +19,7 @@ use std::{
 
 use dfs_common::{ClusterId, SessionId};
 use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_fsm::{Invalidation, MetaState};
 use futures::{Stream, TryStreamExt as _};
 use openraft::{
     EntryPayload, RaftSnapshotBuilder,
@@ -30,7 +31,6 @@ use tokio::sync::watch;
 use super::{SnapshotDir, SnapshotFile, SnapshotHeader, StoreError};
 use crate::{
     change_feed::ChangeFeed,
-    fsm::{Invalidation, MetaState},
     raft::types::{
         BatchOutcomes, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
     },
@@ -473,11 +473,11 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 mod tests {
     use crate::raft::types::{LeaderId, SharedBatch};
     use dfs_common::{ChunkId, FileId, InodeId, NodeId, SetAttr, Uuid};
-
-    use super::*;
-    use crate::fsm::{
+    use dfs_fsm::{
         ClusterSettings, Command, CommandBatch, CommittedChunk, FEATURE_VERSION_MAX, FsOp,
     };
+
+    use super::*;
 
     fn commands() -> Vec<Command> {
         let name = b"large".to_vec();

@@ -3,6 +3,7 @@
 use std::{error::Error, fs, os::unix::fs::symlink, path::Path, sync::Arc};
 
 use dfs_common::checksum::crc32c;
+use dfs_fsm::{Command, CommandBatch, FEATURE_VERSION_MAX};
 use openraft::{
     EntryPayload, LogState, RaftLogReader, RaftSnapshotBuilder, StorageError,
     entry::RaftEntry as _,
@@ -12,7 +13,6 @@ use openraft::{
 
 use super::{SnapshotDir, StateMachine, StoreError};
 use crate::{
-    fsm::{Command, CommandBatch, FEATURE_VERSION_MAX},
     raft::types::{Entry, LeaderId, LogId, SharedBatch, TypeConfig, Vote},
     wal::{self, LogStore, Wal, codec},
 };

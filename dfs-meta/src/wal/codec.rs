@@ -4,9 +4,8 @@
 //! and checksum.
 
 use dfs_common::checksum::crc32c;
+use dfs_fsm::decode_exact;
 use serde::{Serialize, de::DeserializeOwned};
-
-use crate::fsm::decode_exact;
 
 /// The current format.
 const FORMAT: u8 = 2;

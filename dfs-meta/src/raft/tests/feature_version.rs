@@ -4,13 +4,11 @@
 use std::{fs, time::Duration};
 
 use dfs_common::ErrorCode;
+use dfs_fsm::{FEATURE_VERSION_MAX, MetaState};
 use tokio::{net::TcpListener, time::timeout};
 
 use super::group::{Group, TIMEOUT, run, start};
-use crate::{
-    fsm::{FEATURE_VERSION_MAX, MetaState},
-    raft::{Member, RaftSettings, feature_version::raise, leader_transfer, members},
-};
+use crate::raft::{Member, RaftSettings, feature_version::raise, leader_transfer, members};
 
 /// The feature version of a hypothetical next release.
 const NEXT_VERSION: u32 = FEATURE_VERSION_MAX + 1;

@@ -3,17 +3,15 @@
 use std::{path::PathBuf, time::Duration};
 
 use dfs_common::{ErrorCode, SessionId, Uuid};
+use dfs_fsm::{Command, CommandReply};
 use dfs_proto::status::RpcError;
 use dfs_rpc::transport;
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    fsm::{self, Command, CommandReply},
-    raft::{
-        DataDirError, LOG_BYTES_MAX, Member, RaftHandle, RaftNode, RaftNodeError, RaftSettings,
-        StoreError, core::Phase,
-    },
+use crate::raft::{
+    DataDirError, LOG_BYTES_MAX, Member, RaftHandle, RaftNode, RaftNodeError, RaftSettings,
+    StoreError, core::Phase,
 };
 
 /// Timeout for every wait in these tests.
@@ -109,7 +107,7 @@ impl Group {
             log_bytes_max: self.log_bytes_max,
             feature_version_max: self.feature_versions[at],
             trash_retention: std::time::Duration::ZERO,
-            cluster: fsm::ClusterSettings::default(),
+            cluster: dfs_fsm::ClusterSettings::default(),
         }
     }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use dfs_common::{FileId, SessionId, Uuid};
+use dfs_fsm::{Command, CommandBatch, CommandReply, FsOp};
 use proptest::prelude::*;
 
 use super::*;
-use crate::fsm::{Command, CommandBatch, CommandReply, FsOp};
 
 struct Tree {
     state: MetaState,

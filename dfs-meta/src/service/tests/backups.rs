@@ -2,12 +2,10 @@
 
 use dfs_common::{ChunkId, InodeId};
 use dfs_daemon::backup;
+use dfs_fsm::{Command, MetaState};
 
 use super::cluster::{TestClient, TestCluster};
-use crate::{
-    fsm::{Command, MetaState},
-    leader::LeaderSettings,
-};
+use crate::leader::LeaderSettings;
 
 #[tokio::test]
 async fn backed_up_version_of_open_file_goes_to_trash() {

@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, FileId, InodeId, Uuid};
+use dfs_fsm::Command;
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
@@ -22,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
 use crate::{
-    fsm::{self, Command},
     leader::{self, LeaderSettings, RepairSettings},
     raft::{self, Member, RaftNode},
 };
@@ -108,7 +108,7 @@ impl TestCluster {
             log_bytes_max: raft::LOG_BYTES_MAX,
             feature_version_max: 1,
             trash_retention: std::time::Duration::ZERO,
-            cluster: fsm::ClusterSettings {
+            cluster: dfs_fsm::ClusterSettings {
                 chunk_size: CHUNK_SIZE,
                 replication: 3,
                 write_quorum: 2,

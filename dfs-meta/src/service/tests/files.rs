@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use dfs_common::{ChunkId, ErrorCode, FileId, Layout, SessionId};
+use dfs_fsm::CommittedChunk;
 use dfs_proto::{
     convert::{self, id_bytes},
     v1::{self, get_file_request::By, mutate_request::Op},
@@ -13,10 +14,7 @@ use super::{
     super::{LARGE_LAYOUTS_MAX, MetaService},
     cluster::{TestClient, TestCluster},
 };
-use crate::{
-    fsm::CommittedChunk,
-    leader::{self, LeaderSettings},
-};
+use crate::leader::{self, LeaderSettings};
 
 #[tokio::test]
 async fn large_file_does_not_block_runtime() {

@@ -53,7 +53,7 @@ impl RaftService for StuckPeer {
         Ok(Response::new(HandshakeResponse {
             raft_id: 4,
             name: "meta-4".into(),
-            feature_version_max: crate::fsm::FEATURE_VERSION_MAX,
+            feature_version_max: dfs_fsm::FEATURE_VERSION_MAX,
             ..Default::default()
         }))
     }

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use dfs_common::{ChunkId, NodeId, node::NodeLiveness};
+use dfs_fsm::{Command, MetaState, RECLASSIFY_STEP, check::check};
 
 use super::cluster::{TestClient, TestCluster};
-use crate::{
-    fsm::{Command, MetaState, RECLASSIFY_STEP, check::check},
-    leader::LeaderSettings,
-};
+use crate::leader::LeaderSettings;
 
 #[tokio::test]
 async fn leader_drives_reclassification_to_completion() {

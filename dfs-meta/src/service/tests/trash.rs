@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use dfs_common::{FileId, FileKind, InodeId, SessionId};
+use dfs_fsm::{Command, FsOp, MetaState};
 use dfs_proto::v1;
 
 use super::cluster::{TestClient, TestCluster, quick};
-use crate::fsm::{Command, FsOp, MetaState};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -1,9 +1,9 @@
 //! Pending deletes, drains and node removal.
 
 use dfs_common::NodeId;
+use dfs_fsm::Command;
 
 use super::*;
-use crate::fsm::Command;
 
 #[tokio::test]
 async fn repair_waits_for_pending_delete_on_target() {

@@ -25,7 +25,7 @@ const BACKUP_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The administrative API of a cluster, obtained from [`crate::Client::admin`].
 ///
 /// Requests go to the leader and are retried until the client's deadline, unless a method says
-/// otherwise. Only [`AdminClient::restore`] needs a session.
+/// otherwise. Only restoring a file from the trash needs a session.
 #[derive(Clone)]
 pub struct AdminClient {
     meta: Arc<MetaClient>,
@@ -125,8 +125,8 @@ impl AdminClient {
             .await
     }
 
-    /// Returns the trash retention period and the number of trash entries, after setting the period
-    /// to `retention` if given.
+    /// Sets the trash retention period if `retention` is given. Returns the current period and the
+    /// number of trash entries.
     ///
     /// # Errors
     /// `InvalidArgument` if `retention` exceeds ten years, or the deadline expired.
@@ -160,7 +160,7 @@ impl AdminClient {
     /// # Errors
     /// `NotFound` if the version is not in the trash or `parent` does not exist, `AlreadyExists` if
     /// the name is taken, or the deadline expired.
-    pub async fn restore(
+    pub async fn restore_from_trash(
         &self,
         file_id: FileId,
         parent: InodeId,
@@ -310,10 +310,10 @@ impl AdminClient {
     ///
     /// # Errors
     /// `NotFound` for an unknown node, or the deadline expired.
-    pub async fn control_scrub(&self, verb: ScrubAction, nodes: &[u32]) -> Result<u64, Error> {
-        let verb = convert::disk::scrub_action_to_wire(verb).into();
+    pub async fn control_scrub(&self, action: ScrubAction, nodes: &[u32]) -> Result<u64, Error> {
+        let action = convert::disk::scrub_action_to_wire(action).into();
         let request = v1::ControlScrubRequest {
-            action: verb,
+            action: action,
             node_ids: nodes.to_vec(),
         };
         Ok(self
@@ -325,12 +325,12 @@ impl AdminClient {
             .seq)
     }
 
-    /// Previews a state change of a storage node, and applies it unless it is a dry run or would
-    /// lose data and is not forced.
+    /// Changes a storage node's admin state and returns the impact. A dry run changes nothing. A
+    /// change that would lose data requires `force`.
     ///
     /// # Errors
     /// The node does not exist, its state does not allow the change, or the deadline expired.
-    pub async fn change_node(
+    pub async fn set_admin_state(
         &self,
         request: v1::ChangeNodeRequest,
     ) -> Result<v1::ChangeNodeResponse, Error> {
@@ -347,13 +347,13 @@ impl AdminClient {
     /// The deadline expired.
     pub async fn rebalance(
         &self,
-        verb: v1::RebalanceAction,
+        action: v1::RebalanceAction,
     ) -> Result<v1::RebalanceResponse, Error> {
         self.meta
             .call(
                 "send the rebalance request",
                 v1::RebalanceRequest {
-                    action: verb.into(),
+                    action: action.into(),
                 },
                 |c, q| async move { admin_service(c).rebalance(q).await },
             )
@@ -365,7 +365,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// The deadline expired.
-    pub async fn file_users(
+    pub async fn list_open_clients(
         &self,
         ino: InodeId,
         versions: &[FileId],
@@ -413,18 +413,18 @@ impl AdminClient {
             .collect()
     }
 
-    /// Adds the metadata node `name` at `address`, replacing the member `replaces` if given. `step`
-    /// receives progress updates.
+    /// Adds the metadata node `name` at `address`, replacing the member `replaces` if given.
+    /// `on_progress` receives progress updates.
     ///
     /// # Errors
-    /// The cluster rejects the change, or the leader failed during it. The change may still
+    /// The cluster rejects the change, or the leader failed during the change. The change may still
     /// complete, and calling this method again resumes it.
     pub async fn add_meta_node(
         &self,
         name: &str,
         address: &str,
         replaces: Option<&str>,
-        mut step: impl FnMut(&v1::MembershipProgress),
+        mut on_progress: impl FnMut(&v1::MembershipProgress),
     ) -> Result<(), Error> {
         let operation = format!("add metadata node {name}");
         let request = v1::AddMetaNodeRequest {
@@ -444,7 +444,7 @@ impl AdminClient {
             let error = loop {
                 match changes.message().await {
                     Ok(Some(change)) if change.done => return Ok(()),
-                    Ok(Some(change)) => step(&change),
+                    Ok(Some(change)) => on_progress(&change),
                     Ok(None) => {
                         return Err(Error::Rpc {
                             operation: operation.clone(),
@@ -457,8 +457,8 @@ impl AdminClient {
                     Err(status) => break RpcError::from(status),
                 }
             };
-            // Any node accepts the call, so `NotLeader` only arrives on the stream. A leader that
-            // is being replaced transfers leadership first.
+            // `NotLeader` arrives as a stream error, which `call` does not retry. It is expected
+            // when the leader itself is replaced, because the leader first transfers leadership.
             let is_retryable = matches!(error.code, ErrorCode::NotLeader | ErrorCode::Unavailable);
             if !is_retryable || tokio::time::Instant::now() >= deadline {
                 return Err(Error::Rpc {
@@ -508,14 +508,14 @@ impl AdminClient {
         Ok((response.leader, Duration::from_micros(response.pause_us)))
     }
 
-    /// Streams a metadata backup, passing its bytes to `part` in order.
+    /// Streams a metadata backup, passing its bytes to `sink` in order.
     ///
     /// # Errors
-    /// There is no leader, the stream ended early, or `part` failed. The bytes received so far are
+    /// There is no leader, the stream ended early, or `sink` failed. The bytes received so far are
     /// then not a usable backup.
     pub async fn backup(
         &self,
-        mut part: impl FnMut(&[u8]) -> std::io::Result<()>,
+        mut sink: impl FnMut(&[u8]) -> std::io::Result<()>,
     ) -> Result<(), Error> {
         let operation = "back up the metadata".to_owned();
         let mut parts = self
@@ -532,7 +532,7 @@ impl AdminClient {
             })?;
             match next {
                 Ok(Some(next)) => {
-                    part(&next.data).map_err(|error| LocalFileError::BackupSink(Arc::new(error)))?
+                    sink(&next.data).map_err(|error| LocalFileError::BackupSink(Arc::new(error)))?
                 }
                 Ok(None) => return Ok(()),
                 Err(status) => {
@@ -551,7 +551,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// The deadline expired.
-    pub async fn finish_restore(&self, dry_run: bool) -> Result<Option<v1::RestoreInfo>, Error> {
+    pub async fn finish_backup_restore(&self, dry_run: bool) -> Result<Option<v1::RestoreInfo>, Error> {
         let response = self
             .meta
             .call(

@@ -1,11 +1,11 @@
-//! How the client divides its memory budget between the write buffers and read windows of all open
-//! files.
+//! Divides the client's memory budget between the write buffers and read windows of all open files.
 //!
-//! A quarter of the budget is reserved for reads. Usage exceeds the budget only by forced permits,
-//! which are granted only to a caller that holds none (the first buffer of a writer, the part that
-//! a reader is waiting for), so nothing can deadlock. When the budget is exhausted, idle writers
-//! release their memory. Once the excess is as large as the budget, all other writers do too, so
-//! that the excess does not grow with the number of open files.
+//! A quarter of the budget is reserved for reads. A caller that holds no permit may exceed the
+//! budget with a forced permit, which prevents deadlock. This applies to a writer's first buffer
+//! and to the part that a reader is waiting for.
+//!
+//! When the budget is exhausted, idle writers release their memory. At twice the budget, all other
+//! writers do too, so that usage does not grow with the number of open files.
 
 use std::sync::Arc;
 
@@ -35,22 +35,22 @@ impl ClientMemory {
     }
 
     /// Acquires memory for a reader if it is available.
-    pub(crate) fn try_read(&self, bytes: u64) -> Option<MemoryPermit> {
+    pub(crate) fn try_acquire_for_read(&self, bytes: u64) -> Option<MemoryPermit> {
         self.total.try_acquire(bytes)
     }
 
     /// Acquires memory for a part that a reader is waiting for, even beyond the budget.
-    pub(crate) fn read(&self, bytes: u64) -> MemoryPermit {
-        self.try_read(bytes).unwrap_or_else(|| self.forced(bytes))
+    pub(crate) fn acquire_for_read(&self, bytes: u64) -> MemoryPermit {
+        self.try_acquire_for_read(bytes).unwrap_or_else(|| self.force_acquire(bytes))
     }
 
     /// Acquires memory for a writer if it is available.
-    pub(crate) fn try_write(&self, bytes: u64) -> Option<MemoryPermit> {
+    pub(crate) fn try_acquire_for_write(&self, bytes: u64) -> Option<MemoryPermit> {
         self.writes.try_acquire(bytes)
     }
 
     /// Acquires memory for a writer, waiting until it is available.
-    pub(crate) async fn write(&self, bytes: u64) -> MemoryPermit {
+    pub(crate) async fn acquire_for_write(&self, bytes: u64) -> MemoryPermit {
         self.writes.acquire(bytes).await
     }
 
@@ -60,7 +60,7 @@ impl ClientMemory {
     }
 
     /// Acquires memory beyond the budget.
-    pub(crate) fn forced(&self, bytes: u64) -> MemoryPermit {
+    pub(crate) fn force_acquire(&self, bytes: u64) -> MemoryPermit {
         self.total.force(bytes)
     }
 }
@@ -72,10 +72,10 @@ mod tests {
     #[tokio::test]
     async fn writers_leave_a_quarter_to_readers() {
         let budget = ClientMemory::new(64 << 10);
-        let write = budget.try_write(48 << 10).expect("three quarters");
-        assert!(budget.try_write(1).is_none());
-        let read = budget.try_read(16 << 10).expect("the rest");
-        assert!(budget.try_read(1).is_none());
+        let write = budget.try_acquire_for_write(48 << 10).expect("writers may use three quarters");
+        assert!(budget.try_acquire_for_write(1).is_none());
+        let read = budget.try_acquire_for_read(16 << 10).expect("readers may use the last quarter");
+        assert!(budget.try_acquire_for_read(1).is_none());
         assert_eq!(budget.usage(), (64 << 10, 64 << 10));
         drop((write, read));
         assert_eq!(budget.usage().0, 0);
@@ -84,18 +84,18 @@ mod tests {
     #[tokio::test]
     async fn waiting_writer_gets_released_memory() {
         let budget = ClientMemory::new(64 << 10);
-        let mut first = budget.write(8 << 10).await;
-        first.merge(budget.write(40 << 10).await);
+        let mut first = budget.acquire_for_write(8 << 10).await;
+        first.merge(budget.acquire_for_write(40 << 10).await);
         let waiting = tokio::spawn({
             let budget = budget.clone();
-            async move { budget.write(4 << 10).await }
+            async move { budget.acquire_for_write(4 << 10).await }
         });
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
         drop(first);
         waiting.await.expect("granted");
         // A request for more than the whole budget is capped, so it does not wait for ever.
-        drop(budget.write(1 << 40).await);
+        drop(budget.acquire_for_write(1 << 40).await);
         assert_eq!(budget.usage().0, 0);
     }
 }

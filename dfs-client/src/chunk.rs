@@ -22,7 +22,7 @@ pub(crate) struct PutRequest<'a> {
     pub(crate) file_id: FileId,
     pub(crate) chunk_id: ChunkId,
     pub(crate) data: Bytes,
-    pub(crate) sums: &'a ChunkChecksums,
+    pub(crate) checksums: &'a ChunkChecksums,
     pub(crate) write_quorum: u32,
 }
 
@@ -66,14 +66,14 @@ pub(crate) async fn put(
         chunk_id: convert::id_bytes(put.chunk_id.as_bytes()),
         file_id: convert::id_bytes(put.file_id.as_bytes()),
         length,
-        sha256: convert::id_bytes(&put.sums.sha256),
-        block_crc32c: put.sums.block_crcs.clone(),
+        sha256: convert::id_bytes(&put.checksums.sha256),
+        block_crc32c: put.checksums.block_crcs.clone(),
         forward: others
             .iter()
             .filter_map(|id: &NodeId| {
-                nodes.address(*id).map(|at| v1::ForwardTo {
+                nodes.address(*id).map(|address| v1::ForwardTo {
                     node_id: id.0,
-                    address: at.to_string(),
+                    address: address.to_string(),
                 })
             })
             .collect(),
@@ -81,7 +81,7 @@ pub(crate) async fn put(
         capability: Bytes::new(),
         node_id: primary.id.0,
     };
-    let in_flight = primary.start();
+    let in_flight = primary.start_request();
     let body = stream::buffered_body(&header, put.data, &connection.traffic);
     let request = stream::request("/dfs.v1.StorageService/PutChunk", body);
     let mut channel = connection.channel.clone();
@@ -94,7 +94,7 @@ pub(crate) async fn put(
             )
         })
     };
-    let response: v1::PutChunkResponse = nodes.within(timeout, primary, &connection, call).await?;
+    let response: v1::PutChunkResponse = nodes.call_with_timeout(timeout, primary, &connection, call).await?;
     // The duration of a failed attempt reflects the failed replicas, not the primary.
     if response.stored.len() >= put.write_quorum as usize {
         nodes.record_upload_time(in_flight.record_success());
@@ -134,7 +134,7 @@ pub(crate) async fn get(
         node_id: node.id.0,
         cluster_id: convert::id_bytes(cluster_id.as_bytes()),
     };
-    let in_flight = node.start();
+    let in_flight = node.start_request();
     let request = stream::request(
         "/dfs.v1.StorageService/GetChunk",
         stream::message_body(&request),
@@ -184,7 +184,7 @@ pub(crate) async fn get(
         Ok(ChunkData { header, pieces })
     };
     let data = nodes
-        .within(
+        .call_with_timeout(
             transfer_timeout(rpc_timeout, length.into()),
             node,
             &connection,

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::{
     AdminClient, ChangeSet, ClusterClock, ClusterSettings, CreatedFile, DirEntry, DirPage, Error,
-    FilePage, FileReader, FileWriter, ListedFile, LockClient, NewFile, NewNode, Options,
+    FilePage, FileReader, FileWriter, ListedFile, LockClient, NewFile, MknodOptions, Options,
     RenameFlags, SavedSession, StatFs, WatchCursor,
     budget::ClientMemory,
     hash::HashPool,
@@ -54,16 +54,16 @@ pub(crate) struct ClientInner {
     pub(crate) storage: Arc<StoragePool>,
     pub(crate) placements: Arc<PlacementCache>,
     pub(crate) budget: Arc<ClientMemory>,
-    pub(crate) hashing: HashPool,
+    pub(crate) hash_pool: HashPool,
     pub(crate) buffers: Arc<BufferPool>,
     pub(crate) tails: TailCache,
     pub(crate) blocks: BlockCache,
-    pub(crate) latencies: HedgePolicy,
+    pub(crate) hedge_policy: HedgePolicy,
     pub(crate) locations: LocationCache,
     pub(crate) readers: Mutex<Vec<Weak<ReadPipeline>>>,
     pub(crate) writers: WriterRegistry,
     /// When each bad replica was last reported, to rate-limit corruption reports.
-    pub(crate) reported: Mutex<LruCache<(ChunkId, u32), Instant>>,
+    pub(crate) reported_replicas: Mutex<LruCache<(ChunkId, u32), Instant>>,
 }
 
 /// Division of the memory limit, in bytes. The caches get small fixed shares, and the rest is the
@@ -144,15 +144,15 @@ impl Client {
             admin: AdminClient::new(meta.clone()),
             locks: LockClient::new(meta.clone()),
             budget: ClientMemory::new(split.budget),
-            hashing: HashPool::new(),
+            hash_pool: HashPool::new(),
             buffers: BufferPool::new(split.idle_buffers),
             tails: TailCache::new(split.tails),
             blocks: BlockCache::new(split.blocks),
-            latencies: HedgePolicy::default(),
+            hedge_policy: HedgePolicy::default(),
             locations: LocationCache::new(),
             readers: Mutex::default(),
             writers: WriterRegistry::new(),
-            reported: Mutex::new(LruCache::new(
+            reported_replicas: Mutex::new(LruCache::new(
                 std::num::NonZeroUsize::new(1024).expect("not zero"),
             )),
             options,
@@ -162,7 +162,7 @@ impl Client {
         inner
             .meta
             .tasks
-            .spawn(prune(Arc::downgrade(&inner), inner.meta.stop.clone()));
+            .spawn(prune_idle_readers(Arc::downgrade(&inner), inner.meta.stop.clone()));
         Ok(Self { inner })
     }
 
@@ -255,11 +255,11 @@ impl Client {
         self.inner
             .meta
             .sessions
-            .live()
+            .live_session()
             .map_or(0, |session| session.id.0)
     }
 
-    async fn change(&self, operation: String, op: Op) -> Result<v1::MutateResponse, Error> {
+    async fn run_mutation(&self, operation: String, op: Op) -> Result<v1::MutateResponse, Error> {
         Ok(self.inner.meta.mutate(operation, op).await?.1)
     }
 
@@ -313,7 +313,7 @@ impl Client {
             )
             .await
         {
-            Ok(found) => required_attr(found.attr).map(Some),
+            Ok(response) => required_attr(response.attr).map(Some),
             Err(error) if error.code() == ErrorCode::NotFound => Ok(None),
             Err(error) => Err(error),
         }
@@ -485,7 +485,7 @@ impl Client {
             exclusive,
         } = file;
         let operation = format!("create {}", EntryName(parent, name));
-        let (response, opened) = self
+        let (response, lease) = self
             .inner
             .meta
             .acquire_lease(None, operation, |nonce| {
@@ -502,7 +502,7 @@ impl Client {
             .await?;
         failpoint::hit(Failpoint::CreateAcknowledged);
         let attr = required_attr(response.attr)?;
-        let (session, file_id) = opened.claim();
+        let (session, file_id) = lease.claim();
         let dir = optional_attr(response.dir);
         Ok(CreatedFile {
             attr,
@@ -534,7 +534,7 @@ impl Client {
             gid,
         });
         required_attr(
-            self.change(format!("create directory {}", EntryName(parent, name)), op)
+            self.run_mutation(format!("create directory {}", EntryName(parent, name)), op)
                 .await?
                 .attr,
         )
@@ -561,7 +561,7 @@ impl Client {
             gid,
         });
         required_attr(
-            self.change(
+            self.run_mutation(
                 format!("create symbolic link {}", EntryName(parent, name)),
                 op,
             )
@@ -574,7 +574,7 @@ impl Client {
     ///
     /// # Errors
     /// Same as [`Client::mkdir`].
-    pub async fn mknod(&self, parent: InodeId, name: &[u8], node: NewNode) -> Result<Attr, Error> {
+    pub async fn mknod(&self, parent: InodeId, name: &[u8], node: MknodOptions) -> Result<Attr, Error> {
         check_name("create node", parent, name)?;
         let op = Op::Mknod(v1::Mknod {
             parent: parent.0,
@@ -586,7 +586,7 @@ impl Client {
             rdev: node.rdev,
         });
         required_attr(
-            self.change(format!("create node {}", EntryName(parent, name)), op)
+            self.run_mutation(format!("create node {}", EntryName(parent, name)), op)
                 .await?
                 .attr,
         )
@@ -604,7 +604,7 @@ impl Client {
             name: bytes(name),
         });
         required_attr(
-            self.change(
+            self.run_mutation(
                 format!("link inode {ino} as {}", EntryName(parent, name)),
                 op,
             )
@@ -630,7 +630,7 @@ impl Client {
             name: bytes(name),
         });
         let response = self
-            .change(format!("remove {}", EntryName(parent, name)), op)
+            .run_mutation(format!("remove {}", EntryName(parent, name)), op)
             .await?;
         Ok((required_attr(response.attr)?, optional_attr(response.dir)))
     }
@@ -645,7 +645,7 @@ impl Client {
             parent: parent.0,
             name: bytes(name),
         });
-        self.change(format!("remove directory {}", EntryName(parent, name)), op)
+        self.run_mutation(format!("remove directory {}", EntryName(parent, name)), op)
             .await
             .map(drop)
     }
@@ -677,7 +677,7 @@ impl Client {
             EntryName(parent, name),
             EntryName(new_parent, new_name)
         );
-        self.change(operation, op).await.map(drop)
+        self.run_mutation(operation, op).await.map(drop)
     }
 
     /// Sets attributes. To change the size, use a [`crate::FileWriter`].
@@ -687,7 +687,7 @@ impl Client {
     pub async fn setattr(&self, ino: InodeId, change: SetAttr) -> Result<Attr, Error> {
         let op = Op::SetAttr(convert::set_attr_to_wire(ino, &change));
         required_attr(
-            self.change(format!("set the attributes of inode {ino}"), op)
+            self.run_mutation(format!("set the attributes of inode {ino}"), op)
                 .await?
                 .attr,
         )
@@ -713,7 +713,7 @@ impl Client {
             create,
             replace,
         });
-        self.change(
+        self.run_mutation(
             format!("set attribute \"{}\" of inode {ino}", name.escape_ascii()),
             op,
         )
@@ -730,7 +730,7 @@ impl Client {
             ino: ino.0,
             name: bytes(name),
         });
-        self.change(
+        self.run_mutation(
             format!(
                 "remove attribute \"{}\" of inode {ino}",
                 name.escape_ascii()
@@ -849,15 +849,15 @@ impl Client {
         self.inner.meta.session().await?;
         let (attr, layout, _) = self.layout(ino).await?;
         let layout = Arc::new(layout);
-        Ok(self.reader(attr, layout))
+        Ok(self.new_reader(attr, layout))
     }
 
     /// Opens a specific version, which need not be the current one as long as some client has it
-    /// pinned. If the file has been unlinked, `last` supplies all attributes except the size.
+    /// pinned. If the file has been unlinked, `last_attr` supplies all attributes except the size.
     ///
     /// # Errors
     /// `VersionDeleted` if the version has been deleted, or the deadline expired.
-    pub async fn open_version(&self, file_id: FileId, last: Attr) -> Result<FileReader, Error> {
+    pub async fn open_version(&self, file_id: FileId, last_attr: Attr) -> Result<FileReader, Error> {
         self.inner.meta.session().await?;
         // Pin first, so that the version cannot be deleted during the call.
         let _pin = self.pin(file_id);
@@ -870,12 +870,12 @@ impl Client {
             || {
                 Ok(Attr {
                     size: layout.size(),
-                    ..last
+                    ..last_attr
                 })
             },
             |wire| required_attr(Some(wire)),
         )?;
-        Ok(self.reader(attr, layout))
+        Ok(self.new_reader(attr, layout))
     }
 
     /// Pins a version that this client or the previous process has open, so that it is not deleted.
@@ -884,7 +884,7 @@ impl Client {
         self.inner.meta.sessions.pin(file_id)
     }
 
-    fn reader(&self, attr: Attr, layout: Arc<Layout>) -> FileReader {
+    fn new_reader(&self, attr: Attr, layout: Arc<Layout>) -> FileReader {
         let pin = self.inner.meta.sessions.pin(layout.file_id());
         FileReader::new(self.inner.clone(), attr, layout, pin)
     }
@@ -904,7 +904,7 @@ impl Client {
             let operation = format!("open new inode {} for writing", created.attr.ino);
             return Err(Error::rejected(ErrorCode::SessionExpired, operation));
         }
-        let start = WriterInit {
+        let init = WriterInit {
             session,
             file_id,
             attr: created.attr.clone(),
@@ -914,7 +914,7 @@ impl Client {
         Ok(FileWriter::new(
             self.inner.clone(),
             self.settings().chunk_size,
-            start,
+            init,
         ))
     }
 
@@ -925,23 +925,23 @@ impl Client {
     /// `NotFound`, `IsDirectory`, or the deadline expired.
     pub async fn open_writer(&self, ino: InodeId, truncate: bool) -> Result<FileWriter, Error> {
         let operation = format!("open inode {ino} for writing");
-        let (response, opened) = self
+        let (response, lease) = self
             .inner
             .meta
-            .acquire_lease(None, operation, |draw| {
+            .acquire_lease(None, operation, |nonce| {
                 Op::OpenWrite(v1::OpenWrite {
                     ino: ino.0,
-                    nonce: draw,
+                    nonce: nonce,
                 })
             })
             .await?;
-        self.start_writer(opened, required_attr(response.attr)?, truncate)
+        self.start_writer(lease, required_attr(response.attr)?, truncate)
             .await
     }
 
     async fn start_writer(
         &self,
-        opened: LeaseGuard,
+        lease: LeaseGuard,
         mut attr: Attr,
         truncate: bool,
     ) -> Result<FileWriter, Error> {
@@ -952,11 +952,11 @@ impl Client {
             attr = current;
             base = Some((layout, pin));
         }
-        let (session, file_id) = opened.claim_one()?;
+        let (session, file_id) = lease.claim_required()?;
         // A file that was never committed is deleted with its last write lease, so even an empty
         // file needs a commit.
         let committed = !truncate && attr.file_id.is_some();
-        let start = WriterInit {
+        let init = WriterInit {
             session,
             file_id,
             attr,
@@ -966,12 +966,12 @@ impl Client {
         Ok(FileWriter::new(
             self.inner.clone(),
             self.settings().chunk_size,
-            start,
+            init,
         ))
     }
 
-    /// Returns the changes after `cursor` and advances it. If there are none, waits up to `wait`
-    /// (at most 1 s). With `own`, includes this client's own changes.
+    /// Returns the changes after `cursor` and advances the cursor. If there are no changes, waits
+    /// up to `wait` (at most 1 s). `include_own` adds this client's own changes.
     ///
     /// # Errors
     /// No leader responds before `deadline`. Earlier results remain valid until they expire.
@@ -981,14 +981,14 @@ impl Client {
     pub async fn watch(
         &self,
         cursor: &mut WatchCursor,
-        own: bool,
+        include_own: bool,
         wait: Duration,
         deadline: std::time::Instant,
     ) -> Result<ChangeSet, Error> {
         let meta = &self.inner.meta;
         let session = meta.session().await?;
         let request = v1::WatchRequest {
-            session_id: if own { 0 } else { session.id.0 },
+            session_id: if include_own { 0 } else { session.id.0 },
             epoch: cursor.epoch,
             seq: cursor.seq,
             wait_ms: u64::try_from(wait.as_millis()).unwrap_or(0),
@@ -1046,13 +1046,13 @@ impl ClientInner {
         StallTimeout::new(&self.storage.traffic, limit, 2 * self.budget.usage().0)
     }
 
-    pub(crate) fn register(&self, reader: &Arc<ReadPipeline>) {
+    pub(crate) fn register_reader(&self, reader: &Arc<ReadPipeline>) {
         self.readers.lock().push(Arc::downgrade(reader));
     }
 }
 
 /// Periodically frees the read-ahead buffers of idle readers.
-async fn prune(inner: Weak<ClientInner>, stop: tokio_util::sync::CancellationToken) {
+async fn prune_idle_readers(inner: Weak<ClientInner>, stop: tokio_util::sync::CancellationToken) {
     loop {
         tokio::select! {
             () = tokio::time::sleep(PRUNE_INTERVAL) => {}
@@ -1069,7 +1069,7 @@ async fn prune(inner: Weak<ClientInner>, stop: tokio_util::sync::CancellationTok
 }
 
 /// Appends `len` zero bytes for a hole to `out`, without allocating them.
-pub(crate) fn zeros(mut len: usize, out: &mut Vec<Bytes>) {
+pub(crate) fn append_zeros(mut len: usize, out: &mut Vec<Bytes>) {
     static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
     while len > 0 {
         let take = len.min(ZEROS.len());

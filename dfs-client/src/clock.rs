@@ -56,13 +56,13 @@ impl ClusterClock {
     }
 
     fn make_monotonic(&self, now_ns: i64) -> i64 {
-        let later = |last_ns: i64| now_ns.max(last_ns.saturating_add(1));
+        let next_timestamp = |last_ns: i64| now_ns.max(last_ns.saturating_add(1));
         let (Ok(last_ns) | Err(last_ns)) =
             self.last_ns
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last_ns| {
-                    Some(later(last_ns))
+                    Some(next_timestamp(last_ns))
                 });
-        later(last_ns)
+        next_timestamp(last_ns)
     }
 
     /// Updates the estimate from the leader's `now_ns` in a response that has just arrived.

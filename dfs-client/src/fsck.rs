@@ -38,17 +38,17 @@ use crate::{Client, Error, chunk};
 /// Number of chunks checked at a time.
 const WINDOW_CHUNKS: usize = 4096;
 /// Maximum number of chunks per `StatChunks` RPC.
-const STAT_MAX: usize = 1024;
+const STAT_BATCH_MAX: usize = 1024;
 /// Concurrent verifications per node. Two keep the disk busy while a response is in transit.
 const VERIFY_PARALLEL: usize = 2;
-/// A node is skipped after failing for this long, which is enough for a restart. A dead node is
-/// tried only once.
+/// Duration of consecutive failures after which a node is skipped; long enough for a restart. A
+/// dead node is tried only once.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which skipped nodes are retried and the node list is refreshed. A hung node stalls
 /// the check for up to 30 s each time.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 /// Delay before a failed request to a node is retried.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of concurrent layout requests.
 const LAYOUTS_PARALLEL: usize = 16;
 /// Grace period for the last replica ack of a newly written chunk to reach the metadata.
@@ -101,11 +101,11 @@ impl NodeLiveness {
     fn record_failure(&mut self, error: &RpcError, is_dead: bool, now: Instant) -> bool {
         self.error = Some(error.message.clone());
         let since = *self.failing_since.get_or_insert(now);
-        let is_over = is_dead || now.saturating_duration_since(since) >= UNRESPONSIVE_TIMEOUT;
-        if is_over {
+        let should_skip = is_dead || now.saturating_duration_since(since) >= UNRESPONSIVE_TIMEOUT;
+        if should_skip {
             self.skipped_at = Some(now);
         }
-        !is_over
+        !should_skip
     }
 }
 
@@ -138,11 +138,11 @@ impl NodeProbe {
 
     /// Records a failure and waits for the retry delay, unless the node is now skipped.
     async fn record_failure(&self, error: &RpcError) {
-        let again =
+        let may_retry =
             self.liveness()
                 .record_failure(error, self.state == NodeState::Dead, Instant::now());
-        if again {
-            tokio::time::sleep(RETRY_PAUSE).await;
+        if may_retry {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -155,15 +155,15 @@ struct NodeList {
     replaced: Vec<NodeId>,
     /// Target number of replicas per chunk.
     replication: usize,
-    since: Instant,
+    fetched_at: Instant,
 }
 
 impl NodeList {
-    /// Builds the list from `status`, carrying over each node's liveness from `before`.
+    /// Builds the list from `status`, carrying over each node's liveness from `previous`.
     fn new(
         dfs: &Client,
         status: &v1::ClusterStatusResponse,
-        before: Option<&Self>,
+        previous: Option<&Self>,
     ) -> Result<Self, Error> {
         let replication = status
             .detector
@@ -172,7 +172,7 @@ impl NodeList {
             nodes: Vec::new(),
             replaced: Vec::new(),
             replication,
-            since: Instant::now(),
+            fetched_at: Instant::now(),
         };
 
         for node in &status.nodes {
@@ -186,8 +186,8 @@ impl NodeList {
                 continue;
             }
             let channel = transport::connect(&node.address, dfs.options().connect_timeout)?;
-            let known = before.and_then(|before| before.nodes.iter().find(|probe| probe.id == id));
-            let liveness = known
+            let known_probe = previous.and_then(|previous| previous.nodes.iter().find(|probe| probe.id == id));
+            let liveness = known_probe
                 .map(|probe| probe.liveness.clone())
                 .unwrap_or_default();
             list.nodes.push(NodeProbe {
@@ -201,7 +201,7 @@ impl NodeList {
         Ok(list)
     }
 
-    fn has(&self, node: NodeId) -> bool {
+    fn contains(&self, node: NodeId) -> bool {
         self.replaced.contains(&node) || self.nodes.iter().any(|probe| probe.id == node)
     }
 }
@@ -362,8 +362,8 @@ impl Fsck {
     #[must_use]
     pub fn name(&self, node: NodeId) -> String {
         let list = self.list();
-        let known = list.nodes.iter().find(|probe| probe.id == node);
-        known.map_or_else(|| "a removed node".to_owned(), |probe| probe.name.clone())
+        let known_probe = list.nodes.iter().find(|probe| probe.id == node);
+        known_probe.map_or_else(|| "a removed node".to_owned(), |probe| probe.name.clone())
     }
 
     /// Returns the name, state and last error of each node whose results are incomplete.
@@ -402,36 +402,36 @@ impl Fsck {
         let (cluster_id, _) = shared.cluster_info().await?;
         let Layout::Replicated { chunks, .. } = layout;
         let list = self.list();
-        let answering = list
+        let responsive_probes = list
             .nodes
             .iter()
             .filter(|probe| probe.state != NodeState::Dead && !probe.is_skipped());
-        let times = answering.map(async |probe| {
+        let times = responsive_probes.map(async |probe| {
             let node = shared.storage.get(probe.id)?;
-            let held: Vec<_> = chunks
+            let stored_chunks: Vec<_> = chunks
                 .iter()
                 .filter(|chunk| chunk.replicas.contains(&probe.id))
                 .collect();
-            let mut took = Duration::ZERO;
+            let mut latency = Duration::ZERO;
             // Two rounds, because the first may include connection setup.
             for _ in 0..2 {
                 // Pick a different block each round to avoid the node's page cache.
-                let chunk = held.choose(&mut rand::rng())?;
+                let chunk = stored_chunks.choose(&mut rand::rng())?;
                 let block = rand::rng().random_range(0..checksum::block_count(chunk.length.into()));
                 let offset = u32::try_from(block * BLOCK_BYTES).ok()?;
                 let range = (offset, (chunk.length - offset).min(BLOCK_BYTES as u32));
                 let timeout = self.dfs.options().rpc_timeout;
-                let begun = Instant::now();
-                let got =
+                let started = Instant::now();
+                let result =
                     chunk::get(&shared.storage, &node, cluster_id, chunk.id, range, timeout).await;
-                took = begun.elapsed();
-                if let Err(error) = got {
+                latency = started.elapsed();
+                if let Err(error) = result {
                     // Bad replicas are reported by the check itself.
                     tracing::debug!(node = %probe.id, %error, "cannot read a block");
                     break;
                 }
             }
-            Some((probe.id, took))
+            Some((probe.id, latency))
         });
         Ok(futures::future::join_all(times)
             .await
@@ -444,7 +444,7 @@ impl Fsck {
     /// nanoseconds since the Unix epoch by the node's clock. 0 means that a replica has not been
     /// scrubbed yet. Nodes without replicas are omitted.
     #[must_use]
-    pub fn verified(&self) -> Vec<(NodeId, i64)> {
+    pub fn oldest_verification_times(&self) -> Vec<(NodeId, i64)> {
         self.list()
             .nodes
             .iter()
@@ -464,7 +464,7 @@ impl Fsck {
         files: &[FsckTarget],
         mut progress: impl FnMut(FsckStats),
     ) -> Result<Vec<FileFindings>, Error> {
-        let mut found: BTreeMap<usize, Vec<ChunkFinding>> = BTreeMap::new();
+        let mut findings_by_file: BTreeMap<usize, Vec<ChunkFinding>> = BTreeMap::new();
         let mut window: Vec<FileChunk> = Vec::new();
         let mut layouts = stream::iter(files.iter().enumerate())
             .map(async |(file, target)| (file, self.layout(target.ino).await))
@@ -483,16 +483,16 @@ impl Fsck {
                     self.check_window(
                         files,
                         std::mem::take(&mut window),
-                        &mut found,
+                        &mut findings_by_file,
                         &mut progress,
                     )
                     .await?;
                 }
             }
         }
-        self.check_window(files, window, &mut found, &mut progress)
+        self.check_window(files, window, &mut findings_by_file, &mut progress)
             .await?;
-        Ok(found
+        Ok(findings_by_file
             .into_iter()
             .map(
                 |(file, findings): (usize, Vec<ChunkFinding>)| FileFindings {
@@ -523,63 +523,63 @@ impl Fsck {
         &self,
         files: &[FsckTarget],
         window: Vec<FileChunk>,
-        found: &mut BTreeMap<usize, Vec<ChunkFinding>>,
+        findings_by_file: &mut BTreeMap<usize, Vec<ChunkFinding>>,
         progress: &mut impl FnMut(FsckStats),
     ) -> Result<(), Error> {
         if window.is_empty() {
             return Ok(());
         }
         let mut list = self.list();
-        let mut replicas = window.iter().flat_map(|slot| slot.chunk.replicas.iter());
-        if list.since.elapsed() >= REFRESH_INTERVAL || !replicas.all(|node| list.has(*node)) {
+        let mut replicas = window.iter().flat_map(|file_chunk| file_chunk.chunk.replicas.iter());
+        if list.fetched_at.elapsed() >= REFRESH_INTERVAL || !replicas.all(|node| list.contains(*node)) {
             list = self.refresh_nodes().await?;
         }
         let results = self.query_nodes(&list, &window).await;
-        let first = window
+        let first_pass = window
             .iter()
-            .map(|slot| (slot, self.evaluate(slot, &results)));
-        let (suspicious, settled): (Vec<_>, Vec<_>) = first.partition(|(slot, finding)| {
-            finding.is_fault() || self.may_await_replica_ack(slot, finding)
+            .map(|file_chunk| (file_chunk, self.evaluate(file_chunk, &results)));
+        let (suspicious, settled): (Vec<_>, Vec<_>) = first_pass.partition(|(file_chunk, finding)| {
+            finding.is_fault() || self.may_await_replica_ack(file_chunk, finding)
         });
         if suspicious
             .iter()
-            .any(|(slot, finding)| self.may_await_replica_ack(slot, finding))
+            .any(|(file_chunk, finding)| self.may_await_replica_ack(file_chunk, finding))
         {
             tokio::time::sleep(REPLICA_ACK_GRACE).await;
         }
-        let slots: Vec<&FileChunk> = suspicious.iter().map(|(slot, _)| *slot).collect();
-        let again = self.refresh(files, &slots).await?;
-        let second = if again.is_empty() {
+        let suspicious_chunks: Vec<&FileChunk> = suspicious.iter().map(|(file_chunk, _)| *file_chunk).collect();
+        let refreshed_chunks = self.refresh_chunks(files, &suspicious_chunks).await?;
+        let recheck_results = if refreshed_chunks.is_empty() {
             StatResults::default()
         } else {
-            self.query_nodes(&*self.refresh_nodes().await?, &again)
+            self.query_nodes(&*self.refresh_nodes().await?, &refreshed_chunks)
                 .await
         };
         let mut findings: Vec<(usize, ChunkFinding)> = settled
             .into_iter()
-            .map(|(slot, finding)| (slot.file, finding))
+            .map(|(file_chunk, finding)| (file_chunk.file, finding))
             .collect();
-        for slot in &again {
-            let finding = self.evaluate(slot, &second);
-            let still_lacks_one = self.may_await_replica_ack(slot, &finding);
+        for file_chunk in &refreshed_chunks {
+            let finding = self.evaluate(file_chunk, &recheck_results);
+            let is_still_under_replicated = self.may_await_replica_ack(file_chunk, &finding);
             self.is_degraded
-                .fetch_or(still_lacks_one, Ordering::Relaxed);
-            findings.push((slot.file, finding));
+                .fetch_or(is_still_under_replicated, Ordering::Relaxed);
+            findings.push((file_chunk.file, finding));
         }
-        self.report(findings.iter().map(|(_, finding)| finding))
+        self.report_bad_replicas(findings.iter().map(|(_, finding)| finding))
             .await?;
         // Report a corrupt replica even if its node has since deleted or replaced it.
-        let mut bad: HashMap<(usize, u64), Vec<NodeId>> = suspicious
+        let mut corrupt_in_first_pass: HashMap<(usize, u64), Vec<NodeId>> = suspicious
             .into_iter()
-            .map(|(slot, finding)| ((slot.file, slot.index), finding.corrupt))
+            .map(|(file_chunk, finding)| ((file_chunk.file, file_chunk.index), finding.corrupt))
             .collect();
         for (file, finding) in &mut findings {
-            let earlier = bad.remove(&(*file, finding.index)).unwrap_or_default();
-            let dropped: Vec<_> = earlier
+            let previously_corrupt = corrupt_in_first_pass.remove(&(*file, finding.index)).unwrap_or_default();
+            let removed_since: Vec<_> = previously_corrupt
                 .into_iter()
                 .filter(|node| !finding.corrupt.contains(node))
                 .collect();
-            finding.corrupt.extend(dropped);
+            finding.corrupt.extend(removed_since);
             finding
                 .missing
                 .retain(|node| !finding.corrupt.contains(node));
@@ -594,50 +594,51 @@ impl Fsck {
                 .values()
                 .map(|nodes| nodes.len() as u64)
                 .sum(),
-            bytes: window.iter().map(|slot| u64::from(slot.chunk.length)).sum(),
+            bytes: window.iter().map(|file_chunk| u64::from(file_chunk.chunk.length)).sum(),
         });
         findings
             .into_iter()
-            .for_each(|(file, finding)| found.entry(file).or_default().push(finding));
+            .for_each(|(file, finding)| findings_by_file.entry(file).or_default().push(finding));
         Ok(())
     }
 
-    /// Returns `slots` with fresh metadata, omitting chunks that are no longer part of their file.
-    async fn refresh(
+    /// Returns `file_chunks` with fresh metadata, omitting chunks that are no longer part of their
+    /// file.
+    async fn refresh_chunks(
         &self,
         files: &[FsckTarget],
-        slots: &[&FileChunk],
+        file_chunks: &[&FileChunk],
     ) -> Result<Vec<FileChunk>, Error> {
-        let mut fresh = Vec::new();
-        for of_file in slots.chunk_by(|a, b| a.file == b.file) {
-            let Some(file) = of_file.first().map(|slot| slot.file) else {
+        let mut refreshed_chunks = Vec::new();
+        for same_file_chunks in file_chunks.chunk_by(|a, b| a.file == b.file) {
+            let Some(file) = same_file_chunks.first().map(|file_chunk| file_chunk.file) else {
                 continue;
             };
             let Some(Layout::Replicated { chunks, .. }) = self.layout(files[file].ino).await?
             else {
                 continue;
             };
-            for slot in of_file {
-                let now = usize::try_from(slot.index)
+            for file_chunk in same_file_chunks {
+                let current_chunk = usize::try_from(file_chunk.index)
                     .ok()
                     .and_then(|index| chunks.get(index));
-                if let Some(chunk) = now.filter(|chunk| chunk.id == slot.chunk.id) {
-                    fresh.push(FileChunk {
+                if let Some(chunk) = current_chunk.filter(|chunk| chunk.id == file_chunk.chunk.id) {
+                    refreshed_chunks.push(FileChunk {
                         chunk: chunk.clone(),
-                        ..(*slot).clone()
+                        ..(*file_chunk).clone()
                     });
                 }
             }
         }
-        Ok(fresh)
+        Ok(refreshed_chunks)
     }
 
     async fn query_nodes(&self, list: &NodeList, window: &[FileChunk]) -> StatResults {
         let chunks: BTreeMap<ChunkId, [u8; 32]> = window
             .iter()
-            .map(|slot| (slot.chunk.id, slot.chunk.sha256))
+            .map(|file_chunk| (file_chunk.chunk.id, file_chunk.chunk.sha256))
             .collect();
-        let reported =
+        let responses =
             futures::future::join_all(list.nodes.iter().map(|node| self.query_node(node, &chunks)))
                 .await;
         // Replicas on replaced nodes are neither present nor missing: they stay recorded until the
@@ -648,15 +649,15 @@ impl Fsck {
             replaced,
             ..StatResults::default()
         };
-        for (node, reported) in list.nodes.iter().zip(reported) {
-            let Some(reported) = reported else {
+        for (node, responses) in list.nodes.iter().zip(responses) {
+            let Some(responses) = responses else {
                 results.unresponsive.insert(node.id);
                 if node.state != NodeState::Dead {
                     results.not_dead.insert(node.id);
                 }
                 continue;
             };
-            for (chunk, good) in reported {
+            for (chunk, good) in responses {
                 let list = if good {
                     &mut results.present
                 } else {
@@ -675,34 +676,34 @@ impl Fsck {
         node: &NodeProbe,
         chunks: &BTreeMap<ChunkId, [u8; 32]>,
     ) -> Option<Vec<(ChunkId, bool)>> {
-        let mut has = Vec::new();
+        let mut present_ids = Vec::new();
         let ids: Vec<ChunkId> = chunks.keys().copied().collect();
-        for part in ids.chunks(STAT_MAX) {
-            let present = self.stat(node, part).await?;
-            has.extend(
-                part.iter()
+        for batch in ids.chunks(STAT_BATCH_MAX) {
+            let present = self.stat(node, batch).await?;
+            present_ids.extend(
+                batch.iter()
                     .zip(present)
                     .filter(|(_, present)| *present)
                     .map(|(id, _)| *id),
             );
         }
         if !self.verify {
-            return Some(has.into_iter().map(|id| (id, true)).collect());
+            return Some(present_ids.into_iter().map(|id| (id, true)).collect());
         }
-        let verdicts: Vec<_> = stream::iter(has)
+        let verdicts: Vec<_> = stream::iter(present_ids)
             .map(async |id| (id, self.verify_chunk(node, id, chunks[&id]).await))
             .buffer_unordered(VERIFY_PARALLEL)
             .collect()
             .await;
-        let mut reported = Vec::new();
+        let mut replicas = Vec::new();
         for (id, verdict) in verdicts {
             match verdict? {
-                VerifyOutcome::Good => reported.push((id, true)),
-                VerifyOutcome::Corrupt => reported.push((id, false)),
+                VerifyOutcome::Good => replicas.push((id, true)),
+                VerifyOutcome::Corrupt => replicas.push((id, false)),
                 VerifyOutcome::Gone => {}
             }
         }
-        Some(reported)
+        Some(replicas)
     }
 
     async fn stat(&self, node: &NodeProbe, ids: &[ChunkId]) -> Option<Vec<bool>> {
@@ -768,21 +769,21 @@ impl Fsck {
         None
     }
 
-    fn evaluate(&self, slot: &FileChunk, results: &StatResults) -> ChunkFinding {
-        evaluate(slot, results, self.replication(), self.verify)
+    fn evaluate(&self, file_chunk: &FileChunk, results: &StatResults) -> ChunkFinding {
+        evaluate(file_chunk, results, self.replication(), self.verify)
     }
 
     /// Returns whether replica acks may still be in flight: a commit needs only a write quorum, and
     /// the remaining replicas are recorded shortly after. Always false once the cluster is known to
     /// be degraded, where waiting would only cost time.
-    fn may_await_replica_ack(&self, slot: &FileChunk, finding: &ChunkFinding) -> bool {
+    fn may_await_replica_ack(&self, file_chunk: &FileChunk, finding: &ChunkFinding) -> bool {
         !self.is_degraded.load(Ordering::Relaxed)
             && finding.health == ChunkHealth::UnderReplicated
-            && slot.chunk.replicas.len() < self.replication()
+            && file_chunk.chunk.replicas.len() < self.replication()
     }
 
     /// Reports missing and corrupt replicas to the leader, which schedules their repair.
-    async fn report(&self, findings: impl Iterator<Item = &ChunkFinding>) -> Result<(), Error> {
+    async fn report_bad_replicas(&self, findings: impl Iterator<Item = &ChunkFinding>) -> Result<(), Error> {
         for finding in findings {
             let missing = finding
                 .missing
@@ -814,12 +815,12 @@ impl Fsck {
 
 /// Evaluates the responses for one chunk.
 fn evaluate(
-    slot: &FileChunk,
+    file_chunk: &FileChunk,
     results: &StatResults,
     replication: usize,
     verified: bool,
 ) -> ChunkFinding {
-    let chunk = &slot.chunk;
+    let chunk = &file_chunk.chunk;
     let nodes =
         |map: &HashMap<ChunkId, Vec<NodeId>>| map.get(&chunk.id).cloned().unwrap_or_default();
     let present = nodes(&results.present);
@@ -857,7 +858,7 @@ fn evaluate(
         }
         _ => ChunkHealth::UnderReplicated,
     };
-    let index = slot.index;
+    let index = file_chunk.index;
     let chunk = chunk.id;
     ChunkFinding {
         index,

@@ -63,9 +63,9 @@ pub use locks::{LockClient, LockRequest};
 pub use meta_client::VersionPin;
 pub use options::{ClusterSettings, Options};
 pub use read::{FileReader, Seek};
-pub use session_resume::{CLIENT_KINDS, SavedSession};
+pub use session_resume::{RESERVED_RECORD_KINDS, SavedSession};
 pub use types::{
-    CreatedFile, DirEntry, DirPage, FilePage, ListedFile, NewFile, NewNode, RenameFlags, StatFs,
+    CreatedFile, DirEntry, DirPage, FilePage, ListedFile, NewFile, MknodOptions, RenameFlags, StatFs,
 };
 pub use watch::{ChangeSet, WatchCursor};
 pub use write::FileWriter;

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Pause between attempts to release a lock.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Placeholder for locks whose session is irrelevant.
 const NO_SESSION: SessionId = SessionId(0);
@@ -52,11 +52,11 @@ impl LockRequest {
     }
 
     fn all_in(self, ino: InodeId, locks: &LockTable) -> impl Iterator<Item = Lock> {
-        let wanted = (ino, self.class, self.owner);
-        let of_owner = locks
+        let owner_key = (ino, self.class, self.owner);
+        let owner_locks = locks
             .iter()
-            .filter(move |(ino, lock)| (*ino, lock.class, lock.owner.number) == wanted);
-        of_owner
+            .filter(move |(ino, lock)| (*ino, lock.class, lock.owner.number) == owner_key);
+        owner_locks
             .map(|(_, lock)| *lock)
             .filter(move |lock| lock.start <= self.end && self.start <= lock.end)
     }
@@ -105,8 +105,8 @@ type Gate = tokio::sync::Mutex<()>;
 
 impl HeldLocks {
     /// Starts with the locks of the previous process.
-    pub(crate) fn with(saved: SavedLocks) -> Self {
-        let all = |saved: Vec<(InodeId, Lock)>| {
+    pub(crate) fn from_saved(saved: SavedLocks) -> Self {
+        let build_table = |saved: Vec<(InodeId, Lock)>| {
             let mut locks = LockTable::default();
             for (ino, lock) in saved {
                 // These locks were held together, so they cannot conflict.
@@ -115,8 +115,8 @@ impl HeldLocks {
             Mutex::new(locks)
         };
         Self {
-            held: all(saved.held),
-            releasing: all(saved.releasing),
+            held: build_table(saved.held),
+            releasing: build_table(saved.releasing),
             ..Self::default()
         }
     }
@@ -142,7 +142,7 @@ impl HeldLocks {
         self.releasing.lock()
     }
 
-    async fn gate(&self, ino: InodeId, owner: u64) -> OwnedMutexGuard<()> {
+    async fn acquire_gate(&self, ino: InodeId, owner: u64) -> OwnedMutexGuard<()> {
         let gate = {
             let mut gates = self.gates.lock();
             // Drop unused gates.
@@ -160,7 +160,7 @@ impl HeldLocks {
     }
 
     /// Returns all locks of `session` in wire format, for reporting to a new leader.
-    pub(crate) fn of_session(&self, session: SessionId) -> Vec<v1::FileLock> {
+    pub(crate) fn session_locks_to_wire(&self, session: SessionId) -> Vec<v1::FileLock> {
         let held = self.lock();
         held.iter()
             .filter(|(_, l)| l.owner.session == session)
@@ -171,14 +171,14 @@ impl HeldLocks {
     /// Marks all locks of the expired `session` as lost and returns their number.
     pub(crate) fn lost(&self, session: SessionId) -> usize {
         let mut held = self.lock();
-        let of_session = held
+        let session_locks = held
             .iter()
             .filter(|(_, lock)| lock.owner.session == session);
-        let ended: Vec<(InodeId, Lock)> = of_session.map(|(ino, lock)| (ino, *lock)).collect();
+        let expired_locks: Vec<(InodeId, Lock)> = session_locks.map(|(ino, lock)| (ino, *lock)).collect();
         held.retain(|other| other != session);
         self.releasing().retain(|other| other != session);
         let mut lost = self.lost_locks();
-        for (ino, lock) in &ended {
+        for (ino, lock) in &expired_locks {
             let owner = LockOwner {
                 session: NO_SESSION,
                 ..lock.owner
@@ -193,7 +193,7 @@ impl HeldLocks {
                 },
             );
         }
-        ended.len()
+        expired_locks.len()
     }
 
     fn lost_locks(&self) -> MutexGuard<'_, LockTable> {
@@ -201,7 +201,7 @@ impl HeldLocks {
     }
 
     /// Clears the lost locks in a range that the owner has unlocked.
-    fn unlocked(&self, ino: InodeId, request: LockRequest) {
+    fn clear_lost(&self, ino: InodeId, request: LockRequest) {
         let Lock {
             class,
             owner,
@@ -213,10 +213,10 @@ impl HeldLocks {
     }
 
     fn has_lost(&self, ino: InodeId, request: LockRequest) -> bool {
-        let wanted = (ino, request.class, request.owner);
+        let owner_key = (ino, request.class, request.owner);
         self.lost_locks()
             .iter()
-            .any(|(ino, lock)| (ino, lock.class, lock.owner.number) == wanted)
+            .any(|(ino, lock)| (ino, lock.class, lock.owner.number) == owner_key)
     }
 }
 
@@ -281,7 +281,7 @@ impl LockClient {
         } else {
             LockAction::TryLock
         };
-        let _gate = self.meta.sessions.locks.gate(ino, request.owner).await;
+        let _gate = self.meta.sessions.locks.acquire_gate(ino, request.owner).await;
         let outcome = self.send_lock_request(ino, lock, action).await;
         match &outcome {
             Ok(None) => {
@@ -301,7 +301,7 @@ impl LockClient {
             }
             Ok(Some(_)) => {}
             Err(error) if error.code() == ErrorCode::SessionExpired => {
-                self.meta.session_lost(&session)
+                self.meta.mark_session_lost(&session)
             }
             Err(_) => {
                 self.change_locks(ino, |held, releasing| {
@@ -332,7 +332,7 @@ impl LockClient {
     pub async fn unlock(&self, ino: InodeId, request: LockRequest) {
         self.release_held(ino, request).await;
         // Do this last, because the session may have expired during the call.
-        self.meta.sessions.locks.unlocked(ino, request);
+        self.meta.sessions.locks.clear_lost(ino, request);
     }
 
     /// Releases a lock that the leader granted but that was not handed to its owner. Unlike
@@ -387,8 +387,8 @@ impl LockClient {
 
     /// Retries, in the background, the unlocks that the previous process left unacknowledged.
     pub fn resume_unlocks(&self) {
-        // The last renewal may be long ago. It could not be sent earlier, because it reports the
-        // pins, which had to be restored first.
+        // Renew now, because the last renewal may be old. A renewal reports the pins, so it had to
+        // wait until they were restored.
         self.meta.sessions.renew_now.notify_one();
         let releasing: Vec<_> = self
             .meta
@@ -432,7 +432,7 @@ impl LockClient {
         request: LockRequest,
     ) -> Option<(SessionId, OwnedMutexGuard<()>)> {
         let locks = &self.meta.sessions.locks;
-        let gate = locks.gate(ino, request.owner).await;
+        let gate = locks.acquire_gate(ino, request.owner).await;
         // A lock that may have been granted without a response is already being released in the
         // background.
         let session = locks.session_of(ino, request)?;
@@ -451,8 +451,8 @@ impl LockClient {
         let stop = self.meta.stop.clone();
         self.meta.tasks.spawn(async move {
             let sessions = &this.meta.sessions;
-            while sessions.live().is_none_or(|live| live.id == session) {
-                let gate = sessions.locks.gate(ino, request.owner).await;
+            while sessions.live_session().is_none_or(|live| live.id == session) {
+                let gate = sessions.locks.acquire_gate(ino, request.owner).await;
                 let Some(lock) = request.find_in(ino, &sessions.locks.releasing()) else {
                     return;
                 };
@@ -461,7 +461,7 @@ impl LockClient {
                 }
                 drop(gate);
                 tokio::select! {
-                    () = tokio::time::sleep(RETRY_PAUSE) => {}
+                    () = tokio::time::sleep(RETRY_DELAY) => {}
                     () = stop.cancelled() => return,
                 }
             }
@@ -479,11 +479,11 @@ fn mark_releasing(ino: InodeId, lock: Lock, held: &LockTable, releasing: &mut Lo
             ..lock
         },
     );
-    let of_owner = held
+    let owner_locks = held
         .iter()
         .filter(|(file, held)| (*file, held.class, held.owner) == (ino, lock.class, lock.owner));
-    for (_, kept) in of_owner {
-        releasing.unlock(ino, kept.class, kept.owner, kept.start, kept.end);
+    for (_, held_lock) in owner_locks {
+        releasing.unlock(ino, held_lock.class, held_lock.owner, held_lock.start, held_lock.end);
     }
 }
 
@@ -505,19 +505,19 @@ mod tests {
         };
         let held =
             [request(1, 0, 9), request(2, 10, 19)].map(|request| (ino, request.held_by(session)));
-        let locks = HeldLocks::with(SavedLocks {
+        let locks = HeldLocks::from_saved(SavedLocks {
             held: held.into(),
             releasing: vec![],
         });
         assert!(!locks.has_lost(ino, request(1, 0, 0)));
         assert_eq!(locks.lost(session), 2);
         assert_eq!(locks.lost(session), 0);
-        locks.unlocked(ino, request(1, 0, 4));
+        locks.clear_lost(ino, request(1, 0, 4));
         assert!(
             locks.has_lost(ino, request(1, 0, 0)),
             "only part of the range was unlocked"
         );
-        locks.unlocked(ino, request(1, 0, u64::MAX));
+        locks.clear_lost(ino, request(1, 0, u64::MAX));
         assert!(!locks.has_lost(ino, request(1, 0, 0)));
         assert!(locks.has_lost(ino, request(2, 0, 0)));
         assert!(!locks.has_lost(InodeId(8), request(2, 0, 0)));

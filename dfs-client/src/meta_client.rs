@@ -87,16 +87,16 @@ pub(crate) struct MetaClient {
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
-    mutations: Arc<Semaphore>,
-    lease_releases: Semaphore,
+    mutation_permits: Arc<Semaphore>,
+    release_permits: Semaphore,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct SessionState {
     current: RwLock<Option<Arc<Session>>>,
     cluster_info: RwLock<Option<ClusterInfo>>,
-    opening: tokio::sync::Mutex<()>,
-    renewing: AtomicBool,
+    open_lock: tokio::sync::Mutex<()>,
+    renewal_started: AtomicBool,
     /// Triggers an immediate renewal.
     pub(crate) renew_now: Notify,
     /// Number of finished renewal attempts, successful or not.
@@ -109,7 +109,7 @@ impl SessionState {
     /// Creates the state with no session and with the locks inherited from the previous process.
     pub(crate) fn with_locks(saved: SavedLocks) -> Self {
         Self {
-            locks: HeldLocks::with(saved),
+            locks: HeldLocks::from_saved(saved),
             ..Self::default()
         }
     }
@@ -118,7 +118,7 @@ impl SessionState {
         *self.cluster_info.read()
     }
 
-    pub(crate) fn live(&self) -> Option<Arc<Session>> {
+    pub(crate) fn live_session(&self) -> Option<Arc<Session>> {
         self.current
             .read()
             .clone()
@@ -154,8 +154,8 @@ impl MetaClient {
             options,
             tasks: TaskTracker::new(),
             stop,
-            mutations: Arc::new(Semaphore::new(MUTATIONS_MAX)),
-            lease_releases: Semaphore::new(RELEASES_MAX),
+            mutation_permits: Arc::new(Semaphore::new(MUTATIONS_MAX)),
+            release_permits: Semaphore::new(RELEASES_MAX),
         }))
     }
 
@@ -200,7 +200,7 @@ impl MetaClient {
 
     /// Returns the current session, opening one if necessary.
     pub(crate) async fn session(self: &Arc<Self>) -> Result<Arc<Session>, Error> {
-        if let Some(session) = self.sessions.live() {
+        if let Some(session) = self.sessions.live_session() {
             return Ok(session);
         }
         self.session_slow().await
@@ -210,14 +210,14 @@ impl MetaClient {
     // opens sessions.
     fn session_slow(self: &Arc<Self>) -> BoxFuture<'_, Result<Arc<Session>, Error>> {
         Box::pin(async move {
-            // Callers queue here during an outage. Each waits at most one deadline, after which its
-            // own caller has timed out.
+            // Callers queue here during an outage. Limit the wait to one deadline, because the
+            // operation has timed out by then.
             let guard =
-                tokio::time::timeout(self.options.deadline, self.sessions.opening.lock()).await;
+                tokio::time::timeout(self.options.deadline, self.sessions.open_lock.lock()).await;
             let _guard = guard.map_err(|_| Error::SessionTimeout {
                 deadline: self.options.deadline,
             })?;
-            match self.sessions.live() {
+            match self.sessions.live_session() {
                 Some(session) => Ok(session),
                 None => self.open_session().await,
             }
@@ -225,7 +225,7 @@ impl MetaClient {
     }
 
     fn start_renewal(self: &Arc<Self>, lease: Duration) {
-        if !self.sessions.renewing.swap(true, Ordering::AcqRel) {
+        if !self.sessions.renewal_started.swap(true, Ordering::AcqRel) {
             let meta = self.clone();
             let renewal: BoxFuture<'static, ()> = Box::pin(meta.run_renewal_loop(lease));
             self.tasks.spawn(renewal);
@@ -265,14 +265,14 @@ impl MetaClient {
         };
         self.set_cluster_info(info)?;
         let id = SessionId(response.session_id);
-        let (seqs_after, leases_to_release, ended) = self.checkpoint.session_opened(client_id, id);
+        let (seqs_after, leases_to_release, expired_session) = self.checkpoint.session_opened(client_id, id);
         let session = Arc::new(Session::new(id, RequestIds::after(seqs_after)));
         let lease = Duration::from_millis(response.lease_ms.max(1));
         session.extend_lease(sent_ns, lease);
-        if let Some(ended) = ended {
-            let locks = self.sessions.locks.lost(ended);
+        if let Some(expired_session) = expired_session {
+            let locks = self.sessions.locks.lost(expired_session);
             self.checkpoint.clear_locks();
-            tracing::warn!(session = %ended, locks, "the previous process's session has expired and its locks are lost");
+            tracing::warn!(session = %expired_session, locks, "the previous process's session has expired and its locks are lost");
         }
         for file_id in leases_to_release {
             self.release_lease_after(&session, file_id, 0);
@@ -291,8 +291,8 @@ impl MetaClient {
         }
         let mut slot = self.sessions.cluster_info.write();
         match *slot {
-            Some(before) if before.cluster_id != info.cluster_id => Err(Error::WrongCluster {
-                expected: before.cluster_id,
+            Some(previous) if previous.cluster_id != info.cluster_id => Err(Error::WrongCluster {
+                expected: previous.cluster_id,
                 found: info.cluster_id,
             }),
             _ => {
@@ -306,9 +306,9 @@ impl MetaClient {
         let mut renewal = RenewalState::default();
         loop {
             // Up to 10% jitter spreads the renewals of clients that started together.
-            let pause = (lease / RENEWALS_PER_LEASE).mul_f64(rand::rng().random_range(0.9..1.0));
+            let delay = (lease / RENEWALS_PER_LEASE).mul_f64(rand::rng().random_range(0.9..1.0));
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delay) => {}
                 () = self.sessions.renew_now.notified() => {}
                 () = self.stop.cancelled() => return,
             }
@@ -320,9 +320,9 @@ impl MetaClient {
         }
     }
 
-    /// If the lease of `session` has run out, renews immediately to find out whether the session
-    /// has expired. The periodic renewal could come much later, because its timer stops while the
-    /// machine is suspended. Gives up after one deadline.
+    /// Renews `session` immediately if its lease has run out locally, to learn whether the cluster
+    /// has expired the session. The periodic renewal could come much later, because timers stop
+    /// while the machine is suspended. Waits at most one deadline.
     pub(crate) async fn verify_session(&self, session: &Session) {
         let mut renewals = self.sessions.renewals.subscribe();
         let confirmed = async {
@@ -360,16 +360,16 @@ impl MetaClient {
         if renewal.session != Some(session.id) {
             *renewal = RenewalState {
                 session: Some(session.id),
-                full: true,
+                needs_full_report: true,
                 term: 0,
             };
         }
-        // At most two calls. If the leader still wants the full pin set, it gets it at the next
-        // renewal.
+        // Send at most two renewals. If the leader still needs the full pin set, the next periodic
+        // renewal sends it.
         let mut lease = lease;
         for _ in 0..2 {
             lease = self.renew_once(&session, renewal, lease).await?;
-            if !renewal.full {
+            if !renewal.needs_full_report {
                 break;
             }
         }
@@ -382,7 +382,7 @@ impl MetaClient {
         renewal: &mut RenewalState,
         lease: Duration,
     ) -> Option<Duration> {
-        let delta = self.sessions.pins.delta(renewal.full);
+        let delta = self.sessions.pins.delta(renewal.needs_full_report);
         let created = Instant::now();
         let sent_ns = boot_now_ns();
         let request = v1::RenewSessionRequest {
@@ -392,7 +392,7 @@ impl MetaClient {
             unpins: file_ids(&delta.unpins),
             leader_term: renewal.term,
             locks: if delta.full {
-                self.sessions.locks.of_session(session.id)
+                self.sessions.locks.session_locks_to_wire(session.id)
             } else {
                 vec![]
             },
@@ -418,7 +418,7 @@ impl MetaClient {
                 if was_full || (response.leader_term == renewal.term && !response.need_full) {
                     self.sessions.pins.acknowledge(delta);
                 }
-                renewal.full =
+                renewal.needs_full_report =
                     response.need_full || (!was_full && response.leader_term != renewal.term);
                 renewal.term = response.leader_term;
                 let lease = Duration::from_millis(response.lease_ms.max(1));
@@ -426,7 +426,7 @@ impl MetaClient {
                 Some(lease)
             }
             Err(error) if error.code() == ErrorCode::SessionExpired => {
-                self.session_lost(session);
+                self.mark_session_lost(session);
                 // Open a new session immediately to restore the pins.
                 self.session().await.ok();
                 None
@@ -434,7 +434,7 @@ impl MetaClient {
             Err(error) => {
                 // The leader may or may not have applied the delta, so send the full pin set next
                 // time.
-                renewal.full = true;
+                renewal.needs_full_report = true;
                 tracing::warn!(%error, "session renewal failed; retrying");
                 None
             }
@@ -442,7 +442,7 @@ impl MetaClient {
     }
 
     /// Records that `session` has expired, and its locks with it.
-    pub(crate) fn session_lost(&self, session: &Arc<Session>) {
+    pub(crate) fn mark_session_lost(&self, session: &Arc<Session>) {
         if !session.is_lost() {
             let locks = self.sessions.locks.lost(session.id);
             self.checkpoint.clear_locks();
@@ -483,11 +483,11 @@ impl MetaClient {
         op: Op,
     ) -> Result<(Arc<Session>, MutateResponse), Error> {
         let meta = self.clone();
-        self.in_background(async move { meta.mutate_in_any(&operation, op).await })
+        self.run_detached(async move { meta.mutate_in_current_session(&operation, op).await })
             .await
     }
 
-    async fn mutate_in_any(
+    async fn mutate_in_current_session(
         self: &Arc<Self>,
         operation: &str,
         op: Op,
@@ -503,18 +503,18 @@ impl MetaClient {
     }
 
     /// Runs a mutation in `session`, which holds the write lease that `op` refers to.
-    pub(crate) async fn mutate_in(
+    pub(crate) async fn mutate_in_session(
         self: &Arc<Self>,
         session: &Arc<Session>,
         operation: String,
         op: Op,
     ) -> Result<MutateResponse, Error> {
-        self.mutate_within(self.options.deadline, session, operation, op)
+        self.mutate_with_timeout(self.options.deadline, session, operation, op)
             .await
     }
 
-    /// Like [`Self::mutate_in`], but with `limit` instead of the configured deadline.
-    pub(crate) async fn mutate_within(
+    /// Like [`Self::mutate_in_session`], but with `limit` instead of the configured deadline.
+    pub(crate) async fn mutate_with_timeout(
         self: &Arc<Self>,
         limit: Duration,
         session: &Arc<Session>,
@@ -525,10 +525,10 @@ impl MetaClient {
         let session = session.clone();
         let deadline = Instant::now() + limit;
         let work = async move { meta.mutate_until(deadline, &session, &operation, op).await };
-        self.in_background(work).await
+        self.run_detached(work).await
     }
 
-    async fn in_background<T: Send + 'static>(
+    async fn run_detached<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> Result<T, Error> {
@@ -559,11 +559,11 @@ impl MetaClient {
         operation: &str,
         op: Op,
     ) -> Result<MutateResponse, Error> {
-        let waiting = async {
-            let permit = self.mutations.clone().acquire_owned().await;
+        let admission = async {
+            let permit = self.mutation_permits.clone().acquire_owned().await;
             (permit, session.request_ids.next().await)
         };
-        let Ok((_permit, seq)) = tokio::time::timeout_at(deadline, waiting).await else {
+        let Ok((_permit, seq)) = tokio::time::timeout_at(deadline, admission).await else {
             return Err(Error::MutationBacklog {
                 operation: operation.to_owned(),
             });
@@ -604,7 +604,7 @@ impl MetaClient {
         if let Err(error) = &response
             && error.code() == ErrorCode::SessionExpired
         {
-            self.session_lost(session);
+            self.mark_session_lost(session);
         }
         if let Some(file_id) = lease {
             self.finish_lease_request(session, file_id, seq.number, &response);
@@ -615,19 +615,19 @@ impl MetaClient {
     fn finish_lease_request(
         self: &Arc<Self>,
         session: &Arc<Session>,
-        requested: FileId,
+        lease_id: FileId,
         seq: u64,
         response: &Result<MutateResponse, Error>,
     ) {
         match response {
             Ok(response) => {
                 // No lease is granted if `Create` finds an existing file.
-                if FileId::from_slice(&response.file_id) != Some(requested) {
-                    self.checkpoint.remove_lease(requested);
+                if FileId::from_slice(&response.file_id) != Some(lease_id) {
+                    self.checkpoint.remove_lease(lease_id);
                 }
             }
-            Err(error) if error.is_ambiguous() => self.release_lease_after(session, requested, seq),
-            Err(_) => self.checkpoint.remove_lease(requested),
+            Err(error) if error.is_ambiguous() => self.release_lease_after(session, lease_id, seq),
+            Err(_) => self.checkpoint.remove_lease(lease_id),
         }
     }
 
@@ -642,13 +642,13 @@ impl MetaClient {
         let meta = self.clone();
         let session = session.cloned();
         let op = op(Bytes::copy_from_slice(&rand::random::<[u8; FileId::LEN]>()));
-        self.in_background(async move {
+        self.run_detached(async move {
             let (session, response) = match session {
                 Some(session) => {
                     let response = meta.mutate_once(&session, &operation, op).await?;
                     (session, response)
                 }
-                None => meta.mutate_in_any(&operation, op).await?,
+                None => meta.mutate_in_current_session(&operation, op).await?,
             };
             // There is no id if `Create` found an existing file.
             let file_id = if response.file_id.is_empty() {
@@ -693,7 +693,7 @@ impl MetaClient {
             let mut permit = None;
             loop {
                 let outcome = meta
-                    .mutate_in(&session, operation.clone(), Op::AbortFile(abort.clone()))
+                    .mutate_in_session(&session, operation.clone(), Op::AbortFile(abort.clone()))
                     .await;
                 match outcome {
                     Ok(_) => return meta.checkpoint.remove_lease(file_id),
@@ -705,7 +705,7 @@ impl MetaClient {
                         tracing::debug!(%error, "retrying the release of a write lease");
                         drop(permit);
                         tokio::time::sleep(RELEASE_RETRY_DELAY).await;
-                        permit = Some(meta.lease_releases.acquire().await);
+                        permit = Some(meta.release_permits.acquire().await);
                     }
                     Err(error) => {
                         return tracing::debug!(%error, "write lease will be released when the session ends");
@@ -727,7 +727,7 @@ impl MetaClient {
 #[derive(Debug, Default)]
 struct RenewalState {
     session: Option<SessionId>,
-    full: bool,
+    needs_full_report: bool,
     term: u64,
 }
 

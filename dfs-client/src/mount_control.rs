@@ -62,12 +62,13 @@ pub fn list_mounts() -> io::Result<Vec<MountEntry>> {
 /// # Errors
 /// The kernel's mount table cannot be read.
 pub fn device_at(path: &Path) -> io::Result<Option<u32>> {
-    Ok(find(&mount_table::read()?, path))
+    Ok(visible_device(&mount_table::read()?, path))
 }
 
-/// Of several mounts on the same path, the last one is visible.
-fn find(mounts: &[Mount], wanted: &Path) -> Option<u32> {
-    let last = mounts.iter().rfind(|mount| mount.path == wanted);
+/// Returns the minor device number of the mount visible at `mountpoint`, if it is a dfs mount. Of
+/// several mounts on the same path, the last one is visible.
+fn visible_device(mounts: &[Mount], mountpoint: &Path) -> Option<u32> {
+    let last = mounts.iter().rfind(|mount| mount.path == mountpoint);
     last.filter(|mount| mount.kind == mount_table::DFS)
         .map(|mount| mount.device.1)
 }
@@ -223,9 +224,9 @@ mod tests {
     #[test]
     fn last_mount_on_a_path_is_visible() {
         let mounts = mount_table::parse(TABLE.as_bytes());
-        let seen = |path: &str| find(&mounts, Path::new(path));
-        assert!(seen("/m x").is_some());
-        assert_eq!(seen("/n"), None, "something else is mounted over it");
-        assert_eq!((seen("/"), seen("/o")), (None, None));
+        let device_of = |path: &str| visible_device(&mounts, Path::new(path));
+        assert!(device_of("/m x").is_some());
+        assert_eq!(device_of("/n"), None, "a tmpfs hides the dfs mount");
+        assert_eq!((device_of("/"), device_of("/o")), (None, None));
     }
 }

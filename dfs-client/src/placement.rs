@@ -28,13 +28,13 @@ pub(crate) struct PlacementCache {
     meta: Arc<MetaClient>,
     nodes: Arc<StoragePool>,
     pool: Mutex<PlacementQueue>,
-    fetching: tokio::sync::Mutex<()>,
+    fetch_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
 struct PlacementQueue {
     ready: VecDeque<CachedPlacement>,
-    batch: u32,
+    batch_size: u32,
 }
 
 /// Where a new chunk is stored.
@@ -49,27 +49,27 @@ pub(crate) struct Placement {
 #[derive(Debug)]
 struct CachedPlacement {
     placement: Placement,
-    until: Instant,
+    expires_at: Instant,
 }
 
 impl PlacementQueue {
     /// Takes a placement that is still valid and contains none of the nodes in `avoid`.
     fn take(&mut self, avoid: &[NodeId]) -> Option<Placement> {
         let now = Instant::now();
-        let before = self.ready.len();
-        self.ready.retain(|ready| ready.until > now);
-        if self.ready.len() < before {
+        let previous_len = self.ready.len();
+        self.ready.retain(|ready| ready.expires_at > now);
+        if self.ready.len() < previous_len {
             // Some placements have expired, so the batch was too large.
-            self.batch = (self.batch / 2).max(BATCH_MIN);
+            self.batch_size = (self.batch_size / 2).max(BATCH_MIN);
         }
-        let at = self.ready.iter().position(|ready: &CachedPlacement| {
+        let index = self.ready.iter().position(|ready: &CachedPlacement| {
             !ready
                 .placement
                 .nodes
                 .iter()
                 .any(|node| avoid.contains(node))
         })?;
-        self.ready.remove(at).map(|ready| ready.placement)
+        self.ready.remove(index).map(|ready| ready.placement)
     }
 }
 
@@ -77,13 +77,13 @@ impl PlacementCache {
     pub(crate) fn new(meta: Arc<MetaClient>, nodes: Arc<StoragePool>) -> Self {
         let pool = Mutex::new(PlacementQueue {
             ready: VecDeque::new(),
-            batch: BATCH_MIN,
+            batch_size: BATCH_MIN,
         });
         Self {
             meta,
             nodes,
             pool,
-            fetching: tokio::sync::Mutex::new(()),
+            fetch_lock: tokio::sync::Mutex::new(()),
         }
     }
 
@@ -106,15 +106,15 @@ impl PlacementCache {
             self.prefetch();
             return Ok(placement);
         }
-        let _guard = self.fetching.lock().await;
+        let _guard = self.fetch_lock.lock().await;
         // The previous holder of the lock may have fetched enough for this caller too.
         if let Some(placement) = self.pop(&avoid) {
             return Ok(placement);
         }
         self.pool().ready.clear();
         self.fetch(&avoid).await?;
-        let taken = self.pop(&avoid).or_else(|| self.pop(&[]));
-        taken.ok_or_else(|| {
+        let placement_found = self.pop(&avoid).or_else(|| self.pop(&[]));
+        placement_found.ok_or_else(|| {
             Error::rejected(
                 ErrorCode::NotEnoughNodes,
                 "allocate storage nodes for a new chunk",
@@ -125,16 +125,16 @@ impl PlacementCache {
     /// Fetches the next batch in the background when less than a quarter of the current one is
     /// left.
     fn prefetch(self: &Arc<Self>) {
-        let low = {
+        let is_low = {
             let pool = self.pool();
-            pool.ready.len() < (pool.batch / 4) as usize
+            pool.ready.len() < (pool.batch_size / 4) as usize
         };
-        if !low || self.fetching.try_lock().is_err() {
+        if !is_low || self.fetch_lock.try_lock().is_err() {
             return;
         }
         let this = self.clone();
         self.meta.tasks.spawn(async move {
-            let _guard = this.fetching.lock().await;
+            let _guard = this.fetch_lock.lock().await;
             let avoid = this.nodes.recently_failed();
             if let Err(error) = this.fetch(&avoid).await {
                 // The next writer that needs a placement retries and reports the error.
@@ -147,8 +147,8 @@ impl PlacementCache {
         let session = self.meta.session().await?;
         let count = {
             let mut pool = self.pool();
-            let count = pool.batch;
-            pool.batch = (count * 2).min(BATCH_MAX);
+            let count = pool.batch_size;
+            pool.batch_size = (count * 2).min(BATCH_MAX);
             count
         };
         let request = v1::AllocateChunksRequest {
@@ -176,7 +176,7 @@ impl PlacementCache {
             Ok(response) => response,
             Err(error) => {
                 if error.code() == ErrorCode::SessionExpired {
-                    self.meta.session_lost(&session);
+                    self.meta.mark_session_lost(&session);
                 }
                 return Err(error);
             }
@@ -190,7 +190,7 @@ impl PlacementCache {
             .map(TryInto::try_into)
             .collect::<Result<_, _>>()?;
         self.nodes.update_nodes(addresses);
-        let until = Instant::now() + MAX_AGE.min(Duration::from_millis(response.valid_ms));
+        let expires_at = Instant::now() + MAX_AGE.min(Duration::from_millis(response.valid_ms));
         let placements = response
             .placements
             .iter()
@@ -203,7 +203,7 @@ impl PlacementCache {
                     nodes,
                     write_quorum,
                 },
-                until,
+                expires_at,
             }
         });
         self.pool().ready.extend(ready);
@@ -222,7 +222,7 @@ mod tests {
                 nodes,
                 write_quorum: 1,
             },
-            until: Instant::now() + valid,
+            expires_at: Instant::now() + valid,
         }
     }
 
@@ -236,13 +236,13 @@ mod tests {
                 ready(&[1, 4], hour),
             ]
             .into(),
-            batch: BATCH_MAX,
+            batch_size: BATCH_MAX,
         };
         assert_eq!(
-            pool.take(&[NodeId(3)]).expect("one fits").nodes.as_slice(),
+            pool.take(&[NodeId(3)]).expect("one placement avoids node 3").nodes.as_slice(),
             [NodeId(1), NodeId(4)]
         );
-        assert_eq!(pool.batch, BATCH_MAX / 2, "one placement expired");
+        assert_eq!(pool.batch_size, BATCH_MAX / 2, "one placement expired");
         assert!(pool.take(&[NodeId(3)]).is_none());
         assert!(pool.take(&[]).is_some());
     }

@@ -23,9 +23,9 @@ use dfs_common::{
 use dfs_daemon::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
 use parking_lot::{Mutex, MutexGuard};
 
-/// Record kinds below this value are reserved for the client. Users of this crate may store other
-/// kinds in the same record file.
-pub const CLIENT_KINDS: u8 = 16;
+/// Number of record kinds, starting at 0, that are reserved for the client. Users of this crate may
+/// store higher kinds in the same record file.
+pub const RESERVED_RECORD_KINDS: u8 = 16;
 const SESSION_KIND: u8 = 1;
 const LOCK_KIND: u8 = 2;
 const LEASE_KIND: u8 = 3;
@@ -62,10 +62,10 @@ struct PreviousSession {
 }
 
 impl SavedSession {
-    /// Removes the client's records from `found`, the records read from the record file, and leaves
-    /// all others in place.
+    /// Takes the client's records out of `records`, which were read from the record file, and
+    /// leaves all others in place.
     #[must_use]
-    pub fn new(record_file: Arc<RecordFile>, found: &mut InheritedRecords) -> Self {
+    pub fn new(record_file: Arc<RecordFile>, records: &mut InheritedRecords) -> Self {
         let mut saved = Self {
             record_file,
             predecessors: 0,
@@ -75,7 +75,7 @@ impl SavedSession {
             leases: Vec::new(),
             session_entry: None,
         };
-        for (entry, record) in found.extract_if(.., |(_, record)| record[0] < CLIENT_KINDS) {
+        for (entry, record) in records.extract_if(.., |(_, record)| record[0] < RESERVED_RECORD_KINDS) {
             match record[0] {
                 SESSION_KIND => {
                     saved.predecessors = read_u64(&record, 8);
@@ -181,7 +181,7 @@ pub(crate) struct SessionCheckpoint(Option<CheckpointInner>);
 struct CheckpointInner {
     record_file: Arc<RecordFile>,
     /// 1-based position of this process among those that have used the record file.
-    process: u64,
+    process_number: u64,
     state: Mutex<CheckpointState>,
 }
 
@@ -213,7 +213,7 @@ impl SessionCheckpoint {
         }
         let inner = CheckpointInner {
             record_file: saved.record_file,
-            process: saved.predecessors + 1,
+            process_number: saved.predecessors + 1,
             state: Mutex::new(state),
         };
         (Self(Some(inner)), saved.locks)
@@ -245,17 +245,17 @@ impl SessionCheckpoint {
         };
         let mut state = Self::state(inner);
         let previous = state.previous.take();
-        let ended = previous
+        let expired_session = previous
             .map(|previous| previous.id)
             .filter(|previous| *previous != id);
         let leases_to_release = std::mem::take(&mut state.leases_to_release);
-        if previous.is_none() || ended.is_some() {
+        if previous.is_none() || expired_session.is_some() {
             // Write leases expire with their session, including those of this process.
             state.leases.clear();
         }
         let mut record = [0; RECORD_BYTES];
         record[0] = SESSION_KIND;
-        write_u64(&mut record, 8, inner.process);
+        write_u64(&mut record, 8, inner.process_number);
         record[16..32].copy_from_slice(client_id.as_bytes());
         write_u64(&mut record, 32, id.0);
         let outcome = match &state.session {
@@ -266,12 +266,12 @@ impl SessionCheckpoint {
                 .map(|entry| state.session = Some(entry)),
         };
         log_failure(outcome, "session");
-        let leases_to_release = if ended.is_some() {
+        let leases_to_release = if expired_session.is_some() {
             Vec::new()
         } else {
             leases_to_release
         };
-        (inner.process * SEQS_PER_PROCESS, leases_to_release, ended)
+        (inner.process_number * SEQS_PER_PROCESS, leases_to_release, expired_session)
     }
 
     /// Checkpoints a write lease that has been or is about to be acquired.
@@ -280,9 +280,9 @@ impl SessionCheckpoint {
         let mut record = [0; RECORD_BYTES];
         record[0] = LEASE_KIND;
         record[16..32].copy_from_slice(file_id.as_bytes());
-        let write_u64 = inner.record_file.put(&record);
+        let result = inner.record_file.put(&record);
         log_failure(
-            write_u64.map(|entry| drop(Self::state(inner).leases.insert(file_id, entry))),
+            result.map(|entry| drop(Self::state(inner).leases.insert(file_id, entry))),
             "write lease",
         );
     }
@@ -302,8 +302,8 @@ impl SessionCheckpoint {
             [(held, false), (releasing, true)]
                 .into_iter()
                 .flat_map(|(locks, is_releasing)| {
-                    let of_file = locks.iter().filter(move |(file, _)| *file == ino);
-                    of_file.map(move |(_, lock)| encode_lock(ino, lock, is_releasing))
+                    let file_locks = locks.iter().filter(move |(file, _)| *file == ino);
+                    file_locks.map(move |(_, lock)| encode_lock(ino, lock, is_releasing))
                 });
         // Write the new records before removing the old ones, so that a crash never loses a lock.
         let entries: Result<Vec<_>, _> = records
@@ -345,12 +345,12 @@ mod tests {
             record_file
                 .descriptor()
                 .try_clone_to_owned()
-                .expect("a descriptor"),
+                .expect("the descriptor is duplicated"),
         );
-        let (record_file, mut found) = RecordFile::open(file).expect("whole");
+        let (record_file, mut records) = RecordFile::open(file).expect("record file is valid");
         record_file.take_over();
-        let saved = SavedSession::new(record_file, &mut found);
-        assert!(found.is_empty(), "all records belong to the client");
+        let saved = SavedSession::new(record_file, &mut records);
+        assert!(records.is_empty(), "all records belong to the client");
         saved
     }
 
@@ -370,13 +370,13 @@ mod tests {
 
     #[test]
     fn next_process_resumes_session() {
-        let record_file = RecordFile::new().expect("memory");
+        let record_file = RecordFile::new().expect("record file is created");
         let (first, _) =
             SessionCheckpoint::new(SavedSession::new(Arc::clone(&record_file), &mut Vec::new()));
         let client_id = first.client_id();
-        let (base, leases_to_release, ended) = first.session_opened(client_id, SessionId(5));
+        let (base, leases_to_release, expired_session) = first.session_opened(client_id, SessionId(5));
         assert_eq!(
-            (base, leases_to_release.len(), ended),
+            (base, leases_to_release.len(), expired_session),
             (SEQS_PER_PROCESS, 0, None)
         );
         first.add_lease(FileId([1; 16]));
@@ -410,8 +410,8 @@ mod tests {
         let releasing = vec![(InodeId(12), lock(5, 0))];
         assert_eq!(locks, SavedLocks { held, releasing });
         assert_eq!(second.client_id(), client_id);
-        let (base, leases_to_release, ended) = second.session_opened(client_id, SessionId(5));
-        assert_eq!((base, ended), (2 * SEQS_PER_PROCESS, None));
+        let (base, leases_to_release, expired_session) = second.session_opened(client_id, SessionId(5));
+        assert_eq!((base, expired_session), (2 * SEQS_PER_PROCESS, None));
         assert_eq!(leases_to_release, [FileId([2; 16])]);
         assert_ne!(
             second.client_id(),
@@ -423,15 +423,15 @@ mod tests {
 
     #[test]
     fn no_leases_are_released_after_session_expired() {
-        let record_file = RecordFile::new().expect("memory");
+        let record_file = RecordFile::new().expect("record file is created");
         let (first, _) =
             SessionCheckpoint::new(SavedSession::new(Arc::clone(&record_file), &mut Vec::new()));
         let client_id = first.client_id();
         first.session_opened(client_id, SessionId(5));
         first.add_lease(FileId([1; 16]));
         let (second, _) = SessionCheckpoint::new(reopen(&record_file));
-        let (_, leases_to_release, ended) = second.session_opened(client_id, SessionId(6));
-        assert_eq!((leases_to_release.len(), ended), (0, Some(SessionId(5))));
+        let (_, leases_to_release, expired_session) = second.session_opened(client_id, SessionId(6));
+        assert_eq!((leases_to_release.len(), expired_session), (0, Some(SessionId(5))));
         assert!(
             reopen(&record_file).leases.is_empty(),
             "the lease expired with the session"

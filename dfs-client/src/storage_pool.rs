@@ -24,18 +24,18 @@ use tokio::{
 /// How long a node is avoided after a failure: about as long as the cluster takes to mark it
 /// suspect.
 const AVOID_TIME: Duration = Duration::from_secs(10);
-/// A node that loses a hedged read after this long without a response counts as failed rather than
-/// slow.
+/// Wait time after which a node that loses a hedged read counts as failed rather than slow.
 const HUNG_AFTER: Duration = Duration::from_millis(500);
 /// HTTP/2 connections per node. Each connection is served by one thread, so a second one lets large
 /// transfers overlap.
 const CONNECTIONS_PER_NODE: usize = 2;
-/// A chunk upload that takes longer than this indicates a slow link or overloaded storage nodes.
+/// Duration above which a chunk upload is slow, which indicates a slow link or overloaded storage
+/// nodes.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
 /// Maximum concurrent uploads while uploads are slow. Each incomplete upload holds memory on the
 /// storage nodes.
 const SLOW_UPLOADS_MAX: usize = 4;
-/// The newest sample has a weight of 1/8 in the moving average.
+/// Base-2 logarithm of the moving average's divisor: the newest sample has a weight of 1/8.
 const EWMA_SHIFT: u32 = 3;
 /// Half-life of a latency estimate without new samples. A node that was slow once is retried within
 /// about a minute, and one that is consistently ten times slower than the rest is tried only every
@@ -130,7 +130,7 @@ impl StoragePool {
 
     /// Awaits `call` to `node` on `connection` for at most `limit`, excluding time during which a
     /// slow link is busy with other transfers.
-    pub(crate) async fn within<T>(
+    pub(crate) async fn call_with_timeout<T>(
         &self,
         limit: Duration,
         node: &StorageNode,
@@ -138,14 +138,14 @@ impl StoragePool {
         call: impl Future<Output = Result<T, RpcError>>,
     ) -> Result<T, RpcError> {
         let mut timeout = StallTimeout::new(&connection.traffic, limit, 0).on_one_connection();
-        timeout.wait(call).await.map_err(|late| {
-            if matches!(late, TimeoutError::Unresponsive(_)) && node.has(connection) {
+        timeout.wait(call).await.map_err(|error| {
+            if matches!(error, TimeoutError::Unresponsive(_)) && node.uses_connection(connection) {
                 // The likely cause is the local network (a lost address or tunnel) rather than the
                 // node, so reconnect to all nodes.
                 let map = self.map.read();
                 map.values().for_each(|node| node.disconnect());
             }
-            RpcError::from(late)
+            RpcError::from(error)
         })?
     }
 
@@ -247,11 +247,11 @@ impl StoragePool {
             };
             inner.connections = Some([connect()?, connect()?]);
         }
-        let turn = node.next_connection.fetch_add(1, Ordering::Relaxed) % CONNECTIONS_PER_NODE;
+        let index = node.next_connection.fetch_add(1, Ordering::Relaxed) % CONNECTIONS_PER_NODE;
         let connection = inner
             .connections
             .as_ref()
-            .map(|connections| connections[turn].clone());
+            .map(|connections| connections[index].clone());
         Ok(connection.expect("initialized above"))
     }
 }
@@ -313,7 +313,7 @@ impl StorageNode {
     }
 
     /// Returns whether `connection` is still used for new RPCs.
-    fn has(&self, connection: &Connection) -> bool {
+    fn uses_connection(&self, connection: &Connection) -> bool {
         self.lock()
             .connections
             .iter()
@@ -334,7 +334,7 @@ impl StorageNode {
         let sample = Latency::now(waited);
         if inner
             .latency
-            .is_none_or(|known| known.decayed_us() < sample.us)
+            .is_none_or(|estimate| estimate.decayed_us() < sample.us)
         {
             inner.latency = Some(sample);
         }
@@ -347,7 +347,7 @@ impl StorageNode {
         self.lock().failed_at = None;
     }
 
-    pub(crate) fn start(self: &Arc<Self>) -> InflightGuard {
+    pub(crate) fn start_request(self: &Arc<Self>) -> InflightGuard {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         InflightGuard {
             node: self.clone(),
@@ -357,9 +357,9 @@ impl StorageNode {
 }
 
 impl Latency {
-    fn now(took: Duration) -> Self {
+    fn now(elapsed: Duration) -> Self {
         Self {
-            us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
+            us: u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX),
             sampled_at: Instant::now(),
         }
     }
@@ -378,17 +378,17 @@ impl Latency {
 impl InflightGuard {
     /// Records that the RPC succeeded and returns its latency.
     pub(crate) fn record_success(self) -> Duration {
-        let took = self.started.elapsed();
-        let mut latency = Latency::now(took);
+        let elapsed = self.started.elapsed();
+        let mut latency = Latency::now(elapsed);
         let mut inner = self.node.lock();
         // Replace a decayed average rather than blending the new sample into it.
-        if let Some(Latency { us, .. }) = inner.latency.filter(|known| known.halvings() == 0) {
+        if let Some(Latency { us, .. }) = inner.latency.filter(|estimate| estimate.halvings() == 0) {
             latency.us = us - (us >> EWMA_SHIFT) + (latency.us >> EWMA_SHIFT);
         }
         inner.latency = Some(latency);
         inner.failed_at = None;
         drop(inner);
-        took
+        elapsed
     }
 }
 
@@ -420,8 +420,8 @@ mod tests {
             address(3, "yonder", NodeState::Alive),
             address(4, "here", NodeState::Alive),
         ]);
-        let get = |id| nodes.get(NodeId(id)).expect("learned");
-        let _busy = get(2).start();
+        let get = |id| nodes.get(NodeId(id)).expect("node is known");
+        let _busy = get(2).start_request();
         let mut order = vec![1, 2, 3, 4];
         order.sort_by_key(|id| nodes.score(&get(*id)));
         assert_eq!(order, [4, 3, 2, 1]);
@@ -440,19 +440,19 @@ mod tests {
             address(1, "here", NodeState::Alive),
             address(2, "there", NodeState::Alive),
         ]);
-        let [local, remote] = [1, 2].map(|id| nodes.get(NodeId(id)).expect("learned"));
-        let took = |node: &StorageNode, ms| {
+        let [local, remote] = [1, 2].map(|id| nodes.get(NodeId(id)).expect("node is known"));
+        let set_latency = |node: &StorageNode, ms| {
             node.lock().latency = Some(Latency::now(Duration::from_millis(ms)))
         };
-        took(&local, 10);
+        set_latency(&local, 10);
         local.in_flight.store(4, Ordering::Relaxed);
         assert!(
             nodes.score(&local) < nodes.score(&remote),
             "the remote node has no samples"
         );
-        took(&remote, 5);
+        set_latency(&remote, 5);
         assert!(nodes.score(&local) < nodes.score(&remote));
-        took(&local, 300);
+        set_latency(&local, 300);
         assert!(nodes.score(&local) > nodes.score(&remote));
     }
 
@@ -463,9 +463,9 @@ mod tests {
             address(1, "there", NodeState::Alive),
             address(2, "yonder", NodeState::Alive),
         ]);
-        let [usual, slow] = [1, 2].map(|id| nodes.get(NodeId(id)).expect("learned"));
+        let [usual, slow] = [1, 2].map(|id| nodes.get(NodeId(id)).expect("node is known"));
         let age = |node: &StorageNode, time| {
-            node.lock().latency.as_mut().expect("noted").sampled_at -= time
+            node.lock().latency.as_mut().expect("latency is sampled").sampled_at -= time
         };
         usual.lock().latency = Some(Latency::now(Duration::from_millis(5)));
         slow.record_hedge_loss(Duration::from_millis(400));
@@ -475,7 +475,7 @@ mod tests {
         // One response replaces the decayed estimate.
         slow.record_hedge_loss(Duration::from_secs(400));
         age(&slow, LATENCY_HALF_LIFE);
-        slow.start().record_success();
+        slow.start_request().record_success();
         assert!(nodes.score(&usual) > nodes.score(&slow));
     }
 }

@@ -19,7 +19,7 @@ use std::{io, path::Path, sync::Arc};
 use crate::{Error, LocalFileError};
 
 /// The error of an operation on a local file.
-fn local(operation: &'static str, path: &Path, error: io::Error) -> Error {
+fn local_io_error(operation: &'static str, path: &Path, error: io::Error) -> Error {
     LocalFileError::Io {
         operation,
         path: path.to_owned(),
@@ -29,7 +29,7 @@ fn local(operation: &'static str, path: &Path, error: io::Error) -> Error {
 }
 
 /// Runs disk work on a blocking thread.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     dfs_rpc::sim_hooks::spawn_blocking(work).await?

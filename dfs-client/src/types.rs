@@ -20,7 +20,7 @@ pub struct NewFile {
 
 /// A FIFO, socket, device node or empty file to create.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct NewNode {
+pub struct MknodOptions {
     /// Kind of the inode.
     pub kind: FileKind,
     /// Permission bits.

@@ -86,9 +86,9 @@ pub(crate) struct WriterInner {
 struct WriterState {
     slots: SlotMap,
     /// Write counter, for finding the least recently written open chunk.
-    turn: u64,
+    write_seq: u64,
     /// The write lease; `None` after it has been released.
-    pending: Option<FileId>,
+    lease_id: Option<FileId>,
     /// Attributes at the last commit, or when the writer was opened.
     attr: Attr,
     /// Whether `slots` matched the committed content when `dirty` was last cleared.
@@ -117,7 +117,7 @@ impl FileWriter {
     pub(crate) fn new(
         shared: Arc<ClientInner>,
         cluster_chunk_size: u32,
-        start: WriterInit,
+        init: WriterInit,
     ) -> Self {
         let mut chunk_size = cluster_chunk_size;
         let mut size = 0;
@@ -131,22 +131,22 @@ impl FileWriter {
                 ..
             },
             base,
-        )) = start.base
+        )) = init.base
         {
             chunk_size = c;
             size = s;
             slots = SlotMap::from_stored(chunks);
             pin = Some(base);
         }
-        let known = start.attr.file_id.filter(|_| start.committed);
-        let pin = pin.or_else(|| known.map(|committed| shared.meta.sessions.pin(committed)));
+        let committed_version = init.attr.file_id.filter(|_| init.committed);
+        let pin = pin.or_else(|| committed_version.map(|committed| shared.meta.sessions.pin(committed)));
         let uploads = Arc::new(Semaphore::new(shared.options.parallel_uploads.max(1)));
         let state = WriterState {
             slots,
-            turn: 0,
-            pending: Some(start.file_id),
-            attr: start.attr.clone(),
-            committed: start.committed,
+            write_seq: 0,
+            lease_id: Some(init.file_id),
+            attr: init.attr.clone(),
+            committed: init.committed,
             base: pin,
             sources: SharedSources::default(),
             commits: 0,
@@ -154,12 +154,12 @@ impl FileWriter {
         };
         let core = WriterInner {
             shared,
-            session: start.session,
-            ino: start.attr.ino,
+            session: init.session,
+            ino: init.attr.ino,
             chunk_size: chunk_size.into(),
             state: Mutex::new(state),
             size: AtomicU64::new(size),
-            dirty: AtomicBool::new(!start.committed),
+            dirty: AtomicBool::new(!init.committed),
             has_lease: AtomicBool::new(true),
             failed: Arc::default(),
             attempts: Arc::default(),
@@ -217,15 +217,15 @@ impl FileWriter {
         let mut rest = data;
         while !rest.is_empty() {
             let index = at / core.chunk_size;
-            let within = at % core.chunk_size;
-            let room = usize::try_from(core.chunk_size - within).expect("chunks are small");
-            let (piece, behind) = rest.split_at(rest.len().min(room));
-            let within = usize::try_from(within).expect("chunks are small");
-            core.fill(&mut state, index, within, piece)
+            let offset_in_chunk = at % core.chunk_size;
+            let space_in_chunk = usize::try_from(core.chunk_size - offset_in_chunk).expect("chunks are small");
+            let (piece, remainder) = rest.split_at(rest.len().min(space_in_chunk));
+            let offset_in_chunk = usize::try_from(offset_in_chunk).expect("chunks are small");
+            core.fill(&mut state, index, offset_in_chunk, piece)
                 .await
                 .map_err(|error| core.fail(error))?;
             at += piece.len() as u64;
-            rest = behind;
+            rest = remainder;
         }
         core.size.fetch_max(end, Ordering::AcqRel);
         Ok(())
@@ -328,9 +328,9 @@ impl FileWriter {
 
     /// Poisons the writer because some data could not be written, so that all later operations
     /// fail. Does not block.
-    pub fn poison(&self, why: &str) {
+    pub fn poison(&self, reason: &str) {
         self.inner.fail(Error::WriterPoisoned {
-            reason: why.to_owned(),
+            reason: reason.to_owned(),
         });
     }
 
@@ -467,13 +467,13 @@ impl FileWriter {
 }
 
 impl WriterState {
-    /// Counts version `made` as committed if it was created under the lease `pending`. Responses to
-    /// earlier commits may have been lost.
-    fn count_commit(&mut self, pending: FileId, made: FileId) -> bool {
+    /// Counts `version` as committed if it was created under the write lease `lease_id`. Responses
+    /// to earlier commits may have been lost.
+    fn count_commit(&mut self, lease_id: FileId, version: FileId) -> bool {
         let numbers = self.commits..self.commits + LOST_RESPONSES_MAX;
         let number = numbers
             .into_iter()
-            .find(|number| pending.commit_id(*number) == made);
+            .find(|number| lease_id.commit_id(*number) == version);
         self.commits = number.map_or(self.commits, |number| number + 1);
         number.is_some()
     }
@@ -516,7 +516,7 @@ impl WriterInner {
 
 impl Drop for WriterInner {
     fn drop(&mut self) {
-        if let Some(file_id) = self.state.get_mut().pending.take() {
+        if let Some(file_id) = self.state.get_mut().lease_id.take() {
             self.shared.meta.release_lease(&self.session, file_id);
         }
     }

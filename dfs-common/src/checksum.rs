@@ -58,7 +58,7 @@ pub struct BlockMismatch {
 pub struct BlockVerifier {
     expected: Vec<u32>,
     block: usize,
-    filled: usize,
+    block_bytes_seen: usize,
     digest: CrcDigest,
 }
 
@@ -69,7 +69,7 @@ impl BlockVerifier {
         Self {
             expected,
             block: 0,
-            filled: 0,
+            block_bytes_seen: 0,
             digest: CrcDigest::new(CrcAlgorithm::Crc32Iscsi),
         }
     }
@@ -81,14 +81,14 @@ impl BlockVerifier {
     /// table are reported with `expected` 0.
     pub fn update(&mut self, mut bytes: &[u8]) -> Result<(), BlockMismatch> {
         while !bytes.is_empty() {
-            let take = bytes.len().min(BLOCK_BYTES - self.filled);
-            if self.filled == 0 && take == BLOCK_BYTES {
+            let take = bytes.len().min(BLOCK_BYTES - self.block_bytes_seen);
+            if self.block_bytes_seen == 0 && take == BLOCK_BYTES {
                 self.check(crc32c(&bytes[..take]))?;
             } else {
                 self.digest.update(&bytes[..take]);
-                self.filled += take;
-                if self.filled == BLOCK_BYTES {
-                    self.close_block()?;
+                self.block_bytes_seen += take;
+                if self.block_bytes_seen == BLOCK_BYTES {
+                    self.finish_block()?;
                 }
             }
             bytes = &bytes[take..];
@@ -101,8 +101,8 @@ impl BlockVerifier {
     /// # Errors
     /// Returns a mismatch in the last block. Missing blocks are reported with `found` 0.
     pub fn finish(mut self) -> Result<(), BlockMismatch> {
-        if self.filled > 0 {
-            self.close_block()?;
+        if self.block_bytes_seen > 0 {
+            self.finish_block()?;
         }
         match self.expected.get(self.block) {
             Some(expected) => Err(BlockMismatch {
@@ -114,10 +114,10 @@ impl BlockVerifier {
         }
     }
 
-    fn close_block(&mut self) -> Result<(), BlockMismatch> {
+    fn finish_block(&mut self) -> Result<(), BlockMismatch> {
         let found = u32::try_from(self.digest.finalize()).expect("a 32-bit CRC fits");
         self.digest.reset();
-        self.filled = 0;
+        self.block_bytes_seen = 0;
         self.check(found)
     }
 

@@ -21,7 +21,7 @@ pub struct DiskReport {
     pub chunk_count: u64,
     /// Number of quarantined replicas, and their total size in bytes.
     pub quarantined: (u64, u64),
-    /// State of its scrub.
+    /// State of the disk's scrub.
     pub scrub: ScrubReport,
 }
 
@@ -51,9 +51,9 @@ pub struct ScrubReport {
     /// Bytes verified.
     pub bytes: u64,
     /// Corrupt replicas found in this pass.
-    pub bad: u64,
+    pub corrupt: u64,
     /// Fraction of the pass that is done, 0 to 1.
-    pub done: f64,
+    pub progress: f64,
     /// Bytes per second over the last minute, including pauses.
     pub bytes_per_s: f64,
     /// Milliseconds until the end of the pass, if known.
@@ -110,7 +110,7 @@ pub struct DiskEvent {
     pub kind: DiskEventKind,
 }
 
-/// The kind of a [`DiskEventKind`].
+/// The kind of a [`DiskEvent`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DiskEventKind {
     /// The disk was taken offline.
@@ -121,7 +121,7 @@ pub enum DiskEventKind {
         replicas: u64,
     },
     /// The disk is back online.
-    Returned,
+    Recovered,
     /// A scrub pass completed.
     Pass(ScrubPass),
 }

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_at_the_edges() {
+    fn chunk_count_rounds_up() {
         let c = CHUNK_SIZE_DEFAULT;
         assert_eq!(chunk_count(0, c), 0);
         assert_eq!(chunk_count(1, c), 1);

@@ -126,41 +126,41 @@ impl LockTable {
         let Some(held) = self.files.get_mut(&ino) else {
             return false;
         };
-        let (touched, mut rest): (Vec<Lock>, Vec<Lock>) = held
+        let (overlapping, mut remaining): (Vec<Lock>, Vec<Lock>) = held
             .iter()
             .partition(|lock| lock.is_owned_by(class, owner) && lock.overlaps(start, end));
-        for lock in &touched {
+        for lock in &overlapping {
             if let Some(before) = start.checked_sub(1).filter(|before| lock.start <= *before) {
-                rest.push(Lock {
+                remaining.push(Lock {
                     end: before,
                     ..*lock
                 });
             }
             if let Some(after) = end.checked_add(1).filter(|after| *after <= lock.end) {
-                rest.push(Lock {
+                remaining.push(Lock {
                     start: after,
                     ..*lock
                 });
             }
         }
-        self.count = self.count - held.len() + rest.len();
-        *held = rest;
+        self.count = self.count - held.len() + remaining.len();
+        *held = remaining;
         if held.is_empty() {
             self.files.remove(&ino);
         }
-        !touched.is_empty()
+        !overlapping.is_empty()
     }
 
     /// Keeps only the locks of sessions for which `keep` returns true. Returns whether any lock was
     /// removed.
     pub fn retain(&mut self, keep: impl Fn(SessionId) -> bool) -> bool {
-        let before = self.count;
+        let old_count = self.count;
         self.files
             .values_mut()
             .for_each(|held| held.retain(|lock| keep(lock.owner.session)));
         self.files.retain(|_, held| !held.is_empty());
         self.count = self.files.values().map(Vec::len).sum();
-        self.count != before
+        self.count != old_count
     }
 
     /// Every lock, by inode.

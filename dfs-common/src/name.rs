@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn any_byte_but_nul_and_slash() {
+    fn only_nul_and_slash_are_rejected() {
         for b in 1..=255u8 {
             assert_eq!(check(&[b'a', b]).is_ok(), b != b'/', "{b}");
         }

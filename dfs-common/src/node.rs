@@ -20,8 +20,8 @@ pub enum NodeLiveness {
 }
 
 impl From<NodeLiveness> for NodeState {
-    fn from(health: NodeLiveness) -> Self {
-        match health {
+    fn from(liveness: NodeLiveness) -> Self {
+        match liveness {
             NodeLiveness::Alive => Self::Alive,
             NodeLiveness::Suspect => Self::Suspect,
             NodeLiveness::Dead => Self::Dead,

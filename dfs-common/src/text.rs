@@ -8,7 +8,7 @@ pub fn bytes(count: u64) -> String {
 
 /// A number with its noun, which must have a regular plural: `1 chunk`, `2 chunks`, `2 processes`.
 #[must_use]
-pub fn counted(count: u64, noun: &str) -> String {
+pub fn pluralize(count: u64, noun: &str) -> String {
     if count == 1 {
         format!("1 {noun}")
     } else if let Some(stem) = noun.strip_suffix("ry") {
@@ -22,14 +22,14 @@ pub fn counted(count: u64, noun: &str) -> String {
 
 /// A number with its noun and the matching verb: `1 chunk is`, `2 chunks are`.
 #[must_use]
-pub fn counted_is(count: u64, noun: &str) -> String {
+pub fn pluralize_with_verb(count: u64, noun: &str) -> String {
     let verb = if count == 1 { "is" } else { "are" };
-    format!("{} {verb}", counted(count, noun))
+    format!("{} {verb}", pluralize(count, noun))
 }
 
 /// Formats a duration given in milliseconds.
 #[must_use]
-pub fn seconds(ms: u64) -> String {
+pub fn format_duration_ms(ms: u64) -> String {
     match ms {
         0..10_000 => format!("{:.1} s", ms as f64 / 1000.0),
         10_000..600_000 => format!("{} s", ms / 1000),
@@ -57,11 +57,11 @@ mod tests {
 
     #[test]
     fn nouns_and_verbs_agree_with_the_count() {
-        assert_eq!(counted(0, "chunk"), "0 chunks");
-        assert_eq!(counted(1, "directory"), "1 directory");
-        assert_eq!(counted(2, "directory"), "2 directories");
-        assert_eq!(counted(2, "process"), "2 processes");
-        assert_eq!(counted_is(1, "chunk"), "1 chunk is");
-        assert_eq!(counted_is(2, "chunk"), "2 chunks are");
+        assert_eq!(pluralize(0, "chunk"), "0 chunks");
+        assert_eq!(pluralize(1, "directory"), "1 directory");
+        assert_eq!(pluralize(2, "directory"), "2 directories");
+        assert_eq!(pluralize(2, "process"), "2 processes");
+        assert_eq!(pluralize_with_verb(1, "chunk"), "1 chunk is");
+        assert_eq!(pluralize_with_verb(2, "chunk"), "2 chunks are");
     }
 }

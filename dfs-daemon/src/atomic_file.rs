@@ -197,12 +197,12 @@ pub fn lock_dir(dir: &Path) -> io::Result<Option<DirLock>> {
 /// # Errors
 /// Fails if the lock cannot be released.
 pub fn unlock_dir(dir: &Path) -> io::Result<()> {
-    let held: Vec<_> = locks()
+    let lock_files: Vec<_> = locks()
         .iter()
         .filter(|(locked, _)| locked == dir)
         .filter_map(|(_, file)| file.upgrade())
         .collect();
-    held.iter()
+    lock_files.iter()
         .try_for_each(|file| fs4::fs_std::FileExt::unlock(&**file))
 }
 

@@ -13,8 +13,8 @@ pub fn boot_now_ns() -> u64 {
         tv_nsec: 0,
     };
     // SAFETY: the pointer is to a live timespec, which the call fills.
-    let failed = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
-    assert_eq!(failed, 0, "every Linux since 2.6.39 has this clock");
+    let status = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
+    assert_eq!(status, 0, "every Linux since 2.6.39 has this clock");
     let seconds = time.tv_sec.unsigned_abs();
     let nanos = time.tv_nsec.unsigned_abs();
     seconds * 1_000_000_000 + nanos

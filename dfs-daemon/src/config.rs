@@ -67,7 +67,7 @@ pub fn parse(
 ) -> Result<ArgMatches, ParseError> {
     let args: Vec<OsString> = args.into_iter().collect();
     let command = match config_path(&command, &args) {
-        Some(path) => with_file(command, &path)?,
+        Some(path) => with_file_defaults(command, &path)?,
         None => command,
     };
     Ok(command.try_get_matches_from(args)?)
@@ -120,7 +120,7 @@ fn config_path(command: &Command, args: &[OsString]) -> Option<PathBuf> {
     std::env::var_os(env).map(PathBuf::from)
 }
 
-fn with_file(command: Command, path: &Path) -> Result<Command, ConfigFileError> {
+fn with_file_defaults(command: Command, path: &Path) -> Result<Command, ConfigFileError> {
     let text = fs::read_to_string(path).map_err(|source| ConfigFileError::Read {
         path: path.into(),
         source,

@@ -72,16 +72,16 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
         .split_once(':')
         .map(|(major, minor)| (major.parse().ok(), minor.parse().ok()))?;
     // The number of optional fields varies; a lone hyphen ends them.
-    let rest = words.iter().skip(6).position(|word| *word == b"-")? + 7;
+    let fs_type_index = words.iter().skip(6).position(|word| *word == b"-")? + 7;
     Some(Mount {
         id: text(0)?.parse().ok()?,
         parent: text(1)?.parse().ok()?,
         device: (major?, minor?),
         root: PathBuf::from(OsString::from_vec(unescape(words.get(3)?))),
         path: PathBuf::from(OsString::from_vec(unescape(words.get(4)?))),
-        kind: text(rest)?.into_owned(),
-        source: String::from_utf8_lossy(&unescape(words.get(rest + 1)?)).into_owned(),
-        options: String::from_utf8_lossy(&unescape(words.get(rest + 2).unwrap_or(&&b""[..])))
+        kind: text(fs_type_index)?.into_owned(),
+        source: String::from_utf8_lossy(&unescape(words.get(fs_type_index + 1)?)).into_owned(),
+        options: String::from_utf8_lossy(&unescape(words.get(fs_type_index + 2).unwrap_or(&&b""[..])))
             .into_owned(),
     })
 }
@@ -148,7 +148,7 @@ pub fn read_other_namespaces() -> impl Iterator<Item = Vec<Mount>> {
 /// `path` on the host: submounts, or overlays with a layer in it.
 #[must_use]
 pub fn has_submounts(mounts: &[Mount], device: (u32, u32), path: &Path) -> bool {
-    let ours: HashMap<u32, &Mount> = mounts
+    let dfs_mounts: HashMap<u32, &Mount> = mounts
         .iter()
         .filter(|mount| mount.device == device)
         .map(|mount| (mount.id, mount))
@@ -156,7 +156,7 @@ pub fn has_submounts(mounts: &[Mount], device: (u32, u32), path: &Path) -> bool 
     for (index, mount) in mounts.iter().enumerate() {
         // A mount that covers the whole dfs mount does not depend on any dentry. systemd creates
         // such mounts, for example to hide `/home` from a service.
-        if let Some(parent) = ours.get(&mount.parent)
+        if let Some(parent) = dfs_mounts.get(&mount.parent)
             && (parent.path != mount.path || parent.root != Path::new("/"))
         {
             return true;
@@ -170,7 +170,7 @@ pub fn has_submounts(mounts: &[Mount], device: (u32, u32), path: &Path) -> bool 
                 return true;
             }
             // The options may reach the same files by another path, such as a bind mount.
-            if ours.values().any(|mount| layer.starts_with(&mount.path))
+            if dfs_mounts.values().any(|mount| layer.starts_with(&mount.path))
                 && resolve(&mounts[..index], layer).is_some_and(|mount| mount.device == device)
             {
                 return true;
@@ -227,42 +227,42 @@ mod tests {
     #[test]
     fn finds_submounts_and_overlays() {
         let ours = Path::new("/tmp/a b\\");
-        let with = |line: &str| {
+        let has_submounts_with = |line: &str| {
             has_submounts(&parse(format!("{LINES}{line}\n").as_bytes()), (0, 55), ours)
         };
-        assert!(!with(""));
-        assert!(with(
+        assert!(!has_submounts_with(""));
+        assert!(has_submounts_with(
             "700 612 0:60 / /tmp/a\\040b\\134/data rw - tmpfs none rw"
         ));
         assert!(
-            with("700 612 0:55 /sub /tmp/a\\040b\\134/again rw - fuse.dfs 127.0.0.1:1 rw"),
+            has_submounts_with("700 612 0:55 /sub /tmp/a\\040b\\134/again rw - fuse.dfs 127.0.0.1:1 rw"),
             "a bind mount inside the mount"
         );
         assert!(
-            !with("700 612 0:60 / /tmp/a\\040b\\134 rw - tmpfs none rw"),
+            !has_submounts_with("700 612 0:60 / /tmp/a\\040b\\134 rw - tmpfs none rw"),
             "it covers the whole mount"
         );
         assert!(
-            !with("700 36 0:55 /sub /elsewhere rw - fuse.dfs 127.0.0.1:1 rw"),
+            !has_submounts_with("700 36 0:55 /sub /elsewhere rw - fuse.dfs 127.0.0.1:1 rw"),
             "a bind mount elsewhere"
         );
-        assert!(with(
+        assert!(has_submounts_with(
             "700 36 0:61 / /merged rw - overlay overlay rw,lowerdir=/tmp/a\\040b\\134/low,upperdir=/u"
         ));
-        assert!(!with(
+        assert!(!has_submounts_with(
             "700 36 0:61 / /merged rw - overlay overlay rw,lowerdir=/x/tmp/a\\040b\\134,upperdir=/u"
         ));
-        assert!(!with("700 613 0:61 / /x/y rw - tmpfs none rw"));
+        assert!(!has_submounts_with("700 613 0:61 / /x/y rw - tmpfs none rw"));
         let bound = "700 36 0:55 /sub /elsewhere rw - fuse.dfs 127.0.0.1:1 rw";
         let merged =
             "701 36 0:61 / /merged rw - overlay overlay rw,lowerdir=/elsewhere/low,upperdir=/u";
-        assert!(with(&format!("{bound}\n{merged}")), "through a bind mount");
+        assert!(has_submounts_with(&format!("{bound}\n{merged}")), "through a bind mount");
         assert!(
-            !with(&format!("{merged}\n{bound}")),
+            !has_submounts_with(&format!("{merged}\n{bound}")),
             "the overlay predates the bind mount"
         );
         assert!(
-            !with(&merged.replace("/elsewhere", "/mnt2")),
+            !has_submounts_with(&merged.replace("/elsewhere", "/mnt2")),
             "another file system"
         );
     }

@@ -94,12 +94,12 @@ impl RecordFile {
             slots: Mutex::default(),
             is_inherited: AtomicBool::new(true),
         });
-        let mut found = Vec::new();
+        let mut inherited = Vec::new();
         for (slot, record) in bytes.as_chunks::<RECORD_BYTES>().0.iter().enumerate() {
             let slot = slot as u64;
             match record[0] {
                 0 => records.slots().free.push(slot),
-                _ => found.push((
+                _ => inherited.push((
                     RecordGuard {
                         records: Arc::clone(&records),
                         slot,
@@ -109,7 +109,7 @@ impl RecordFile {
             }
             records.slots().end = slot + 1;
         }
-        Ok((records, found))
+        Ok((records, inherited))
     }
 
     /// Takes ownership of the records: from now on, dropping a guard clears its record.
@@ -140,12 +140,12 @@ impl RecordFile {
             })
         };
         // If the write fails, dropping the guard frees the slot.
-        let entry = RecordGuard {
+        let guard = RecordGuard {
             records: Arc::clone(self),
             slot,
         };
-        entry.set(record)?;
-        Ok(entry)
+        guard.set(record)?;
+        Ok(guard)
     }
 }
 
@@ -191,7 +191,7 @@ mod tests {
             records
                 .descriptor()
                 .try_clone_to_owned()
-                .expect("a descriptor"),
+                .expect("descriptor is duplicated"),
         );
         // Without a takeover, dropping the guards clears nothing.
         let (_, found) = RecordFile::open(file).expect("whole");
@@ -225,7 +225,7 @@ mod tests {
             records
                 .descriptor()
                 .try_clone_to_owned()
-                .expect("a descriptor"),
+                .expect("descriptor is duplicated"),
         ))
         .expect("whole");
         assert_eq!(found.len(), 1);
@@ -249,7 +249,7 @@ mod tests {
             records
                 .descriptor()
                 .try_clone_to_owned()
-                .expect("a descriptor"),
+                .expect("descriptor is duplicated"),
         );
         assert!(RecordFile::open(file).is_err_and(|error| error.to_string().contains("10 bytes")));
     }

@@ -546,7 +546,7 @@ mod tests {
             );
         }
         assert!(
-            !parse("a:1 /m -o ro,rw").expect("good").read_only,
+            !parse("a:1 /m -o ro,rw").expect("valid arguments").read_only,
             "the last option wins"
         );
     }
@@ -555,7 +555,7 @@ mod tests {
     fn every_flag_is_a_mount_option() {
         let args =
             parse("a:1 /m --attr-timeout 9 -o mem=64M,timeout=7s,read_ahead=8M,allow_other,attr_timeout=none -f")
-                .expect("good");
+                .expect("valid arguments");
         assert_eq!(args.client.memory.0, 64 << 20);
         assert_eq!(args.client.deadline.0, Duration::from_secs(7));
         assert_eq!(args.client.read_ahead.0, 8 << 20);
@@ -563,11 +563,11 @@ mod tests {
         assert_eq!(args.attr_timeout.0, Duration::ZERO, "mount options win");
         assert_eq!(args.killed, KilledPolicy::Keep);
         assert_eq!(
-            parse("a:1 /m -o killed=discard").expect("good").killed,
+            parse("a:1 /m -o killed=discard").expect("valid arguments").killed,
             KilledPolicy::Discard
         );
         assert_eq!(
-            parse("a:1 /m -o write_once").expect("good").killed,
+            parse("a:1 /m -o write_once").expect("valid arguments").killed,
             KilledPolicy::Discard
         );
     }
@@ -575,11 +575,11 @@ mod tests {
     #[test]
     fn kernel_flags_are_parsed() {
         assert_eq!(
-            parse("a:1 /m").expect("good").mount_flags,
+            parse("a:1 /m").expect("valid arguments").mount_flags,
             MountFlags::default()
         );
         let flags = parse("a:1 /m -o nodev,nosuid,noexec,noatime,nosymfollow,sync,remount")
-            .expect("good")
+            .expect("valid arguments")
             .mount_flags;
         let all = MountFlags {
             no_dev: true,
@@ -592,7 +592,7 @@ mod tests {
         };
         assert_eq!(flags, all);
         let flags = parse("a:1 /m -o nodev,nosuid,noexec,sync,dev,suid,exec,async")
-            .expect("good")
+            .expect("valid arguments")
             .mount_flags;
         assert_eq!(
             flags,
@@ -665,7 +665,7 @@ mod tests {
             format!("--config {second} a:1 /m"),
             format!("a:1 /m -o config={second}"),
         ] {
-            let args = parse(&format!("--config={first} {rest}")).expect("the second is not read");
+            let args = parse(&format!("--config={first} {rest}")).expect("the second file is not read");
             assert_eq!(args.attr_timeout.0, Duration::from_secs(7), "{rest}");
         }
     }
@@ -674,10 +674,10 @@ mod tests {
     fn invalid_log_filter_in_config_file_is_rejected() {
         let file = tempfile::NamedTempFile::new().expect("tmp");
         std::fs::write(file.path(), "log = \"dfs_client=loud\"").expect("write");
-        let refused = message(&format!("--config {} a:1 /m", file.path().display()));
+        let error_message = message(&format!("--config {} a:1 /m", file.path().display()));
         assert!(
-            refused.contains("--log") && refused.contains("dfs_client=loud"),
-            "{refused}"
+            error_message.contains("--log") && error_message.contains("dfs_client=loud"),
+            "{error_message}"
         );
     }
 
@@ -694,7 +694,7 @@ mod tests {
 
     #[test]
     fn meta_flag_replaces_source() {
-        let args = parse("--meta c:3 /m").expect("good");
+        let args = parse("--meta c:3 /m").expect("valid arguments");
         assert_eq!(args.client.meta, ["c:3"]);
         assert_eq!(args.mountpoint(), PathBuf::from("/m"));
     }
@@ -711,7 +711,7 @@ mod tests {
 
     #[test]
     fn help_shows_the_actual_defaults() {
-        let defaults = parse("a:1 /m").expect("good");
+        let defaults = parse("a:1 /m").expect("valid arguments");
         let options: Vec<_> = HELP
             .lines()
             .filter_map(|line| {
@@ -721,7 +721,7 @@ mod tests {
             })
             .collect();
         assert_eq!(options.len(), 4, "{options:?}");
-        let explicit = parse(&format!("a:1 /m -o {}", options.join(","))).expect("good");
+        let explicit = parse(&format!("a:1 /m -o {}", options.join(","))).expect("valid arguments");
         assert_eq!(format!("{explicit:?}"), format!("{defaults:?}"));
     }
 

@@ -117,7 +117,7 @@ pub(crate) fn arguments(args: &Args) -> io::Result<Vec<OsString>> {
     with_absolute_paths(env::args_os().skip(1).collect(), args)
 }
 
-fn with_absolute_paths(all: Vec<OsString>, args: &Args) -> io::Result<Vec<OsString>> {
+fn with_absolute_paths(all_args: Vec<OsString>, args: &Args) -> io::Result<Vec<OsString>> {
     // The last occurrence of a flag wins, so these override the originals. A log file that is
     // already absolute gets no flag, so that the configuration file can change it at the next
     // upgrade. The run directory is always fixed, because `dfsctl mount upgrade` waits for the new
@@ -127,7 +127,7 @@ fn with_absolute_paths(all: Vec<OsString>, args: &Args) -> io::Result<Vec<OsStri
         ("--run-dir=", args.run_dir.as_deref()),
         ("--log-file=", log_file),
     ];
-    let (mut all, mut options) = config::split_options(all);
+    let (mut all_args, mut options) = config::split_options(all_args);
     let mut added = Vec::new();
     for (flag, path) in paths
         .into_iter()
@@ -140,9 +140,9 @@ fn with_absolute_paths(all: Vec<OsString>, args: &Args) -> io::Result<Vec<OsStri
     if !options.is_empty() {
         added.extend(["-o".into(), options.join(",").into()]);
     }
-    let at = all.iter().position(|arg| arg == "--").unwrap_or(all.len());
-    all.splice(at..at, added);
-    Ok(all)
+    let at = all_args.iter().position(|arg| arg == "--").unwrap_or(all_args.len());
+    all_args.splice(at..at, added);
+    Ok(all_args)
 }
 
 fn with_path(flag: &str, path: &Path) -> OsString {
@@ -270,10 +270,10 @@ mod tests {
                 "a:1",
                 "/m",
             ];
-            let args = Args::parse_from_args(line.map(OsString::from)).expect("good");
+            let args = Args::parse_from_args(line.map(OsString::from)).expect("valid arguments");
             assert_eq!(args.log_file.as_deref(), Some(Path::new(log_file)));
-            let all = arguments(&args).expect("absolute paths");
-            all.iter()
+            let all_args = arguments(&args).expect("absolute paths");
+            all_args.iter()
                 .filter(|arg| arg.to_string_lossy().starts_with("--log-file=/"))
                 .count()
         };
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn relative_paths_resolve_against_launch_directory() {
-        let typed = env::current_dir().expect("directory");
+        let launch_dir = env::current_dir().expect("directory");
         for line in [
             "-o ro,log_file=m.log,run_dir=run a:1 /m",
             "-o ro a:1 -o log-file=m.log --run-dir run -- /m",
@@ -300,8 +300,8 @@ mod tests {
             let line: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let next =
                 parse(&with_absolute_paths(line.clone(), &parse(&line)).expect("absolute paths"));
-            assert_eq!(next.log_file, Some(typed.join("m.log")), "{line:?}");
-            assert_eq!(next.run_dir, Some(typed.join("run")), "{line:?}");
+            assert_eq!(next.log_file, Some(launch_dir.join("m.log")), "{line:?}");
+            assert_eq!(next.run_dir, Some(launch_dir.join("run")), "{line:?}");
             assert!(
                 next.read_only && next.mountpoint() == Path::new("/m"),
                 "{line:?}"

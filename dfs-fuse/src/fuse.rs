@@ -1,9 +1,9 @@
 //! The FUSE adapter: decodes requests, calls the file system, and sends the replies.
 //!
 //! Request threads never block. Many requests can complete immediately (a chunk in the read-ahead
-//! window, space in a write buffer, attributes of an open file), so their future is polled once on
-//! the request thread and moves to the runtime only if it is pending. Every request has a deadline
-//! and is cancelled when the calling process is killed (see `inflight`).
+//! window, space in a write buffer, attributes of an open file). Their future is polled once on the
+//! request thread and moves to the runtime only if it is pending. Every request has a deadline and
+//! is cancelled when the calling process is killed (see `inflight`).
 //!
 //! Each request gets a random request id, which is sent with the RPCs that it causes, and runs in a
 //! `fuse` span that shows the id in the log.
@@ -30,7 +30,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use dfs_client::{Client, LockRequest, NewNode, RenameFlags, Seek};
+use dfs_client::{Client, LockRequest, MknodOptions, RenameFlags, Seek};
 use dfs_common::{FileKind, SetAttr, lock::LockClass};
 use dfs_vfs::{
     AttrReply, CacheMode, Error, FallocateMode, FileSystem, OpenMode, OpenReply, WriteOffset,
@@ -217,12 +217,12 @@ impl Filesystem for FuseAdapter {
     fn lookup(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEntry) {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        if let Some(found) = fs.take_cached_entry(fs.inode(parent.0), &entry) {
+        if let Some(attr_reply) = fs.take_cached_entry(fs.inode(parent.0), &entry) {
             return self.dispatcher.run_inline(
                 RequestContext::new(Operation::Lookup, parent, req),
-                async { Ok(found) },
+                async { Ok(attr_reply) },
                 move |outcome| match outcome {
-                    Ok(found) => replies::send_entry(&fs, &found, reply),
+                    Ok(attr_reply) => replies::send_entry(&fs, &attr_reply, reply),
                     Err(errno) => reply.error(errno),
                 },
             );
@@ -236,8 +236,8 @@ impl Filesystem for FuseAdapter {
                 {
                     Ok(None)
                 }
-                found => {
-                    found.map(|found| Some((found, fs.cache().has_name_changed(seq, dir, &entry))))
+                attr_reply => {
+                    attr_reply.map(|attr_reply| Some((attr_reply, fs.cache().has_name_changed(seq, dir, &entry))))
                 }
             }
         };
@@ -248,11 +248,11 @@ impl Filesystem for FuseAdapter {
             move |outcome| match outcome {
                 // Another mount changed the name during the request, and the invalidation has
                 // already been sent.
-                Ok(Some((found, true))) => {
-                    let attr = convert::attr(&found.attr);
+                Ok(Some((attr_reply, true))) => {
+                    let attr = convert::attr(&attr_reply.attr);
                     reply.entry_with_ttls(&Duration::ZERO, &Duration::ZERO, &attr, Generation(0));
                 }
-                Ok(Some((found, false))) => replies::send_entry(&fs, &found, reply),
+                Ok(Some((attr_reply, false))) => replies::send_entry(&fs, &attr_reply, reply),
                 // Inode 0 is a cacheable negative entry.
                 Ok(None) => match fs.cache().negative_ttl() {
                     Some(ttl) => reply.entry_with_ttls(
@@ -312,7 +312,7 @@ impl Filesystem for FuseAdapter {
         };
         let fs = Arc::clone(&self.fs);
         if let Some(fh) = fh.filter(|_| size.is_some()) {
-            fs.record_writer(fh.0, locks::process(req, None));
+            fs.record_writer(fh.0, locks::caller_id(req, None));
         }
         let is_deferred = size.is_none() && fs.defers_attrs(fs.inode(ino.0));
         let work = async move {
@@ -360,7 +360,7 @@ impl Filesystem for FuseAdapter {
             fs.mknod(
                 fs.inode(parent.0),
                 &entry,
-                NewNode {
+                MknodOptions {
                     kind,
                     mode: mode & 0o7777,
                     uid,
@@ -489,7 +489,7 @@ impl Filesystem for FuseAdapter {
             RequestContext::new(Operation::Link, ino, req),
             work,
             move |outcome| match outcome {
-                Ok(found) => replies::send_entry(&fs, &found, reply),
+                Ok(attr_reply) => replies::send_entry(&fs, &attr_reply, reply),
                 Err(errno) => reply.error(stale_if_missing(errno)),
             },
         );
@@ -500,7 +500,7 @@ impl Filesystem for FuseAdapter {
         let mode = OpenMode::from_flags(flags.0, req.pid());
         let work = async move { fs.open(fs.inode(ino.0), mode).await };
         let cleanup_fs = Arc::clone(&self.fs);
-        let opener = Arc::clone(&self.fs);
+        let reply_fs = Arc::clone(&self.fs);
         let cleanup = move |opened: OpenReply| async move {
             cleanup_fs.release_orphan_handle(opened.handle).await
         };
@@ -513,7 +513,7 @@ impl Filesystem for FuseAdapter {
                     // The kernel may still cache the size of an older version, which would cut
                     // reads short.
                     if opened.caching != CacheMode::Keep && !opened.is_size_current {
-                        opener.cache().invalidate_attr(opener.inode(ino.0));
+                        reply_fs.cache().invalidate_attr(reply_fs.inode(ino.0));
                     }
                     reply.opened(FileHandle(opened.handle), convert::fopen_flags(opened));
                 }
@@ -541,11 +541,11 @@ impl Filesystem for FuseAdapter {
             let (attr, opened) = fs
                 .create(fs.inode(parent.0), &entry, mode, owner, open)
                 .await?;
-            let mut found = fs.attr_reply(seq, attr);
-            if found.attr.file_id.is_none() {
-                found.ttl = found.ttl.max(CREATED_TTL.min(fs.cache().attr_timeout()));
+            let mut attr_reply = fs.attr_reply(seq, attr);
+            if attr_reply.attr.file_id.is_none() {
+                attr_reply.ttl = attr_reply.ttl.max(CREATED_TTL.min(fs.cache().attr_timeout()));
             }
-            Ok::<(AttrReply, OpenReply), Error>((found, opened))
+            Ok::<(AttrReply, OpenReply), Error>((attr_reply, opened))
         };
         // This reply has a single TTL for the name and the attributes. Attributes of a file that is
         // being written must not be cached longer.
@@ -558,9 +558,9 @@ impl Filesystem for FuseAdapter {
             work,
             cleanup,
             |outcome| match outcome {
-                Ok((found, opened)) => reply.created(
-                    &found.ttl,
-                    &convert::attr(&found.attr),
+                Ok((attr_reply, opened)) => reply.created(
+                    &attr_reply.ttl,
+                    &convert::attr(&attr_reply.attr),
                     Generation(0),
                     FileHandle(opened.handle),
                     convert::fopen_flags(opened),
@@ -583,13 +583,13 @@ impl Filesystem for FuseAdapter {
     ) {
         let fs = Arc::clone(&self.fs);
         // The kernel sets a lock owner for direct reads, but not when it fills the page cache.
-        let is_page = lock_owner.is_none();
-        if is_page {
+        let is_page_cache_read = lock_owner.is_none();
+        if is_page_cache_read {
             fs.page_read(fh.0);
         }
         let work = async move {
             let size = size as usize;
-            if is_page {
+            if is_page_cache_read {
                 fs.read_pages(fh.0, offset, size).await
             } else {
                 fs.read(fh.0, offset, size).await
@@ -621,10 +621,10 @@ impl Filesystem for FuseAdapter {
         let length = u32::try_from(data.len()).expect("the kernel sends at most WRITE_BYTES_MAX");
         let from_cache = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         if !from_cache {
-            self.fs.record_writer(fh.0, locks::process(req, lock_owner));
+            self.fs.record_writer(fh.0, locks::caller_id(req, lock_owner));
         }
         // A write by anyone but root clears the set-user-ID and set-group-ID bits.
-        let drops_bits = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)
+        let clears_set_id = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)
             && !self.fs.has_no_set_id(fh.0);
         // `flags` are the descriptor's current flags, which may differ from those at open.
         // Write-back from a memory mapping always has a valid offset.
@@ -649,11 +649,11 @@ impl Filesystem for FuseAdapter {
             req,
         );
         if self.dispatcher.is_unsafe_replay(request) {
-            // This write is going to fail. Make the next fsync or close report it too.
+            // This write is going to fail. Make the next fsync or close report the error too.
             self.fs.fail_handle(fh.0, position, &Error::OutcomeUnknown);
         }
         match self.dispatcher.try_fast_path(request, async {
-            if drops_bits || is_synced || request.is_resent {
+            if clears_set_id || is_synced || request.is_resent {
                 None
             } else {
                 work.await
@@ -671,7 +671,7 @@ impl Filesystem for FuseAdapter {
                 let stats = Arc::clone(&self.stats);
                 let data = data.to_vec();
                 let work = async move {
-                    if drops_bits && fs.clear_set_id(fh.0, position).await? {
+                    if clears_set_id && fs.clear_set_id(fh.0, position).await? {
                         fs.cache().record_and_invalidate_attr(fs.inode(ino.0));
                     }
                     fs.write(fh.0, position, &data).await?;
@@ -739,8 +739,8 @@ impl Filesystem for FuseAdapter {
             RequestContext::new(Operation::Getlk, ino, req),
             work,
             move |outcome| match outcome {
-                Ok(Some(found)) => {
-                    reply.locked(found.start, found.end, locks::typ(found.kind), found.pid)
+                Ok(Some(conflict)) => {
+                    reply.locked(conflict.start, conflict.end, locks::typ(conflict.kind), conflict.pid)
                 }
                 Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
                 Err(errno) => reply.error(errno),
@@ -851,7 +851,7 @@ impl Filesystem for FuseAdapter {
         self.dispatcher
             .run_inline(request, work, move |outcome| match outcome {
                 Ok((Ok(()), reply)) => reply.ok(),
-                Ok((Err(error), reply)) => reply.error(stats.errno(request, &error)),
+                Ok((Err(error), reply)) => reply.error(stats.record_error(request, &error)),
                 // After a timeout the future still owns the reply, which sends EIO when dropped.
                 Err(_) => {}
             });
@@ -870,16 +870,16 @@ impl Filesystem for FuseAdapter {
             let outcome = fs
                 .readdir(fh.0, offset, true, |entry| {
                     // An uncommitted file that was just closed no longer has attributes or a name.
-                    let Some(found) = entry.attr else {
+                    let Some(attr_reply) = entry.attr else {
                         return false;
                     };
                     let name = OsStr::from_bytes(entry.name);
-                    let attr = convert::attr(&found.attr);
+                    let attr = convert::attr(&attr_reply.attr);
                     reply.add(
                         INodeNo(entry.ino.0),
                         entry.next,
                         name,
-                        &found.ttl,
+                        &attr_reply.ttl,
                         &attr,
                         Generation(0),
                     )
@@ -892,7 +892,7 @@ impl Filesystem for FuseAdapter {
         self.dispatcher
             .run_inline(request, work, move |outcome| match outcome {
                 Ok((Ok(()), reply)) => reply.ok(),
-                Ok((Err(error), reply)) => reply.error(stats.errno(request, &error)),
+                Ok((Err(error), reply)) => reply.error(stats.record_error(request, &error)),
                 Err(_) => {}
             });
     }
@@ -1031,11 +1031,11 @@ impl Filesystem for FuseAdapter {
         reply: ReplyEmpty,
     ) {
         let fs = Arc::clone(&self.fs);
-        fs.record_writer(fh.0, locks::process(req, None));
+        fs.record_writer(fh.0, locks::caller_id(req, None));
         let work = async move {
-            let what =
+            let fallocate_mode =
                 FallocateMode::from_mode(mode).ok_or(Error::Unsupported("this fallocate mode"))?;
-            fs.allocate(fh.0, offset, length, what).await
+            fs.allocate(fh.0, offset, length, fallocate_mode).await
         };
         self.dispatcher.spawn(
             RequestContext::new(Operation::Fallocate, ino, req),
@@ -1055,13 +1055,13 @@ impl Filesystem for FuseAdapter {
     ) {
         let fs = Arc::clone(&self.fs);
         let work = async move {
-            let what = match whence {
+            let seek_target = match whence {
                 libc::SEEK_DATA => Seek::Data,
                 libc::SEEK_HOLE => Seek::Hole,
                 _ => return Err(Error::InvalidArgument("whence")),
             };
             let offset = u64::try_from(offset).map_err(|_| Error::SeekOutOfRange)?;
-            fs.seek(fh.0, offset, what).await
+            fs.seek(fh.0, offset, seek_target).await
         };
         self.dispatcher.spawn(
             RequestContext::new(Operation::Lseek, ino, req),
@@ -1089,7 +1089,7 @@ impl Filesystem for FuseAdapter {
         reply: ReplyWrite,
     ) {
         let fs = Arc::clone(&self.fs);
-        fs.record_writer(fh_out.0, locks::process(req, None));
+        fs.record_writer(fh_out.0, locks::caller_id(req, None));
         let len = len.min(COPY_BYTES_MAX);
         let work = async move {
             fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len)

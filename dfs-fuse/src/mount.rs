@@ -37,10 +37,11 @@ use crate::{
 
 /// Kernel read-ahead, KiB. The default of 128 costs a sequential reader a third of its throughput.
 const READ_AHEAD_KIB: u32 = 1024;
-/// How long to wait for the kernel to release the mount after unmounting. Then the server exits
-/// anyway, and files that are still open return ENOTCONN.
+/// How long to wait for the kernel to release the mount after unmounting. Afterwards the server
+/// exits anyway, and files that are still open return ENOTCONN.
 const KERNEL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for outstanding requests after that, unless written data would be lost.
+/// How long to wait for outstanding requests after the unmount. The wait is extended while a commit
+/// is in progress.
 const LAST_OPERATIONS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for closing the session. On timeout the session expires with its lease.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,7 +51,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 /// The mount point does not exist, is not a directory, or is a mount whose process has died.
 pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
-    let full = path
+    let canonical_path = path
         .canonicalize()
         .map_err(|error| match error.raw_os_error() {
             Some(libc::ENOENT) => anyhow!(
@@ -63,10 +64,10 @@ pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
             ),
             _ => anyhow!("cannot access mount point {}: {error}", path.display()),
         })?;
-    if !full.is_dir() {
+    if !canonical_path.is_dir() {
         bail!("mount point {} is not a directory", path.display());
     }
-    Ok(full)
+    Ok(canonical_path)
 }
 
 /// The signals that cause an unmount.
@@ -79,13 +80,13 @@ struct ShutdownSignals {
 
 impl ShutdownSignals {
     fn new() -> anyhow::Result<Self> {
-        let mut present = MaybeUninit::<libc::sigaction>::zeroed();
+        let mut current_action = MaybeUninit::<libc::sigaction>::zeroed();
         // SAFETY: the call only reads the current action of the signal, into memory for which zeros are a valid value.
-        let present = unsafe {
-            libc::sigaction(libc::SIGHUP, std::ptr::null(), present.as_mut_ptr());
-            present.assume_init()
+        let current_action = unsafe {
+            libc::sigaction(libc::SIGHUP, std::ptr::null(), current_action.as_mut_ptr());
+            current_action.assume_init()
         };
-        let hang_up = (present.sa_sigaction != libc::SIG_IGN).then(|| signal(SignalKind::hangup()));
+        let hang_up = (current_action.sa_sigaction != libc::SIG_IGN).then(|| signal(SignalKind::hangup()));
         Ok(Self {
             terminate: signal(SignalKind::terminate()).context("cannot handle SIGTERM")?,
             interrupt: signal(SignalKind::interrupt()).context("cannot handle SIGINT")?,
@@ -132,7 +133,7 @@ pub(crate) async fn run(
         .transpose()?
         .flatten();
     let mut checkpoint = None;
-    let mut found = Vec::new();
+    let mut inherited_records = Vec::new();
     if let Some(takeover) = &takeover {
         let file = takeover
             .checkpoint
@@ -142,13 +143,13 @@ pub(crate) async fn run(
         let (opened, records) = RecordFile::open(file)
             .context("cannot read the checkpoint of the previous FUSE server")?;
         checkpoint = Some(opened);
-        found = records;
+        inherited_records = records;
     } else if supervisor.is_some() {
         checkpoint = Some(RecordFile::new().context("cannot create the checkpoint file")?);
     }
     let saved = checkpoint
         .clone()
-        .map(|checkpoint| SavedSession::new(checkpoint, &mut found));
+        .map(|checkpoint| SavedSession::new(checkpoint, &mut inherited_records));
     let locks = saved.as_ref().map(SavedSession::locks).unwrap_or_default();
     let dfs = tokio::select! {
         dfs = connect(args, mountpoint, saved) => dfs?,
@@ -158,7 +159,7 @@ pub(crate) async fn run(
     let outcome = async {
         let context = MountContext { args, mountpoint, dfs: &dfs, stats: Arc::clone(&stats), supervisor };
         let mut running = match takeover {
-            Some(takeover) => context.take_over(takeover, checkpoint, found, &locks).await?,
+            Some(takeover) => context.take_over(takeover, checkpoint, inherited_records, &locks).await?,
             None => context.attach(checkpoint).await?,
         };
         if let Some(supervisor) = supervisor {
@@ -177,11 +178,11 @@ pub(crate) async fn run(
         }
         // The kernel does not wait for the last RELEASE requests, which commit data written through
         // memory mappings.
-        let last = Instant::now();
+        let drain_started = Instant::now();
         while !running.gate.close(LAST_OPERATIONS_TIMEOUT).await {
             // On a slow link, a commit may take as long as a close.
-            if last.elapsed() >= drain_timeout || !running.fs.is_committing() {
-                let waited = last.elapsed();
+            if drain_started.elapsed() >= drain_timeout || !running.fs.is_committing() {
+                let waited = drain_started.elapsed();
                 tracing::warn!(
                     ?waited,
                     "abandoned requests that were still waiting for the cluster after unmount"
@@ -223,13 +224,13 @@ fn receive_command(supervisor: &SupervisorChannel) -> anyhow::Result<Option<Take
 /// # Errors
 /// The path is not a dfs mount, or mount(2) fails.
 pub(crate) fn change_flags(args: &Args, mountpoint: &Path) -> anyhow::Result<()> {
-    let place = mountpoint.display();
-    let seen = mount_control::device_at(mountpoint)
-        .with_context(|| format!("cannot determine what is mounted on {place}"))?;
-    if seen.is_some() {
+    let display_path = mountpoint.display();
+    let mounted_device = mount_control::device_at(mountpoint)
+        .with_context(|| format!("cannot determine what is mounted on {display_path}"))?;
+    if mounted_device.is_some() {
         device::change_flags(&request(args, mountpoint))
     } else {
-        bail!("{place} is not a dfs mount; drop `remount` to mount it")
+        bail!("{display_path} is not a dfs mount; drop `remount` to mount it")
     }
 }
 
@@ -289,7 +290,7 @@ async fn connect(
         mountpoint.display()
     );
     let options = args.client.options(description);
-    let within = options.deadline;
+    let deadline = options.deadline;
     let cluster = options.meta.join(", ");
     let is_inherited = saved
         .as_ref()
@@ -305,7 +306,7 @@ async fn connect(
         return Ok(dfs);
     }
     // The client has its own deadline; this one is only a safeguard.
-    let outcome = timeout(within + Duration::from_secs(5), dfs.open_session()).await;
+    let outcome = timeout(deadline + Duration::from_secs(5), dfs.open_session()).await;
     let hint = format!(
         "cannot reach the cluster at {cluster}; is a metadata node running there? (dfsctl --meta {cluster} status)"
     )
@@ -313,7 +314,7 @@ async fn connect(
     match outcome {
         Ok(Ok(())) => Ok(dfs),
         Ok(Err(error)) => Err(anyhow!("{error}").context(hint)),
-        Err(_) => Err(anyhow!("no response within {within:?}").context(hint)),
+        Err(_) => Err(anyhow!("no response within {deadline:?}").context(hint)),
     }
 }
 
@@ -380,12 +381,12 @@ fn set_read_ahead(device: u64) {
     }
 }
 
-/// Unmounts. With `own`, only that device is unmounted: another file system may have been mounted
-/// over it, or in its place after `umount -l`. `is_served` says whether a FUSE server is still
-/// running.
-async fn detach(mountpoint: &Path, own: Option<u64>, is_served: bool) -> anyhow::Result<()> {
-    let seen = mount_control::device_at(mountpoint).context("cannot read the mount table")?;
-    if own.is_some_and(|own| seen != Some(libc::minor(own))) {
+/// Unmounts `mountpoint`. If `expected_device` is given, no other device is unmounted: another file
+/// system may have been mounted over this one, or in its place after `umount -l`. `is_served` says
+/// whether a FUSE server is still running.
+async fn detach(mountpoint: &Path, expected_device: Option<u64>, is_served: bool) -> anyhow::Result<()> {
+    let mounted_device = mount_control::device_at(mountpoint).context("cannot read the mount table")?;
+    if expected_device.is_some_and(|expected_device| mounted_device != Some(libc::minor(expected_device))) {
         tracing::info!("not unmounting: another file system is now mounted there");
         return Ok(());
     }

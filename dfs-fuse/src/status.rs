@@ -41,8 +41,8 @@ use crate::{
     mount::channel::{ServerEvent, SupervisorChannel},
 };
 
-/// The cluster is reported as unreachable after this timeout: longer than any healthy response, but
-/// short enough for interactive use.
+/// Timeout of the reachability probe: longer than any healthy response, but short enough for
+/// interactive use.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Read and write timeout of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ pub(crate) struct StatusSource {
     pub(crate) fs: Arc<FileSystem<Client>>,
     pub(crate) inflight: Arc<InflightRequests>,
     pub(crate) stats: Arc<RequestStats>,
-    pub(crate) since: Instant,
+    pub(crate) started: Instant,
     pub(crate) gate: Arc<QuiesceGate>,
     /// The channel to the supervisor, if there is one.
     pub(crate) supervisor: Option<Arc<SupervisorChannel>>,
@@ -91,25 +91,25 @@ impl StatusSocket {
             .with_context(|| format!("cannot create {}", run_dir.display()))?;
         let path = mount_control::socket(run_dir, device);
         // Bind under a temporary name and rename, so that a socket exists throughout a takeover.
-        let new = run_dir.join(format!("{device}.{}", process::id()));
-        match fs::remove_file(&new) {
+        let temporary_path = run_dir.join(format!("{device}.{}", process::id()));
+        match fs::remove_file(&temporary_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("cannot replace {}", new.display()));
+                return Err(error).with_context(|| format!("cannot replace {}", temporary_path.display()));
             }
             Ok(()) | Err(_) => {}
         }
-        let listener = UnixListener::bind(&new)
-            .with_context(|| format!("cannot listen on {}", new.display()))?;
-        fs::set_permissions(&new, fs::Permissions::from_mode(0o600))
-            .with_context(|| format!("cannot set the permissions of {}", new.display()))?;
-        let ino = fs::metadata(&new)
-            .with_context(|| format!("cannot stat {}", new.display()))?
+        let listener = UnixListener::bind(&temporary_path)
+            .with_context(|| format!("cannot listen on {}", temporary_path.display()))?;
+        fs::set_permissions(&temporary_path, fs::Permissions::from_mode(0o600))
+            .with_context(|| format!("cannot set the permissions of {}", temporary_path.display()))?;
+        let ino = fs::metadata(&temporary_path)
+            .with_context(|| format!("cannot stat {}", temporary_path.display()))?
             .ino();
         if !is_mounted() {
-            fs::remove_file(&new).with_context(|| format!("cannot remove {}", new.display()))?;
+            fs::remove_file(&temporary_path).with_context(|| format!("cannot remove {}", temporary_path.display()))?;
             return Ok(None);
         }
-        fs::rename(&new, &path).with_context(|| format!("cannot replace {}", path.display()))?;
+        fs::rename(&temporary_path, &path).with_context(|| format!("cannot replace {}", path.display()))?;
         Ok(Some((Self { path, ino }, listener)))
     }
 }
@@ -212,11 +212,11 @@ fn upgrade(mut caller: &UnixStream, runtime: &Handle, source: &StatusSource) -> 
     if outcome.is_err() {
         source.is_upgrading.store(false, Ordering::SeqCst);
     }
-    let refused = outcome.as_ref().err().map(|error| format!("{error:#}"));
-    if let Some(why) = &refused {
+    let error_text = outcome.as_ref().err().map(|error| format!("{error:#}"));
+    if let Some(why) = &error_text {
         tracing::info!(why, "upgrade rejected");
     }
-    let mut text = serde_json::to_vec(&UpgradeResponse { error: refused })?;
+    let mut text = serde_json::to_vec(&UpgradeResponse { error: error_text })?;
     text.push(b'\n');
     let written = caller.write_all(&text);
     if outcome.is_ok() {
@@ -281,7 +281,7 @@ fn report(runtime: &Handle, source: &StatusSource) -> MountStatus {
     let unreachable = probe(runtime, &source.dfs);
     let waiting = source.inflight.blocked();
     let (memory_used_bytes, memory_peak_bytes) = source.dfs.memory_usage();
-    let (requests, refused, failed) = source.stats.counts();
+    let (requests, rejected, failed) = source.stats.counts();
     MountStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         pid: process::id(),
@@ -290,7 +290,7 @@ fn report(runtime: &Handle, source: &StatusSource) -> MountStatus {
         is_upgrading: source.is_upgrading.load(Ordering::SeqCst),
         upgrade_error: source.upgrade_error.clone(),
         log_error: source.log_error.clone(),
-        uptime_s: source.since.elapsed().as_secs(),
+        uptime_s: source.started.elapsed().as_secs(),
         is_reachable: unreachable.is_none(),
         unreachable,
         operations_in_flight: waiting.len() as u64,
@@ -303,7 +303,7 @@ fn report(runtime: &Handle, source: &StatusSource) -> MountStatus {
         memory_peak_bytes,
         memory_max_bytes: source.dfs.options().memory_bytes,
         requests,
-        rejected: refused,
+        rejected: rejected,
         failed,
         last_error: source.stats.last_error(),
         cache: cache(source.fs.cache().lease_state()),
@@ -337,7 +337,7 @@ fn probe(runtime: &Handle, dfs: &Client) -> Option<String> {
     let (sender, response) = mpsc::channel();
     let dfs = dfs.clone();
     let task = runtime.spawn(async move {
-        // Fails after the timeout.
+        // Sending fails if the probe has already timed out.
         let _ = sender.send(
             dfs.getattr(InodeId::ROOT)
                 .await
@@ -359,7 +359,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let open = |is_mounted| StatusSocket::open(dir.path(), 7, || is_mounted).expect("open");
         let old = open(true);
-        let next = open(true).expect("it is mounted");
+        let next = open(true).expect("the mount exists");
         drop(old);
         assert!(open(false).is_none(), "the mount no longer exists");
         let connected =

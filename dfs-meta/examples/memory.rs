@@ -81,19 +81,19 @@ struct Driver {
 impl Driver {
     fn new() -> Result<Self> {
         let now_ns = 1_700_000_000_000_000_000;
-        let mut machine = Self {
+        let mut driver = Self {
             state: MetaState::default(),
             now_ns,
             seq: 0,
             commands: Vec::new(),
             applied: 0,
         };
-        machine.push(Command::InitCluster {
+        driver.push(Command::InitCluster {
             cluster_id: ClusterId([1; 16]),
             settings: ClusterSettings::default(),
         })?;
         for n in 1..=NODES {
-            machine.push(Command::RegisterNode {
+            driver.push(Command::RegisterNode {
                 uuid: Uuid([u8::try_from(n)?; 16]),
                 name: format!("storage-{n}"),
                 address: format!("10.0.0.{n}:4000"),
@@ -102,12 +102,12 @@ impl Driver {
                 incarnation: 1,
             })?;
         }
-        machine.push(Command::OpenSession {
+        driver.push(Command::OpenSession {
             client_id: Uuid([9; 16]),
             description: "measurement".into(),
         })?;
-        machine.flush()?;
-        Ok(machine)
+        driver.flush()?;
+        Ok(driver)
     }
 
     fn push(&mut self, command: Command) -> Result<()> {
@@ -145,7 +145,7 @@ impl Driver {
         Ok(())
     }
 
-    fn directory(&mut self, number: u64) -> Result<InodeId> {
+    fn create_directory(&mut self, number: u64) -> Result<InodeId> {
         self.flush()?;
         self.seq += 1;
         let name = format!("directory-{number:06}").into_bytes();
@@ -178,7 +178,7 @@ impl Driver {
         }
     }
 
-    fn file(&mut self, parent: InodeId, number: u64) -> Result<()> {
+    fn create_file(&mut self, parent: InodeId, number: u64) -> Result<()> {
         let hash = sha256(&number.to_be_bytes());
         let file_id = FileId(std::array::from_fn(|i| hash[i]));
         self.mutate(FsOp::Create {
@@ -212,64 +212,64 @@ fn name(number: u64) -> Vec<u8> {
     format!("part-{number:09}.bin").into_bytes()
 }
 
-fn measure(files: u64, keep: Option<&Path>) -> Result<()> {
+fn measure(files: u64, backup_path: Option<&Path>) -> Result<()> {
     let before = resident_bytes()?;
-    let mut machine = Driver::new()?;
+    let mut driver = Driver::new()?;
     let started = Instant::now();
     let mut parents = Vec::new();
     for number in 0..files {
         if number % PER_DIRECTORY == 0 {
-            parents.push(machine.directory(number / PER_DIRECTORY)?);
+            parents.push(driver.create_directory(number / PER_DIRECTORY)?);
         }
         let parent = *parents.last().context("a directory was created")?;
-        machine.file(parent, number)?;
+        driver.create_file(parent, number)?;
     }
-    machine.flush()?;
+    driver.flush()?;
     let elapsed = started.elapsed();
-    let busy = cpu_seconds()?;
-    let grown = resident_bytes()? - before;
+    let cpu_time_s = cpu_seconds()?;
+    let rss_growth = resident_bytes()? - before;
     println!(
         "{:<44} {:>10}",
         format!("memory per file ({files} files), bytes"),
-        grown / files
+        rss_growth / files
     );
-    rate("file creation commands", machine.applied, elapsed);
-    rate(
+    print_rate("file creation commands", driver.applied, elapsed);
+    print_rate(
         "  by CPU time",
-        machine.applied,
-        Duration::from_secs_f64(busy),
+        driver.applied,
+        Duration::from_secs_f64(cpu_time_s),
     );
 
     let path = std::env::temp_dir().join(format!("dfs-meta-memory-{}", std::process::id()));
-    let result = snapshot(&machine.state, &path, files);
+    let result = snapshot(&driver.state, &path, files);
     std::fs::remove_file(&path).with_context(|| path.display().to_string())?;
     result?;
-    keep.map_or(Ok(()), |path| backup(&machine, path))?;
-    lose_node(&mut machine)?;
+    backup_path.map_or(Ok(()), |path| backup(&driver, path))?;
+    measure_node_failure(&mut driver)?;
 
-    let some = (files / 10).min(100_000);
+    let removal_count = (files / 10).min(100_000);
     let started = Instant::now();
-    remove(&mut machine, &parents, 0..some)?;
-    rate("removals without trash", some, started.elapsed());
-    machine.push(Command::SetTrashRetention {
+    remove(&mut driver, &parents, 0..removal_count)?;
+    print_rate("removals without trash", removal_count, started.elapsed());
+    driver.push(Command::SetTrashRetention {
         retention_ns: DAY_NS,
     })?;
     let before = resident_bytes()?;
     let started = Instant::now();
-    remove(&mut machine, &parents, some..2 * some)?;
-    rate("removals into the trash", some, started.elapsed());
-    let grown = resident_bytes()?.saturating_sub(before);
+    remove(&mut driver, &parents, removal_count..2 * removal_count)?;
+    print_rate("removals into the trash", removal_count, started.elapsed());
+    let rss_growth = resident_bytes()?.saturating_sub(before);
     println!(
         "{:<44} {:>10}",
         "memory per trash entry, bytes",
-        grown / some
+        rss_growth / removal_count
     );
     Ok(())
 }
 
 /// Measures the reclassification after a node failure. Each command blocks all other mutations.
-fn lose_node(machine: &mut Driver) -> Result<()> {
-    let held = machine
+fn measure_node_failure(driver: &mut Driver) -> Result<()> {
+    let replica_count = driver
         .state
         .node(NodeId(1))
         .context("registered above")?
@@ -286,18 +286,18 @@ fn lose_node(machine: &mut Driver) -> Result<()> {
             from,
         };
         loop {
-            let begun = Instant::now();
-            machine.push(command)?;
-            machine.flush()?;
-            longest = longest.max(begun.elapsed());
-            if !machine.state.is_reclassifying() {
+            let command_started = Instant::now();
+            driver.push(command)?;
+            driver.flush()?;
+            longest = longest.max(command_started.elapsed());
+            if !driver.state.is_reclassifying() {
                 break;
             }
             command = Command::Reclassify;
         }
         println!(
             "{:<44} {:>10.2}",
-            format!("a node with {held} chunks {what}, s"),
+            format!("a node with {replica_count} chunks {what}, s"),
             started.elapsed().as_secs_f64()
         );
         println!(
@@ -309,18 +309,18 @@ fn lose_node(machine: &mut Driver) -> Result<()> {
     Ok(())
 }
 
-fn remove(machine: &mut Driver, parents: &[InodeId], numbers: std::ops::Range<u64>) -> Result<()> {
+fn remove(driver: &mut Driver, parents: &[InodeId], numbers: std::ops::Range<u64>) -> Result<()> {
     for number in numbers {
         let parent = parents[usize::try_from(number / PER_DIRECTORY)?];
-        machine.mutate(FsOp::Unlink {
+        driver.mutate(FsOp::Unlink {
             parent,
             name: name(number),
         })?;
     }
-    machine.flush()
+    driver.flush()
 }
 
-fn rate(what: &str, count: u64, elapsed: Duration) {
+fn print_rate(what: &str, count: u64, elapsed: Duration) {
     println!(
         "{:<44} {:>10.0}",
         format!("{what}, per second"),
@@ -354,16 +354,16 @@ fn snapshot(state: &MetaState, path: &Path, files: u64) -> Result<()> {
 }
 
 /// Writes the state in the backup format.
-fn backup(machine: &Driver, path: &Path) -> Result<()> {
+fn backup(driver: &Driver, path: &Path) -> Result<()> {
     let settings = ClusterSettings::default();
-    let counters = machine.state.counters();
+    let counters = driver.state.counters();
     let head = backup::BackupHeader {
         cluster_id: ClusterId([1; 16]).to_string(),
         epoch: 1,
-        created_ns: machine.now_ns,
+        created_ns: driver.now_ns,
         created_by: "measurement".into(),
         version: env!("CARGO_PKG_VERSION").into(),
-        last_index: machine.applied,
+        last_index: driver.applied,
         last_term: 1,
         chunk_size: settings.chunk_size,
         replication: settings.replication,
@@ -374,7 +374,7 @@ fn backup(machine: &Driver, path: &Path) -> Result<()> {
         pending: 0,
     };
     let mut file = BufWriter::with_capacity(1 << 20, File::create(path)?);
-    backup::write(&mut file, &head, |out| machine.state.write_snapshot(out))?;
+    backup::write(&mut file, &head, |out| driver.state.write_snapshot(out))?;
     Ok(file.flush()?)
 }
 
@@ -389,11 +389,11 @@ fn load(path: &Path, files: u64) -> Result<()> {
         started.elapsed().as_secs_f64()
     );
     println!("{:<44} {:>10.2}", "  CPU time, s", cpu_seconds()?);
-    let grown = resident_bytes()? - before;
+    let rss_growth = resident_bytes()? - before;
     println!(
         "{:<44} {:>10}",
         "memory per file after restart, bytes",
-        grown / files
+        rss_growth / files
     );
     ensure!(state.counters().chunks == files, "{:?}", state.counters());
     Ok(())

@@ -41,13 +41,13 @@ pub struct ChangeBatch {
 struct Ring {
     epoch: u64,
     /// Sequence number of the oldest retained change.
-    first: u64,
+    first_seq: u64,
     changes: VecDeque<(Option<SessionId>, Invalidation)>,
 }
 
 impl Ring {
     fn end(&self) -> u64 {
-        self.first + self.changes.len() as u64
+        self.first_seq + self.changes.len() as u64
     }
 }
 
@@ -80,14 +80,14 @@ impl ChangeFeed {
         changes: impl IntoIterator<Item = (Option<SessionId>, Invalidation)>,
     ) {
         let mut ring = self.ring();
-        let before = ring.end();
+        let old_end = ring.end();
         ring.changes.extend(changes);
         let excess = ring.changes.len().saturating_sub(CAPACITY);
         ring.changes.drain(..excess);
-        ring.first += excess as u64;
+        ring.first_seq += excess as u64;
         let end = ring.end();
         drop(ring);
-        if end != before {
+        if end != old_end {
             self.newest.send_replace(end);
         }
     }
@@ -113,7 +113,7 @@ impl ChangeFeed {
             epoch: ring.epoch,
             number: ring.end(),
         };
-        if position.epoch != ring.epoch || !(ring.first..=end.number).contains(&position.number) {
+        if position.epoch != ring.epoch || !(ring.first_seq..=end.number).contains(&position.number) {
             return ChangeBatch {
                 position: end,
                 is_reset: true,
@@ -122,7 +122,7 @@ impl ChangeFeed {
             };
         }
         let skip =
-            usize::try_from(position.number - ring.first).expect("offset is within the ring");
+            usize::try_from(position.number - ring.first_seq).expect("offset is within the ring");
         let mut batch = ChangeBatch {
             position: end,
             is_complete: true,
@@ -133,7 +133,7 @@ impl ChangeFeed {
                 continue;
             }
             if batch.changes.len() == limit {
-                batch.position.number = ring.first + at as u64;
+                batch.position.number = ring.first_seq + at as u64;
                 batch.is_complete = false;
                 break;
             }
@@ -148,7 +148,7 @@ impl ChangeFeed {
     }
 
     /// Number of clients currently waiting for changes.
-    pub(crate) fn watchers(&self) -> usize {
+    pub(crate) fn watcher_count(&self) -> usize {
         self.newest.receiver_count()
     }
 }
@@ -202,9 +202,9 @@ mod tests {
         let changes = ChangeFeed::new();
         let first = changes.newest();
         let _second = changes.newest();
-        assert_eq!(changes.watchers(), 2);
+        assert_eq!(changes.watcher_count(), 2);
         drop(first);
-        assert_eq!(changes.watchers(), 1);
+        assert_eq!(changes.watcher_count(), 1);
     }
 
     #[test]

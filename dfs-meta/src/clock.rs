@@ -12,8 +12,8 @@ use tokio::time::Instant;
 /// One node's source of cluster time.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterClock {
-    /// While the wall clock is behind: when slewing started, and the cluster time at that instant.
-    behind: Mutex<Option<(Instant, i64)>>,
+    /// Start of slewing and the cluster time at that instant. Set while the wall clock is behind.
+    slew_origin: Mutex<Option<(Instant, i64)>>,
     /// Offset that a test has added to the wall clock.
     #[cfg(test)]
     pub(crate) ahead_ns: std::sync::atomic::AtomicI64,
@@ -29,21 +29,21 @@ impl ClusterClock {
     }
 
     fn at(&self, wall_ns: i64, now: Instant, last_ns: i64) -> i64 {
-        let mut behind = self.behind.lock();
-        let slow_ns = behind.map(|(since, base_ns)| {
-            let passed = now.saturating_duration_since(since) / 2;
-            base_ns.saturating_add(i64::try_from(passed.as_nanos()).unwrap_or(i64::MAX))
+        let mut slew_origin = self.slew_origin.lock();
+        let slewed_ns = slew_origin.map(|(since, base_ns)| {
+            let slewed_elapsed = now.saturating_duration_since(since) / 2;
+            base_ns.saturating_add(i64::try_from(slewed_elapsed.as_nanos()).unwrap_or(i64::MAX))
         });
         // If another node has led in the meantime, continue from its last entry. Continuing from
         // this node's own base would stall cluster time.
-        let is_left_behind = slow_ns.is_none_or(|slow_ns| slow_ns < last_ns);
-        let last_ns = slow_ns.map_or(last_ns, |slow_ns| slow_ns.max(last_ns));
+        let needs_new_origin = slewed_ns.is_none_or(|slewed_ns| slewed_ns < last_ns);
+        let last_ns = slewed_ns.map_or(last_ns, |slewed_ns| slewed_ns.max(last_ns));
         if wall_ns >= last_ns {
-            *behind = None;
+            *slew_origin = None;
             return wall_ns;
         }
-        if is_left_behind {
-            *behind = Some((now, last_ns));
+        if needs_new_origin {
+            *slew_origin = Some((now, last_ns));
         }
         last_ns
     }

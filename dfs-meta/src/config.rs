@@ -210,7 +210,7 @@ impl Config {
 
     /// Returns the settings of the leader's background tasks.
     #[must_use]
-    pub fn control(&self) -> leader::LeaderSettings {
+    pub fn leader_settings(&self) -> leader::LeaderSettings {
         let settings = leader::LeaderSettings {
             heartbeat: self.heartbeat_interval.0,
             suspect: self.suspect_timeout.0,
@@ -300,10 +300,10 @@ impl Config {
             ));
         };
         if me.address != self.daemon.advertised() {
-            let there = &me.address;
-            let here = self.daemon.advertised();
+            let listed_address = &me.address;
+            let advertised_address = self.daemon.advertised();
             return Err(format!(
-                "--peers lists this node at {there}, but --advertise is {here}"
+                "--peers lists this node at {listed_address}, but --advertise is {advertised_address}"
             ));
         }
         Ok(())
@@ -311,8 +311,8 @@ impl Config {
 }
 
 pub(crate) fn check_name(name: &str) -> Result<(), String> {
-    let good = |c: char| c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c);
-    if name.is_empty() || name.len() > 255 || !name.chars().all(good) {
+    let is_valid_char = |c: char| c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c);
+    if name.is_empty() || name.len() > 255 || !name.chars().all(is_valid_char) {
         return Err(format!(
             "{name:?} is not a valid name: use letters, digits, '-', '_' and '.'"
         ));

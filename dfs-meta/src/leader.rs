@@ -134,7 +134,8 @@ pub(crate) struct Leader {
 impl Leader {
     fn new(term: LeaderTerm) -> Self {
         let term = Arc::new(term);
-        // These two channels lead from an earlier component to a later one and back.
+        // `liveness` wakes `repair`, and `placement` reads the status of `gc`. Both use channels,
+        // because the lock order forbids calling a component that is created later.
         let repair_wakeup = Arc::new(Notify::new());
         let gc_status = watch::Sender::new(GcStatus::default());
 

@@ -13,11 +13,11 @@ const LIVE_REPLICA_LABELS: [&str; 5] = ["0", "1", "2", "3", "4+"];
 pub(crate) fn register(
     registry: &mut Registry,
     raft: raft::RaftHandle,
-    control: leader::Controller,
+    controller: leader::Controller,
 ) {
     register_collector(registry, move |collector| {
         collect_local(collector, &raft);
-        let Ok(leader) = control.try_leader() else {
+        let Ok(leader) = controller.try_leader() else {
             return;
         };
         let (counters, nodes) = raft.read_local(|state| {
@@ -28,7 +28,7 @@ pub(crate) fn register(
                 .collect();
             (state.counters(), nodes)
         });
-        members(collector, &raft);
+        collect_members(collector, &raft);
         collect_counters(collector, &counters);
         collect_storage_nodes(collector, &leader, &nodes);
         collect_repair(collector, &leader, &counters);
@@ -97,7 +97,7 @@ fn collect_local(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
     }
 }
 
-fn members(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
+fn collect_members(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
     let members = raft.members();
     let label = |member: &raft::MemberStatus| [("member", member.member.name.clone())];
     collector.gauges(
@@ -175,7 +175,7 @@ fn collect_storage_nodes(
     let stats = leader::stats::node_stats(leader, nodes);
     // The name is not unique: a node that was wiped rejoins under the same name with a new id.
     let label = |node: &StorageNode| [("node", node.name.clone()), ("id", node.id.to_string())];
-    let each = || nodes.iter().zip(&stats);
+    let nodes_with_stats = || nodes.iter().zip(&stats);
     collector.gauges(
         "dfs_node_state",
         "1 for the current state of the storage node",
@@ -187,17 +187,17 @@ fn collect_storage_nodes(
     collector.gauges(
         "dfs_node_last_seen_seconds",
         "Time since the last heartbeat of the storage node",
-        each().map(|(node, stats)| (label(node), stats.last_seen.as_secs_f64())),
+        nodes_with_stats().map(|(node, stats)| (label(node), stats.last_seen.as_secs_f64())),
     );
     collector.gauges(
         "dfs_node_used_bytes",
         "Space used by chunks on the storage node",
-        each().map(|(node, stats)| (label(node), stats.used_bytes)),
+        nodes_with_stats().map(|(node, stats)| (label(node), stats.used_bytes)),
     );
     collector.gauges(
         "dfs_node_capacity_bytes",
         "Capacity of the storage node",
-        each().map(|(node, stats)| (label(node), stats.capacity_bytes)),
+        nodes_with_stats().map(|(node, stats)| (label(node), stats.capacity_bytes)),
     );
 }
 
@@ -222,11 +222,11 @@ fn collect_repair(
         "1 if a missing replica fits on no storage node",
         u64::from(stats.out_of_space),
     );
-    let (copies, bytes) = stats.completed;
+    let (replicas, bytes) = stats.completed;
     collector.counter(
         "dfs_repair_replicas",
         "Replicas repaired since this node became the leader",
-        copies,
+        replicas,
     );
     collector.counter(
         "dfs_repair_bytes",

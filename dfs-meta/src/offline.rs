@@ -137,30 +137,30 @@ pub fn run(args: &[std::ffi::OsString]) -> anyhow::Result<()> {
     }
 }
 
-fn print_restored((head, epoch): (BackupHeader, u64), data_dir: &Path, me: &Member, json: bool) {
+fn print_restored((header, epoch): (BackupHeader, u64), data_dir: &Path, me: &Member, json: bool) {
     if json {
-        let document = serde_json::json!({ "data_dir": data_dir.display().to_string(), "epoch": epoch, "backup": head });
+        let document = serde_json::json!({ "data_dir": data_dir.display().to_string(), "epoch": epoch, "backup": header });
         println!("{document}");
         return;
     }
     println!(
         "restored cluster {} into {}, epoch {epoch}",
-        head.cluster_id,
+        header.cluster_id,
         data_dir.display()
     );
     println!(
         "  the namespace is as of {} ({} ago)",
-        utc(head.created_ns),
-        ago(head.created_ns)
+        format_utc_time(header.created_ns),
+        format_age(header.created_ns)
     );
     println!(
         "  {} files and directories, {} chunks, {} storage nodes",
-        head.inodes, head.chunks, head.nodes
+        header.inodes, header.chunks, header.nodes
     );
-    if head.pending > 0 {
+    if header.pending > 0 {
         println!(
             "  {} files were being written at that time and are not included",
-            head.pending
+            header.pending
         );
     }
     println!(
@@ -190,11 +190,11 @@ fn run_rescue(
     confirm: Option<u64>,
     epoch_above: Option<u64>,
 ) -> anyhow::Result<()> {
-    let found = runtime.block_on(inspect(data_dir))?;
-    print_rescue_report(&found);
-    check_confirmation(&found, confirm)?;
+    let report = runtime.block_on(inspect(data_dir))?;
+    print_rescue_report(&report);
+    check_confirmation(&report, confirm)?;
     let epoch = runtime.block_on(rescue(data_dir, advertise, epoch_above))?;
-    let me = &found.me;
+    let me = &report.me;
     let address = advertise.unwrap_or(&me.address);
     println!(
         "{} is now the only metadata node, epoch {epoch}. Next steps:",
@@ -213,16 +213,16 @@ fn run_rescue(
 }
 
 /// Prints the state of the surviving node and what a rescue may lose.
-fn print_rescue_report(found: &RescueReport) {
-    let others: Vec<_> = found
+fn print_rescue_report(report: &RescueReport) {
+    let others: Vec<_> = report
         .voters
         .iter()
-        .filter(|name| **name != found.me.name)
+        .filter(|name| **name != report.me.name)
         .map(String::as_str)
         .collect();
     println!(
         "metadata node {} of cluster {}",
-        found.me.name, found.cluster
+        report.me.name, report.cluster
     );
     println!(
         "  other metadata nodes: {}",
@@ -234,28 +234,28 @@ fn print_rescue_report(found: &RescueReport) {
     );
     println!(
         "  its log ends with entry {} of term {}",
-        found.last_index, found.last_term
+        report.last_index, report.last_term
     );
     println!(
         "  entries up to {} are known to be committed; later entries are kept too",
-        found.committed_index
+        report.committed_index
     );
-    for damage in &found.damage {
+    for damage in &report.damage {
         println!("  damaged: {damage}");
     }
-    if let Some((first, last)) = found.lost {
+    if let Some((first, last)) = report.lost {
         println!("  lost to this damage: entries {first} to {last}");
     }
     println!(
         "  its last change was at {} ({} ago)",
-        utc(found.last_ns),
-        ago(found.last_ns)
+        format_utc_time(report.last_ns),
+        format_age(report.last_ns)
     );
     println!(
         "  {} files and directories, {} chunks",
-        found.inodes, found.chunks
+        report.inodes, report.chunks
     );
-    if !found.complete {
+    if !report.complete {
         println!(
             "  it was still catching up, so it may lack entries that it acknowledged earlier"
         );
@@ -263,11 +263,11 @@ fn print_rescue_report(found: &RescueReport) {
     println!(
         "what may be lost: all changes that the other nodes committed after entry {}, that \
          is,",
-        found.last_index
+        report.last_index
     );
     println!(
         "files created, replaced, renamed or deleted after {}.",
-        utc(found.last_ns)
+        format_utc_time(report.last_ns)
     );
     println!(
         "If another node can be brought back with its data, do that instead: it loses \
@@ -277,14 +277,14 @@ fn print_rescue_report(found: &RescueReport) {
 
 /// Requires the last log index as proof that the operator has read the output of
 /// [`print_rescue_report`]. Prompts for it unless `confirm` is set.
-fn check_confirmation(found: &RescueReport, confirm: Option<u64>) -> anyhow::Result<()> {
-    let typed = match confirm {
+fn check_confirmation(report: &RescueReport, confirm: Option<u64>) -> anyhow::Result<()> {
+    let confirmed_index = match confirm {
         Some(index) => index,
         None => {
             ensure!(
                 std::io::stdin().is_terminal(),
                 "nothing was changed: run again with --confirm {} to proceed",
-                found.last_index
+                report.last_index
             );
             print!("type the index of the last entry to proceed: ");
             std::io::stdout().flush().context("cannot write to standard output")?;
@@ -297,18 +297,18 @@ fn check_confirmation(found: &RescueReport, confirm: Option<u64>) -> anyhow::Res
                 .context("nothing was changed: the input is not a log index")?
         }
     };
-    if typed != found.last_index {
-        bail!("nothing was changed: {typed} is not {}", found.last_index);
+    if confirmed_index != report.last_index {
+        bail!("nothing was changed: {confirmed_index} is not {}", report.last_index);
     }
     Ok(())
 }
 
 /// A time as `2026-01-31 12:34:56 UTC`.
-fn utc(unix_ns: i64) -> String {
+fn format_utc_time(unix_ns: i64) -> String {
     format!("{} UTC", dfs_common::units::format_utc(unix_ns))
 }
 
-fn ago(unix_ns: i64) -> String {
+fn format_age(unix_ns: i64) -> String {
     let then = UNIX_EPOCH + Duration::from_nanos(u64::try_from(unix_ns).unwrap_or(0));
     let seconds = SystemTime::now()
         .duration_since(then)

@@ -49,8 +49,8 @@ pub enum ServerError {
 /// A running metadata server.
 pub struct MetaServer {
     node: RaftNode,
-    serving: JoinHandle<Result<(), tonic::transport::Error>>,
-    control: JoinHandle<()>,
+    grpc_task: JoinHandle<Result<(), tonic::transport::Error>>,
+    leader_task: JoinHandle<()>,
     cancel: CancellationToken,
 }
 
@@ -62,7 +62,7 @@ impl MetaServer {
     /// # Errors
     /// The settings are invalid, or the data directory or the listen address is unusable.
     pub fn start(config: &Config) -> BoxFuture<'_, Result<Self, ServerError>> {
-        Self::start_with(config, config.control())
+        Self::start_with(config, config.leader_settings())
     }
 
     /// Like [`MetaServer::start`], but overrides the settings of the leader's background tasks.
@@ -71,14 +71,14 @@ impl MetaServer {
     /// See [`MetaServer::start`].
     pub fn start_with(
         config: &Config,
-        tunables: leader::LeaderSettings,
+        leader_settings: leader::LeaderSettings,
     ) -> BoxFuture<'_, Result<Self, ServerError>> {
-        Box::pin(Self::start_inner(config, tunables))
+        Box::pin(Self::start_inner(config, leader_settings))
     }
 
     async fn start_inner(
         config: &Config,
-        tunables: leader::LeaderSettings,
+        leader_settings: leader::LeaderSettings,
     ) -> Result<Self, ServerError> {
         let address = config.daemon.listen;
         // Bind first, so that a duplicate process fails before it touches the data directory.
@@ -90,9 +90,9 @@ impl MetaServer {
             })?;
         let node = RaftNode::start(config.raft()).await?;
         let cancel = CancellationToken::new();
-        let control = leader::Controller::new(node.handle(), tunables);
+        let control = leader::Controller::new(node.handle(), leader_settings);
         let mut registry = metrics::registry();
-        let calls = RpcMetricsLayer::new(&mut registry);
+        let rpc_metrics = RpcMetricsLayer::new(&mut registry);
         crate::metrics::register(&mut registry, node.handle(), control.clone());
         if let Some(address) = config.daemon.metrics_listen {
             tokio::spawn(metrics::serve(
@@ -102,20 +102,20 @@ impl MetaServer {
             ));
         }
         let router = service::add_services(
-            &mut transport::server().layer(calls),
+            &mut transport::server().layer(rpc_metrics),
             node.handle(),
             control.clone(),
         )
         .add_service(node.service(cancel.clone()));
         let stop = cancel.clone().cancelled_owned();
-        let serving =
+        let grpc_task =
             tokio::spawn(router.serve_with_incoming_shutdown(transport::incoming(listener), stop));
         let control = tokio::spawn(leader::run(control, cancel.clone()));
         tracing::info!(name = config.name, %address, version = env!("CARGO_PKG_VERSION"), "dfs-meta serves");
         Ok(Self {
             node,
-            serving,
-            control,
+            grpc_task,
+            leader_task: control,
             cancel,
         })
     }
@@ -130,7 +130,7 @@ impl MetaServer {
     pub async fn failed(&mut self) -> ServerError {
         let why = tokio::select! {
             error = self.node.failed() => return ServerError::Raft(error),
-            ended = &mut self.serving => match ended {
+            ended = &mut self.grpc_task => match ended {
                 Ok(Ok(())) => "the gRPC listener stopped unexpectedly".into(),
                 Ok(Err(error)) => format!("the gRPC listener failed: {error}"),
                 Err(error) => format!("the gRPC listener failed: {error}"),
@@ -161,19 +161,19 @@ impl MetaServer {
             }
         }
         self.cancel.cancel();
-        if !self.serving.is_finished()
-            && tokio::time::timeout(DRAIN_TIMEOUT, &mut self.serving)
+        if !self.grpc_task.is_finished()
+            && tokio::time::timeout(DRAIN_TIMEOUT, &mut self.grpc_task)
                 .await
                 .is_err()
         {
             // Long-lived streams would never finish.
-            self.serving.abort();
+            self.grpc_task.abort();
         }
-        if tokio::time::timeout(DRAIN_TIMEOUT, &mut self.control)
+        if tokio::time::timeout(DRAIN_TIMEOUT, &mut self.leader_task)
             .await
             .is_err()
         {
-            self.control.abort();
+            self.leader_task.abort();
             // The tasks may be waiting for a lost quorum. The next leader resumes their work.
             tracing::info!("aborted leader tasks that did not stop in time");
         }

@@ -80,8 +80,8 @@ struct WalIndex {
 /// The location of an entry's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RecordLocation {
-    file: u64,
-    at: u64,
+    segment: u64,
+    offset: u64,
     length: u32,
 }
 
@@ -91,17 +91,17 @@ struct ActiveSegment {
     file: Arc<File>,
     /// End of the last record in the file.
     end: u64,
-    /// Length of the file. Bytes from `end` on are zero unless `torn` is set.
-    filled: u64,
+    /// Length of the file. Bytes from `end` on are zero unless the tail is torn.
+    file_len: u64,
     /// Whether a crash left a partial write after `end`.
-    torn: bool,
+    has_torn_tail: bool,
     /// Records buffered for the next flush.
     unwritten: Vec<u8>,
-    /// Whether `unwritten` contains entries.
+    /// Whether the buffered records contain entries.
     has_entries: bool,
     hard_state: HardState,
     /// Whether entries were purged since segments were last deleted.
-    purged: bool,
+    has_purged_entries: bool,
 }
 
 /// The latest vote, committed and purged records, encoded.
@@ -126,21 +126,21 @@ impl Wal {
     /// Opens and verifies the segments in `root`. The size argument sets the length at which a
     /// segment is sealed.
     pub(crate) fn open(root: &Path, segment_bytes: u64) -> Result<(Self, WalContents), StoreError> {
-        let failed = |error: io::Error| match error {
+        let map_io_error = |error: io::Error| match error {
             full if atomic_file::is_full(&full) => StoreError::Full {
                 path: root.to_owned(),
             },
             other => StoreError::io(root)(other),
         };
-        atomic_file::create_dir_all(root).map_err(failed)?;
+        atomic_file::create_dir_all(root).map_err(map_io_error)?;
         let mut segment_numbers = segment_numbers(root)?;
         if segment_numbers.is_empty() {
             let path = path_of(root, 1);
-            atomic_file::write_file(&path, &segment_header(1)).map_err(failed)?;
+            atomic_file::write_file(&path, &segment_header(1)).map_err(map_io_error)?;
             segment_numbers.push(1);
         }
         // A killed process may have renamed or removed a file without syncing the directory.
-        atomic_file::sync_dir(root).map_err(failed)?;
+        atomic_file::sync_dir(root).map_err(map_io_error)?;
         if let Some(gap) = segment_numbers
             .windows(2)
             .find(|pair| pair[0] + 1 != pair[1])
@@ -149,10 +149,10 @@ impl Wal {
             let reason = "the file is missing".to_owned();
             return Err(StoreError::Open { path, reason });
         }
-        let mut replay = Replay::of(root);
+        let mut replay = Replay::new(root);
         let mut tail = None;
         for (at, number) in segment_numbers.iter().enumerate() {
-            tail = Some(replay.file(*number, at + 1 == segment_numbers.len())?);
+            tail = Some(replay.replay_segment(*number, at + 1 == segment_numbers.len())?);
         }
         let tail = tail.expect("there is at least one segment");
         let contents = replay.contents()?;
@@ -190,7 +190,7 @@ impl Wal {
             index
                 .entries
                 .range(from..to)
-                .map(|(entry, location)| (*entry, *location, file(location.file)))
+                .map(|(entry, location)| (*entry, *location, file(location.segment)))
                 .collect()
         };
         extents
@@ -216,8 +216,8 @@ impl Wal {
             index.entries.insert(
                 *entry,
                 RecordLocation {
-                    file: tail.number,
-                    at,
+                    segment: tail.number,
+                    offset: at,
                     length,
                 },
             );
@@ -250,7 +250,7 @@ impl Wal {
             &record,
         );
         tail.hard_state.purged = Some((upto, record));
-        tail.purged = true;
+        tail.has_purged_entries = true;
         let index = &mut *self.index();
         index.entries = index.entries.split_off(&(upto.saturating_add(1)));
     }
@@ -294,7 +294,7 @@ impl Wal {
         if tail.end >= self.segment_bytes {
             self.roll_segment(tail)?;
         }
-        if std::mem::take(&mut tail.purged) {
+        if std::mem::take(&mut tail.has_purged_entries) {
             self.remove_purged(tail.number);
         }
         Ok(())
@@ -303,15 +303,15 @@ impl Wal {
     /// Seals the active segment and creates the next one.
     fn roll_segment(&self, tail: &mut ActiveSegment) -> io::Result<()> {
         tail.file.set_len(tail.end)?;
-        tail.filled = tail.end;
+        tail.file_len = tail.end;
         tail.file.sync_all()?;
         failpoint::hit(Failpoint::LogSealed);
         let number = tail.number + 1;
         let path = path_of(&self.root, number);
         let bytes = tail.hard_state.segment_prefix(number);
-        let named = atomic_file::write_tmp(&path, &bytes)
+        let create_result = atomic_file::write_tmp(&path, &bytes)
             .and_then(|tmp| atomic_file::rename_with_failpoint(Failpoint::LogRenamed, &tmp, &path));
-        match named {
+        match create_result {
             // Keep growing the current segment: a full disk only matters when an entry does not
             // fit. But once the next segment has its final name, the current one must not be
             // written again.
@@ -328,26 +328,26 @@ impl Wal {
         tail.number = number;
         tail.file = file;
         tail.end = bytes.len() as u64;
-        tail.filled = bytes.len() as u64;
+        tail.file_len = bytes.len() as u64;
         Ok(())
     }
 
     /// Deletes the segments whose entries are all purged. A failure only costs space and is retried
     /// after the next purge.
-    fn remove_purged(&self, last: u64) {
+    fn remove_purged(&self, active_segment: u64) {
         loop {
             let oldest = {
                 let index = self.index();
-                let needed = index
+                let first_needed_segment = index
                     .entries
                     .first_key_value()
-                    .map_or(last, |(_, location)| location.file);
+                    .map_or(active_segment, |(_, location)| location.segment);
                 index
                     .files
                     .keys()
                     .next()
                     .copied()
-                    .filter(|oldest| *oldest < needed.min(last))
+                    .filter(|oldest| *oldest < first_needed_segment.min(active_segment))
             };
             let Some(oldest) = oldest else { return };
             let path = path_of(&self.root, oldest);
@@ -371,7 +371,7 @@ impl Wal {
 
     /// Bytes on disk.
     pub(crate) fn size_bytes(&self) -> u64 {
-        let filled = self.tail().filled;
+        let filled = self.tail().file_len;
         self.index().sealed_bytes.values().sum::<u64>() + filled
     }
 
@@ -384,26 +384,26 @@ impl Wal {
 impl ActiveSegment {
     /// Writes the buffered records.
     fn write(&mut self, segment_bytes: u64) -> io::Result<()> {
-        if self.torn {
+        if self.has_torn_tail {
             // Truncate the torn tail durably first; otherwise a later start could read it as a
             // continuation of the new records.
             self.file.set_len(self.end)?;
             self.file.sync_all()?;
-            self.filled = self.end;
-            self.torn = false;
+            self.file_len = self.end;
+            self.has_torn_tail = false;
         }
         self.file.write_all_at(&self.unwritten, self.end)?;
         self.end += self.unwritten.len() as u64;
         self.unwritten.clear();
         // Do not keep a large entry in memory twice.
         self.unwritten.shrink_to(FILL_BYTES);
-        if self.end > self.filled {
-            self.filled = self.end;
-            let room =
+        if self.end > self.file_len {
+            self.file_len = self.end;
+            let remaining_bytes =
                 usize::try_from(segment_bytes.saturating_sub(self.end)).unwrap_or(FILL_BYTES);
-            let zeros = vec![0; FILL_BYTES.min(room)];
+            let zeros = vec![0; FILL_BYTES.min(remaining_bytes)];
             match self.file.write_all_at(&zeros, self.end) {
-                Ok(()) => self.filled += zeros.len() as u64,
+                Ok(()) => self.file_len += zeros.len() as u64,
                 // The records themselves fit.
                 Err(error) if atomic_file::is_full(&error) => {}
                 Err(error) => return Err(error),
@@ -439,18 +439,18 @@ fn read_entry(
     location: RecordLocation,
     file: &File,
 ) -> Result<Entry, StoreError> {
-    let path = path_of(root, location.file);
+    let path = path_of(root, location.segment);
     let mut bytes = vec![0; RECORD_HEADER_BYTES + location.length as usize];
-    file.read_exact_at(&mut bytes, location.at - RECORD_HEADER_BYTES as u64)
+    file.read_exact_at(&mut bytes, location.offset - RECORD_HEADER_BYTES as u64)
         .map_err(StoreError::io(&path))?;
-    let (found, value) = bytes.split_at(RECORD_HEADER_BYTES);
+    let (stored_header, value) = bytes.split_at(RECORD_HEADER_BYTES);
     if head(
-        location.file,
+        location.segment,
         RecordKind::Entry,
         index,
         location.length,
         value,
-    ) != found
+    ) != stored_header
     {
         return Err(corrupt(
             &path,
@@ -458,7 +458,7 @@ fn read_entry(
             &"its checksum does not match",
         ));
     }
-    codec::decode(value).map_err(|e| unreadable(&path, &format!("entry {index}"), &e))
+    codec::decode(value).map_err(|e| decode_error(&path, &format!("entry {index}"), &e))
 }
 
 /// Replays the segments in order.
@@ -470,7 +470,7 @@ struct Replay<'a> {
 }
 
 impl<'a> Replay<'a> {
-    fn of(root: &'a Path) -> Self {
+    fn new(root: &'a Path) -> Self {
         Self {
             root,
             index: WalIndex::default(),
@@ -481,7 +481,7 @@ impl<'a> Replay<'a> {
 
     /// Replays one segment. Returns its bytes and the end of the last record. After an error, the
     /// records before the corruption remain in the index.
-    fn records(&mut self, number: u64, is_last: bool) -> Result<(Vec<u8>, usize), StoreError> {
+    fn replay_records(&mut self, number: u64, is_last: bool) -> Result<(Vec<u8>, usize), StoreError> {
         let path = path_of(self.root, number);
         let mut file = OpenOptions::new()
             .read(true)
@@ -492,7 +492,7 @@ impl<'a> Replay<'a> {
         // After a read error, the bytes before it are still usable.
         let read = file.read_to_end(&mut bytes).map_err(StoreError::io(&path));
         self.index.files.insert(number, Arc::new(file));
-        let Some(mut records) = Records::of(&bytes, number) else {
+        let Some(mut records) = Records::new(&bytes, number) else {
             read?;
             return Err(match other_version(&bytes) {
                 Some(version) => StoreError::Version {
@@ -502,13 +502,13 @@ impl<'a> Replay<'a> {
                 None => corrupt(&path, "its header", &"it does not belong to this segment"),
             });
         };
-        for found in &mut records {
-            match found.kind {
+        for record in &mut records {
+            match record.kind {
                 RecordKind::Entry => {
-                    let what = format!("entry {}", found.index);
-                    let id: LogId = codec::decode_prefix(found.value)
-                        .map_err(|e| unreadable(&path, &what, &e))?;
-                    if id.index != found.index {
+                    let what = format!("entry {}", record.index);
+                    let id: LogId = codec::decode_prefix(record.value)
+                        .map_err(|e| decode_error(&path, &what, &e))?;
+                    if id.index != record.index {
                         return Err(corrupt(
                             &path,
                             &what,
@@ -516,26 +516,26 @@ impl<'a> Replay<'a> {
                         ));
                     }
                     let length =
-                        u32::try_from(found.value.len()).map_err(|e| corrupt(&path, &what, &e))?;
+                        u32::try_from(record.value.len()).map_err(|e| corrupt(&path, &what, &e))?;
                     let location = RecordLocation {
-                        file: number,
-                        at: found.at as u64,
+                        segment: number,
+                        offset: record.offset as u64,
                         length,
                     };
-                    self.index.entries.insert(found.index, location);
-                    self.ids.insert(found.index, id);
+                    self.index.entries.insert(record.index, location);
+                    self.ids.insert(record.index, id);
                 }
                 RecordKind::Truncated => {
-                    self.index.entries.split_off(&found.index);
-                    self.ids.split_off(&found.index);
+                    self.index.entries.split_off(&record.index);
+                    self.ids.split_off(&record.index);
                 }
-                RecordKind::Vote => self.hard_state.vote = Some(found.value.to_vec()),
-                RecordKind::Committed => self.hard_state.committed = Some(found.value.to_vec()),
+                RecordKind::Vote => self.hard_state.vote = Some(record.value.to_vec()),
+                RecordKind::Committed => self.hard_state.committed = Some(record.value.to_vec()),
                 RecordKind::Purged => {
-                    self.hard_state.purged = Some((found.index, found.value.to_vec()));
-                    let behind = found.index.saturating_add(1);
-                    self.index.entries = self.index.entries.split_off(&behind);
-                    self.ids = self.ids.split_off(&behind);
+                    self.hard_state.purged = Some((record.index, record.value.to_vec()));
+                    let first_kept = record.index.saturating_add(1);
+                    self.index.entries = self.index.entries.split_off(&first_kept);
+                    self.ids = self.ids.split_off(&first_kept);
                 }
             }
         }
@@ -552,8 +552,8 @@ impl<'a> Replay<'a> {
     }
 
     /// Replays one segment and returns it as the tail of the log.
-    fn file(&mut self, number: u64, is_last: bool) -> Result<ActiveSegment, StoreError> {
-        let (bytes, end) = self.records(number, is_last)?;
+    fn replay_segment(&mut self, number: u64, is_last: bool) -> Result<ActiveSegment, StoreError> {
+        let (bytes, end) = self.replay_records(number, is_last)?;
         let path = path_of(self.root, number);
         let file = self.index.files[&number].clone();
         let length = bytes.len() as u64;
@@ -575,13 +575,13 @@ impl<'a> Replay<'a> {
             number,
             file,
             end: end as u64,
-            filled: length,
-            torn,
+            file_len: length,
+            has_torn_tail: torn,
             unwritten: Vec::new(),
             has_entries: false,
             hard_state: self.hard_state.clone(),
             // A crash may have happened between a purge and the removal of files.
-            purged: true,
+            has_purged_entries: true,
         })
     }
 
@@ -595,21 +595,21 @@ impl<'a> Replay<'a> {
             .iter()
             .map(|(index, location)| (self.ids[index], location.length));
         Ok(WalContents {
-            vote: decoded(root, "the vote", hard_state.vote.as_ref())?,
-            committed: decoded(root, "the committed log id", hard_state.committed.as_ref())?,
-            purged: decoded(root, "the purged log id", purged)?,
+            vote: decode_optional(root, "the vote", hard_state.vote.as_ref())?,
+            committed: decode_optional(root, "the committed log id", hard_state.committed.as_ref())?,
+            purged: decode_optional(root, "the purged log id", purged)?,
             entries: sizes.collect(),
         })
     }
 }
 
-fn decoded<T: serde::de::DeserializeOwned>(
+fn decode_optional<T: serde::de::DeserializeOwned>(
     root: &Path,
     what: &str,
     record: Option<&Vec<u8>>,
 ) -> Result<Option<T>, StoreError> {
     record
-        .map(|bytes| codec::decode(bytes).map_err(|e| unreadable(root, what, &e)))
+        .map(|bytes| codec::decode(bytes).map_err(|e| decode_error(root, what, &e)))
         .transpose()
 }
 
@@ -622,7 +622,7 @@ fn corrupt(path: &Path, record: &str, reason: &dyn ToString) -> StoreError {
 }
 
 /// Classifies a decoding error for a record whose outer checksum is valid.
-fn unreadable(path: &Path, record: &str, error: &CodecError) -> StoreError {
+fn decode_error(path: &Path, record: &str, error: &CodecError) -> StoreError {
     match error {
         CodecError::Format(_) | CodecError::Parse(_) => StoreError::Version {
             path: path.to_owned(),

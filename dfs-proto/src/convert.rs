@@ -432,19 +432,19 @@ pub fn set_attr(wire: &v1::SetAttr) -> SetAttr {
 
 /// Converts an attribute update for `ino` to the wire.
 #[must_use]
-pub fn set_attr_to_wire(ino: InodeId, set: &SetAttr) -> v1::SetAttr {
-    let at = |time: Option<SetTime>| match time {
+pub fn set_attr_to_wire(ino: InodeId, attrs: &SetAttr) -> v1::SetAttr {
+    let time_to_wire = |time: Option<SetTime>| match time {
         Some(SetTime::At(ns) | SetTime::Observed { at_ns: ns, .. }) => (Some(ns), false),
         Some(SetTime::Now) => (None, true),
         None => (None, false),
     };
-    let (atime_ns, atime_now) = at(set.atime);
-    let (mtime_ns, mtime_now) = at(set.mtime);
-    let observed_ctime_ns = match set.mtime {
+    let (atime_ns, atime_now) = time_to_wire(attrs.atime);
+    let (mtime_ns, mtime_now) = time_to_wire(attrs.mtime);
+    let observed_ctime_ns = match attrs.mtime {
         Some(SetTime::Observed { ctime_ns, .. }) => Some(ctime_ns),
         _ => None,
     };
-    let SetAttr { mode, uid, gid, .. } = *set;
+    let SetAttr { mode, uid, gid, .. } = *attrs;
     v1::SetAttr {
         ino: ino.0,
         mode,
@@ -454,6 +454,6 @@ pub fn set_attr_to_wire(ino: InodeId, set: &SetAttr) -> v1::SetAttr {
         mtime_ns,
         atime_now,
         mtime_now,
-        observed_ctime_ns: observed_ctime_ns,
+        observed_ctime_ns,
     }
 }

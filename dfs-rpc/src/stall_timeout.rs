@@ -241,8 +241,8 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(10);
     const MIB: usize = 1 << 20;
 
-    /// Returns after how many seconds and how `timeout` expires while `traffic` transfers `burst`
-    /// bytes every `seconds` seconds.
+    /// Simulates `traffic` transferring `burst` bytes every `seconds` seconds. Returns the seconds
+    /// until `timeout` expires, and its error.
     fn run_until_expired(
         traffic: &TrafficCounter,
         mut timeout: StallTimeout<'_>,
@@ -316,10 +316,10 @@ mod tests {
     fn idle_connection_times_out_sooner() {
         let traffic = TrafficCounter::default();
         let timeout = || StallTimeout::new(&traffic, LIMIT, u64::MAX);
-        let silence = transport::IDLE_TIMEOUT;
+        let idle_timeout = transport::IDLE_TIMEOUT;
         assert_eq!(
             run_until_expired(&traffic, timeout().on_one_connection(), 0, 1),
-            (silence.as_secs(), TimeoutError::Unresponsive(silence))
+            (idle_timeout.as_secs(), TimeoutError::Unresponsive(idle_timeout))
         );
         assert_eq!(
             run_until_expired(&traffic, timeout(), 0, 1),

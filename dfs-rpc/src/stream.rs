@@ -404,7 +404,7 @@ impl<H: Message + Default> ChunkStreamReader<H> {
                 }
                 ParseState::Field(0) => self.state = ParseState::Prefix,
                 ParseState::Field(left) => {
-                    if let Some(item) = self.field(left).await? {
+                    if let Some(item) = self.read_field(left).await? {
                         return Ok(Some(item));
                     }
                 }
@@ -436,12 +436,12 @@ impl<H: Message + Default> ChunkStreamReader<H> {
         }
     }
 
-    async fn field(&mut self, left: usize) -> Result<Option<StreamItem<H>>, RpcError> {
-        let (key, used) = self.varint(left).await?;
+    async fn read_field(&mut self, left: usize) -> Result<Option<StreamItem<H>>, RpcError> {
+        let (key, used) = self.read_varint(left).await?;
         let left = left - used;
         match key {
             0x0a => {
-                let (length, used) = self.varint(left).await?;
+                let (length, used) = self.read_varint(left).await?;
                 let left = left - used;
                 let length = usize::try_from(length).map_err(|_| malformed("header length"))?;
                 if length > left || length > HEADER_BYTES_MAX {
@@ -454,7 +454,7 @@ impl<H: Message + Default> ChunkStreamReader<H> {
                     .map_err(|_| malformed("header"))
             }
             0x12 => {
-                let (length, used) = self.varint(left).await?;
+                let (length, used) = self.read_varint(left).await?;
                 let left = left - used;
                 let length = usize::try_from(length).map_err(|_| malformed("data length"))?;
                 if length > left {
@@ -470,7 +470,7 @@ impl<H: Message + Default> ChunkStreamReader<H> {
         }
     }
 
-    async fn varint(&mut self, left: usize) -> Result<(u64, usize), RpcError> {
+    async fn read_varint(&mut self, left: usize) -> Result<(u64, usize), RpcError> {
         let mut value = 0u64;
         for used in 0..10 {
             if used >= left {
@@ -487,7 +487,7 @@ impl<H: Message + Default> ChunkStreamReader<H> {
 
     async fn take_or_end(&mut self, count: usize) -> Result<Option<Bytes>, RpcError> {
         while self.current.is_empty() {
-            if !self.pull().await? {
+            if !self.read_frame().await? {
                 return Ok(None);
             }
         }
@@ -503,16 +503,16 @@ impl<H: Message + Default> ChunkStreamReader<H> {
             if self.current.is_empty() {
                 self.fill().await?;
             }
-            let want = (count - gathered.len()).min(self.current.len());
-            gathered.put_slice(&self.current[..want]);
-            self.current.advance(want);
+            let copy_len = (count - gathered.len()).min(self.current.len());
+            gathered.put_slice(&self.current[..copy_len]);
+            self.current.advance(copy_len);
         }
         Ok(gathered.freeze())
     }
 
     async fn fill(&mut self) -> Result<(), RpcError> {
         while self.current.is_empty() {
-            if !self.pull().await? {
+            if !self.read_frame().await? {
                 return Err(RpcError::new(
                     ErrorCode::Indeterminate,
                     "the stream ended inside a message",
@@ -523,7 +523,7 @@ impl<H: Message + Default> ChunkStreamReader<H> {
     }
 
     /// Polls one frame from the body. Returns `false` at the end of the body.
-    async fn pull(&mut self) -> Result<bool, RpcError> {
+    async fn read_frame(&mut self) -> Result<bool, RpcError> {
         if self.ended {
             return Ok(false);
         }

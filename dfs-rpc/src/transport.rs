@@ -393,22 +393,22 @@ pub fn incoming(
 fn throttle_on_exhaustion<T>(
     accepted: impl tokio_stream::Stream<Item = io::Result<T>>,
 ) -> impl tokio_stream::Stream<Item = io::Result<T>> {
-    let mut warned = None::<Instant>;
+    let mut last_warning = None::<Instant>;
     accepted.then(move |accepted| {
-        let reached = accepted
+        let exhaustion_error = accepted
             .as_ref()
             .err()
             .filter(|error| is_resource_exhausted(error));
-        if let Some(error) = reached
-            && warned.is_none_or(|at| at.elapsed() >= ACCEPT_WARNING_INTERVAL)
+        if let Some(error) = exhaustion_error
+            && last_warning.is_none_or(|at| at.elapsed() >= ACCEPT_WARNING_INTERVAL)
         {
             tracing::warn!(
                 %error,
                 "cannot accept connections; raise the open file limit (LimitNOFILE= in systemd)"
             );
-            warned = Some(Instant::now());
+            last_warning = Some(Instant::now());
         }
-        let pause = reached.map(|_| tokio::time::sleep(ACCEPT_PAUSE));
+        let pause = exhaustion_error.map(|_| tokio::time::sleep(ACCEPT_PAUSE));
         async move {
             if let Some(pause) = pause {
                 pause.await;
@@ -463,7 +463,7 @@ impl Connection {
     }
 
     /// Counts only large writes: sending a ping or a request does not prove that the peer is alive.
-    fn count(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn count_written(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(Ok(bytes)) = written
             && bytes > REQUEST_BYTES_MAX
         {
@@ -508,7 +508,7 @@ impl AsyncWrite for Connection {
             Stream::Tcp(stream) => Pin::new(stream).poll_write(cx, buf),
             Stream::Simulated(link) => Pin::new(link).poll_write(cx, buf),
         };
-        self.count(written)
+        self.count_written(written)
     }
 
     fn poll_write_vectored(
@@ -520,7 +520,7 @@ impl AsyncWrite for Connection {
             Stream::Tcp(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
             Stream::Simulated(link) => Pin::new(link).poll_write_vectored(cx, bufs),
         };
-        self.count(written)
+        self.count_written(written)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -30,11 +30,11 @@ impl NodeBudgets {
     /// Splits `total` bytes: 3/8 each for uploads and incoming replicas, the rest for reads.
     #[must_use]
     pub fn new(total: u64) -> Self {
-        let part = total / 8 * 3;
+        let write_budget_bytes = total / 8 * 3;
         Self {
-            uploads: MemoryBudget::new(part),
-            replicas: MemoryBudget::new(part),
-            reads: MemoryBudget::new(total - 2 * part),
+            uploads: MemoryBudget::new(write_budget_bytes),
+            replicas: MemoryBudget::new(write_budget_bytes),
+            reads: MemoryBudget::new(total - 2 * write_budget_bytes),
         }
     }
 }

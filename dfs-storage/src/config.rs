@@ -165,9 +165,9 @@ mod tests {
     #[test]
     fn command_is_valid_and_has_defaults() {
         command().debug_assert();
-        let config = load(&[]).expect("good");
+        let config = load(&[]).expect("the input is valid");
         assert_eq!(config.meta, ["a:1", "b:2"]);
-        let several = load(&["--data-dir", "/e,/f"]).expect("good").data_dir;
+        let several = load(&["--data-dir", "/e,/f"]).expect("the input is valid").data_dir;
         assert_eq!(several, ["/d", "/e", "/f"].map(PathBuf::from));
         assert_eq!(
             (config.daemon.advertised().as_str(), config.memory.0),

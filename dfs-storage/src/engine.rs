@@ -72,9 +72,9 @@ impl ChunkInfo {
     /// # Errors
     /// The first mismatching block, indexed from the start of the chunk.
     pub fn verify_blocks(&self, offset: u32, bytes: &[u8]) -> Result<(), BlockMismatch> {
-        let first = offset as usize / BLOCK_BYTES;
-        for (block, part) in (first..).zip(bytes.chunks(BLOCK_BYTES)) {
-            let found = checksum::crc32c(part);
+        let first_block = offset as usize / BLOCK_BYTES;
+        for (block, block_data) in (first_block..).zip(bytes.chunks(BLOCK_BYTES)) {
+            let found = checksum::crc32c(block_data);
             let expected = self.block_crcs.get(block).copied().unwrap_or(0);
             if found != expected {
                 return Err(BlockMismatch {
@@ -110,7 +110,8 @@ pub struct ChunkPage {
     pub last: bool,
 }
 
-/// Maximum number of damaged chunks per page. The rest are listed once these are quarantined.
+/// Maximum number of damaged chunks per page. Further damaged chunks appear in a later report,
+/// after the listed chunks are quarantined.
 const DAMAGED_MAX: usize = 1024;
 
 impl ChunkPage {
@@ -288,8 +289,8 @@ impl EngineError {
     }
 
     /// Returns whether the error counts against the volume's health. Running out of file
-    /// descriptors or memory does not, nor does a permission error; probes detect permission errors
-    /// that affect the whole volume.
+    /// descriptors or memory is not a disk error. Permission errors are also excluded, because
+    /// probes detect them if they affect the whole volume.
     #[must_use]
     pub fn is_disk_error(&self) -> bool {
         let Self::Io { source, .. } = self else {

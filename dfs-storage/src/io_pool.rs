@@ -215,16 +215,16 @@ mod tests {
     #[tokio::test]
     async fn hung_job_can_be_abandoned() {
         let pool = IoPool::new(1);
-        let (placed, slot) = mpsc::channel();
-        let (free, hanging) = mpsc::channel::<()>();
+        let (slot_tx, slot) = mpsc::channel();
+        let (release_tx, release_rx) = mpsc::channel::<()>();
         let hung = tokio::spawn({
             let pool = pool.clone();
             async move {
                 pool.run(move || {
-                    placed
+                    slot_tx
                         .send(IoSlot::current().expect("in a pool"))
                         .expect("the receiver is alive");
-                    hanging.recv()
+                    release_rx.recv()
                 })
                 .await
             }
@@ -244,7 +244,7 @@ mod tests {
             Ok(7),
             "the slot is free while the job is still hung"
         );
-        free.send(()).expect("the job is still waiting");
+        release_tx.send(()).expect("the job is still waiting");
         assert!(pool.run(IoSlot::current).await.expect("no panic").is_some());
         assert_eq!(pool.permits.available_permits(), 1, "released only once");
         assert!(IoSlot::current().is_none());

@@ -48,29 +48,29 @@ fn write_disk_metrics(collector: &mut MetricWriter<'_>, reports: &[DiskReport]) 
             .iter()
             .map(|report| (label(report), u64::from(report.failure.is_none()))),
     );
-    let mut each = |name, help, value: fn(&DiskReport) -> u64| {
+    let mut write_gauge = |name, help, value: fn(&DiskReport) -> u64| {
         collector.gauges(
             name,
             help,
             reports.iter().map(|report| (label(report), value(report))),
         );
     };
-    each(
+    write_gauge(
         "dfs_disk_used_bytes",
         "Bytes of chunks in the data directory",
         |report| report.used_bytes,
     );
-    each(
+    write_gauge(
         "dfs_disk_capacity_bytes",
         "Capacity of the data directory for chunks",
         |report| report.capacity_bytes,
     );
-    each(
+    write_gauge(
         "dfs_disk_chunks",
         "Chunks in the data directory",
         |report| report.chunk_count,
     );
-    each(
+    write_gauge(
         "dfs_disk_quarantined_replicas",
         "Corrupt replicas in quarantine",
         |report| report.quarantined.0,
@@ -78,13 +78,13 @@ fn write_disk_metrics(collector: &mut MetricWriter<'_>, reports: &[DiskReport]) 
 }
 
 /// Returns the pass in progress, or the last one.
-fn pass(report: &DiskReport) -> ScrubPass {
+fn current_or_last_pass(report: &DiskReport) -> ScrubPass {
     let scrub = &report.scrub;
     match scrub.last {
         Some(last) if scrub.started_ns == 0 => last,
         _ => ScrubPass {
             chunks: scrub.chunks,
-            bad: scrub.bad,
+            bad: scrub.corrupt,
             ..ScrubPass::default()
         },
     }
@@ -96,14 +96,14 @@ fn write_scrub_metrics(collector: &mut MetricWriter<'_>, reports: &[DiskReport])
         "Chunks verified by the current scrub, or by the last one if none is running",
         reports
             .iter()
-            .map(|report| (label(report), pass(report).chunks)),
+            .map(|report| (label(report), current_or_last_pass(report).chunks)),
     );
     collector.gauges(
         "dfs_disk_scrub_corrupt_replicas",
         "Corrupt replicas found by the current scrub, or by the last one if none is running",
         reports
             .iter()
-            .map(|report| (label(report), pass(report).bad)),
+            .map(|report| (label(report), current_or_last_pass(report).bad)),
     );
     collector.gauges(
         "dfs_disk_scrub_end_timestamp_seconds",

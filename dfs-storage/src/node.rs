@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// Maximum number of idle 1 MiB read buffers.
-const BUFFERS_KEPT: usize = 16;
+const IDLE_BUFFERS_MAX: usize = 16;
 /// Timeout for connecting to another storage node; much shorter than a client's request timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of cached connections. A node eventually talks to every other storage node.
@@ -114,7 +114,7 @@ impl StorageNode {
             quarantined: Notify::new(),
             pool,
             budgets: NodeBudgets::new(memory),
-            buffers: BufferPool::new(BUFFERS_KEPT),
+            buffers: BufferPool::new(IDLE_BUFFERS_MAX),
             peers: ChannelPool::new(PEERS_MAX, CONNECT_TIMEOUT),
             changes: ChangeTracker::new(),
             last_heartbeat: Mutex::default(),
@@ -336,8 +336,9 @@ impl StorageNode {
             reason,
         });
         if self.volumes.iter().nth(1).is_some() {
-            // Another volume may hold a duplicate. The leader drops this node from the chunk's
-            // replicas on this report, so verify the duplicate and report it again.
+            // Another volume may hold a duplicate. The quarantine report makes the leader remove
+            // this node from the chunk's replicas, so the duplicate must be verified and reported
+            // again.
             self.verify_queue.suspect(id);
         }
         self.quarantined.notify_one();

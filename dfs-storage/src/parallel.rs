@@ -11,8 +11,8 @@ use dfs_rpc::sim_hooks;
 
 /// Minimum time to wait for a volume that has not finished.
 const TIMEOUT_MIN: Duration = Duration::from_secs(20);
-/// The timeout is at least this multiple of the time that the other volumes took, because disks
-/// that are merely slow are usually all slow.
+/// Minimum timeout as a multiple of the time that the other volumes took. Disks that are merely
+/// slow are usually all slow.
 const TIMEOUT_FACTOR: u32 = 3;
 
 /// Runs `work` on each item in its own thread and blocks until all have finished or timed out.
@@ -39,42 +39,42 @@ fn map_within<T: Send + 'static, R: Send + 'static>(
     is_useful: impl Fn(&R) -> bool,
     progress: impl Fn() -> u64,
 ) -> Vec<Option<R>> {
-    let mut found: Vec<Option<R>> = items.iter().map(|_| None).collect();
+    let mut outputs: Vec<Option<R>> = items.iter().map(|_| None).collect();
     let (sender, results) = mpsc::channel();
     let work = Arc::new(work);
-    for (at, item) in items.into_iter().enumerate() {
+    for (index, item) in items.into_iter().enumerate() {
         let sender = sender.clone();
         let work = work.clone();
         // Sending fails if the item has timed out.
-        thread::spawn(move || drop(sender.send((at, work(item)))));
+        thread::spawn(move || drop(sender.send((index, work(item)))));
     }
     drop(sender);
     let started = Instant::now();
-    let mut limit = None;
-    let mut seen = progress();
-    for _ in 0..found.len() {
+    let mut deadline = None;
+    let mut last_progress = progress();
+    for _ in 0..outputs.len() {
         let next = loop {
-            let Some(end) = limit else {
+            let Some(end) = deadline else {
                 break results.recv().ok();
             };
             if let Ok(next) = results.recv_timeout(Duration::saturating_sub(end, started.elapsed()))
             {
                 break Some(next);
             }
-            let now = progress();
-            if now == seen {
+            let current_progress = progress();
+            if current_progress == last_progress {
                 break None;
             }
-            seen = now;
-            limit = Some(started.elapsed() + timeout);
+            last_progress = current_progress;
+            deadline = Some(started.elapsed() + timeout);
         };
-        let Some((at, result)) = next else { break };
+        let Some((index, result)) = next else { break };
         if is_useful(&result) {
-            limit = Some(timeout.max(started.elapsed() * TIMEOUT_FACTOR));
+            deadline = Some(timeout.max(started.elapsed() * TIMEOUT_FACTOR));
         }
-        found[at] = Some(result);
+        outputs[index] = Some(result);
     }
-    found
+    outputs
 }
 
 #[cfg(test)]

@@ -123,7 +123,7 @@ pub struct StorageServer {
     node: Arc<StorageNode>,
     meta: Arc<LeaderClient>,
     address: SocketAddr,
-    serving: JoinHandle<Result<(), tonic::transport::Error>>,
+    serve_task: JoinHandle<Result<(), tonic::transport::Error>>,
     heartbeat: JoinHandle<Option<FatalError>>,
 }
 
@@ -149,13 +149,13 @@ impl StorageServer {
             LeaderOptions::new(config.rpc_timeout.0, backoff),
         )
         .map_err(ServerError::Meta)?;
-        let failed = |source| ServerError::Listen {
+        let listen_error = |source| ServerError::Listen {
             address: config.daemon.listen,
             source,
         };
         // Bind first, so that a second process with the same configuration fails before it touches
         // anything. Listen only after the chunk scan, so that clients do not wait for it.
-        let reserved = transport::bind(config.daemon.listen).map_err(failed)?;
+        let bound_socket = transport::bind(config.daemon.listen).map_err(listen_error)?;
         let (saved_addresses, dirs) = {
             let config = config.clone();
             let open = move || {
@@ -169,16 +169,16 @@ impl StorageServer {
         let uuid = dirs.uuid;
         let membership = dirs.membership;
         meta.update_voters(&saved_addresses);
-        let count = {
+        let scan = {
             let config = config.clone();
             dfs_rpc::sim_hooks::spawn_blocking(move || open_volumes(&config, dirs))
         };
-        let known = membership.map(|_| uuid);
-        let scrubbers = startup_ping::ping_during(&meta, known, engine::scan_progress, count)
+        let registered_uuid = membership.map(|_| uuid);
+        let scrubbers = startup_ping::ping_during(&meta, registered_uuid, engine::scan_progress, scan)
             .await
             .expect("opening does not panic")?;
-        let listener = reserved.listen().await.map_err(failed)?;
-        let address = listener.local_addr().map_err(failed)?;
+        let listener = bound_socket.listen().await.map_err(listen_error)?;
+        let address = listener.local_addr().map_err(listen_error)?;
         let (outbox, queues) = Outbox::new();
         let limits = TransferLimits {
             stall: config.stall_timeout.0,
@@ -201,7 +201,7 @@ impl StorageServer {
             node.init_membership(membership);
         }
         let mut registry = metrics::registry();
-        let calls = RpcMetricsLayer::new(&mut registry);
+        let rpc_metrics = RpcMetricsLayer::new(&mut registry);
         crate::metrics::register(&mut registry, &node);
         if let Some(address) = config.daemon.metrics_listen {
             tokio::spawn(metrics::serve(
@@ -213,7 +213,7 @@ impl StorageServer {
         let meta = Arc::new(meta);
         queues.run(&node, &meta);
         let registration = Registration {
-            address: advertised(config, address),
+            address: advertised_address(config, address),
             rack: config.rack.clone(),
         };
         let deletes = DeleteQueue::start(&node);
@@ -238,7 +238,7 @@ impl StorageServer {
         );
         tracing::info!(name = %config.name, %address, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node is serving");
         Ok(Self {
-            serving: serve(&node, listener, calls),
+            serve_task: serve(&node, listener, rpc_metrics),
             heartbeat: spawn_heartbeat(&node, heartbeat),
             node,
             meta,
@@ -268,7 +268,7 @@ impl StorageServer {
                 Ok(Some(fatal)) => fatal.into(),
                 Ok(None) | Err(_) => std::future::pending().await,
             },
-            served = &mut self.serving => match served {
+            served = &mut self.serve_task => match served {
                 Ok(Err(error)) => error.into(),
                 Ok(Ok(())) | Err(_) => std::future::pending().await,
             },
@@ -280,7 +280,7 @@ impl StorageServer {
         let deadline = Instant::now() + SHUTDOWN_GRACE;
         self.node.tasks().stop();
         self.deregister().await;
-        let mut serving = self.serving;
+        let mut serving = self.serve_task;
         // `failed` may have polled the handle to completion, after which it must not be polled
         // again.
         if !serving.is_finished() && timeout_at(deadline, &mut serving).await.is_err() {
@@ -340,10 +340,10 @@ pub async fn release(dirs: impl IntoIterator<Item = PathBuf>) {
             }
         })
     };
-    let unlocking = dirs.into_iter().map(unlock).collect::<Vec<_>>();
-    let end = Instant::now() + UNLOCK_TIMEOUT;
-    for task in unlocking {
-        if timeout_at(end, task).await.is_err() {
+    let unlock_tasks = dirs.into_iter().map(unlock).collect::<Vec<_>>();
+    let deadline = Instant::now() + UNLOCK_TIMEOUT;
+    for task in unlock_tasks {
+        if timeout_at(deadline, task).await.is_err() {
             tracing::warn!("cannot unlock a data directory: its file system is not responding");
         }
     }
@@ -422,7 +422,7 @@ fn volume_limits(config: &Config, dirs: &NodeDirs) -> Vec<VolumeLimits> {
 }
 
 /// Returns the advertised address. With `--listen ...:0` the kernel has chosen the port.
-fn advertised(config: &Config, address: SocketAddr) -> String {
+fn advertised_address(config: &Config, address: SocketAddr) -> String {
     match (&config.daemon.advertise, config.daemon.listen.port()) {
         (None, 0) => address.to_string(),
         _ => config.daemon.advertised(),
@@ -432,11 +432,11 @@ fn advertised(config: &Config, address: SocketAddr) -> String {
 fn serve(
     node: &Arc<StorageNode>,
     listener: Listener,
-    calls: RpcMetricsLayer,
+    rpc_metrics: RpcMetricsLayer,
 ) -> JoinHandle<Result<(), tonic::transport::Error>> {
     let stop = node.tasks().stop_token();
     let server = transport::server()
-        .layer(calls)
+        .layer(rpc_metrics)
         .add_service(service::StorageRouter::new(node.clone()))
         .add_service(service::ReplicationRouter::new(node.clone()));
     tokio::spawn(

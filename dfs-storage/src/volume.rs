@@ -42,8 +42,8 @@ use crate::{
     volume::dir::{LockedDir, NodeMembership, VolumeDir, VolumeDirError, VolumeIdentity},
 };
 
-/// A call that makes no progress for this long is considered hung even if probes succeed, because
-/// part of a disk (such as one device of a logical volume) can stop responding. A busy disk takes
+/// Time without progress after which a call is considered hung, even if probes succeed. Part of a
+/// disk, such as one device of a logical volume, can stop responding. A busy disk takes only
 /// seconds per file.
 const HUNG_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -200,7 +200,7 @@ impl Volume {
     /// Checks that the volume has been online continuously since `online` was obtained.
     fn check_online(&self, online: &Arc<OnlineVolume>) -> Result<(), EngineError> {
         match &self.state().online {
-            Ok(now) if Arc::ptr_eq(now, online) => Ok(()),
+            Ok(current) if Arc::ptr_eq(current, online) => Ok(()),
             Ok(_) => Err(self.offline_error("it was offline during the operation")),
             Err(reason) => Err(self.offline_error(reason)),
         }
@@ -216,7 +216,7 @@ impl Volume {
     }
 
     /// Runs `work` on the volume. If the volume goes offline meanwhile, the waiting caller fails
-    /// immediately and the result is discarded, because no chunk report includes chunks written
+    /// immediately. The result is discarded, because no chunk report would include a chunk written
     /// after that point.
     fn call<T>(
         &self,
@@ -225,9 +225,9 @@ impl Volume {
     ) -> Result<T, EngineError> {
         let _call = self.enter();
         self.check_online(online)?;
-        let done = self.record_result(work());
+        let result = self.record_result(work());
         self.check_online(online)?;
-        done
+        result
     }
 
     /// Returns the uuid of the volume, or a temporary one if its identity file has not been read
@@ -381,26 +381,27 @@ impl Volume {
 
     /// Evaluates a probe result and returns the action to take. A successful probe counts as failed
     /// while a call is hung.
-    pub fn evaluate_probe(&self, probed: Result<(), ProbeError>) -> Option<HealthAction> {
-        self.evaluate_probe_at(probed, Instant::now())
+    pub fn evaluate_probe(&self, probe_result: Result<(), ProbeError>) -> Option<HealthAction> {
+        self.evaluate_probe_at(probe_result, Instant::now())
     }
 
     fn evaluate_probe_at(
         &self,
-        probed: Result<(), ProbeError>,
+        probe_result: Result<(), ProbeError>,
         now: Instant,
     ) -> Option<HealthAction> {
-        // A job may have waited for another volume before this one. While it uses several volumes
-        // at once, progress on any of them counts, but it soon waits only for the hung one.
+        // Measure from the start of the call at the earliest, because the job may have waited for
+        // another volume first. A job on several volumes records progress for all of them, but it
+        // is soon blocked on the hung volume alone.
         let is_hung = self.calls().iter().any(|(slot, since)| {
             let last_progress = slot.last_progress().max(*since);
             now.saturating_duration_since(last_progress) >= HUNG_CALL_TIMEOUT
         });
-        let probed = match probed {
+        let probe_result = match probe_result {
             Ok(()) if is_hung => Err(ProbeError::CallHung(HUNG_CALL_TIMEOUT)),
-            probed => probed,
+            probe_result => probe_result,
         };
-        self.health().evaluate_probe(probed, now)
+        self.health().evaluate_probe(probe_result, now)
     }
 
     /// Records a failed attempt to bring the volume online.
@@ -503,8 +504,8 @@ impl<T: Send + 'static> Drop for MonitoredHandle<T> {
         let Some(inner) = self.inner.take() else {
             return;
         };
-        // The disk may hang. A pool job is abandoned when the volume goes offline, but not if it is
-        // already offline. A runtime thread must never block.
+        // The disk may hang, so drop `inner` on a separate thread unless this is a pool job on an
+        // online volume. Only such a job can be abandoned, and a runtime thread must never block.
         let must_not_wait = call.1.is_none() || self.volume.check_online(&self.online).is_err();
         if must_not_wait && Handle::try_current().is_ok() {
             drop(sim_hooks::spawn_blocking(move || drop(inner)));
@@ -578,15 +579,15 @@ mod tests {
         let chunks = dir.path().join("chunks/00/00");
         fs::create_dir_all(&chunks).expect("mkdir");
         fs::write(chunks.join(format!("{}.chunk", "00".repeat(32))), "damaged").expect("writes");
-        let listed = volume.clone();
+        let job_volume = volume.clone();
         let work = move || {
             let evaluate_probe = |now| {
                 [
-                    listed.evaluate_probe_at(Ok(()), now),
-                    listed.evaluate_probe_at(Ok(()), now),
+                    job_volume.evaluate_probe_at(Ok(()), now),
+                    job_volume.evaluate_probe_at(Ok(()), now),
                 ]
             };
-            listed.with_engine(|engine| {
+            job_volume.with_engine(|engine| {
                 let late = Instant::now() + HUNG_CALL_TIMEOUT;
                 assert_eq!(engine.list(None, 10)?.damaged.len(), 1, "a file was opened");
                 assert_eq!(
@@ -613,7 +614,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let NodeDirs { uuid, dirs, .. } =
             NodeDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
-        let (path, opened) = dirs.into_iter().next().expect("one");
+        let (path, opened) = dirs.into_iter().next().expect("there is one entry");
         let volume = Arc::new(Volume::open(
             path,
             opened,
@@ -623,14 +624,14 @@ mod tests {
             },
         ));
         let (started_tx, started_rx) = tokio::sync::oneshot::channel();
-        let (release, hangs) = std::sync::mpsc::channel::<()>();
+        let (release, release_rx) = std::sync::mpsc::channel::<()>();
         let pool = IoPool::new(1);
-        let called = volume.clone();
+        let job_volume = volume.clone();
         let call = tokio::spawn(async move {
             let hang = move || {
-                called.with_engine(|_| {
+                job_volume.with_engine(|_| {
                     started_tx.send(()).expect("the receiver is alive");
-                    hangs.recv().expect_err("released by the end of the test");
+                    release_rx.recv().expect_err("released by the end of the test");
                     Ok(())
                 })
             };
@@ -699,11 +700,11 @@ mod tests {
             // The only blocking thread is busy, so the file stays open unless this thread closes
             // it.
             let (release, busy) = std::sync::mpsc::channel::<()>();
-            let online = tokio::task::spawn_blocking(move || busy.recv());
+            let blocking_task = tokio::task::spawn_blocking(move || busy.recv());
             drop(chunk);
             assert!(is_open());
             release.send(()).expect("the receiver is alive");
-            online.await.expect("no panic").expect("released");
+            blocking_task.await.expect("no panic").expect("released");
             tokio::task::spawn_blocking(|| ())
                 .await
                 .expect("runs after the close");
@@ -716,7 +717,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let NodeDirs { uuid, dirs, .. } =
             NodeDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
-        let (path, opened) = dirs.into_iter().next().expect("one");
+        let (path, opened) = dirs.into_iter().next().expect("there is one entry");
         let volume = Volume::open(
             path,
             opened,

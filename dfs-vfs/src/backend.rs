@@ -6,7 +6,7 @@ use std::{future::Future, sync::Arc};
 use bytes::Bytes;
 use dfs_client::{
     Client, ClusterClock, CreatedFile, DirPage, Error, FileReader, FileWriter, LockRequest,
-    NewFile, NewNode, RenameFlags, Seek, StatFs, VersionPin,
+    NewFile, MknodOptions, RenameFlags, Seek, StatFs, VersionPin,
 };
 use dfs_common::{Attr, FileId, InodeId, Layout, SetAttr, lock::Lock};
 use dfs_proto::convert::NodeAddress;
@@ -211,7 +211,7 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         parent: InodeId,
         name: &[u8],
-        node: NewNode,
+        node: MknodOptions,
     ) -> impl Future<Output = ClientResult<Attr>> + Send;
     /// Adds a hard link.
     fn link(
@@ -484,7 +484,7 @@ impl Backend for Client {
     ) -> ClientResult<Attr> {
         Self::symlink(self, parent, name, target, uid, gid).await
     }
-    async fn mknod(&self, parent: InodeId, name: &[u8], node: NewNode) -> ClientResult<Attr> {
+    async fn mknod(&self, parent: InodeId, name: &[u8], node: MknodOptions) -> ClientResult<Attr> {
         Self::mknod(self, parent, name, node).await
     }
     async fn link(&self, ino: InodeId, parent: InodeId, name: &[u8]) -> ClientResult<Attr> {

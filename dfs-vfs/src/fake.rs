@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use dfs_client::{
-    ClusterClock, CreatedFile, DirEntry, DirPage, Error, LockRequest, NewFile, NewNode,
+    ClusterClock, CreatedFile, DirEntry, DirPage, Error, LockRequest, NewFile, MknodOptions,
     RenameFlags, Seek, StatFs,
 };
 use dfs_common::{
@@ -844,7 +844,7 @@ impl Backend for FakeCluster {
             .insert((parent, name.to_vec()), attr.ino);
         Ok(attr)
     }
-    async fn mknod(&self, parent: InodeId, name: &[u8], node: NewNode) -> ClientResult<Attr> {
+    async fn mknod(&self, parent: InodeId, name: &[u8], node: MknodOptions) -> ClientResult<Attr> {
         let mut cluster_state = self.0.lock();
         let attr = cluster_state.add(node.kind, node.mode, true);
         cluster_state

@@ -66,7 +66,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{NewNode, RenameFlags, StatFs};
+use dfs_client::{MknodOptions, RenameFlags, StatFs};
 use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime};
 use futures::{StreamExt as _, stream};
 use lru::LruCache;
@@ -632,7 +632,7 @@ impl<B: Backend> FileSystem<B> {
         &self,
         parent: InodeId,
         name: &[u8],
-        node: NewNode,
+        node: MknodOptions,
     ) -> Result<AttrReply, Error> {
         let seq = self.cache.change_seq();
         let attr = self

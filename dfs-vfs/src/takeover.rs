@@ -40,7 +40,7 @@ use super::{
 };
 
 // Kinds of ledger records; those below belong to `dfs-client`.
-const READ_KIND: u8 = dfs_client::CLIENT_KINDS;
+const READ_KIND: u8 = dfs_client::RESERVED_RECORD_KINDS;
 const WRITE_KIND: u8 = READ_KIND + 1;
 const CHANGES_KIND: u8 = READ_KIND + 2;
 const LOST_KIND: u8 = READ_KIND + 3;

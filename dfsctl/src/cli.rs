@@ -265,11 +265,11 @@ impl Command {
                 TrashCommand::List(args) => args.prefix.iter_mut().collect(),
                 TrashCommand::Restore(args) => {
                     // A recursive restore takes no id, so a name that looks like one is a path.
-                    let what = match args.recursive {
+                    let target = match args.recursive {
                         true => Some(&mut args.what),
                         false => unless_id::<FileId>(&mut args.what),
                     };
-                    what.into_iter().chain(&mut args.to).collect()
+                    target.into_iter().chain(&mut args.to).collect()
                 }
                 TrashCommand::Empty(args) => args.path.iter_mut().collect(),
                 TrashCommand::Retention(_) => vec![],

@@ -128,9 +128,9 @@ impl Context {
     /// Checks that every path argument is on a mount of the cluster that `dfs` is connected to.
     /// Otherwise a command would act on an unrelated file with the same path.
     async fn check_mounts(&self, dfs: &Client) -> Result<(), CliError> {
-        let given = &self.global.client.meta;
+        let addresses_given = &self.global.client.meta;
         for mount in &self.mounts {
-            if mount.addresses == *given {
+            if mount.addresses == *addresses_given {
                 continue;
             }
             // The addresses may be another spelling or another subset of the same nodes.
@@ -143,7 +143,7 @@ impl Context {
                 let message = format!(
                     "cannot use a path below {}: it is a mount of another cluster than {}",
                     mount.mount_point.display(),
-                    given.join(",")
+                    addresses_given.join(",")
                 );
                 return Err(CliError::from_code(ErrorCode::WrongCluster, message).hint(
                     "omit --meta and unset DFS_META_ADDRS to use the cluster of the mount; see \
@@ -193,14 +193,14 @@ async fn interrupted() -> CliError {
 
 /// Whether this process ignores SIGHUP, as under nohup(1).
 fn ignores_sighup() -> bool {
-    let mut present = MaybeUninit::<libc::sigaction>::zeroed();
+    let mut current_action = MaybeUninit::<libc::sigaction>::zeroed();
     // SAFETY: the call only reads the current action of the signal, into memory for which zeros are
     // a valid value.
-    let present = unsafe {
-        libc::sigaction(libc::SIGHUP, std::ptr::null(), present.as_mut_ptr());
-        present.assume_init()
+    let current_action = unsafe {
+        libc::sigaction(libc::SIGHUP, std::ptr::null(), current_action.as_mut_ptr());
+        current_action.assume_init()
     };
-    present.sa_sigaction == libc::SIG_IGN
+    current_action.sa_sigaction == libc::SIG_IGN
 }
 
 impl From<dfs_client::Error> for CliError {
@@ -228,7 +228,7 @@ pub(crate) trait PathContext<T> {
 impl<T> PathContext<T> for Result<T, dfs_client::Error> {
     fn context(self, action: &str, path: &[u8]) -> Result<T, CliError> {
         self.map_err(|error| {
-            let why = match error.code() {
+            let cause = match error.code() {
                 ErrorCode::NotFound
                 | ErrorCode::AlreadyExists
                 | ErrorCode::NotDirectory
@@ -236,7 +236,7 @@ impl<T> PathContext<T> for Result<T, dfs_client::Error> {
                 | ErrorCode::NotEmpty => error.code().to_string(),
                 _ => error.to_string(),
             };
-            CliError::from_code(error.code(), format!("{action} /{}: {why}", escape(path)))
+            CliError::from_code(error.code(), format!("{action} /{}: {cause}", escape(path)))
         })
     }
 }

@@ -11,7 +11,7 @@ pub(crate) use node::state_name;
 pub use node::{DiskStatus, FailureImpact, StorageNodeStatus};
 pub use space::ReclaimableSpace;
 
-use crate::format::{bytes, counted, counted_is, format_utc, hex, percent, seconds};
+use crate::format::{bytes, pluralize, pluralize_with_verb, format_utc, hex, percent, format_duration_ms};
 
 /// The document of `dfsctl status --json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -41,7 +41,8 @@ pub struct ClusterStatus {
     pub nodes: Vec<StorageNodeStatus>,
     /// Chunks that files reference, by replication state; `null` if no leader responded.
     pub chunks: Option<ChunkCounts>,
-    /// Histogram of the same chunks by number of live replicas: 0, 1, 2, 3, and more (`live` is 4).
+    /// Histogram of the same chunks by number of live replicas. The last bucket, `live == 4`,
+    /// counts chunks with four or more.
     pub replicas: Vec<ReplicaBucket>,
     /// Chunks whose replicas share a failure domain; `null` until the first placement audit ends.
     pub misplaced: Option<MisplacedChunks>,
@@ -108,11 +109,11 @@ pub struct MetaNodeStatus {
     pub name: String,
     /// `host:port`.
     pub address: String,
-    /// `leader`, `follower` or `learner`. Without a leader, the role that the node itself reports,
-    /// which can also be `candidate`, or `isolated` for a former leader without a quorum. `unknown`
-    /// if the node does not respond.
+    /// `leader`, `follower`, `learner`, or `unknown` if the node does not respond. If there is no
+    /// leader, this is the self-reported role. It can then also be `candidate` or `isolated` (a
+    /// former leader that lost its quorum).
     pub role: String,
-    /// Number of log entries by which it is behind the leader.
+    /// Number of log entries by which the node is behind the leader.
     pub lag: u64,
     /// Whether the node responds to the leader or, without a leader, to dfsctl.
     pub reachable: bool,
@@ -183,7 +184,7 @@ impl MisplacedChunks {
         let chunks = Some(chunks).filter(|chunks| *chunks > 0)?;
         Some(format!(
             "the replicas of {} share a failure domain (as of {} UTC)",
-            counted(chunks, "chunk"),
+            pluralize(chunks, "chunk"),
             format_utc(at_ns)
         ))
     }
@@ -228,18 +229,18 @@ impl RepairProgress {
         if self.missing_replicas == 0 {
             return format!("{} running, {} queued", self.active, self.queue);
         }
-        let left = format!(
+        let remaining = format!(
             "{} ({}) to create",
-            counted(self.missing_replicas, "replica"),
+            pluralize(self.missing_replicas, "replica"),
             bytes(self.missing_bytes)
         );
         let eta = match self.eta_ms {
             _ if self.out_of_space => "no node has space for some of them".to_owned(),
-            Some(ms) => format!("done in {}", seconds(ms)),
+            Some(ms) => format!("done in {}", format_duration_ms(ms)),
             None => "no ETA yet".to_owned(),
         };
         format!(
-            "{} running, {left} at {}/s, {eta}",
+            "{} running, {remaining} at {}/s, {eta}",
             self.active,
             bytes(self.bytes_per_s)
         )
@@ -333,10 +334,10 @@ impl ClusterStatus {
             replicas: wire
                 .replica_histogram
                 .into_iter()
-                .map(|class| ReplicaBucket {
-                    live: class.live,
-                    chunks: class.chunks,
-                    bytes: class.bytes,
+                .map(|bucket| ReplicaBucket {
+                    live: bucket.live,
+                    chunks: bucket.chunks,
+                    bytes: bucket.bytes,
                 })
                 .collect(),
             misplaced: wire.misplaced.map(Into::into),
@@ -392,13 +393,13 @@ impl ClusterStatus {
     #[must_use]
     pub fn without_leader(members: Vec<MetaNodeStatus>) -> Self {
         let mut status = Self::new(v1::ClusterStatusResponse::default());
-        let up = members.iter().filter(|member| member.reachable).count();
+        let reachable_count = members.iter().filter(|member| member.reachable).count();
         status.chunks = None;
         status.add_check(v1::HealthCheck {
             kind: v1::HealthCheckKind::NoLeader.into(),
             level: v1::HealthLevel::Unhealthy.into(),
             message: format!(
-                "there is no metadata leader; metadata nodes responding: {up} of {}",
+                "there is no metadata leader; metadata nodes responding: {reachable_count} of {}",
                 members.len()
             ),
         });
@@ -412,8 +413,8 @@ impl ClusterStatus {
 
     /// Describes the impact of the next node failure.
     #[must_use]
-    pub fn next_failure(&self) -> String {
-        let up = self
+    pub fn describe_fault_tolerance(&self) -> String {
+        let reachable_voters = self
             .meta
             .members
             .iter()
@@ -425,16 +426,16 @@ impl ClusterStatus {
             .iter()
             .filter(|m| m.role != "learner")
             .count();
-        let spare = up.saturating_sub(voters / 2 + 1);
-        let meta = match spare {
+        let tolerated_failures = reachable_voters.saturating_sub(voters / 2 + 1);
+        let meta = match tolerated_failures {
             0 => "the cluster stops if one more metadata node fails".to_owned(),
             1 => "one more metadata node can fail safely".to_owned(),
             n => format!("{n} more metadata nodes can fail safely"),
         };
-        format!("{}; {meta}", self.next_storage_failure())
+        format!("{}; {meta}", self.describe_storage_fault_tolerance())
     }
 
-    fn next_storage_failure(&self) -> String {
+    fn describe_storage_fault_tolerance(&self) -> String {
         if self.chunks.unwrap_or_default().total == 0 {
             return "no data is stored yet".to_owned();
         }
@@ -458,16 +459,16 @@ impl ClusterStatus {
         if self.writable_nodes <= self.settings.replication {
             text += ", but too few nodes would remain to restore all replicas";
         }
-        let silent: Vec<&str> = self
+        let suspect_nodes: Vec<&str> = self
             .nodes
             .iter()
             .filter(|node| node.state == v1::NodeState::Suspect)
             .map(|node| node.name.as_str())
             .collect();
-        if !silent.is_empty() {
+        if !suspect_nodes.is_empty() {
             text += &format!(
                 " (ignoring the replicas on suspect nodes: {})",
-                silent.join(", ")
+                suspect_nodes.join(", ")
             );
         }
         text
@@ -475,28 +476,28 @@ impl ClusterStatus {
 
     /// Formats the replica histogram, omitting empty buckets.
     fn describe_replicas(&self) -> String {
-        let class = |class: &ReplicaBucket| {
-            let copies = match class.live {
+        let describe_bucket = |bucket: &ReplicaBucket| {
+            let replica_label = match bucket.live {
                 1 => "1 replica".to_owned(),
                 4 => "more than 3 replicas".to_owned(),
                 n => format!("{n} replicas"),
             };
             format!(
-                "{} with {copies} ({})",
-                counted(class.chunks, "chunk"),
-                bytes(class.bytes)
+                "{} with {replica_label} ({})",
+                pluralize(bucket.chunks, "chunk"),
+                bytes(bucket.bytes)
             )
         };
-        let classes: Vec<_> = self
+        let descriptions: Vec<_> = self
             .replicas
             .iter()
-            .filter(|class| class.chunks > 0)
-            .map(class)
+            .filter(|bucket| bucket.chunks > 0)
+            .map(describe_bucket)
             .collect();
-        if classes.is_empty() {
+        if descriptions.is_empty() {
             "none".to_owned()
         } else {
-            classes.join(", ")
+            descriptions.join(", ")
         }
     }
 
@@ -508,16 +509,16 @@ impl ClusterStatus {
             true if chunks.total == 0 => "healthy: no data is stored yet".to_owned(),
             true if chunks.replicating > 0 => format!(
                 "healthy: {} still replicating, and all others are fully replicated",
-                counted_is(chunks.replicating, "new chunk")
+                pluralize_with_verb(chunks.replicating, "new chunk")
             ),
             true => format!(
                 "healthy: {} fully replicated",
-                counted_is(chunks.total, "chunk")
+                pluralize_with_verb(chunks.total, "chunk")
             ),
             false => "NOT HEALTHY".to_owned(),
         }];
         lines.extend(self.problems.iter().map(|problem| format!("  ! {problem}")));
-        lines.extend(self.warnings.iter().map(|remark| format!("  - {remark}")));
+        lines.extend(self.warnings.iter().map(|warning| format!("  - {warning}")));
         lines
     }
 
@@ -530,11 +531,11 @@ impl ClusterStatus {
             .collect();
         // Dead nodes are excluded: their space is unusable, and a node that rejoined with an empty
         // disk would count twice.
-        let sum = |of: fn(&StorageNodeStatus) -> u64| {
+        let sum = |field: fn(&StorageNodeStatus) -> u64| {
             self.nodes
                 .iter()
                 .filter(|node| node.is_serving())
-                .map(of)
+                .map(field)
                 .fold(0, u64::saturating_add)
         };
         let used = sum(|node| node.used_bytes);
@@ -554,7 +555,7 @@ impl ClusterStatus {
     /// Label and text of each line of the detailed status.
     #[must_use]
     pub fn details(&self) -> Vec<(&'static str, String)> {
-        let up = self
+        let reachable_count = self
             .meta
             .members
             .iter()
@@ -564,7 +565,7 @@ impl ClusterStatus {
         let mut details = vec![(
             "metadata",
             format!(
-                "{leader} is the leader; {up} of {} reachable",
+                "{leader} is the leader; {reachable_count} of {} reachable",
                 self.meta.members.len()
             ),
         )];
@@ -596,14 +597,14 @@ impl ClusterStatus {
             format!(
                 "{} in {}",
                 bytes(self.garbage.bytes),
-                counted(self.garbage.chunks, "chunk")
+                pluralize(self.garbage.chunks, "chunk")
             ),
         ));
         details.push(("trash", self.reclaimable.describe_trash()));
         let disks = || self.nodes.iter().flat_map(|node| &node.disks);
-        let set_aside = disks().map(|disk| disk.quarantined_replicas).sum::<u64>();
-        if set_aside > 0 {
-            let set_aside = counted(set_aside, "corrupt replica");
+        let quarantined = disks().map(|disk| disk.quarantined_replicas).sum::<u64>();
+        if quarantined > 0 {
+            let quarantined = pluralize(quarantined, "corrupt replica");
             let size = bytes(
                 disks()
                     .map(|disk| disk.quarantined_bytes)
@@ -611,24 +612,24 @@ impl ClusterStatus {
             );
             details.push((
                 "quarantine",
-                format!("{size} in {set_aside}, kept in the `quarantine` directory of each disk"),
+                format!("{size} in {quarantined}, kept in the `quarantine` directory of each disk"),
             ));
         }
         details.extend(
             self.reclaimable
                 .describe_uncommitted()
-                .map(|words| ("uncommitted", words)),
+                .map(|description| ("uncommitted", description)),
         );
         details.push((
             "usage",
             format!(
                 "{}, {}, {} open for writing",
-                counted(self.inodes, "inode"),
-                counted(self.sessions, "session"),
-                counted(self.write_leases, "file")
+                pluralize(self.inodes, "inode"),
+                pluralize(self.sessions, "session"),
+                pluralize(self.write_leases, "file")
             ),
         ));
-        details.push(("resilience", self.next_failure()));
+        details.push(("resilience", self.describe_fault_tolerance()));
         details
     }
 }
@@ -655,10 +656,10 @@ impl MetaNodeStatus {
         }
     }
 
-    pub(crate) fn record_disk_usage(&mut self, answer: &v1::MetaStatusResponse) {
-        if answer.disk_bytes > 0 {
-            self.disk_free_bytes = Some(answer.disk_free_bytes);
-            self.disk_bytes = Some(answer.disk_bytes);
+    pub(crate) fn record_disk_usage(&mut self, response: &v1::MetaStatusResponse) {
+        if response.disk_bytes > 0 {
+            self.disk_free_bytes = Some(response.disk_free_bytes);
+            self.disk_bytes = Some(response.disk_bytes);
         }
     }
 }

@@ -119,7 +119,7 @@ impl DaemonMount {
     /// No process serves the mount.
     pub fn server(&self) -> Result<u32> {
         // Known even if the process does not respond in time.
-        let pid = self.status()?["pid"].as_u64().context("a pid")?;
+        let pid = self.status()?["pid"].as_u64().context("the status has no pid")?;
         Ok(u32::try_from(pid)?)
     }
 
@@ -199,7 +199,7 @@ fn stat(pid: u32) -> Result<String> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     Ok(text
         .rsplit_once(") ")
-        .context("a name in brackets")?
+        .context("the stat line has no process name")?
         .1
         .to_owned())
 }
@@ -218,5 +218,5 @@ fn comm(pid: u32) -> Result<String> {
 }
 
 fn text(path: &Path) -> Result<&str> {
-    path.to_str().context("a path of text")
+    path.to_str().context("the path is not UTF-8")
 }

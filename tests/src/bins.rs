@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 /// # Errors
 /// The program has not been built.
 pub fn path(name: &str) -> Result<PathBuf> {
-    let here = std::env::current_exe().context("own path")?;
+    let here = std::env::current_exe().context("cannot find the current executable")?;
     // The executable is target/PROFILE/deps/cluster-1234 or target/PROFILE/dfs-bench.
     let dir = here
         .ancestors()

@@ -5,12 +5,12 @@
 //! mounts while the nemesis injects faults according to a schedule derived from the seed
 //! ([`schedule`]). Then all faults end. Within fixed time limits the workers must make progress,
 //! every node must be available, every chunk must be fully replicated, and everything that was
-//! acknowledged must be readable (`audit`). The histories of small files must be linearizable
-//! (`checker`).
+//! acknowledged must be readable (`audit`). The histories of the register workload must be
+//! linearizable (`checker`).
 //!
-//! During faults, operations may fail, but only within their deadline. Never allowed are wrong
-//! bytes, loss of acknowledged data, operations that exceed their deadline, processes that cannot
-//! be killed or that exit on their own, and panics.
+//! During faults, operations may fail, but only within their deadline. The following always fail
+//! the test: corrupt data, loss of acknowledged data, operations that exceed their deadline,
+//! processes that cannot be killed or that exit unexpectedly, and panics.
 
 mod audit;
 mod damage;
@@ -38,9 +38,9 @@ pub struct ChaosSettings {
     /// Number of rounds on the same cluster.
     pub rounds: u64,
     /// Duration of the faults in each round.
-    pub round: Duration,
-    /// A fixed schedule for each round instead of the seeded one. Each fault waits until it is
-    /// possible.
+    pub fault_duration: Duration,
+    /// A fixed schedule for each round instead of the seeded one. Each fault is delayed until its
+    /// preconditions hold.
     pub script: Option<Vec<schedule::ScheduledFault>>,
     /// Whether to print every fault.
     pub verbose: bool,
@@ -54,19 +54,20 @@ pub struct ChaosReport {
     /// Number of faults of each kind.
     pub faults: BTreeMap<String, u64>,
     /// Number of notable events of each kind.
-    pub remarks: BTreeMap<String, u64>,
-    /// Number of operations on small files, and how many of them have an unknown outcome.
+    pub event_counts: BTreeMap<String, u64>,
+    /// Operations of the register workload: the total, and the number with an unknown outcome.
     pub operations: (usize, usize),
-    /// Steps on trees by program: how many succeeded and how many failed.
-    pub steps: BTreeMap<String, (u64, u64)>,
-    /// Number of acknowledged files in trees, and of acknowledged small files.
+    /// Success and failure counts of each command (`cp`, `mv`, ...) of the directory tree workload.
+    pub command_counts: BTreeMap<String, (u64, u64)>,
+    /// Files acknowledged in the directory tree workload and in the register workload.
     pub acknowledged: (usize, usize),
-    /// Number of objects whose histories were checked, and how many of these were too long to decide.
+    /// Checked histories: the total, and the number for which the linearizability check was
+    /// inconclusive.
     pub histories: (usize, usize),
     /// Number of completed rounds.
     pub rounds: u64,
     /// Longest time from the end of the faults until the cluster had recovered.
-    pub healed_in: Duration,
+    pub recovery_time: Duration,
 }
 
 impl ChaosReport {
@@ -76,11 +77,11 @@ impl ChaosReport {
         for (kind, count) in other.faults {
             *self.faults.entry(kind).or_default() += count;
         }
-        for (kind, count) in other.remarks {
-            *self.remarks.entry(kind).or_default() += count;
+        for (kind, count) in other.event_counts {
+            *self.event_counts.entry(kind).or_default() += count;
         }
-        for (what, (succeeded, failed)) in other.steps {
-            let sum = self.steps.entry(what).or_default();
+        for (label, (succeeded, failed)) in other.command_counts {
+            let sum = self.command_counts.entry(label).or_default();
             *sum = (sum.0 + succeeded, sum.1 + failed);
         }
         let sum = |a: (usize, usize), b: (usize, usize)| (a.0 + b.0, a.1 + b.1);
@@ -88,7 +89,7 @@ impl ChaosReport {
         self.acknowledged = sum(self.acknowledged, other.acknowledged);
         self.histories = sum(self.histories, other.histories);
         self.rounds += other.rounds;
-        self.healed_in = self.healed_in.max(other.healed_in);
+        self.recovery_time = self.recovery_time.max(other.recovery_time);
     }
 }
 
@@ -99,31 +100,32 @@ impl fmt::Display for ChaosReport {
             f,
             "{} rounds, {faults} faults, healed within {:.1} s",
             self.rounds,
-            self.healed_in.as_secs_f64()
+            self.recovery_time.as_secs_f64()
         )?;
         for (kind, count) in &self.faults {
             writeln!(f, "  {kind:<22} {count:>5}")?;
         }
         let (operations, unknown) = self.operations;
-        let (objects, undecided) = self.histories;
+        let (objects, inconclusive) = self.histories;
         writeln!(
             f,
-            "{operations} operations on small files, {unknown} with an unknown outcome"
+            "{operations} register operations, {unknown} with an unknown outcome"
         )?;
         writeln!(
             f,
-            "{objects} histories checked, {undecided} of them too long to decide"
+            "{objects} histories checked, {inconclusive} of them inconclusive"
         )?;
-        for (what, (succeeded, failed)) in &self.steps {
-            writeln!(f, "  {what:<22} {succeeded:>5} succeeded, {failed} failed")?;
+        for (label, (succeeded, failed)) in &self.command_counts {
+            writeln!(f, "  {label:<22} {succeeded:>5} succeeded, {failed} failed")?;
         }
-        let (in_trees, small) = self.acknowledged;
+        let (tree_files, register_files) = self.acknowledged;
         writeln!(
             f,
-            "{in_trees} files of trees and {small} small files acknowledged"
+            "files acknowledged: {tree_files} in the tree workload, {register_files} in the register \
+             workload"
         )?;
-        for (what, count) in &self.remarks {
-            writeln!(f, "  {what}: {count}")?;
+        for (label, count) in &self.event_counts {
+            writeln!(f, "  {label}: {count}")?;
         }
         writeln!(f, "{} findings", self.findings.len())?;
         self.findings
@@ -134,10 +136,10 @@ impl fmt::Display for ChaosReport {
 
 /// Nodes with small disks, and the size of these disks in bytes.
 const SMALL_DISKS: [(&str, u64); 2] = [("storage-4", 768 << 20), ("meta-3", 256 << 20)];
-/// Timeout of the mounts. An operation may take four times as long.
-const DEADLINE: Duration = Duration::from_secs(5);
+/// The `timeout` option of the mounts. The deadline of an operation is four times as long.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The mount that has a supervisor.
-const SUPERVISED: &str = "mnt-2";
+const SUPERVISED_MOUNT: &str = "mnt-2";
 
 /// Runs all rounds on a new cluster. Requires root and FUSE.
 ///
@@ -147,19 +149,19 @@ pub fn run(settings: &ChaosSettings) -> Result<ChaosReport> {
     let builder = Cluster::builder()
         .metas(3)
         .storages(4)
-        .machines(2)
+        .network_namespaces_for_mounts(2)
         .faults()
         .meta_flag("--session-lease", "12s")
         .meta_flag("--gc-grace", "5s")
         .meta_flag("--trash-retention", "2s")
         .meta_flag("--trim-grace", "5s")
         .meta_flag("--snapshot-threshold", "400");
-    let mut cluster = builder.describe()?;
+    let mut cluster = builder.build()?;
     for (name, bytes) in SMALL_DISKS {
         cluster.small_disk(name, bytes)?;
     }
     cluster.start_all().context("start")?;
-    let options = format!("attr_timeout=0,timeout={}s", DEADLINE.as_secs());
+    let options = format!("attr_timeout=0,timeout={}s", MOUNT_TIMEOUT.as_secs());
     let mounts = vec![
         cluster.mount_with(&options)?,
         cluster.mount_supervised(&options)?,
@@ -168,7 +170,7 @@ pub fn run(settings: &ChaosSettings) -> Result<ChaosReport> {
     for round in 0..settings.rounds {
         nemesis.round(
             settings.seed + round,
-            settings.round,
+            settings.fault_duration,
             settings.script.as_deref(),
         )?;
         if !nemesis.report.findings.is_empty() {

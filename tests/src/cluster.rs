@@ -31,8 +31,9 @@ pub struct Builder {
     meta_flags: Vec<(String, String)>,
     storage_flags: Vec<(String, String)>,
     expected: ExpectedLogs,
-    /// Number of machines for mounts, if each process has its own machine.
-    machines: Option<usize>,
+    /// Number of network namespaces for mounts; `None` if all processes share the loopback
+    /// interface.
+    network_namespaces_for_mounts: Option<usize>,
     delay_proxies: bool,
 }
 
@@ -74,11 +75,11 @@ impl Builder {
     pub fn faults(mut self) -> Self {
         self.expected.warnings = true;
         // Flags that the test has set take precedence.
-        let own = std::mem::take(&mut self.meta_flags);
+        let explicit_flags = std::mem::take(&mut self.meta_flags);
         let short = self
             .meta_flag("--suspect-timeout", "1500ms")
             .meta_flag("--dead-timeout", "4s");
-        own.iter().fold(short, |builder, (flag, value)| {
+        explicit_flags.iter().fold(short, |builder, (flag, value)| {
             builder.meta_flag(flag, value)
         })
     }
@@ -90,16 +91,16 @@ impl Builder {
         self
     }
 
-    /// Runs each process on its own machine and creates further machines for `mounts` mounts, see [`Network`]. Requires
-    /// root.
+    /// Runs each process in its own network namespace and creates further namespaces for `mounts`
+    /// mounts, see [`Network`]. Requires root.
     #[must_use]
-    pub fn machines(mut self, mounts: usize) -> Self {
-        self.machines = Some(mounts);
+    pub fn network_namespaces_for_mounts(mut self, mounts: usize) -> Self {
+        self.network_namespaces_for_mounts = Some(mounts);
         self
     }
 
     /// Puts a [`DelayProxy`] in front of each metadata node, for [`Cluster::set_meta_round_trip`], and
-    /// allows WARN lines in the logs. Cannot be combined with [`Builder::machines`].
+    /// allows WARN lines in the logs. Cannot be combined with [`Builder::network_namespaces_for_mounts`].
     #[must_use]
     pub fn delay_proxies(mut self) -> Self {
         self.delay_proxies = true;
@@ -112,7 +113,7 @@ impl Builder {
     /// # Errors
     /// The cluster does not come up in time.
     pub fn start(self) -> Result<Cluster> {
-        let mut cluster = self.describe()?;
+        let mut cluster = self.build()?;
         cluster.start_all()?;
         Ok(cluster)
     }
@@ -121,9 +122,9 @@ impl Builder {
     ///
     /// # Errors
     /// The temporary directory cannot be created, or the programs are not built.
-    pub fn describe(self) -> Result<Cluster> {
+    pub fn build(self) -> Result<Cluster> {
         let dir = tempfile::Builder::new().prefix("dfs-test-").tempdir()?;
-        let site = match self.machines {
+        let site = match self.network_namespaces_for_mounts {
             None => Site::new(),
             Some(mounts) => Site::Network(Network::new(&self.names(mounts))?),
         };
@@ -154,11 +155,11 @@ impl Builder {
                     .push(DelayProxy::start(&cluster.metas[i - 1], &listen)?);
                 set(&mut flags, "--listen", &listen);
             }
-            let process = cluster.describe_meta(i, &flags)?;
+            let process = cluster.meta_process(i, &flags)?;
             cluster.processes.push(process);
         }
         for i in 1..=self.storages {
-            let process = cluster.describe_storage(i, &self.storage_flags)?;
+            let process = cluster.storage_process(i, &self.storage_flags)?;
             cluster.processes.push(process);
         }
         Ok(cluster)
@@ -209,7 +210,7 @@ impl Cluster {
             meta_flags: vec![("--heartbeat-interval".to_owned(), "300ms".to_owned())],
             storage_flags: Vec::new(),
             expected: ExpectedLogs::default(),
-            machines: None,
+            network_namespaces_for_mounts: None,
             delay_proxies: false,
         }
     }
@@ -249,12 +250,12 @@ impl Cluster {
     /// The data directory cannot be read.
     pub fn chunk_files(&self, name: &str) -> Result<Vec<PathBuf>> {
         let mut found = Vec::new();
-        let mut left = vec![self.data_dir(name).join("chunks")];
-        while let Some(dir) = left.pop() {
+        let mut pending_dirs = vec![self.data_dir(name).join("chunks")];
+        while let Some(dir) = pending_dirs.pop() {
             for entry in fs::read_dir(&dir).with_context(|| dir.display().to_string())? {
                 let entry = entry?;
                 if entry.file_type()?.is_dir() {
-                    left.push(entry.path());
+                    pending_dirs.push(entry.path());
                 } else if entry
                     .path()
                     .extension()
@@ -321,7 +322,7 @@ impl Cluster {
         }
     }
 
-    fn describe_meta(&self, i: usize, flags: &[(String, String)]) -> Result<Process> {
+    fn meta_process(&self, i: usize, flags: &[(String, String)]) -> Result<Process> {
         let name = format!("meta-{i}");
         let peers: Vec<_> = self
             .metas
@@ -330,30 +331,30 @@ impl Cluster {
             .map(|(at, addr)| format!("meta-{}={addr}", at + 1))
             .collect();
         let address = &self.metas[i - 1];
-        let own = [("--peers", peers.join(","))];
-        self.describe_node("dfs-meta", &name, address, &own, flags)
+        let role_flags = [("--peers", peers.join(","))];
+        self.node_process("dfs-meta", &name, address, &role_flags, flags)
     }
 
-    fn describe_storage(&self, i: usize, flags: &[(String, String)]) -> Result<Process> {
-        let own = [
+    fn storage_process(&self, i: usize, flags: &[(String, String)]) -> Result<Process> {
+        let role_flags = [
             ("--meta", self.meta_addresses()),
             ("--rack", format!("rack-{i}")),
         ];
-        self.describe_node(
+        self.node_process(
             "dfs-storage",
             &format!("storage-{i}"),
             &self.storages[i - 1],
-            &own,
+            &role_flags,
             flags,
         )
     }
 
-    fn describe_node(
+    fn node_process(
         &self,
         program: &str,
         name: &str,
         address: &str,
-        own: &[(&str, String)],
+        role_flags: &[(&str, String)],
         flags: &[(String, String)],
     ) -> Result<Process> {
         let data = self.data_dir(name).display().to_string();
@@ -371,7 +372,7 @@ impl Cluster {
                 .flat_map(|(flag, value)| [(*flag).to_owned(), (*value).to_owned()]),
         );
         args.extend(
-            own.iter()
+            role_flags.iter()
                 .flat_map(|(flag, value)| [(*flag).to_owned(), value.clone()]),
         );
         args.extend(
@@ -390,8 +391,8 @@ impl Cluster {
     pub fn join_meta(&mut self, i: usize) -> Result<String> {
         let name = format!("meta-{i}");
         let address = self.meta_address(i);
-        let own = [("--join", self.meta_addresses())];
-        let process = self.describe_node("dfs-meta", &name, &address, &own, &self.meta_flags)?;
+        let role_flags = [("--join", self.meta_addresses())];
+        let process = self.node_process("dfs-meta", &name, &address, &role_flags, &self.meta_flags)?;
         self.processes.insert(0, process);
         self.start(&name)?;
         Ok(address)
@@ -453,8 +454,8 @@ impl Cluster {
             }
         }
         self.wait_alive(self.storages.len())?;
-        // A majority is enough to form the cluster. A node that joins a moment later must first catch up and cannot
-        // replace another one before that.
+        // A majority is enough to form the cluster. A node that joins a moment later must catch up
+        // before the cluster can tolerate a failure.
         wait::until("all metadata nodes have joined", || {
             self.status().is_ok_and(|status| {
                 let members = status["meta"]["members"]
@@ -496,16 +497,16 @@ impl Cluster {
     /// The node does not start, or does not catch up in time.
     pub fn start_joining(&mut self, name: &str) -> Result<()> {
         let log = self.log(name);
-        // It may have joined before.
-        let joins = || {
+        // The log may already contain the message from an earlier join.
+        let count_joins = || {
             fs::read_to_string(&log).map_or(0, |log| {
                 log.matches("has caught up and is now a full member")
                     .count()
             })
         };
-        let before = joins();
+        let before = count_joins();
         self.start(name)?;
-        wait::until(&format!("{name} takes part"), || joins() > before)
+        wait::until(&format!("{name} is a voter"), || count_joins() > before)
     }
 
     /// Waits until the cluster responds and `count` storage nodes are alive.
@@ -614,7 +615,7 @@ impl Cluster {
     /// # Errors
     /// The mount does not come up.
     pub fn mount_with(&mut self, options: &str) -> Result<Mount> {
-        self.mount_by(options, &[])
+        self.mount_with_args(options, &[])
     }
 
     /// Creates a mount with `-o options` and a supervisor, which replaces the serving process if it dies.
@@ -622,10 +623,10 @@ impl Cluster {
     /// # Errors
     /// The mount does not come up.
     pub fn mount_supervised(&mut self, options: &str) -> Result<Mount> {
-        self.mount_by(options, &["--supervise"])
+        self.mount_with_args(options, &["--supervise"])
     }
 
-    fn mount_by(&mut self, options: &str, more: &[&str]) -> Result<Mount> {
+    fn mount_with_args(&mut self, options: &str, extra_args: &[&str]) -> Result<Mount> {
         self.mounts += 1;
         let name = format!("mnt-{}", self.mounts);
         let path = self.dir().join(&name);
@@ -635,7 +636,7 @@ impl Cluster {
             &self.meta_addresses(),
             &path,
             options,
-            more,
+            extra_args,
             log,
         )
     }

@@ -232,5 +232,5 @@ pub fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> i32 {
     result
         .expect_err("the operation must fail")
         .raw_os_error()
-        .expect("an error of the system")
+        .expect("the error has an errno")
 }

@@ -191,7 +191,7 @@ impl State {
             } => {
                 let source = self.names.get(from).copied();
                 let target = self.names.get(to).copied();
-                let right = match (source, target) {
+                let expected = match (source, target) {
                     (None, Some(_)) if *no_replace => {
                         return (unknown
                             || matches!(operation.outcome, Outcome::Missing | Outcome::Exists))
@@ -211,10 +211,10 @@ impl State {
                         Outcome::Done
                     }
                 };
-                has_outcome(right).then_some(next)
+                has_outcome(expected).then_some(next)
             }
             Call::Lookup { name } => match (self.names.get(name), &operation.outcome) {
-                (Some(ino), Outcome::Found(found)) => same(*ino, *found).then_some(next),
+                (Some(ino), Outcome::Found(found)) => inodes_match(*ino, *found).then_some(next),
                 (None, Outcome::Missing) => Some(next),
                 _ => None,
             },
@@ -224,7 +224,7 @@ impl State {
                         && names
                             .iter()
                             .zip(&self.names)
-                            .all(|((a, found), (b, ino))| a == b && same(*ino, *found));
+                            .all(|((a, found), (b, ino))| a == b && inodes_match(*ino, *found));
                     fits.then_some(next)
                 }
                 _ => None,
@@ -233,8 +233,9 @@ impl State {
     }
 }
 
-/// Whether two numbers can mean the same file. Placeholders for unknown numbers match every file.
-fn same(ino: u64, found: u64) -> bool {
+/// Whether two inode numbers can refer to the same file. A placeholder for an unknown number
+/// matches every file.
+fn inodes_match(ino: u64, found: u64) -> bool {
     ino == found || ino > u64::MAX / 2
 }
 
@@ -251,7 +252,7 @@ pub enum Verdict {
 }
 
 /// Number of states after which the search is aborted.
-const TRIED_MAX: usize = 300_000;
+const VISITED_STATES_MAX: usize = 300_000;
 
 /// Searches for an order of the operations on one object that explains every outcome. A register
 /// initially has the value 0, a directory is initially empty.
@@ -274,23 +275,23 @@ pub fn check(mut operations: Vec<Operation>) -> Verdict {
         .count();
     let mut search = Search {
         operations: &operations,
-        tried: HashSet::new(),
-        best: 0,
-        stuck: String::new(),
+        visited: HashSet::new(),
+        longest_prefix: 0,
+        failure_description: String::new(),
     };
     let done = vec![0_u64; operations.len().div_ceil(64)];
     match search.explain(done, 0, &State::default(), definite) {
         Some(true) => Verdict::Linearizable,
-        Some(false) => Verdict::Violated(search.stuck),
+        Some(false) => Verdict::Violated(search.failure_description),
         None => Verdict::TooLong,
     }
 }
 
 struct Search<'a> {
     operations: &'a [Operation],
-    tried: HashSet<(Vec<u64>, State)>,
-    best: usize,
-    stuck: String,
+    visited: HashSet<(Vec<u64>, State)>,
+    longest_prefix: usize,
+    failure_description: String,
 }
 
 fn is_set(bits: &[u64], at: usize) -> bool {
@@ -303,24 +304,24 @@ impl Search<'_> {
         done: Vec<u64>,
         first: usize,
         state: &State,
-        left: usize,
+        remaining: usize,
     ) -> Option<bool> {
         // An explicit stack instead of recursion, because histories are longer than the stack of a thread allows.
-        let mut stack = vec![(done, first, state.clone(), left)];
-        while let Some((done, mut first, state, left)) = stack.pop() {
-            if left == 0 {
+        let mut stack = vec![(done, first, state.clone(), remaining)];
+        while let Some((done, mut first, state, remaining)) = stack.pop() {
+            if remaining == 0 {
                 return Some(true);
             }
-            if self.tried.len() > TRIED_MAX {
+            if self.visited.len() > VISITED_STATES_MAX {
                 return None;
             }
-            if !self.tried.insert((done.clone(), state.clone())) {
+            if !self.visited.insert((done.clone(), state.clone())) {
                 continue;
             }
             while first < self.operations.len() && is_set(&done, first) {
                 first += 1;
             }
-            self.push_next(&mut stack, &done, first, &state, left);
+            self.push_next(&mut stack, &done, first, &state, remaining);
         }
         Some(false)
     }
@@ -331,7 +332,7 @@ impl Search<'_> {
         done: &[u64],
         first: usize,
         state: &State,
-        left: usize,
+        remaining: usize,
     ) {
         let open = || (first..self.operations.len()).filter(|at| !is_set(done, *at));
         let mut deadline = Ns::MAX;
@@ -347,7 +348,7 @@ impl Search<'_> {
         candidates.retain(|at| self.operations[*at].called <= deadline);
         // The stack reverses the order: the operation that returned first is tried first, unknown ones last.
         candidates.sort_by_key(|at| std::cmp::Reverse(self.operations[*at].returned));
-        let explained = self.operations.len() - left;
+        let explained = self.operations.len() - remaining;
         let mut any = false;
         for at in &candidates {
             let operation = &self.operations[*at];
@@ -358,15 +359,15 @@ impl Search<'_> {
             any |= is_definite;
             let mut done = done.to_vec();
             done[at / 64] |= 1 << (at % 64);
-            stack.push((done, first, next, left - usize::from(is_definite)));
+            stack.push((done, first, next, remaining - usize::from(is_definite)));
         }
-        if !any && explained >= self.best {
-            self.best = explained;
+        if !any && explained >= self.longest_prefix {
+            self.longest_prefix = explained;
             let lines: Vec<_> = candidates
                 .iter()
                 .map(|at| self.operations[*at].to_string())
                 .collect();
-            self.stuck = format!(
+            self.failure_description = format!(
                 "in state {state:?} none of these can be next:\n  {}",
                 lines.join("\n  ")
             );
@@ -374,8 +375,8 @@ impl Search<'_> {
     }
 }
 
-/// As [`check`], but first tries without the unknown mutations whose value was never observed. An
-/// order without them is valid too, and is found much faster.
+/// As [`check`], but first omits the mutations that have an unknown outcome and whose value was
+/// never observed. An order without these mutations is also valid, and is found much faster.
 #[must_use]
 pub fn decide(operations: Vec<Operation>) -> Verdict {
     let seen: BTreeSet<u64> = operations
@@ -391,8 +392,8 @@ pub fn decide(operations: Vec<Operation>) -> Verdict {
         }
         _ => true,
     };
-    let fewer: Vec<Operation> = operations.iter().filter(is_seen).cloned().collect();
-    if fewer.len() < operations.len() && check(fewer) == Verdict::Linearizable {
+    let observed_operations: Vec<Operation> = operations.iter().filter(is_seen).cloned().collect();
+    if observed_operations.len() < operations.len() && check(observed_operations) == Verdict::Linearizable {
         return Verdict::Linearizable;
     }
     check(operations)
@@ -414,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn orders_are_found_or_refuted() {
+    fn register_histories_are_checked() {
         let write = |from, to, value, outcome| operation(from, to, Call::Write { value }, outcome);
         let read = |from, to, value| operation(from, to, Call::Read, Outcome::Value(value));
         let good = vec![
@@ -442,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_two_links_to_a_name_wins() {
+    fn only_one_concurrent_link_succeeds() {
         let link = |called, returned, ino, outcome| {
             operation(called, returned, Call::Link { name: 1, ino }, outcome)
         };
@@ -470,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn names_follow_the_rules_of_directories() {
+    fn directory_histories_are_checked() {
         let put = |at, name, ino| operation(at, at + 1, Call::Put { name, ino }, Outcome::Done);
         let rename = |at, from, to, outcome| {
             operation(

@@ -32,7 +32,7 @@ impl Mount {
         meta: &str,
         path: &Path,
         options: &str,
-        more: &[&str],
+        extra_args: &[&str],
         log: PathBuf,
     ) -> Result<Self> {
         fs::create_dir_all(path)?;
@@ -40,7 +40,7 @@ impl Mount {
         if !options.is_empty() {
             args.extend(["-o".to_owned(), options.to_owned()]);
         }
-        args.extend(more.iter().map(|&arg| arg.to_owned()));
+        args.extend(extra_args.iter().map(|&arg| arg.to_owned()));
         let name = path.file_name().map_or_else(
             || "mount".into(),
             |name| name.to_string_lossy().into_owned(),
@@ -63,7 +63,8 @@ impl Mount {
         self.process.start()
     }
 
-    /// The process that serves the mount. For ending it or waiting for its end without checking the mount point.
+    /// The process that serves the mount. Use it to stop or wait for the process without checking
+    /// the mount point.
     pub fn process_mut(&mut self) -> &mut Process {
         &mut self.process
     }
@@ -156,7 +157,7 @@ impl Drop for Mount {
 /// Whether something is mounted at `path`. Does not access the mount.
 #[must_use]
 pub fn is_mounted(path: &Path) -> bool {
-    // Spaces are written in octal there.
+    // The mount table escapes spaces in octal.
     let wanted = path.display().to_string().replace(' ', "\\040");
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     table

@@ -52,7 +52,7 @@ fn ethernet(number: u8) -> String {
 }
 
 /// An Ethernet address that does not exist.
-const NOWHERE: &str = "02:00:0a:4d:ff:ff";
+const UNREACHABLE_MAC: &str = "02:00:0a:4d:ff:ff";
 
 fn ip(namespace: Option<&str>, script: &str) -> Result<()> {
     let mut command = Command::new("ip");
@@ -68,7 +68,7 @@ fn ip(namespace: Option<&str>, script: &str) -> Result<()> {
     child
         .stdin
         .take()
-        .context("a pipe")?
+        .context("stdin is not piped")?
         .write_all(script.as_bytes())?;
     let output = child.wait_with_output()?;
     let output_text = String::from_utf8_lossy(&output.stderr);
@@ -90,7 +90,7 @@ impl Network {
             names.len() < usize::from(HUB_NUMBER),
             "at most {HUB_NUMBER} machines"
         );
-        remove_left_over();
+        remove_stale_namespaces();
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
         let prefix = format!("{PREFIX}{}-{count}-", std::process::id());
         let network = Self {
@@ -108,10 +108,10 @@ impl Network {
     }
 
     fn add_hub(&self) -> Result<()> {
-        let space = self.space(HUB);
-        ip(None, &format!("netns add {space}\n"))?;
+        let namespace_name = self.namespace_name(HUB);
+        ip(None, &format!("netns add {namespace_name}\n"))?;
         ip(
-            Some(&space),
+            Some(&namespace_name),
             &format!(
                 "link add bridge address {mac} type bridge\nlink set bridge up\nlink set lo up\n\
                  addr add {}/24 dev bridge\n",
@@ -122,25 +122,25 @@ impl Network {
     }
 
     fn add_host(&self, name: &str) -> Result<()> {
-        let space = self.space(name);
+        let namespace_name = self.namespace_name(name);
         let number = self.number(name)?;
-        ip(None, &format!("netns add {space}\n"))?;
+        ip(None, &format!("netns add {namespace_name}\n"))?;
         ip(
-            Some(&self.space(HUB)),
+            Some(&self.namespace_name(HUB)),
             &format!(
-                "link add port{number} type veth peer name eth0 address {} netns {space}\n\
+                "link add port{number} type veth peer name eth0 address {} netns {namespace_name}\n\
                  link set port{number} master bridge up\n",
                 ethernet(number)
             ),
         )?;
         let address = address(number);
         ip(
-            Some(&space),
+            Some(&namespace_name),
             &format!("addr add {address}/24 dev eth0\nlink set eth0 up\nlink set lo up\n"),
         )
     }
 
-    fn space(&self, name: &str) -> String {
+    fn namespace_name(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 
@@ -157,7 +157,7 @@ impl Network {
     /// The file through which processes enter the namespace of the machine.
     #[must_use]
     pub fn namespace(&self, name: &str) -> PathBuf {
-        Path::new("/run/netns").join(self.space(name))
+        Path::new("/run/netns").join(self.namespace_name(name))
     }
 
     /// The address of a machine.
@@ -170,12 +170,12 @@ impl Network {
 
     fn neighbour(&self, other: &str, reachable: bool) -> Result<String> {
         let number = self.number(other)?;
-        let leads = if reachable {
+        let mac_address = if reachable {
             ethernet(number)
         } else {
-            NOWHERE.to_owned()
+            UNREACHABLE_MAC.to_owned()
         };
-        Ok(format!("{} lladdr {leads}", address(number)))
+        Ok(format!("{} lladdr {mac_address}", address(number)))
     }
 
     /// On machine `name`, replaces the neighbour entry of each other machine with the result of `line`.
@@ -195,13 +195,11 @@ impl Network {
                 line(other)?
             )?;
         }
-        ip(Some(&self.space(name)), &script)
+        ip(Some(&self.namespace_name(name)), &script)
     }
 
-    /// Loses everything that `from` sends to the machines in `lost`. All others, and always the hub, receive it.
-    ///
-    /// # Errors
-    /// There is no such machine.
+    /// Drops all packets that `from` sends to the machines in `lost`. Packets to other machines and
+    /// to the hub are delivered.
     pub fn send_to_all_but(&self, from: &str, lost: &[&str]) -> Result<()> {
         self.script(from, |other| self.neighbour(other, !lost.contains(&other)))
     }
@@ -215,15 +213,15 @@ impl Network {
             (host, "eth0".to_owned()),
             (HUB, format!("port{}", self.number(host)?)),
         ] {
-            let space = self.space(host);
+            let namespace_name = self.namespace_name(host);
             // A packet of several segments would not fit into the token bucket.
-            ip(Some(&space), &format!("link set {device} gso_max_segs 1\n"))?;
+            ip(Some(&namespace_name), &format!("link set {device} gso_max_segs 1\n"))?;
             let rule = format!(
                 "qdisc replace dev {device} root tbf rate {megabits}mbit burst 64k latency 300ms"
             );
             let mut command = Command::new("tc");
             let output = command
-                .args(["-n", &space])
+                .args(["-n", &namespace_name])
                 .args(rule.split(' '))
                 .output()
                 .context("cannot run tc")?;
@@ -337,7 +335,7 @@ impl Site {
 /// There is no such machine.
 pub fn enter(command: &mut Command, namespace: &Path) -> Result<()> {
     let file = File::open(namespace).with_context(|| namespace.display().to_string())?;
-    let into = move || {
+    let enter_namespace = move || {
         // SAFETY: a system call on a file descriptor that this closure keeps open. It is allowed between fork and exec.
         match unsafe { libc::setns(file.as_raw_fd(), libc::CLONE_NEWNET) } {
             0 => Ok(()),
@@ -345,12 +343,12 @@ pub fn enter(command: &mut Command, namespace: &Path) -> Result<()> {
         }
     };
     // SAFETY: the closure makes one system call and takes no lock.
-    unsafe { command.pre_exec(into) };
+    unsafe { command.pre_exec(enter_namespace) };
     Ok(())
 }
 
 /// Removes machines left behind by processes that have ended.
-fn remove_left_over() {
+fn remove_stale_namespaces() {
     for entry in fs::read_dir("/run/netns").into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let owner = name
@@ -362,10 +360,10 @@ fn remove_left_over() {
     }
 }
 
-fn remove(space: &str) {
+fn remove(namespace_name: &str) {
     let mut command = Command::new("ip");
     command
-        .args(["netns", "del", space])
+        .args(["netns", "del", namespace_name])
         .stdout(Stdio::null())
         .stderr(Stdio::null());
     // Errors are ignored. The next network tries again.
@@ -375,7 +373,7 @@ fn remove(space: &str) {
 impl Drop for Network {
     fn drop(&mut self) {
         for host in self.hosts.iter().map(String::as_str).chain([HUB]) {
-            remove(&self.space(host));
+            remove(&self.namespace_name(host));
         }
     }
 }

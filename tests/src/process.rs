@@ -165,7 +165,7 @@ impl Process {
     /// The process is not running, ends with another code, or takes too long. In the last case it is killed.
     pub fn stop(&mut self) -> Result<()> {
         ensure!(self.child.is_some(), "{} does not run", self.name);
-        // A process that was started a moment ago would still die of the signal.
+        // Until the process has installed its handler, SIGTERM would kill it.
         wait::until("SIGTERM is handled", || {
             self.ended().is_some() || self.handles(libc::SIGTERM)
         })?;

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Result, bail};
 
-/// After this time, something that should happen is considered hanging. Even slow or busy machines stay far below it.
+/// Default timeout of a wait. Even slow or busy machines stay far below it.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Changes made through one mount reach the others within a second. This limit is far longer, for

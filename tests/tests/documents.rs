@@ -63,9 +63,9 @@ fn every_item_of_the_semantics_names_a_test() -> Result<()> {
     let tests = cluster_tests()?;
     ensure!(tests.len() > 40, "only {} tests found", tests.len());
     let text = fs::read_to_string(document("semantics.md"))?;
-    let (promises, _) = text.split_once("## Limits").context("the last section")?;
+    let (guarantees, _) = text.split_once("## Limits").context("the last section")?;
     // Each item ends with a comment `<!-- tests: module::name ... -->`, which may span several lines.
-    let items: Vec<&str> = promises.split("\n- ").skip(1).collect();
+    let items: Vec<&str> = guarantees.split("\n- ").skip(1).collect();
     ensure!(items.len() > 100, "only {} items", items.len());
     for item in items {
         let comment = item
@@ -85,15 +85,15 @@ fn every_item_of_the_semantics_names_a_test() -> Result<()> {
 #[test]
 fn every_operation_of_the_protocol_has_a_file_of_tests() -> Result<()> {
     let text = fs::read_to_string(bins::repository().join("dfs-fuse/src/fuse.rs"))?;
-    let (_, answered) = text
+    let (_, operations) = text
         .split_once("impl Filesystem for FuseAdapter")
         .context("the operations")?;
-    let answered = answered
+    let operations = operations
         .lines()
         .filter_map(|line| line.strip_prefix("    fn "));
-    let answered: BTreeSet<_> = answered.filter_map(|line| line.split('(').next()).collect();
-    ensure!(answered.len() > 30, "only {answered:?}");
-    for operation in answered {
+    let operations: BTreeSet<_> = operations.filter_map(|line| line.split('(').next()).collect();
+    ensure!(operations.len() > 30, "only {operations:?}");
+    for operation in operations {
         let path =
             bins::repository().join(format!("tests/tests/cluster/operations/{operation}.rs"));
         let tests =
@@ -238,7 +238,7 @@ fn check(program: &str, mut command: Command) -> Result<()> {
 
 /// A single test for all programs, because with `DFS_UPDATE_DOCS=1` they write to the same file.
 #[test]
-fn the_options_are_those_of_the_programs() -> Result<()> {
+fn option_tables_match_programs() -> Result<()> {
     check("dfs-meta", dfs_meta::config::command())?;
     check("dfs-storage", dfs_storage::config::command())?;
     check("mount.dfs", mount_config::Args::command())?;
@@ -246,7 +246,7 @@ fn the_options_are_those_of_the_programs() -> Result<()> {
 }
 
 #[test]
-fn every_relative_link_leads_to_a_file_with_the_function_that_it_names() -> Result<()> {
+fn relative_links_resolve() -> Result<()> {
     let root = bins::repository();
     let mut pages = vec![
         root.join("README.md"),
@@ -328,16 +328,16 @@ fn the_crash_table_names_every_crash_point_and_a_test_for_each() -> Result<()> {
         }
         named.extend(points);
     }
-    let forgotten: Vec<_> = known.difference(&named).collect();
+    let undocumented: Vec<_> = known.difference(&named).collect();
     ensure!(
-        forgotten.is_empty(),
-        "crash points without a row: {forgotten:?}"
+        undocumented.is_empty(),
+        "crash points without a row: {undocumented:?}"
     );
     Ok(())
 }
 
 #[test]
-fn every_crash_point_is_passed_by_the_code_and_by_a_test() -> Result<()> {
+fn every_crash_point_is_used_and_tested() -> Result<()> {
     let root = bins::repository();
     let read = |dirs: &[&str]| -> Result<String> {
         let mut all = String::new();
@@ -371,7 +371,7 @@ fn every_crash_point_is_passed_by_the_code_and_by_a_test() -> Result<()> {
 }
 
 #[test]
-fn the_port_table_is_the_one_of_the_code() -> Result<()> {
+fn port_table_matches_code() -> Result<()> {
     let text = fs::read_to_string(document("configuration.md"))?;
     for (program, port) in [
         ("dfs-meta", dfs_common::ports::META),
@@ -384,10 +384,10 @@ fn the_port_table_is_the_one_of_the_code() -> Result<()> {
 }
 
 /// Checks that `mount.dfs` accepts a command line as passed by mount(8).
-fn check_mount(source: &str, place: &str, options: &str) -> Result<mount_config::Args> {
-    let line = ["mount.dfs", source, place, "-o", options];
+fn check_mount(source: &str, mount_point: &str, options: &str) -> Result<mount_config::Args> {
+    let line = ["mount.dfs", source, mount_point, "-o", options];
     mount_config::Args::parse_from_args(line.map(Into::into))
-        .with_context(|| format!("{source} {place} {options}"))
+        .with_context(|| format!("{source} {mount_point} {options}"))
 }
 
 #[test]
@@ -415,15 +415,15 @@ fn mount_examples_parse() -> Result<()> {
             .find_map(|line| line.strip_prefix(key)?.strip_prefix('=').map(str::to_owned));
         found.with_context(|| format!("no {key}"))
     };
-    let place = value(&unit, "Where")?;
-    check_mount(&value(&unit, "What")?, &place, &value(&unit, "Options")?)?;
+    let mount_point = value(&unit, "Where")?;
+    check_mount(&value(&unit, "What")?, &mount_point, &value(&unit, "Options")?)?;
     ensure!(
-        value(&unit, "Type")? == "dfs" && place == value(&example("mnt-dfs.automount")?, "Where")?
+        value(&unit, "Type")? == "dfs" && mount_point == value(&example("mnt-dfs.automount")?, "Where")?
     );
     // The escaping rule of systemd-escape --path.
     ensure!(
-        place.trim_start_matches('/').replace('/', "-") == "mnt-dfs",
-        "{place}"
+        mount_point.trim_start_matches('/').replace('/', "-") == "mnt-dfs",
+        "{mount_point}"
     );
     let map = example("auto.dfs")?;
     let line = map

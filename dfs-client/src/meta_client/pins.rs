@@ -63,9 +63,9 @@ impl PinSet {
         let PinState {
             open,
             changed,
-            acked: known,
+            acked: acked,
         } = &mut *state;
-        changed.retain(|id| open.contains_key(id) != known.contains(id));
+        changed.retain(|id| open.contains_key(id) != acked.contains(id));
         let (pins, unpins) = changed.iter().partition(|id| open.contains_key(*id));
         PinDelta { full, pins, unpins }
     }
@@ -74,8 +74,8 @@ impl PinSet {
     pub(crate) fn acknowledge(&self, sent: PinDelta) {
         let mut state = self.state.lock();
         if sent.full {
-            let before = std::mem::take(&mut state.acked);
-            state.changed.extend(before);
+            let previously_acked = std::mem::take(&mut state.acked);
+            state.changed.extend(previously_acked);
         }
         state.acked.extend(sent.pins);
         for id in &sent.unpins {
@@ -84,9 +84,9 @@ impl PinSet {
         let PinState {
             open,
             changed,
-            acked: known,
+            acked: acked,
         } = &mut *state;
-        changed.retain(|id| open.contains_key(id) != known.contains(id));
+        changed.retain(|id| open.contains_key(id) != acked.contains(id));
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
         let b = pins.pin(id(2));
         let first = pins.delta(false);
         assert_eq!(first.pins.len(), 2);
-        // Without an acknowledgement they are reported again.
+        // Unacknowledged pins are reported again.
         assert_eq!(pins.delta(false).pins.len(), 2);
         pins.acknowledge(first);
         assert_eq!(pins.delta(false), PinDelta::default());

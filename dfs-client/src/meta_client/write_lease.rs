@@ -46,7 +46,7 @@ impl LeaseGuard {
     }
 
     /// Like [`Self::claim`], for operations that always acquire a lease.
-    pub(crate) fn claim_one(self) -> Result<(Arc<Session>, FileId), Error> {
+    pub(crate) fn claim_required(self) -> Result<(Arc<Session>, FileId), Error> {
         let (session, file_id) = self.claim();
 
         Ok((

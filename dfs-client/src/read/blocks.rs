@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use super::{SMALL_BYTES, fetch::fetch, buffer_chain::BufferChain};
 use crate::{Error, client::ClientInner};
 
-/// Longer ranges bypass the cache, because they would evict everything else.
-const KEEP_BLOCKS_MAX: usize = 8;
+/// Maximum length of a cached range, in blocks. Longer ranges would evict everything else.
+const CACHED_RANGE_BLOCKS_MAX: usize = 8;
 
 /// LRU cache of blocks, shared by all files.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ impl BlockCache {
 
     /// Caches the blocks. They are copied, because a slice of a socket buffer may keep a much
     /// larger allocation alive.
-    fn put(&self, id: ChunkId, first: usize, pieces: &BufferChain) {
+    fn put(&self, id: ChunkId, first_block: usize, pieces: &BufferChain) {
         let count = pieces.len().div_ceil(BLOCK_BYTES);
         for i in 0..count {
             let mut block = BytesMut::with_capacity(BLOCK_BYTES);
@@ -47,7 +47,7 @@ impl BlockCache {
                 &mut parts,
             );
             parts.iter().for_each(|part| block.extend_from_slice(part));
-            let Ok(number) = u32::try_from(first + i) else {
+            let Ok(number) = u32::try_from(first_block + i) else {
                 return;
             };
             self.blocks.lock().put((id, number), block.freeze());
@@ -67,7 +67,7 @@ pub(crate) async fn fetch_blocks(
     len: usize,
 ) -> Result<Vec<Bytes>, Error> {
     let chunk_len = chunk.length as usize;
-    let mut first = at / BLOCK_BYTES;
+    let mut first_block = at / BLOCK_BYTES;
     let mut end_block = (at + len).div_ceil(BLOCK_BYTES);
     let mut out = Vec::new();
     // Cached blocks at the start and at the end of the range need not be fetched.
@@ -76,31 +76,31 @@ pub(crate) async fn fetch_blocks(
         let end = (at + len - number * BLOCK_BYTES).min(block.len());
         out.push(block.slice(start..end));
     };
-    while first < end_block
-        && let Some(block) = shared.blocks.get(chunk.id, first)
+    while first_block < end_block
+        && let Some(block) = shared.blocks.get(chunk.id, first_block)
     {
-        slice(&block, first, &mut out);
-        first += 1;
+        slice(&block, first_block, &mut out);
+        first_block += 1;
     }
     let mut tail = Vec::new();
-    while first < end_block
+    while first_block < end_block
         && let Some(block) = shared.blocks.get(chunk.id, end_block - 1)
     {
         end_block -= 1;
         tail.push((end_block, block));
     }
-    if first < end_block {
+    if first_block < end_block {
         // A small chunk is fetched whole, in one RPC, and verified by SHA-256.
         let (from, to) = match chunk_len <= SMALL_BYTES {
             true => (0, chunk_len),
-            false => (first * BLOCK_BYTES, (end_block * BLOCK_BYTES).min(chunk_len)),
+            false => (first_block * BLOCK_BYTES, (end_block * BLOCK_BYTES).min(chunk_len)),
         };
-        let _grant = shared.budget.read((to - from) as u64);
+        let _memory = shared.budget.acquire_for_read((to - from) as u64);
         let pieces = fetch(shared, chunk, index, from, to - from).await?;
-        if to - from <= KEEP_BLOCKS_MAX * BLOCK_BYTES {
+        if to - from <= CACHED_RANGE_BLOCKS_MAX * BLOCK_BYTES {
             shared.blocks.put(chunk.id, from / BLOCK_BYTES, &pieces);
         }
-        let start = at.max(first * BLOCK_BYTES);
+        let start = at.max(first_block * BLOCK_BYTES);
         let end = (at + len).min(end_block * BLOCK_BYTES);
         pieces.slice(start - from, end - start, &mut out);
     }
@@ -119,7 +119,7 @@ pub(crate) async fn fetch_whole(
     chunk: &ChunkRef,
     index: u64,
 ) -> Result<Vec<Bytes>, Error> {
-    let _grant = shared.budget.read(chunk.length.into());
+    let _memory = shared.budget.acquire_for_read(chunk.length.into());
     Ok(fetch(shared, chunk, index, 0, chunk.length as usize)
         .await?
         .into_inner())

@@ -25,9 +25,10 @@ use super::{buffer_chain::BufferChain, hedge::HEDGE_MAX, locations::locate};
 use crate::{Error, chunk, client::ClientInner, storage_pool::StorageNode};
 
 /// Maximum delay between rounds over all replicas, short enough to notice a recovered node quickly.
-const ROUND_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A replica that is still corrupt after this time is reported again: its replacement may be
-/// corrupt too, or the leader may have failed before recording the first report.
+const ROUND_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Minimum interval between reports of the same bad replica. Reports are repeated because the
+/// replacement replica may be corrupt too, or the leader may have failed before recording the first
+/// report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// State of fetching one part.
@@ -40,7 +41,7 @@ struct ChunkFetch<'a> {
     len: usize,
     replicas: Vec<NodeId>,
     /// Nodes whose replica is corrupt or missing.
-    bad: Vec<NodeId>,
+    bad_nodes: Vec<NodeId>,
     /// Requests that are awaiting a response.
     pending: Vec<PendingRead>,
     tried: AttemptLog,
@@ -49,17 +50,17 @@ struct ChunkFetch<'a> {
 /// A read request that is awaiting a response.
 struct PendingRead {
     node: Arc<StorageNode>,
-    since: Instant,
+    sent_at: Instant,
     /// The node's traffic counter when it was last seen to change, and the time of that
     /// observation.
     last_traffic: (u64, Instant),
 }
 
 impl PendingRead {
-    fn now(node: Arc<StorageNode>) -> Self {
+    fn new(node: Arc<StorageNode>) -> Self {
         let now = Instant::now();
         Self {
-            since: now,
+            sent_at: now,
             last_traffic: (node.traffic.bytes(), now),
             node,
         }
@@ -91,7 +92,7 @@ pub(crate) async fn fetch(
 ) -> Result<BufferChain, Error> {
     let mut stall_timeout = shared.storage.stall_timeout(shared.options.deadline);
     let (cluster_id, _) = shared.cluster_info().await?;
-    let replicas = shared.locations.of(chunk).to_vec();
+    let replicas = shared.locations.replicas_of(chunk).to_vec();
     let mut fetch = ChunkFetch {
         shared,
         cluster_id,
@@ -100,12 +101,12 @@ pub(crate) async fn fetch(
         offset,
         len,
         replicas,
-        bad: Vec::new(),
+        bad_nodes: Vec::new(),
         pending: Vec::new(),
         tried: AttemptLog::default(),
     };
-    // The nodes may have been drained and shut down. Timing out on each in turn would cost seconds
-    // per chunk, so refresh the locations first.
+    // If all nodes failed recently, they may have been drained and shut down. Timing out on each
+    // would cost seconds per chunk, so refresh the locations first.
     let all_failed = fetch.replicas.iter().all(|id| {
         shared
             .storage
@@ -114,32 +115,32 @@ pub(crate) async fn fetch(
     });
     if all_failed {
         // On timeout, use the old locations.
-        let _ = tokio::time::timeout(HEDGE_MAX, fetch.refresh()).await;
+        let _ = tokio::time::timeout(HEDGE_MAX, fetch.refresh_locations()).await;
     }
-    let pause = BackoffPolicy {
+    let backoff_policy = BackoffPolicy {
         initial: shared.options.retry.initial,
-        max: ROUND_PAUSE_MAX.min(shared.options.retry.max),
+        max: ROUND_DELAY_MAX.min(shared.options.retry.max),
     };
-    let mut backoff = Backoff::new(pause);
+    let mut backoff = Backoff::new(backoff_policy);
     loop {
-        match stall_timeout.wait(fetch.round()).await {
+        match stall_timeout.wait(fetch.try_replicas()).await {
             Ok(Some(pieces)) => return Ok(pieces),
             Ok(None) => {}
             Err(_) => {
                 return Err(fetch.into_unavailable());
             }
         }
-        let known = fetch.replicas.len();
-        let refreshed = stall_timeout.wait(fetch.refresh()).await.unwrap_or(false);
-        let left = fetch.replicas.iter().any(|node| !fetch.bad.contains(node));
-        if refreshed && !left {
+        let known_replica_count = fetch.replicas.len();
+        let refreshed = stall_timeout.wait(fetch.refresh_locations()).await.unwrap_or(false);
+        let has_candidates = fetch.replicas.iter().any(|node| !fetch.bad_nodes.contains(node));
+        if refreshed && !has_candidates {
             return Err(Error::ChunkLost {
                 index,
                 chunk: chunk.id,
                 tried: fetch.tried,
             });
         }
-        if fetch.replicas.len() > known {
+        if fetch.replicas.len() > known_replica_count {
             // The chunk has moved, so try its new nodes without backoff.
             continue;
         }
@@ -154,45 +155,45 @@ pub(crate) async fn fetch(
 
 impl ChunkFetch<'_> {
     /// Tries the replicas, best first, until one returns valid data.
-    async fn round(&mut self) -> Option<BufferChain> {
+    async fn try_replicas(&mut self) -> Option<BufferChain> {
         let mut queue = self.candidates();
         let mut running = FuturesUnordered::new();
-        let latencies = &self.shared.latencies;
-        let hedge_after = latencies.hedge_after(self.len);
+        let hedge_policy = &self.shared.hedge_policy;
+        let hedge_delay = hedge_policy.delay_while_stalled(self.len);
         let first = queue.pop_front()?;
-        self.pending = vec![PendingRead::now(first.clone())];
+        self.pending = vec![PendingRead::new(first.clone())];
         running.push(self.attempt(first));
         loop {
             let checked_at = Instant::now();
-            let carried = self.shared.storage.traffic.bytes();
+            let traffic_bytes_before = self.shared.storage.traffic.bytes();
             tokio::select! {
                 Some((node, outcome)) = running.next() => {
                     self.pending.retain(|other| other.node.id != node.id);
                     match outcome {
-                        Ok((pieces, took)) => {
-                            self.shared.latencies.record(self.len, took);
+                        Ok((pieces, latency)) => {
+                            self.shared.hedge_policy.record(self.len, latency);
                             // Penalize the slower nodes, or they would be tried first again.
-                            self.pending.iter().for_each(|slow| slow.node.record_hedge_loss(slow.since.elapsed()));
+                            self.pending.iter().for_each(|slow| slow.node.record_hedge_loss(slow.sent_at.elapsed()));
                             return Some(pieces);
                         }
-                        Err(error) => self.failed(&node, &error),
+                        Err(error) => self.record_failure(&node, &error),
                     }
                     match queue.pop_front() {
                         Some(next) => {
-                            self.pending.push(PendingRead::now(next.clone()));
+                            self.pending.push(PendingRead::new(next.clone()));
                             running.push(self.attempt(next));
                         }
                         None if running.is_empty() => return None,
                         None => {}
                     }
                 }
-                () = tokio::time::sleep(hedge_after), if !queue.is_empty() => {
-                    let is_busy = self.shared.storage.traffic.was_busy(carried, checked_at.elapsed());
+                () = tokio::time::sleep(hedge_delay), if !queue.is_empty() => {
+                    let is_busy = self.shared.storage.traffic.was_busy(traffic_bytes_before, checked_at.elapsed());
                     if !(is_busy && self.may_be_queued())
-                        && latencies.may_hedge()
+                        && hedge_policy.try_acquire_credit()
                         && let Some(next) = queue.pop_front()
                     {
-                        self.pending.push(PendingRead::now(next.clone()));
+                        self.pending.push(PendingRead::new(next.clone()));
                         running.push(self.attempt(next));
                     }
                 }
@@ -203,19 +204,19 @@ impl ChunkFetch<'_> {
     /// Returns whether the latest request may merely be queued behind other transfers on a slow
     /// link.
     fn may_be_queued(&mut self) -> bool {
-        let late = self
+        let hedge_delay = self
             .shared
-            .latencies
-            .hedge_when_busy_after(self.len)
+            .hedge_policy
+            .delay_while_receiving(self.len)
             .unwrap_or(HEDGE_MAX * 4);
         let Some(last) = self.pending.last_mut() else {
             return false;
         };
-        last.idle_time() < HEDGE_MAX && last.since.elapsed() < late
+        last.idle_time() < HEDGE_MAX && last.sent_at.elapsed() < hedge_delay
     }
 
     fn candidates(&self) -> VecDeque<Arc<StorageNode>> {
-        let nodes = self.replicas.iter().filter(|id| !self.bad.contains(id));
+        let nodes = self.replicas.iter().filter(|id| !self.bad_nodes.contains(id));
         let mut nodes: Vec<_> = nodes
             .filter_map(|id| self.shared.storage.get(*id))
             .collect();
@@ -223,12 +224,12 @@ impl ChunkFetch<'_> {
         nodes.into()
     }
 
-    fn failed(&mut self, node: &Arc<StorageNode>, error: &RpcError) {
+    fn record_failure(&mut self, node: &Arc<StorageNode>, error: &RpcError) {
         self.tried.record(&node.address(), error);
         match error.code {
             ErrorCode::Corrupt | ErrorCode::ChunkMissing => {
-                self.bad.push(node.id);
-                report(self.shared, self.chunk, node.id, error);
+                self.bad_nodes.push(node.id);
+                spawn_bad_replica_report(self.shared, self.chunk, node.id, error);
             }
             _ => {
                 self.shared.storage.record_failure(node.id);
@@ -238,9 +239,9 @@ impl ChunkFetch<'_> {
     }
 
     /// Refreshes the replica locations. Returns whether the leader responded.
-    async fn refresh(&mut self) -> bool {
-        let found = match locate(self.shared, self.chunk.id).await {
-            Ok(found) => found,
+    async fn refresh_locations(&mut self) -> bool {
+        let current_replicas = match locate(self.shared, self.chunk.id).await {
+            Ok(current_replicas) => current_replicas,
             Err(error) if error.code() == ErrorCode::NotFound => {
                 self.replicas.clear();
                 return true;
@@ -251,7 +252,7 @@ impl ChunkFetch<'_> {
             }
         };
         // The metadata may not list every replica of an uncommitted chunk, so keep the known ones.
-        for node in found.into_iter().chain(self.chunk.replicas.iter().copied()) {
+        for node in current_replicas.into_iter().chain(self.chunk.replicas.iter().copied()) {
             if !self.replicas.contains(&node) {
                 self.replicas.push(node);
             }
@@ -304,7 +305,7 @@ async fn read_replica(
         u32::try_from(len).expect("within a chunk"),
     );
     let timeout = shared.options.rpc_timeout;
-    let (data, took) =
+    let (data, latency) =
         chunk::get(&shared.storage, node, cluster_id, chunk.id, range, timeout).await?;
     let corrupt = |message: String| RpcError::new(ErrorCode::Corrupt, message);
     if data.header.chunk_length != chunk.length || *data.header.sha256 != chunk.sha256 {
@@ -316,7 +317,7 @@ async fn read_replica(
     let pieces = BufferChain::new(data.pieces);
     // The header has the expected SHA-256, so its block CRCs belong to the right chunk.
     if offset == 0 && len == chunk.length as usize && checksum::sha256_is_fast() {
-        if shared.hashing.sha256(pieces.as_slice()).await != chunk.sha256 {
+        if shared.hash_pool.sha256(pieces.as_slice()).await != chunk.sha256 {
             return Err(corrupt(
                 "the data does not match the chunk's SHA-256".into(),
             ));
@@ -325,7 +326,7 @@ async fn read_replica(
         check_blocks(data.header.block_crc32c, pieces.as_slice())
             .map_err(|error| corrupt(error.to_string()))?;
     }
-    Ok((pieces, took))
+    Ok((pieces, latency))
 }
 
 fn check_blocks(crcs: Vec<u32>, pieces: &[Bytes]) -> Result<(), checksum::BlockMismatch> {
@@ -335,9 +336,9 @@ fn check_blocks(crcs: Vec<u32>, pieces: &[Bytes]) -> Result<(), checksum::BlockM
 }
 
 /// Reports a corrupt or missing replica to the leader, unless it was reported recently.
-fn report(shared: &Arc<ClientInner>, chunk: &ChunkRef, node: NodeId, error: &RpcError) {
+fn spawn_bad_replica_report(shared: &Arc<ClientInner>, chunk: &ChunkRef, node: NodeId, error: &RpcError) {
     let key = (chunk.id, node.0);
-    let mut reported = shared.reported.lock();
+    let mut reported = shared.reported_replicas.lock();
     if reported
         .get(&key)
         .is_some_and(|at| at.elapsed() < REPORT_INTERVAL)
@@ -349,15 +350,15 @@ fn report(shared: &Arc<ClientInner>, chunk: &ChunkRef, node: NodeId, error: &Rpc
     let shared = shared.clone();
     let error = error.clone();
     shared.meta.tasks.clone().spawn(async move {
-        if let Err(error) = report_now(&shared, key.0, node, error).await {
+        if let Err(error) = report_bad_replica(&shared, key.0, node, error).await {
             // A later read may report it again.
             tracing::debug!(%error, "cannot report a bad replica");
-            shared.reported.lock().pop(&key);
+            shared.reported_replicas.lock().pop(&key);
         }
     });
 }
 
-async fn report_now(
+async fn report_bad_replica(
     shared: &Arc<ClientInner>,
     chunk: ChunkId,
     node: NodeId,

@@ -29,7 +29,7 @@ impl LocationCache {
     }
 
     /// Returns the latest known replicas of `chunk`.
-    pub(super) fn of(&self, chunk: &ChunkRef) -> Replicas {
+    pub(super) fn replicas_of(&self, chunk: &ChunkRef) -> Replicas {
         let mut moved = self.0.lock();
         moved.get(&chunk.id).unwrap_or(&chunk.replicas).clone()
     }
@@ -41,8 +41,8 @@ impl LocationCache {
             return;
         }
         for chunk in chunks {
-            if let Some(known) = moved.peek_mut(&chunk.id) {
-                known.clone_from(&chunk.replicas);
+            if let Some(cached_replicas) = moved.peek_mut(&chunk.id) {
+                cached_replicas.clone_from(&chunk.replicas);
             }
         }
     }
@@ -110,13 +110,13 @@ mod tests {
         let locations = LocationCache::new();
         locations.update_from(&layout(&newest));
         assert_eq!(
-            locations.of(&old),
+            locations.replicas_of(&old),
             old.replicas,
             "only moved chunks are cached"
         );
         locations.0.lock().put(old.id, moved.replicas.clone());
-        assert_eq!(locations.of(&old), moved.replicas);
+        assert_eq!(locations.replicas_of(&old), moved.replicas);
         locations.update_from(&layout(&newest));
-        assert_eq!(locations.of(&old), newest.replicas);
+        assert_eq!(locations.replicas_of(&old), newest.replicas);
     }
 }

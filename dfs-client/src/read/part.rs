@@ -17,7 +17,7 @@ use tokio::{
 use super::{buffer_chain::BufferChain, fetch::fetch};
 use crate::{
     Error,
-    client::{ClientInner, zeros},
+    client::{ClientInner, append_zeros},
 };
 
 /// A fetch of the file's bytes in `range`. Dropping the last reference cancels the fetch and frees
@@ -28,7 +28,7 @@ pub(crate) struct FilePart {
     started: Instant,
     cell: Arc<FetchResult>,
     task: Option<AbortHandle>,
-    _grant: Option<MemoryPermit>,
+    _memory: Option<MemoryPermit>,
 }
 
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ pub(crate) struct PartSource {
     pub(crate) chunk: ChunkRef,
     pub(crate) index: u64,
     /// Offset within the chunk.
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
     /// Number of stored bytes; the rest of the part reads as zeros.
     pub(crate) len: usize,
 }
@@ -53,7 +53,7 @@ impl FilePart {
         shared: &Arc<ClientInner>,
         range: Range<u64>,
         source: PartSource,
-        grant: Option<MemoryPermit>,
+        memory: Option<MemoryPermit>,
         permits: Option<Arc<Semaphore>>,
     ) -> Arc<Self> {
         let started = Instant::now();
@@ -65,7 +65,7 @@ impl FilePart {
                 started,
                 cell,
                 task: None,
-                _grant: grant,
+                _memory: memory,
             });
         }
         let work_shared = shared.clone();
@@ -79,7 +79,7 @@ impl FilePart {
                 &work_shared,
                 &source.chunk,
                 source.index,
-                source.at,
+                source.offset,
                 source.len,
             )
             .await;
@@ -91,7 +91,7 @@ impl FilePart {
             started,
             cell,
             task: Some(task.abort_handle()),
-            _grant: grant,
+            _memory: memory,
         })
     }
 
@@ -127,9 +127,9 @@ impl FilePart {
         };
         let at = usize::try_from(range.start - self.range.start).expect("parts are small");
         let len = usize::try_from(range.end - range.start).expect("parts are small");
-        let stored = len.min(pieces.len().saturating_sub(at));
-        pieces.slice(at, stored, out);
-        zeros(len - stored, out);
+        let stored_len = len.min(pieces.len().saturating_sub(at));
+        pieces.slice(at, stored_len, out);
+        append_zeros(len - stored_len, out);
         Ok(())
     }
 }

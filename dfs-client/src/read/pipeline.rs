@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     Error,
-    client::{ClientInner, zeros},
+    client::{ClientInner, append_zeros},
 };
 
 /// Largest part, bytes. Larger chunks are fetched in several parts, which are verified by block
@@ -28,11 +28,11 @@ use crate::{
 const PART_BYTES_MAX: u64 = 4 << 20;
 /// Minimum size of a reader's first fetch: enough for `head` and `file`, and small enough to be
 /// fast.
-const FIRST_BYTES: u64 = 256 << 10;
+const FIRST_FETCH_BYTES: u64 = 256 << 10;
 /// Minimum size of a demand fetch that cannot wait for a whole chunk.
-const DEMAND_BYTES: u64 = 1 << 20;
-/// A reader that is idle for this long frees its read-ahead buffers.
-const IDLE_AFTER: Duration = Duration::from_secs(5);
+const DEMAND_FETCH_BYTES: u64 = 1 << 20;
+/// Idle time after which a reader frees its read-ahead buffers.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
 pub(crate) struct ReadPipeline {
@@ -46,7 +46,7 @@ pub(crate) struct ReadPipeline {
 struct PipelineState {
     streams: ReadStreams,
     parts: BTreeMap<u64, Arc<FilePart>>,
-    used: Instant,
+    last_read_at: Instant,
 }
 
 impl PipelineState {
@@ -66,13 +66,13 @@ impl PipelineState {
     /// Returns the parts that cover `offset..end`, if all of it is fetched or in flight.
     fn parts_at(&mut self, offset: u64, end: u64) -> Option<Vec<Arc<FilePart>>> {
         let mut at = offset;
-        let mut found = Vec::new();
+        let mut covering_parts = Vec::new();
         while at < end {
             let part = self.part_at(at)?;
             at = part.range.end;
-            found.push(part);
+            covering_parts.push(part);
         }
-        Some(found)
+        Some(covering_parts)
     }
 
     /// Start of the first part at or after `at`.
@@ -91,17 +91,17 @@ impl ReadPipeline {
         let state = PipelineState {
             streams: ReadStreams::new(min_bytes, shared.options.read_ahead_max_bytes),
             parts: BTreeMap::new(),
-            used: Instant::now(),
+            last_read_at: Instant::now(),
         };
         let permits = Arc::new(Semaphore::new(shared.options.parallel_downloads.max(1)));
-        let core = Arc::new(Self {
+        let pipeline = Arc::new(Self {
             shared,
             layout,
             state: Mutex::new(state),
             permits,
         });
-        core.shared.register(&core);
-        core
+        pipeline.shared.register_reader(&pipeline);
+        pipeline
     }
 
     fn lock(&self) -> MutexGuard<'_, PipelineState> {
@@ -117,7 +117,7 @@ impl ReadPipeline {
             .parts
             .values()
             .all(|part| Arc::strong_count(part) == 1);
-        if is_idle && state.used.elapsed() >= IDLE_AFTER {
+        if is_idle && state.last_read_at.elapsed() >= IDLE_TIMEOUT {
             state.parts.clear();
         }
     }
@@ -143,8 +143,8 @@ impl ReadPipeline {
                 read => read?,
             }
         }
-        if started.elapsed() >= IDLE_AFTER / 5 {
-            self.lock().used = Instant::now();
+        if started.elapsed() >= IDLE_TIMEOUT / 5 {
+            self.lock().last_read_at = Instant::now();
         }
         Ok(out)
     }
@@ -154,36 +154,36 @@ impl ReadPipeline {
     fn plan(&self, offset: u64, end: u64) -> Option<Vec<Arc<FilePart>>> {
         let mut state = self.lock();
         let state = &mut *state;
-        state.used = Instant::now();
+        state.last_read_at = Instant::now();
         let is_buffered = state.part_at(offset).is_some();
         let pattern = state.streams.observe(offset, end, is_buffered);
-        let is_scarce = self.shared.budget.is_far_exceeded();
+        let is_memory_scarce = self.shared.budget.is_far_exceeded();
         let PipelineState { streams, parts, .. } = state;
         parts.retain(|_, part| {
             let Range { start, end: to } = part.range;
-            streams.want(start, to, is_scarce) || (start < end && to > offset)
+            streams.is_needed(start, to, is_memory_scarce) || (start < end && to > offset)
         });
         if pattern == AccessPattern::Random {
             return state.parts_at(offset, end);
         }
         let mut at = offset;
-        let mut starved = false;
-        let mut needed = Vec::new();
+        let mut must_wait = false;
+        let mut needed_parts = Vec::new();
         while at < end {
             let part = state
                 .part_at(at)
                 .unwrap_or_else(|| self.fetch_on_demand(state, at, end, pattern));
-            starved |= !part.is_ready();
+            must_wait |= !part.is_ready();
             at = part.range.end;
-            needed.push(part);
+            needed_parts.push(part);
         }
         if state.streams.current().is_streaming() {
-            if starved {
+            if must_wait {
                 state.streams.current().grow();
             }
             self.read_ahead(state, end);
         }
-        Some(needed)
+        Some(needed_parts)
     }
 
     /// Starts a demand fetch, for which a read is waiting.
@@ -194,41 +194,41 @@ impl ReadPipeline {
         end: u64,
         pattern: AccessPattern,
     ) -> Arc<FilePart> {
-        let (chunk, index, slot) = self.slot(at);
-        let within = at - slot.start;
-        let free = slot.end.min(state.next_start(at));
+        let (chunk, index, chunk_range) = self.chunk_at(at);
+        let offset_in_chunk = at - chunk_range.start;
+        let gap_end = chunk_range.end.min(state.next_start(at));
         // A demand fetch always gets its memory, so keep it small if the budget is far exceeded.
-        let is_scarce = self.shared.budget.is_far_exceeded();
+        let is_memory_scarce = self.shared.budget.is_far_exceeded();
         let window = state.streams.current().window();
-        let is_at_boundary = within == 0 && slot.end - slot.start <= PART_BYTES_MAX.min(window);
-        let whole = chunk.length as usize <= SMALL_BYTES
-            || (pattern == AccessPattern::Sequential && is_at_boundary && !is_scarce);
-        let min_bytes = if pattern == AccessPattern::First || is_scarce {
-            FIRST_BYTES
+        let is_at_boundary = offset_in_chunk == 0 && chunk_range.end - chunk_range.start <= PART_BYTES_MAX.min(window);
+        let fetch_whole_chunk = chunk.length as usize <= SMALL_BYTES
+            || (pattern == AccessPattern::Sequential && is_at_boundary && !is_memory_scarce);
+        let min_bytes = if pattern == AccessPattern::First || is_memory_scarce {
+            FIRST_FETCH_BYTES
         } else {
-            DEMAND_BYTES.min(window)
+            DEMAND_FETCH_BYTES.min(window)
         };
         let range =
-            if whole && free == slot.end && state.parts.range(slot.start..at).next().is_none() {
-                slot
+            if fetch_whole_chunk && gap_end == chunk_range.end && state.parts.range(chunk_range.start..at).next().is_none() {
+                chunk_range
             } else {
-                let from = within / BLOCK * BLOCK;
-                let to = (end.max(at + min_bytes) - slot.start).next_multiple_of(BLOCK);
-                slot.start + from..free.min(slot.start + to).min(at + PART_BYTES_MAX)
+                let from = offset_in_chunk / BLOCK * BLOCK;
+                let to = (end.max(at + min_bytes) - chunk_range.start).next_multiple_of(BLOCK);
+                chunk_range.start + from..gap_end.min(chunk_range.start + to).min(at + PART_BYTES_MAX)
             };
         // A part that is cut off at the maximum size must still end on a block boundary.
-        let range = match range.end < free {
-            true => range.start..range.end - (range.end - self.slot(at).2.start) % BLOCK,
+        let range = match range.end < gap_end {
+            true => range.start..range.end - (range.end - self.chunk_at(at).2.start) % BLOCK,
             false => range,
         };
-        let grant = self.shared.budget.read(range.end - range.start);
-        self.insert(state, range, chunk, index, Some(grant), None)
+        let memory = self.shared.budget.acquire_for_read(range.end - range.start);
+        self.start_part(state, range, chunk, index, Some(memory), None)
     }
 
     /// Starts read-ahead after `end`, as far as the memory budget allows.
     fn read_ahead(&self, state: &mut PipelineState, end: u64) {
         let window = state.streams.current().window();
-        let is_young = state.streams.current().is_ramping_up();
+        let is_ramping_up = state.streams.current().is_ramping_up();
         let target = end.saturating_add(window).min(self.layout.size());
         let mut at = end;
         while at < target {
@@ -237,56 +237,56 @@ impl ReadPipeline {
                 continue;
             }
             // Fetch a small window in halves, or each read would fetch a tiny part.
-            if is_young && target - at < window / 2 && target < self.layout.size() {
+            if is_ramping_up && target - at < window / 2 && target < self.layout.size() {
                 return;
             }
-            let (chunk, index, slot) = self.slot(at);
-            let from = slot.start + (at - slot.start) / BLOCK * BLOCK;
-            let max_bytes = if is_young {
+            let (chunk, index, chunk_range) = self.chunk_at(at);
+            let from = chunk_range.start + (at - chunk_range.start) / BLOCK * BLOCK;
+            let max_bytes = if is_ramping_up {
                 window.next_multiple_of(BLOCK).max(SMALL_BYTES as u64)
             } else {
                 PART_BYTES_MAX
             };
-            let to = slot.end.min(state.next_start(at)).min(from + max_bytes);
-            let Some(grant) = self.shared.budget.try_read(to - from) else {
+            let to = chunk_range.end.min(state.next_start(at)).min(from + max_bytes);
+            let Some(memory) = self.shared.budget.try_acquire_for_read(to - from) else {
                 state.streams.current().shrink();
                 return;
             };
-            self.insert(
+            self.start_part(
                 state,
                 from..to,
                 chunk,
                 index,
-                Some(grant),
+                Some(memory),
                 Some(self.permits.clone()),
             );
             at = to;
         }
     }
 
-    fn insert(
+    fn start_part(
         &self,
         state: &mut PipelineState,
         range: Range<u64>,
         chunk: &ChunkRef,
         index: u64,
-        grant: Option<MemoryPermit>,
+        memory: Option<MemoryPermit>,
         permits: Option<Arc<Semaphore>>,
     ) -> Arc<FilePart> {
         let at = usize::try_from(range.start % self.chunk_size()).expect("chunks are small");
         let len = usize::try_from(range.end - range.start).expect("parts are small");
         // Storage nodes send whole blocks.
-        let stored = (at + len)
+        let stored_end = (at + len)
             .next_multiple_of(BLOCK_BYTES)
             .min(chunk.length as usize);
-        let len = stored.saturating_sub(at);
+        let len = stored_end.saturating_sub(at);
         let source = PartSource {
             chunk: chunk.clone(),
             index,
-            at,
+            offset: at,
             len,
         };
-        let part = FilePart::start(&self.shared, range.clone(), source, grant, permits);
+        let part = FilePart::start(&self.shared, range.clone(), source, memory, permits);
         state.parts.insert(range.start, part.clone());
         part
     }
@@ -297,7 +297,7 @@ impl ReadPipeline {
     }
 
     /// The chunk that contains byte `at` of the file, its index, and its range in the file.
-    fn slot(&self, at: u64) -> (&ChunkRef, u64, Range<u64>) {
+    fn chunk_at(&self, at: u64) -> (&ChunkRef, u64, Range<u64>) {
         let Layout::Replicated { size, chunks, .. } = &*self.layout;
         let index = at / self.chunk_size();
         let start = index * self.chunk_size();
@@ -314,9 +314,9 @@ impl ReadPipeline {
         let mut ranges = Vec::new();
         let mut at = offset;
         while at < end {
-            let (chunk, index, slot) = self.slot(at);
-            let to = end.min(slot.end);
-            let from = at - slot.start;
+            let (chunk, index, chunk_range) = self.chunk_at(at);
+            let to = end.min(chunk_range.end);
+            let from = at - chunk_range.start;
             let len = to - at;
             ranges.push((
                 chunk,
@@ -335,12 +335,12 @@ impl ReadPipeline {
                     let shared = self.shared.clone();
                     let chunk = chunk.clone();
                     async move {
-                        let stored = len.min((chunk.length as usize).saturating_sub(from));
-                        let mut out = match stored {
+                        let stored_len = len.min((chunk.length as usize).saturating_sub(from));
+                        let mut out = match stored_len {
                             0 => Vec::new(),
-                            stored => fetch_blocks(&shared, &chunk, index, from, stored).await?,
+                            stored_len => fetch_blocks(&shared, &chunk, index, from, stored_len).await?,
                         };
-                        zeros(len - stored, &mut out);
+                        append_zeros(len - stored_len, &mut out);
                         Ok::<_, Error>(out)
                     }
                 },

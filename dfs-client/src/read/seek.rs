@@ -44,13 +44,13 @@ mod tests {
         assert_eq!(at(10, Seek::Data), Some(30));
         assert_eq!(at(0, Seek::Hole), Some(10));
         assert_eq!(at(15, Seek::Hole), Some(15));
-        assert_eq!(at(31, Seek::Hole), Some(45), "the end");
+        assert_eq!(at(31, Seek::Hole), Some(45), "the end of the file counts as a hole");
         assert_eq!(at(45, Seek::Hole), None);
         assert_eq!(at(45, Seek::Data), None);
         assert_eq!(
             seek(20, 10, 3, Seek::Data, |_| true),
             None,
-            "nothing but a hole"
+            "a file without data has no data offset"
         );
         assert_eq!(seek(0, 10, 0, Seek::Hole, |_| true), None);
     }

@@ -22,17 +22,17 @@ const SKIP_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of streams per reader. Beyond it, streams evict each other and lose their
 /// read-ahead.
 const STREAMS_MAX: usize = 8;
-/// A stream expires after this many reads by other streams, unless it is the only one. The kernel
-/// sends each process's reads in bursts, so long gaps are normal.
+/// Number of reads by other streams after which a stream expires, unless it is the only stream. The
+/// kernel sends each process's reads in bursts, so long gaps are normal.
 const EXPIRE_AFTER_READS: u64 = 512;
-/// Two random reads at most this far apart start a new stream. Small, so that truly random reads
-/// rarely do.
-const BEGIN_GAP_BYTES_MAX: u64 = 256 << 10;
-/// A stream that skips more than this many blocks per block read is sparse. It gets no read-ahead,
-/// which would waste that much disk and network bandwidth.
+/// Maximum distance between two random reads that start a new stream. Small, so that truly random
+/// reads rarely start one.
+const NEW_STREAM_GAP_BYTES_MAX: u64 = 256 << 10;
+/// Number of blocks skipped per block read above which a stream is sparse. Sparse streams get no
+/// read-ahead, because it would waste disk and network bandwidth.
 const SKIPPED_BLOCKS_PER_READ_MAX: u64 = 3;
-/// The read and skip counts are halved after this many blocks, because the access pattern may
-/// change.
+/// Number of blocks after which the read and skip counts are halved, so that they follow changes in
+/// the access pattern.
 const DECAY_BLOCKS: u64 = 128;
 /// Read-ahead as a multiple of the bytes read so far. A stream from offset 0 will probably read the
 /// whole file, so it reaches full speed within a few megabytes. Other streams ramp up more slowly,
@@ -41,7 +41,7 @@ const AHEAD_FROM_START: u64 = 4;
 const AHEAD_ELSEWHERE: u64 = 2;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// How a read relates to the ones before it.
+/// How a read relates to the preceding reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AccessPattern {
     /// A reader's first read, at the start of the file. It may be the only one.
@@ -61,20 +61,20 @@ struct ReadDensity {
 }
 
 impl ReadDensity {
-    /// Records the read `offset..end` of a stream whose position is `next`.
-    fn record(&mut self, next: u64, offset: u64, end: u64) {
-        let first = offset / BLOCK;
-        let behind = end.div_ceil(BLOCK);
-        let reached = next.div_ceil(BLOCK);
-        self.skipped += first.saturating_sub(reached);
-        self.read += behind.saturating_sub(first.max(reached));
+    /// Records the read `offset..end` of a stream that is at `position`.
+    fn record(&mut self, position: u64, offset: u64, end: u64) {
+        let first_block = offset / BLOCK;
+        let end_block = end.div_ceil(BLOCK);
+        let position_block = position.div_ceil(BLOCK);
+        self.skipped += first_block.saturating_sub(position_block);
+        self.read += end_block.saturating_sub(first_block.max(position_block));
         // Kernel read-ahead arrives out of order, so this read may fill an apparent gap.
-        let late = behind
-            .min(next / BLOCK)
-            .saturating_sub(first)
+        let reordered_blocks = end_block
+            .min(position / BLOCK)
+            .saturating_sub(first_block)
             .min(self.skipped);
-        self.skipped -= late;
-        self.read += late;
+        self.skipped -= reordered_blocks;
+        self.read += reordered_blocks;
         if self.read + self.skipped >= DECAY_BLOCKS {
             self.read /= 2;
             self.skipped /= 2;
@@ -90,56 +90,56 @@ impl ReadDensity {
 #[derive(Debug)]
 pub(crate) struct ReadStream {
     /// End of the highest range read so far.
-    next: u64,
-    /// Number of reads that moved `next` forward.
+    position: u64,
+    /// Number of reads that advanced `position`.
     streak: u32,
     /// Sequence number of the stream's last read among all reads of this reader.
-    used: u64,
+    last_read_seq: u64,
     density: ReadDensity,
     /// Bytes read since the stream started or was last sparse.
-    run: u64,
-    /// Read-ahead limit as a multiple of `run`.
-    ahead: u64,
+    run_bytes: u64,
+    /// Read-ahead limit as a multiple of `run_bytes`.
+    ahead_factor: u64,
     window: u64,
-    min: u64,
-    max: u64,
+    min_window: u64,
+    max_window: u64,
 }
 
 impl ReadStream {
     /// A stream before its first read.
-    fn new(next: u64, ahead: u64, min: u64, max: u64) -> Self {
+    fn new(position: u64, ahead_factor: u64, min_window: u64, max_window: u64) -> Self {
         Self {
-            next,
+            position,
             streak: 0,
-            used: 0,
+            last_read_seq: 0,
             density: ReadDensity::default(),
-            run: 0,
-            ahead,
-            window: min,
-            min,
-            max,
+            run_bytes: 0,
+            ahead_factor,
+            window: min_window,
+            min_window,
+            max_window,
         }
     }
 
-    fn advance(&mut self, offset: u64, end: u64, is_buffered: bool, used: u64) -> AccessPattern {
-        self.used = used;
+    fn advance(&mut self, offset: u64, end: u64, is_buffered: bool, read_seq: u64) -> AccessPattern {
+        self.last_read_seq = read_seq;
         // The first read skips nothing. Neither does a read of prefetched data: several threads may
         // be reading interleaved pieces of the file.
-        let next = if self.streak == 0 || is_buffered && offset > self.next {
+        let position = if self.streak == 0 || is_buffered && offset > self.position {
             offset
         } else {
-            self.next
+            self.position
         };
-        self.density.record(next, offset, end);
-        self.run = self.run.saturating_add(end - offset);
-        if end > self.next {
-            self.next = end;
+        self.density.record(position, offset, end);
+        self.run_bytes = self.run_bytes.saturating_add(end - offset);
+        if end > self.position {
+            self.position = end;
             self.streak = self.streak.saturating_add(1);
         }
         if self.density.is_sparse() {
-            self.run = 0;
-            self.ahead = AHEAD_ELSEWHERE;
-            self.window = self.min;
+            self.run_bytes = 0;
+            self.ahead_factor = AHEAD_ELSEWHERE;
+            self.window = self.min_window;
             return AccessPattern::Random;
         }
         if self.streak <= 1 {
@@ -156,34 +156,34 @@ impl ReadStream {
 
     /// Returns the read-ahead size in bytes.
     pub(crate) fn window(&self) -> u64 {
-        self.window.min(self.run.saturating_mul(self.ahead))
+        self.window.min(self.run_bytes.saturating_mul(self.ahead_factor))
     }
 
     /// Returns whether the stream has read too little to use the minimum regular window.
     pub(crate) fn is_ramping_up(&self) -> bool {
-        self.window() < self.min
+        self.window() < self.min_window
     }
 
     /// Doubles the window, because a read had to wait.
     pub(crate) fn grow(&mut self) {
-        self.window = self.window.saturating_mul(2).min(self.max);
+        self.window = self.window.saturating_mul(2).min(self.max_window);
     }
 
     /// Halves the window, because memory was denied.
     pub(crate) fn shrink(&mut self) {
-        self.window = (self.window / 2).max(self.min);
+        self.window = (self.window / 2).max(self.min_window);
     }
 
     fn is_near(&self, offset: u64) -> bool {
-        offset.saturating_add(KEEP_BEHIND_BYTES) >= self.next
-            && offset <= self.next.saturating_add(SKIP_BYTES_MAX)
+        offset.saturating_add(KEEP_BEHIND_BYTES) >= self.position
+            && offset <= self.position.saturating_add(SKIP_BYTES_MAX)
     }
 
     /// Returns whether the stream may still need `start..end`. If memory is scarce, nothing behind
     /// the read position is retained.
-    fn wants(&self, start: u64, end: u64, is_scarce: bool) -> bool {
-        let behind = if is_scarce { 0 } else { KEEP_BEHIND_BYTES };
-        end > self.next.saturating_sub(behind) && start < self.next.saturating_add(self.max)
+    fn needs(&self, start: u64, end: u64, is_memory_scarce: bool) -> bool {
+        let retained_bytes = if is_memory_scarce { 0 } else { KEEP_BEHIND_BYTES };
+        end > self.position.saturating_sub(retained_bytes) && start < self.position.saturating_add(self.max_window)
     }
 }
 
@@ -195,20 +195,20 @@ pub(crate) struct ReadStreams {
     /// End offsets of recent random reads, which are candidates for new streams.
     candidates: VecDeque<u64>,
     reads: u64,
-    min: u64,
-    max: u64,
+    min_window: u64,
+    max_window: u64,
 }
 
 impl ReadStreams {
-    /// One stream at the start of a file, with windows between `min` and `max` bytes.
-    pub(crate) fn new(min: u64, max: u64) -> Self {
-        let max = max.max(min);
+    /// Starts with one stream at offset 0. Windows range from `min_window` to `max_window` bytes.
+    pub(crate) fn new(min_window: u64, max_window: u64) -> Self {
+        let max_window = max_window.max(min_window);
         Self {
-            cursors: vec![ReadStream::new(0, AHEAD_FROM_START, min, max)],
+            cursors: vec![ReadStream::new(0, AHEAD_FROM_START, min_window, max_window)],
             candidates: VecDeque::new(),
             reads: 0,
-            min,
-            max,
+            min_window,
+            max_window,
         }
     }
 
@@ -226,9 +226,9 @@ impl ReadStreams {
         let nearest = (0..cursors.len())
             .filter(|at| {
                 cursors[*at].is_near(offset)
-                    || is_buffered && cursors[*at].wants(offset, end, false)
+                    || is_buffered && cursors[*at].needs(offset, end, false)
             })
-            .min_by_key(|at| cursors[*at].next.abs_diff(offset));
+            .min_by_key(|at| cursors[*at].position.abs_diff(offset));
         if let Some(at) = nearest {
             let mut cursor = cursors.remove(at);
             let pattern = cursor.advance(offset, end, is_buffered, *reads);
@@ -239,10 +239,10 @@ impl ReadStreams {
         if let Some(at) = self
             .candidates
             .iter()
-            .position(|last| last.abs_diff(offset) <= BEGIN_GAP_BYTES_MAX)
+            .position(|last| last.abs_diff(offset) <= NEW_STREAM_GAP_BYTES_MAX)
         {
             self.candidates.remove(at);
-            let mut cursor = ReadStream::new(offset, AHEAD_ELSEWHERE, self.min, self.max);
+            let mut cursor = ReadStream::new(offset, AHEAD_ELSEWHERE, self.min_window, self.max_window);
             cursor.advance(offset, end, is_buffered, self.reads);
             self.cursors.push(cursor);
             self.drop_expired();
@@ -260,19 +260,19 @@ impl ReadStreams {
     /// soon as there is another.
     fn drop_expired(&mut self) {
         let reads = self.reads;
-        let last = self.current().used;
+        let current_seq = self.current().last_read_seq;
         self.cursors.retain(|cursor| {
-            cursor.used == last || cursor.streak > 0 && reads - cursor.used <= EXPIRE_AFTER_READS
+            cursor.last_read_seq == current_seq || cursor.streak > 0 && reads - cursor.last_read_seq <= EXPIRE_AFTER_READS
         });
         let surplus = self.cursors.len().saturating_sub(STREAMS_MAX);
         self.cursors.drain(..surplus);
     }
 
     /// Whether any stream may still need bytes of `start..end`.
-    pub(crate) fn want(&self, start: u64, end: u64, is_scarce: bool) -> bool {
+    pub(crate) fn is_needed(&self, start: u64, end: u64, is_memory_scarce: bool) -> bool {
         self.cursors
             .iter()
-            .any(|cursor| cursor.wants(start, end, is_scarce))
+            .any(|cursor| cursor.needs(start, end, is_memory_scarce))
     }
 }
 
@@ -305,9 +305,9 @@ mod tests {
                 AccessPattern::Sequential
             );
         }
-        assert!(streams.want(2 * MIB, 3 * MIB, false) && !streams.want(0, 2 * MIB, false));
+        assert!(streams.is_needed(2 * MIB, 3 * MIB, false) && !streams.is_needed(0, 2 * MIB, false));
         assert!(
-            !streams.want(2 * MIB, 4 * MIB, true),
+            !streams.is_needed(2 * MIB, 4 * MIB, true),
             "the stream is past this range"
         );
     }
@@ -330,22 +330,22 @@ mod tests {
             streams.observe(101 * MIB, 102 * MIB, false),
             AccessPattern::Sequential
         );
-        assert!(streams.want(102 * MIB, 103 * MIB, false) && streams.want(3 * MIB, 4 * MIB, false));
+        assert!(streams.is_needed(102 * MIB, 103 * MIB, false) && streams.is_needed(3 * MIB, 4 * MIB, false));
         assert_eq!(
             streams.observe(3 * MIB, 4 * MIB, true),
             AccessPattern::Sequential,
             "both streams exist"
         );
-        assert_eq!(streams.current().next, 4 * MIB);
+        assert_eq!(streams.current().position, 4 * MIB);
     }
 
     #[test]
     fn max_concurrent_streams_keep_their_windows() {
         let mut streams = streams();
-        let place = |stream: u64, read: u64| stream * 100 * MIB + read * 128 * 1024;
+        let offset_of = |stream: u64, read: u64| stream * 100 * MIB + read * 128 * 1024;
         for read in 0..200 {
             for stream in 1..=STREAMS_MAX as u64 {
-                let at = place(stream, read);
+                let at = offset_of(stream, read);
                 let pattern = streams.observe(at, at + 128 * 1024, read > 2);
                 assert_eq!(
                     pattern,
@@ -378,7 +378,7 @@ mod tests {
         for read in 100..102 + EXPIRE_AFTER_READS {
             streams.observe(read * MIB, (read + 1) * MIB, false);
         }
-        assert!(!streams.want(2 * MIB, 3 * MIB, false));
+        assert!(!streams.is_needed(2 * MIB, 3 * MIB, false));
         assert_eq!(streams.cursors.len(), 1);
     }
 

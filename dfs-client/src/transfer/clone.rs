@@ -9,7 +9,7 @@ use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime};
 use tokio::task::JoinSet;
 
 use crate::{
-    Client, DirEntry, DirPage, Error, FileReader, FileWriter, NewFile, NewNode, TransferError,
+    Client, DirEntry, DirPage, Error, FileReader, FileWriter, NewFile, MknodOptions, TransferError,
 };
 
 /// Directory entries per RPC.
@@ -19,7 +19,7 @@ const PAGE_ENTRIES: u32 = 1024;
 const CLONES_PARALLEL: usize = 64;
 /// Maximum attempts to read an entry that keeps being replaced. Each takes only a few RPCs, so real
 /// workloads never reach the limit.
-const ROUNDS_MAX: u32 = 10;
+const ATTEMPTS_MAX: u32 = 10;
 /// Prefix of the virtual extended attributes that dfs computes, which cannot be copied.
 const DERIVED_PREFIX: &[u8] = b"user.dfs.";
 
@@ -63,8 +63,8 @@ struct CloneSource {
 
 /// A directory that has been created in the destination but whose entries have not been cloned yet.
 struct PendingDirectory {
-    /// Its parent directory and name; `None` for the top of the tree.
-    place: Option<(InodeId, Vec<u8>)>,
+    /// Parent directory and name of the source; `None` for the root of the tree.
+    location: Option<(InodeId, Vec<u8>)>,
     attr: Attr,
     copy: InodeId,
 }
@@ -84,17 +84,17 @@ pub async fn clone_tree(
 ) -> Result<CloneStats, Error> {
     let original = CloneSource::read(dfs, source.clone()).await?;
     // The destination may lie inside the source, and must not be cloned into itself.
-    let (top, mut sum) = original.copy(dfs, parent, name).await?;
+    let (root_clone, mut stats) = original.copy(dfs, parent, name).await?;
     if source.kind != FileKind::Directory {
-        return Ok(sum);
+        return Ok(stats);
     }
-    let mut done = Vec::new();
-    let mut waiting = vec![PendingDirectory {
-        place: None,
+    let mut directory_times = Vec::new();
+    let mut pending_directories = vec![PendingDirectory {
+        location: None,
         attr: original.attr,
-        copy: top,
+        copy: root_clone,
     }];
-    while let Some(mut directory) = waiting.pop() {
+    while let Some(mut directory) = pending_directories.pop() {
         let mut after = Vec::new();
         while let Some(page) = directory.list(dfs, &after).await? {
             let mut tasks = JoinSet::new();
@@ -108,13 +108,13 @@ pub async fn clone_tree(
                 else {
                     continue;
                 };
-                if attr.ino == top {
+                if attr.ino == root_clone {
                     continue;
                 }
                 if tasks.len() >= CLONES_PARALLEL {
-                    let (cloned, found) = join_next(&mut tasks).await?;
-                    sum.add(cloned);
-                    waiting.extend(found);
+                    let (cloned, subdirectory) = join_next(&mut tasks).await?;
+                    stats.add(cloned);
+                    pending_directories.extend(subdirectory);
                 }
                 tasks.spawn(clone_entry(
                     dfs.clone(),
@@ -124,22 +124,22 @@ pub async fn clone_tree(
                 ));
             }
             while !tasks.is_empty() {
-                let (cloned, found) = join_next(&mut tasks).await?;
-                sum.add(cloned);
-                waiting.extend(found);
+                let (cloned, subdirectory) = join_next(&mut tasks).await?;
+                stats.add(cloned);
+                pending_directories.extend(subdirectory);
             }
-            progress(sum);
+            progress(stats);
             if page.end || after.is_empty() {
                 break;
             }
         }
-        done.push((directory.copy, times(&directory.attr)));
+        directory_times.push((directory.copy, times(&directory.attr)));
     }
     // Set timestamps last, because every new entry updates those of its directory.
-    for (made, times) in done {
-        dfs.setattr(made, times).await?;
+    for (directory_ino, times) in directory_times {
+        dfs.setattr(directory_ino, times).await?;
     }
-    Ok(sum)
+    Ok(stats)
 }
 
 type Outcome = Result<(CloneStats, Option<PendingDirectory>), Error>;
@@ -152,26 +152,26 @@ async fn join_next(tasks: &mut JoinSet<Outcome>) -> Outcome {
     }
 }
 
-/// Clones the entry at `place`, listed with `attr`, into directory `to`. If it is a directory,
-/// returns it so that the caller clones its entries.
-async fn clone_entry(dfs: Client, place: (InodeId, Vec<u8>), attr: Attr, to: InodeId) -> Outcome {
-    let Some(original) = CloneSource::find(&dfs, &place, attr).await? else {
+/// Clones the entry at `location`, listed with `attr`, into directory `destination`. A directory is
+/// returned, so that the caller clones its entries.
+async fn clone_entry(dfs: Client, location: (InodeId, Vec<u8>), attr: Attr, destination: InodeId) -> Outcome {
+    let Some(original) = CloneSource::find(&dfs, &location, attr).await? else {
         return Ok(Default::default());
     };
-    let (copy, cloned) = original.copy(&dfs, to, &place.1).await?;
+    let (copy, cloned) = original.copy(&dfs, destination, &location.1).await?;
     let attr = original.attr;
     let is_directory = attr.kind == FileKind::Directory;
     Ok((
         cloned,
         is_directory.then_some(PendingDirectory {
-            place: Some(place),
+            location: Some(location),
             attr,
             copy,
         }),
     ))
 }
 
-fn replaced_often(name: &[u8]) -> Error {
+fn source_replaced_error(name: &[u8]) -> Error {
     TransferError::SourceReplaced {
         name: name.escape_ascii().to_string(),
     }
@@ -182,13 +182,13 @@ impl PendingDirectory {
     /// Lists the entries after `after`, following the name if the directory was replaced. Returns
     /// `None` if it was removed.
     async fn list(&mut self, dfs: &Client, after: &[u8]) -> Result<Option<DirPage>, Error> {
-        for _ in 0..ROUNDS_MAX {
-            let gone = match dfs.readdir(self.attr.ino, after, PAGE_ENTRIES, true).await {
+        for _ in 0..ATTEMPTS_MAX {
+            let not_found = match dfs.readdir(self.attr.ino, after, PAGE_ENTRIES, true).await {
                 Err(error) if error.code() == ErrorCode::NotFound => error,
                 page => return page.map(Some),
             };
-            let Some((parent, name)) = &self.place else {
-                return Err(gone);
+            let Some((parent, name)) = &self.location else {
+                return Err(not_found);
             };
             match dfs.lookup_committed(*parent, name).await? {
                 Some(attr) if attr.kind == FileKind::Directory => self.attr = attr,
@@ -199,8 +199,8 @@ impl PendingDirectory {
                 None => return Ok(None),
             }
         }
-        Err(replaced_often(
-            self.place.as_ref().map_or(b"", |(_, name)| name),
+        Err(source_replaced_error(
+            self.location.as_ref().map_or(b"", |(_, name)| name),
         ))
     }
 }
@@ -213,7 +213,7 @@ impl CloneSource {
         (parent, name): &(InodeId, Vec<u8>),
         mut attr: Attr,
     ) -> Result<Option<Self>, Error> {
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             match Self::read(dfs, attr).await {
                 Err(error) if error.code() == ErrorCode::NotFound => {}
                 read => return read.map(Some),
@@ -223,7 +223,7 @@ impl CloneSource {
                 None => return Ok(None),
             }
         }
-        Err(replaced_often(name))
+        Err(source_replaced_error(name))
     }
 
     async fn read(dfs: &Client, mut attr: Attr) -> Result<Self, Error> {
@@ -272,7 +272,7 @@ impl CloneSource {
             rdev,
             ..
         } = self.attr;
-        let made = match kind {
+        let created = match kind {
             FileKind::File => return self.copy_file(dfs, parent, name).await,
             FileKind::Directory => dfs.mkdir(parent, name, mode, uid, gid).await?,
             FileKind::Symlink => dfs.symlink(parent, name, &self.target, uid, gid).await?,
@@ -280,7 +280,7 @@ impl CloneSource {
                 dfs.mknod(
                     parent,
                     name,
-                    NewNode {
+                    MknodOptions {
                         kind,
                         mode,
                         uid,
@@ -291,19 +291,19 @@ impl CloneSource {
                 .await?
             }
         };
-        self.copy_xattrs(dfs, made.ino).await?;
+        self.copy_xattrs(dfs, created.ino).await?;
         if kind == FileKind::Directory {
             return Ok((
-                made.ino,
+                created.ino,
                 CloneStats {
                     directories: 1,
                     ..CloneStats::default()
                 },
             ));
         }
-        dfs.setattr(made.ino, times(&self.attr)).await?;
+        dfs.setattr(created.ino, times(&self.attr)).await?;
         Ok((
-            made.ino,
+            created.ino,
             CloneStats {
                 others: 1,
                 ..CloneStats::default()
@@ -330,22 +330,22 @@ impl CloneSource {
             ..CloneStats::default()
         };
         if let Some(reader) = &self.reader {
-            fill(reader, &writer, &mut cloned).await?;
+            copy_content(reader, &writer, &mut cloned).await?;
         }
         self.copy_xattrs(dfs, writer.ino()).await?;
         writer.commit_and_finish(times(&self.attr)).await?;
         Ok((writer.ino(), cloned))
     }
 
-    async fn copy_xattrs(&self, dfs: &Client, to: InodeId) -> Result<(), Error> {
+    async fn copy_xattrs(&self, dfs: &Client, destination: InodeId) -> Result<(), Error> {
         for (name, value) in &self.xattrs {
-            dfs.setxattr(to, name, value, false, false).await?;
+            dfs.setxattr(destination, name, value, false, false).await?;
         }
         Ok(())
     }
 }
 
-async fn fill(
+async fn copy_content(
     reader: &FileReader,
     writer: &FileWriter,
     cloned: &mut CloneStats,
@@ -354,8 +354,8 @@ async fn fill(
     cloned.shared_bytes = writer.share_from(reader, 0, 0, size).await?;
     let mut at = cloned.shared_bytes;
     while at < size {
-        let piece = usize::try_from(writer.chunk_size()).expect("chunks are small");
-        for bytes in reader.read_at(at, piece).await? {
+        let read_len = usize::try_from(writer.chunk_size()).expect("chunks are small");
+        for bytes in reader.read_at(at, read_len).await? {
             writer.write_at(at, &bytes).await?;
             at += bytes.len() as u64;
             cloned.copied_bytes += bytes.len() as u64;

@@ -19,11 +19,11 @@ use bytes::Bytes;
 use dfs_common::{Attr, ErrorCode, FileKind};
 use dfs_daemon::atomic_file;
 
-use super::{blocking, local};
+use super::{run_blocking, local_io_error};
 use crate::{Client, Error, FileReader, LocalFileError, Seek, TransferError};
 
 /// Bytes per read: one chunk of the default size, so that each read needs one fetch.
-const STEP_BYTES: usize = 4 << 20;
+const READ_BYTES: usize = 4 << 20;
 /// Permission bits that a download sets. Excludes setuid, setgid and the sticky bit.
 const MODE_BITS: u32 = 0o777;
 
@@ -42,11 +42,11 @@ struct DownloadTarget {
 /// Whether `out` is the standard output of this process.
 #[must_use]
 pub fn is_stdout(out: &Path) -> bool {
-    let own = io::stdout()
+    let stdout_metadata = io::stdout()
         .as_fd()
         .try_clone_to_owned()
         .and_then(|fd| File::from(fd).metadata());
-    matches!((fs::metadata(out), own), (Ok(a), Ok(b)) if (a.dev(), a.ino()) == (b.dev(), b.ino()))
+    matches!((fs::metadata(out), stdout_metadata), (Ok(a), Ok(b)) if (a.dev(), a.ino()) == (b.dev(), b.ino()))
 }
 
 impl DownloadTarget {
@@ -55,11 +55,11 @@ impl DownloadTarget {
         if is_stdout(out) {
             // Standard output may be a file that other processes also write to, so it must not be
             // replaced.
-            let own = io::stdout()
+            let stdout_fd = io::stdout()
                 .as_fd()
                 .try_clone_to_owned()
-                .map_err(|e| local("write to", out, e))?;
-            return Ok(Self::direct(own.into(), out));
+                .map_err(|e| local_io_error("write to", out, e))?;
+            return Ok(Self::direct(stdout_fd.into(), out));
         }
         let (target, replaced) = match fs::metadata(out) {
             Ok(meta) if meta.is_dir() => {
@@ -74,12 +74,12 @@ impl DownloadTarget {
                 let opened = OpenOptions::new()
                     .write(true)
                     .open(out)
-                    .map_err(|e| local("open", out, e))?;
+                    .map_err(|e| local_io_error("open", out, e))?;
                 return Ok(Self::direct(opened, out));
             }
             // If `out` is a symbolic link, the link stays and its target is replaced.
             Ok(meta) => (
-                fs::canonicalize(out).map_err(|e| local("resolve", out, e))?,
+                fs::canonicalize(out).map_err(|e| local_io_error("resolve", out, e))?,
                 Some(meta),
             ),
             // Fail now, rather than at the rename after the whole download.
@@ -104,7 +104,7 @@ impl DownloadTarget {
             .create_new(true)
             .mode(mode)
             .open(&path);
-        let file = Arc::new(opened.map_err(|e| local("create", &path, e))?);
+        let file = Arc::new(opened.map_err(|e| local_io_error("create", &path, e))?);
         Ok(Self {
             file,
             path,
@@ -122,14 +122,14 @@ impl DownloadTarget {
         }
     }
 
-    /// Returns the next range to write at or after `done`. Holes are skipped for a file, but not
-    /// for a pipe.
-    fn next_data(&self, reader: &FileReader, done: u64) -> Range<u64> {
+    /// Returns the next range to write at or after `done_bytes`. Holes are skipped for a file, but
+    /// not for a pipe.
+    fn next_data(&self, reader: &FileReader, done_bytes: u64) -> Range<u64> {
         let size = reader.size();
         if self.target.is_none() {
-            return done..size;
+            return done_bytes..size;
         }
-        let start = reader.seek(done, Seek::Data).unwrap_or(size);
+        let start = reader.seek(done_bytes, Seek::Data).unwrap_or(size);
         start..reader.seek(start, Seek::Hole).unwrap_or(size)
     }
 
@@ -158,31 +158,31 @@ impl DownloadTarget {
                 return match file.sync_all() {
                     // Pipes and terminals cannot be synced.
                     Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
-                    synced => synced.map_err(|e| local("sync", &path, e)),
+                    synced => synced.map_err(|e| local_io_error("sync", &path, e)),
                 };
             };
             // There may be a hole at the end.
-            file.set_len(size).map_err(|e| local("write", &path, e))?;
+            file.set_len(size).map_err(|e| local_io_error("write", &path, e))?;
             if let Some(replaced) = &replaced {
                 copy_ownership_and_mode(&file, replaced)
-                    .map_err(|e| local("set the permissions of", &path, e))?;
+                    .map_err(|e| local_io_error("set the permissions of", &path, e))?;
             }
-            file.sync_all().map_err(|e| local("sync", &path, e))?;
+            file.sync_all().map_err(|e| local_io_error("sync", &path, e))?;
             atomic_file::rename(&path, &target)
-                .map_err(|e| local("rename the download to", &target, e))
+                .map_err(|e| local_io_error("rename the download to", &target, e))
         }
     }
 }
 
 /// Gives `file` the owner, group and permissions of the file that it replaces.
 fn copy_ownership_and_mode(file: &File, replaced: &Metadata) -> io::Result<()> {
-    let own = file.metadata()?;
+    let new_metadata = file.metadata()?;
     let mut mode = replaced.mode() & MODE_BITS;
-    if own.gid() != replaced.gid() && fchown(file, None, Some(replaced.gid())).is_err() {
+    if new_metadata.gid() != replaced.gid() && fchown(file, None, Some(replaced.gid())).is_err() {
         // Do not grant the old group's permissions to a different group.
         mode &= !0o070;
     }
-    if own.uid() != replaced.uid() {
+    if new_metadata.uid() != replaced.uid() {
         // Only root can change the owner. Otherwise the file belongs to the user who replaced it.
         let _ = fchown(file, Some(replaced.uid()), None);
     }
@@ -231,30 +231,30 @@ pub async fn download(
     let reader = dfs.open_reader(attr.ino).await?;
     let out = out.to_owned();
     let mode = attr.mode;
-    let mut destination = blocking(move || DownloadTarget::open(&out, mode)).await?;
-    let mut done = 0;
+    let mut destination = run_blocking(move || DownloadTarget::open(&out, mode)).await?;
+    let mut done_bytes = 0;
     let total = reader.size();
     progress(0, total);
     let is_file = destination.target.is_some();
-    while done < total {
-        let data = destination.next_data(&reader, done);
-        done = data.start;
-        while done < data.end {
+    while done_bytes < total {
+        let data = destination.next_data(&reader, done_bytes);
+        done_bytes = data.start;
+        while done_bytes < data.end {
             let len =
-                usize::try_from(data.end - done).map_or(STEP_BYTES, |left| left.min(STEP_BYTES));
-            let pieces = reader.read_at(done, len).await?;
+                usize::try_from(data.end - done_bytes).map_or(READ_BYTES, |remaining| remaining.min(READ_BYTES));
+            let pieces = reader.read_at(done_bytes, len).await?;
             let file = destination.file.clone();
             let path = destination.path.clone();
-            done = blocking(move || {
-                DownloadTarget::write(&file, is_file, &pieces, done)
-                    .map_err(|e| local("write", &path, e))
+            done_bytes = run_blocking(move || {
+                DownloadTarget::write(&file, is_file, &pieces, done_bytes)
+                    .map_err(|e| local_io_error("write", &path, e))
             })
             .await?;
-            progress(done, total);
+            progress(done_bytes, total);
         }
     }
-    progress(done, total);
-    blocking(destination.completion(total)).await?;
+    progress(done_bytes, total);
+    run_blocking(destination.completion(total)).await?;
     destination.target = None;
     Ok(reader.attr().clone())
 }

@@ -18,7 +18,7 @@ use std::{
 use dfs_common::{ChunkId, ChunkRef, FileId, NodeId, checksum};
 use serde::{Deserialize, Serialize};
 
-use super::local;
+use super::local_io_error;
 use crate::{Error, TransferError};
 
 /// Version of the format. A manifest of another version is not resumed.
@@ -67,15 +67,15 @@ pub(super) struct UploadManifest {
 
 impl ManifestHeader {
     /// Describes how the local file has changed since `self` was written.
-    fn changes(&self, now: &Self) -> Vec<String> {
+    fn changes(&self, current: &Self) -> Vec<String> {
         let mut changes = Vec::new();
-        if self.size != now.size {
-            changes.push(format!("size {} bytes, was {}", now.size, self.size));
+        if self.size != current.size {
+            changes.push(format!("size {} bytes, was {}", current.size, self.size));
         }
-        if self.mtime_ns != now.mtime_ns {
+        if self.mtime_ns != current.mtime_ns {
             changes.push("different modification time".to_owned());
         }
-        if self.inode != now.inode {
+        if self.inode != current.inode {
             changes.push("different inode".to_owned());
         }
         changes
@@ -92,12 +92,12 @@ impl ManifestHeader {
         chunk_size: u32,
     ) -> Result<(Self, fs::Metadata), Error> {
         use std::os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _};
-        let full = fs::canonicalize(local_path).map_err(|e| local("read", local_path, e))?;
-        let meta = fs::metadata(&full).map_err(|e| local("read", &full, e))?;
-        let head = Self {
+        let canonical_path = fs::canonicalize(local_path).map_err(|e| local_io_error("read", local_path, e))?;
+        let meta = fs::metadata(&canonical_path).map_err(|e| local_io_error("read", &canonical_path, e))?;
+        let header = Self {
             version: FORMAT_VERSION,
-            local_text: full.as_os_str().as_bytes().escape_ascii().to_string(),
-            local: full,
+            local_text: canonical_path.as_os_str().as_bytes().escape_ascii().to_string(),
+            local: canonical_path,
             size: meta.len(),
             mtime_ns: meta
                 .mtime()
@@ -108,7 +108,7 @@ impl ManifestHeader {
             cluster_id,
             chunk_size,
         };
-        Ok((head, meta))
+        Ok((header, meta))
     }
 }
 
@@ -136,7 +136,7 @@ pub fn lists_chunks(path: &Path) -> bool {
 }
 
 impl UploadManifest {
-    /// Opens the manifest at `path` for the upload that `head` describes. With `resume`, also
+    /// Opens the manifest at `path` for the upload that `header` describes. With `resume`, also
     /// returns the chunks that a previous run stored.
     ///
     /// # Errors
@@ -144,16 +144,16 @@ impl UploadManifest {
     /// which case it is left intact.
     pub(super) fn open(
         path: &Path,
-        head: &ManifestHeader,
+        header: &ManifestHeader,
         resume: bool,
     ) -> Result<(Self, ResumeState), Error> {
         let previous = if resume {
-            read(path, head)?
+            read(path, header)?
         } else {
             ResumeState::default()
         };
 
-        let file = rewrite(path, head, &previous)
+        let file = rewrite(path, header, &previous)
             .map_err(|error| warn_unwritable(path, &error))
             .ok();
         Ok((
@@ -191,18 +191,18 @@ impl UploadManifest {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             // A warning has already been logged.
             Err(_) if self.file.is_none() => Ok(()),
-            removed => removed.map_err(|e| local("remove the manifest", &self.path, e)),
+            removed => removed.map_err(|e| local_io_error("remove the manifest", &self.path, e)),
         }
     }
 }
 
-/// Atomically replaces the manifest with `head` and the chunks in `previous`, and opens it for
+/// Atomically replaces the manifest with `header` and the chunks in `previous`, and opens it for
 /// appending.
-fn rewrite(path: &Path, head: &ManifestHeader, previous: &ResumeState) -> io::Result<File> {
+fn rewrite(path: &Path, header: &ManifestHeader, previous: &ResumeState) -> io::Result<File> {
     if let Some(dir) = path.parent() {
         dfs_daemon::atomic_file::create_dir_all(dir)?;
     }
-    let mut text = serde_json::to_vec(head)?;
+    let mut text = serde_json::to_vec(header)?;
     text.push(b'\n');
     for (index, chunk) in &previous.stored {
         append(&mut text, *index, previous.owners[&chunk.id], chunk)?;
@@ -252,65 +252,65 @@ impl ResumeState {
 }
 
 /// Reads the state of a previous run. Chunks in an unreadable part count as not stored.
-fn read(path: &Path, head: &ManifestHeader) -> Result<ResumeState, Error> {
-    let shown = path.display();
-    let restart = |why: String| {
+fn read(path: &Path, header: &ManifestHeader) -> Result<ResumeState, Error> {
+    let display_path = path.display();
+    let restart = |reason: String| {
         Ok(ResumeState::none(format!(
-            "{why}; uploading the whole file"
+            "{reason}; uploading the whole file"
         )))
     };
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return restart(format!(
-                "found no interrupted upload of {} to this name ({shown})",
-                head.local.display()
+                "found no interrupted upload of {} to this name ({display_path})",
+                header.local.display()
             ));
         }
-        Err(error) => return Err(local("read the manifest", path, error)),
+        Err(error) => return Err(local_io_error("read the manifest", path, error)),
     };
     let mut lines = BufReader::new(file.take(MANIFEST_BYTES_MAX)).lines();
     let first = match lines.next() {
         Some(Ok(first)) => first,
         Some(Err(error)) => {
-            return restart(format!("the manifest {shown} cannot be read ({error})"));
+            return restart(format!("the manifest {display_path} cannot be read ({error})"));
         }
-        None => return restart(format!("the manifest {shown} is empty")),
+        None => return restart(format!("the manifest {display_path} is empty")),
     };
-    let before: ManifestHeader = match serde_json::from_str(&first) {
-        Ok(before) => before,
-        Err(error) => return restart(format!("the manifest {shown} is corrupt ({error})")),
+    let saved_header: ManifestHeader = match serde_json::from_str(&first) {
+        Ok(saved_header) => saved_header,
+        Err(error) => return restart(format!("the manifest {display_path} is corrupt ({error})")),
     };
-    if before.version != FORMAT_VERSION {
+    if saved_header.version != FORMAT_VERSION {
         return restart(format!(
-            "the manifest {shown} has version {}, expected {FORMAT_VERSION}",
-            before.version
+            "the manifest {display_path} has version {}, expected {FORMAT_VERSION}",
+            saved_header.version
         ));
     }
-    if before.cluster_id != head.cluster_id {
+    if saved_header.cluster_id != header.cluster_id {
         return Err(TransferError::ForeignManifest {
             manifest: path.to_owned(),
-            recorded: before.cluster_id,
-            current: head.cluster_id.clone(),
+            recorded: saved_header.cluster_id,
+            current: header.cluster_id.clone(),
         }
         .into());
     }
-    if before.chunk_size != head.chunk_size
-        || (&before.local_text, &before.remote) != (&head.local_text, &head.remote)
+    if saved_header.chunk_size != header.chunk_size
+        || (&saved_header.local_text, &saved_header.remote) != (&header.local_text, &header.remote)
     {
         return restart(format!(
-            "the manifest {shown} is for a different file or chunk size"
+            "the manifest {display_path} is for a different file or chunk size"
         ));
     }
     let mut stored = Vec::new();
     let mut owners = HashMap::new();
-    for (index, chunk, owner) in lines.map_while(|line| parse(&line.ok()?, head)) {
+    for (index, chunk, owner) in lines.map_while(|line| parse(&line.ok()?, header)) {
         owners.insert(chunk.id, owner);
         stored.push((index, chunk));
     }
-    let changes = before.changes(head);
+    let changes = saved_header.changes(header);
     let notice = (!changes.is_empty()).then(|| {
-        let name = head.local.display();
+        let name = header.local.display();
         format!(
             "{name} changed since the interrupted upload ({}): only unchanged chunks are \
              reused",
@@ -324,10 +324,10 @@ fn read(path: &Path, head: &ManifestHeader) -> Result<ResumeState, Error> {
     })
 }
 
-fn parse(line: &str, head: &ManifestHeader) -> Option<(u64, ChunkRef, FileId)> {
+fn parse(line: &str, header: &ManifestHeader) -> Option<(u64, ChunkRef, FileId)> {
     let line: ManifestEntry = serde_json::from_str(line).ok()?;
-    let start = line.index.checked_mul(head.chunk_size.into())?;
-    let expected = head.size.checked_sub(start)?.min(head.chunk_size.into());
+    let start = line.index.checked_mul(header.chunk_size.into())?;
+    let expected = header.size.checked_sub(start)?.min(header.chunk_size.into());
     let chunk = ChunkRef {
         id: line.chunk_id.parse().ok()?,
         length: line.length,
@@ -354,9 +354,9 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let source = dir.path().join("f");
         fs::write(&source, vec![0; 250]).expect("write");
-        let (head, _) = ManifestHeader::new(&source, b"a b\xff", "c".into(), 100).expect("exists");
+        let (header, _) = ManifestHeader::new(&source, b"a b\xff", "c".into(), 100).expect("exists");
         let path = path(&dir.path().join("m"), &source, b"a b\xff");
-        (dir, path, head)
+        (dir, path, header)
     }
 
     #[test]
@@ -365,23 +365,23 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let source = dir.path().join(std::ffi::OsStr::from_bytes(b"caf\xe9"));
         fs::write(&source, vec![0; 250]).expect("write");
-        let (head, _) = ManifestHeader::new(&source, b"a", "c".into(), 100).expect("exists");
+        let (header, _) = ManifestHeader::new(&source, b"a", "c".into(), 100).expect("exists");
         let path = path(&dir.path().join("m"), &source, b"a");
-        let (mut manifest, _) = UploadManifest::open(&path, &head, false).expect("opens");
+        let (mut manifest, _) = UploadManifest::open(&path, &header, false).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
-        let (manifest, previous) = UploadManifest::open(&path, &head, true).expect("opens");
+        let (manifest, previous) = UploadManifest::open(&path, &header, true).expect("opens");
         assert_eq!(
             (previous.stored, previous.notice),
             (vec![(0, chunk(1, 100))], None)
         );
         fs::remove_file(&path).expect("another upload finishes first");
-        manifest.remove().expect("removed already");
+        manifest.remove().expect("a missing manifest is not an error");
     }
 
     #[test]
     fn torn_line_loses_one_chunk() {
-        let (_dir, path, head) = setup();
-        let (mut manifest, before) = UploadManifest::open(&path, &head, true).expect("opens");
+        let (_dir, path, header) = setup();
+        let (mut manifest, before) = UploadManifest::open(&path, &header, true).expect("opens");
         assert!(!lists_chunks(&path));
         assert!(
             before.stored.is_empty()
@@ -395,25 +395,25 @@ mod tests {
         assert!(lists_chunks(&path));
         let text = fs::read(&path).expect("read");
         fs::write(&path, &text[..text.len() - 9]).expect("write");
-        let (manifest, previous) = UploadManifest::open(&path, &head, true).expect("opens");
+        let (manifest, previous) = UploadManifest::open(&path, &header, true).expect("opens");
         assert_eq!(
             (previous.stored, previous.notice),
             (vec![(0, chunk(1, 100)), (2, chunk(2, 50))], None)
         );
-        let (_, previous) = UploadManifest::open(&path, &head, true).expect("opens");
-        assert_eq!(previous.stored.len(), 2, "rewritten whole");
+        let (_, previous) = UploadManifest::open(&path, &header, true).expect("opens");
+        assert_eq!(previous.stored.len(), 2, "the rewritten manifest keeps both chunks");
         assert_eq!(
             previous.owners,
             [1, 2].map(|n| (ChunkId([n; 32]), FileId([1; 16]))).into(),
-            "with their owners"
+            "the rewritten manifest keeps the lease ids"
         );
         manifest.remove().expect("removes");
     }
 
     #[test]
     fn full_disk_only_disables_manifest() {
-        let (_dir, path, head) = setup();
-        let (mut manifest, _) = UploadManifest::open(&path, &head, false).expect("opens");
+        let (_dir, path, header) = setup();
+        let (mut manifest, _) = UploadManifest::open(&path, &header, false).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         let file = manifest.file.replace(
             OpenOptions::new()
@@ -424,21 +424,21 @@ mod tests {
         manifest.add(1, FileId([1; 16]), &chunk(2, 100));
         assert!(manifest.file.is_none() && file.is_some());
         manifest.add(2, FileId([1; 16]), &chunk(3, 50));
-        let (_, previous) = UploadManifest::open(&path, &head, true).expect("opens");
+        let (_, previous) = UploadManifest::open(&path, &header, true).expect("opens");
         assert_eq!(previous.stored, [(0, chunk(1, 100))]);
     }
 
     #[test]
     fn changed_file_is_reported() {
-        let (_dir, path, head) = setup();
-        let (mut manifest, _) = UploadManifest::open(&path, &head, false).expect("opens");
+        let (_dir, path, header) = setup();
+        let (mut manifest, _) = UploadManifest::open(&path, &header, false).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         manifest.add(1, FileId([1; 16]), &chunk(1, 99));
         let changed = ManifestHeader {
-            mtime_ns: head.mtime_ns + 1,
+            mtime_ns: header.mtime_ns + 1,
             inode: 7,
             size: 260,
-            ..head.clone()
+            ..header.clone()
         };
         let (_, previous) = UploadManifest::open(&path, &changed, true).expect("opens");
         assert_eq!(
@@ -458,14 +458,14 @@ mod tests {
 
     #[test]
     fn manifest_of_another_cluster_is_rejected_and_kept() {
-        let (_dir, path, head) = setup();
-        let (mut manifest, _) = UploadManifest::open(&path, &head, false).expect("opens");
+        let (_dir, path, header) = setup();
+        let (mut manifest, _) = UploadManifest::open(&path, &header, false).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         let elsewhere = ManifestHeader {
             cluster_id: "d".into(),
-            ..head.clone()
+            ..header.clone()
         };
-        let error = UploadManifest::open(&path, &elsewhere, true).expect_err("another cluster");
+        let error = UploadManifest::open(&path, &elsewhere, true).expect_err("the manifest belongs to another cluster");
         assert_eq!(error.code(), dfs_common::ErrorCode::WrongCluster);
         assert!(
             error
@@ -474,7 +474,7 @@ mod tests {
             "{error}"
         );
         assert_eq!(
-            UploadManifest::open(&path, &head, true)
+            UploadManifest::open(&path, &header, true)
                 .expect("opens")
                 .1
                 .stored
@@ -485,7 +485,7 @@ mod tests {
 
     #[test]
     fn corrupt_manifest_is_reported_and_ignored() {
-        let (_dir, path, head) = setup();
+        let (_dir, path, header) = setup();
         for (text, word) in [
             (&b""[..], "is empty"),
             (b"{\"version\":1,\"loc", "is corrupt"),
@@ -494,7 +494,7 @@ mod tests {
         ] {
             fs::create_dir_all(path.parent().expect("a directory")).expect("made");
             fs::write(&path, text).expect("write");
-            let (_, previous) = UploadManifest::open(&path, &head, true).expect("opens");
+            let (_, previous) = UploadManifest::open(&path, &header, true).expect("opens");
             assert!(previous.stored.is_empty());
             let notice = previous.notice.expect("has a notice");
             assert!(
@@ -507,13 +507,13 @@ mod tests {
                 &path,
                 &ManifestHeader {
                     version: 9,
-                    ..head.clone()
+                    ..header.clone()
                 },
                 false,
             )
             .expect("opens"),
         );
-        let (_, previous) = UploadManifest::open(&path, &head, true).expect("opens");
+        let (_, previous) = UploadManifest::open(&path, &header, true).expect("opens");
         assert!(
             previous
                 .notice

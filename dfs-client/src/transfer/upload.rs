@@ -17,7 +17,7 @@ use dfs_common::{
     Attr, ChunkId, ChunkRef, ErrorCode, FileId, FileKind, InodeId, SetAttr, SetTime, checksum,
     layout::{CHUNKS_MAX, chunk_count},
     name,
-    text::counted,
+    text::pluralize,
 };
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{convert, v1, v1::mutate_request::Op};
@@ -26,7 +26,7 @@ use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use rustix::{fs::SeekFrom, io::Errno};
 
 use super::{
-    blocking, local,
+    run_blocking, local_io_error,
     manifest::{self, ManifestHeader, ResumeState, UploadManifest},
 };
 use crate::{
@@ -35,9 +35,9 @@ use crate::{
 };
 
 /// Maximum number of chunks per RPC.
-const STAT_MAX: usize = 1024;
+const CHUNKS_PER_RPC_MAX: usize = 1024;
 /// Maximum attempts when reused chunks, or the file's name, disappear during the upload.
-const ROUNDS_MAX: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 
 /// Result of an upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -61,17 +61,17 @@ pub struct UploadSummary {
 struct FileUpload<'a, P> {
     dfs: &'a Client,
     file: Arc<File>,
-    head: ManifestHeader,
+    header: ManifestHeader,
     /// Path of the file from the root of the cluster.
     remote: &'a [u8],
     meta: std::fs::Metadata,
     lease: UploadLease,
     attempts: AtomicU64,
-    done: AtomicU64,
+    done_bytes: AtomicU64,
     /// Number of chunks that were sent, and their bytes.
     sent: (AtomicU64, AtomicU64),
     /// Number of chunks from a previous run that no longer match the local file.
-    changed: AtomicU64,
+    changed_chunks: AtomicU64,
     progress: P,
 }
 
@@ -112,9 +112,9 @@ pub async fn upload(
     let source = local.to_owned();
     let target = remote.to_vec();
     let dir = manifest_dir.to_owned();
-    let (file, head, meta, manifest, previous) =
-        blocking(move || open(&source, &target, &dir, cluster_id, chunk_size, resume)).await?;
-    let count = chunk_count(head.size, chunk_size);
+    let (file, header, meta, manifest, previous) =
+        run_blocking(move || open(&source, &target, &dir, cluster_id, chunk_size, resume)).await?;
+    let count = chunk_count(header.size, chunk_size);
     if count > CHUNKS_MAX {
         return Err(LocalFileError::TooLarge {
             path: local.to_owned(),
@@ -126,14 +126,14 @@ pub async fn upload(
     let upload = FileUpload {
         dfs,
         file: Arc::new(file),
-        head,
+        header,
         remote,
         meta,
         lease,
         attempts: AtomicU64::new(0),
-        done: AtomicU64::new(0),
+        done_bytes: AtomicU64::new(0),
         sent: Default::default(),
-        changed: AtomicU64::new(0),
+        changed_chunks: AtomicU64::new(0),
         progress,
     };
     let outcome = upload.run(previous, manifest).await;
@@ -159,7 +159,7 @@ fn open(
     chunk_size: u32,
     resume: bool,
 ) -> Result<UploadSource, Error> {
-    let (head, meta) = ManifestHeader::new(source, target, cluster_id, chunk_size)?;
+    let (header, meta) = ManifestHeader::new(source, target, cluster_id, chunk_size)?;
     if !meta.is_file() {
         return Err(LocalFileError::NotRegularFile {
             path: source.to_owned(),
@@ -167,25 +167,25 @@ fn open(
         }
         .into());
     }
-    let file = File::open(&head.local).map_err(|e| local("open", &head.local, e))?;
-    check_end(&file, &head)?;
-    let path: PathBuf = manifest::path(dir, &head.local, target);
-    let (manifest, previous) = UploadManifest::open(&path, &head, resume)?;
-    Ok((file, head, meta, manifest, previous))
+    let file = File::open(&header.local).map_err(|e| local_io_error("open", &header.local, e))?;
+    check_end(&file, &header)?;
+    let path: PathBuf = manifest::path(dir, &header.local, target);
+    let (manifest, previous) = UploadManifest::open(&path, &header, resume)?;
+    Ok((file, header, meta, manifest, previous))
 }
 
 /// Rejects files that are longer than their reported size, such as those in /proc. Their content
 /// may differ on every read, so chunks could be neither verified nor resumed.
-fn check_end(file: &File, head: &ManifestHeader) -> Result<(), Error> {
-    let more = file
-        .read_at(&mut [0], head.size)
-        .map_err(|e| local("read", &head.local, e))?;
-    if more == 0 {
+fn check_end(file: &File, header: &ManifestHeader) -> Result<(), Error> {
+    let extra_bytes = file
+        .read_at(&mut [0], header.size)
+        .map_err(|e| local_io_error("read", &header.local, e))?;
+    if extra_bytes == 0 {
         return Ok(());
     }
     Err(LocalFileError::LongerThanSize {
-        path: head.local.clone(),
-        size: head.size,
+        path: header.local.clone(),
+        size: header.size,
     }
     .into())
 }
@@ -196,12 +196,12 @@ async fn start(
     remote: &[u8],
     meta: &std::fs::Metadata,
 ) -> Result<UploadLease, Error> {
-    let bad =
+    let reject =
         |code: ErrorCode| Error::rejected(code, format!("upload to \"{}\"", remote.escape_ascii()));
-    let parts = name::split(remote).map_err(bad)?;
+    let parts = name::split(remote).map_err(reject)?;
     let (last, dirs) = parts
         .split_last()
-        .ok_or_else(|| bad(ErrorCode::IsDirectory))?;
+        .ok_or_else(|| reject(ErrorCode::IsDirectory))?;
     let mut parent = InodeId::ROOT;
     for dir in dirs {
         parent = lookup_or_mkdir(dfs, parent, dir, meta).await?;
@@ -219,7 +219,7 @@ async fn start(
         ..
     } = dfs.create(parent, last, file).await?;
     if found.kind != FileKind::File {
-        return Err(bad(if found.kind == FileKind::Directory {
+        return Err(reject(if found.kind == FileKind::Directory {
             ErrorCode::IsDirectory
         } else {
             ErrorCode::AlreadyExists
@@ -238,12 +238,12 @@ async fn start(
     if let Some(file_id) = file_id {
         let current = dfs.inner.meta.session().await?;
         if current.id != session {
-            return Err(bad(ErrorCode::SessionExpired));
+            return Err(reject(ErrorCode::SessionExpired));
         }
         return Ok(lease(current, file_id, false));
     }
     let operation = format!("replace \"{}\"", remote.escape_ascii());
-    let (_, opened) = dfs
+    let (_, lease_guard) = dfs
         .inner
         .meta
         .acquire_lease(None, operation, |nonce| {
@@ -253,7 +253,7 @@ async fn start(
             })
         })
         .await?;
-    let (session, file_id) = opened.claim_one()?;
+    let (session, file_id) = lease_guard.claim_required()?;
     Ok(lease(session, file_id, true))
 }
 
@@ -282,17 +282,17 @@ async fn lookup_or_mkdir(
     Ok(found.ino)
 }
 
-/// Builds replica acks that attach `chunks` to the lease `own` and to their original leases in
-/// `owners`. If the previous upload is still running, it has not attached them itself, and they
-/// would be deleted if this upload were interrupted.
+/// Builds replica acks that attach `chunks` to `own_lease` and to their original leases in
+/// `owners`. A previous upload that is still running has not attached its chunks yet. Without the
+/// second ack, interrupting this upload would delete them.
 fn claims<'a>(
     chunks: impl Iterator<Item = &'a ChunkRef>,
     owners: &HashMap<ChunkId, FileId>,
-    own: FileId,
+    own_lease: FileId,
 ) -> Vec<v1::ReplicaAck> {
     let mut acks = Vec::new();
     for chunk in chunks {
-        for version in std::iter::once(own).chain(owners.get(&chunk.id).copied()) {
+        for version in std::iter::once(own_lease).chain(owners.get(&chunk.id).copied()) {
             acks.push(v1::ReplicaAck {
                 chunk_id: convert::id_bytes(chunk.id.as_bytes()),
                 length: chunk.length,
@@ -326,31 +326,31 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             notice,
         } = previous;
         let mut notices: Vec<String> = notice.into_iter().collect();
-        let noted = stored
+        let recorded_count = stored
             .iter()
             .map(|(index, _)| index)
             .collect::<std::collections::BTreeSet<_>>()
             .len();
         let manifest = Arc::new(parking_lot::Mutex::new(manifest));
         let mut reused: BTreeMap<u64, ChunkRef> =
-            self.present(stored.into_iter().collect()).await?;
-        if reused.len() < noted {
-            let gone = noted - reused.len();
+            self.filter_present(stored.into_iter().collect()).await?;
+        if reused.len() < recorded_count {
+            let missing_count = recorded_count - reused.len();
             notices.push(format!(
-                "uploaded {gone} of {} again: the data of the previous upload no longer exists",
-                counted(noted as u64, "chunk")
+                "uploaded {missing_count} of {} again: the data of the previous upload no longer exists",
+                pluralize(recorded_count as u64, "chunk")
             ));
         }
         self.claim_reused(&reused, &owners).await?;
-        // The process that stored these chunks may still be alive and commit them, so chunks that
-        // this upload claimed but does not use must not be deleted immediately.
+        // The previous upload may still be running and commit these chunks. Claimed chunks must
+        // therefore not be deleted immediately, even if this upload does not use them.
         let has_claimed_chunks = !reused.is_empty();
         let mut chunks = reused.clone();
-        self.advance(chunks.values().map(|chunk| u64::from(chunk.length)).sum());
+        self.report_progress(chunks.values().map(|chunk| u64::from(chunk.length)).sum());
         // Once the file has been committed under its name, a later removal by another client is
         // legitimate.
         let mut had_name = false;
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             self.send_missing(&mut chunks, &mut reused, &manifest)
                 .await?;
             // Chunks of an expired session are deleted after a grace period. Commit only if all of
@@ -359,8 +359,8 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
                 continue;
             }
             self.check_unchanged().await?;
-            let is_done = !has_claimed_chunks && !self.lease.existed;
-            let attr = match self.commit(&self.lease, &chunks, is_done).await {
+            let release_on_commit = !has_claimed_chunks && !self.lease.existed;
+            let attr = match self.commit(&self.lease, &chunks, release_on_commit).await {
                 // The chunks exist but are pending delete.
                 Err(error) if error.code() == ErrorCode::InvalidArgument && !reused.is_empty() => {
                     tracing::info!(%error, "cannot reuse the chunks of the previous upload; uploading them again");
@@ -371,7 +371,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
                 }
                 // Another client committed a file under this name, and a new file replaces it only
                 // if it is not empty.
-                Err(error) if error.code() == ErrorCode::AlreadyExists && self.head.size == 0 => {
+                Err(error) if error.code() == ErrorCode::AlreadyExists && self.header.size == 0 => {
                     self.release_lease(&self.lease).await;
                     let attr = self.recommit(&chunks, &mut notices).await?;
                     self.finish(manifest).await?;
@@ -393,7 +393,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             }
         }
         Err(TransferError::ChunksCollected {
-            path: self.head.remote.clone(),
+            path: self.header.remote.clone(),
         }
         .into())
     }
@@ -405,11 +405,11 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         chunks: &BTreeMap<u64, ChunkRef>,
         notices: &mut Vec<String>,
     ) -> Result<Attr, Error> {
-        let remote = &self.head.remote;
-        for _ in 0..ROUNDS_MAX {
-            let again = start(self.dfs, self.remote, &self.meta).await?;
-            let committed = self.commit(&again, chunks, true).await;
-            self.release_lease(&again).await;
+        let remote = &self.header.remote;
+        for _ in 0..ATTEMPTS_MAX {
+            let new_lease = start(self.dfs, self.remote, &self.meta).await?;
+            let committed = self.commit(&new_lease, chunks, true).await;
+            self.release_lease(&new_lease).await;
             let attr = committed?;
             if attr.nlink > 0 {
                 notices.push(format!(
@@ -432,7 +432,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         owners: &HashMap<ChunkId, FileId>,
     ) -> Result<(), Error> {
         let acks = claims(reused.values(), owners, self.lease.file_id);
-        for acks in acks.chunks(STAT_MAX) {
+        for acks in acks.chunks(CHUNKS_PER_RPC_MAX) {
             let request = v1::CommitChunkRequest {
                 acks: acks.to_vec(),
             };
@@ -440,7 +440,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
                 .inner
                 .meta
                 .call(
-                    &format!("resume the upload of \"{}\"", self.head.remote),
+                    &format!("resume the upload of \"{}\"", self.header.remote),
                     request,
                     |c, q| async move { metadata_service(c).commit_chunk(q).await },
                 )
@@ -455,18 +455,18 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         chunks: &mut BTreeMap<u64, ChunkRef>,
         reused: &mut BTreeMap<u64, ChunkRef>,
     ) -> Result<bool, Error> {
-        let present = self.present(reused.clone()).await?;
-        let gone = reused.len() - present.len();
+        let present = self.filter_present(reused.clone()).await?;
+        let missing_count = reused.len() - present.len();
         reused.keys().for_each(|index| drop(chunks.remove(index)));
         chunks.extend(present.clone());
         *reused = present;
-        if gone > 0 {
+        if missing_count > 0 {
             tracing::info!(
-                chunks = gone,
+                chunks = missing_count,
                 "chunks of the previous upload were garbage-collected; uploading them again"
             );
         }
-        Ok(gone == 0)
+        Ok(missing_count == 0)
     }
 
     fn summary(
@@ -475,12 +475,12 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         reused: &BTreeMap<u64, ChunkRef>,
         mut notices: Vec<String>,
     ) -> UploadSummary {
-        let changed = self.changed.load(Ordering::Relaxed);
+        let changed = self.changed_chunks.load(Ordering::Relaxed);
         if changed > 0 {
-            let name = self.head.local.display();
+            let name = self.header.local.display();
             notices.push(format!(
                 "uploaded {} of {name} again: the content changed since the previous upload",
-                counted(changed, "chunk")
+                pluralize(changed, "chunk")
             ));
         }
         UploadSummary {
@@ -493,9 +493,9 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         }
     }
 
-    fn advance(&self, bytes: u64) {
-        let done = self.done.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        (self.progress)(done.min(self.head.size), self.head.size);
+    fn report_progress(&self, bytes: u64) {
+        let done = self.done_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        (self.progress)(done.min(self.header.size), self.header.size);
     }
 
     async fn send_missing(
@@ -504,7 +504,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         reused: &mut BTreeMap<u64, ChunkRef>,
         manifest: &Arc<parking_lot::Mutex<UploadManifest>>,
     ) -> Result<(), Error> {
-        let count = chunk_count(self.head.size, self.head.chunk_size);
+        let count = chunk_count(self.header.size, self.header.chunk_size);
         let previous = reused.clone();
         let work =
             (0..count).filter(|index| !chunks.contains_key(index) || previous.contains_key(index));
@@ -534,75 +534,75 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         let shared = &self.dfs.inner;
         if self.lease.session.is_lost() {
             return Err(TransferError::SessionExpired {
-                path: self.head.remote.clone(),
+                path: self.header.remote.clone(),
             }
             .into());
         }
-        let _grant = match shared.budget.try_write(self.head.chunk_size.into()) {
-            Some(grant) => grant,
+        let _memory = match shared.budget.try_acquire_for_write(self.header.chunk_size.into()) {
+            Some(memory) => memory,
             // Each upload may send one chunk beyond the memory budget, so that it always makes
             // progress.
-            None if self.done.load(Ordering::Relaxed) == 0 => {
-                shared.budget.forced(self.head.chunk_size.into())
+            None if self.done_bytes.load(Ordering::Relaxed) == 0 => {
+                shared.budget.force_acquire(self.header.chunk_size.into())
             }
-            None => shared.budget.write(self.head.chunk_size.into()).await,
+            None => shared.budget.acquire_for_write(self.header.chunk_size.into()).await,
         };
         let Some(data) = self.read(index).await? else {
             if previous.is_none() {
-                let slot = self.slot(index);
-                self.advance(slot.end - slot.start);
+                let range = self.chunk_range(index);
+                self.report_progress(range.end - range.start);
             }
             return Ok((index, Some(ChunkRef::HOLE)));
         };
         if let Some(previous) = previous {
             let expected = previous.sha256;
             let data = data.clone();
-            if blocking(move || Ok(checksum::sha256(&data) == expected)).await? {
+            if run_blocking(move || Ok(checksum::sha256(&data) == expected)).await? {
                 return Ok((index, None));
             }
-            self.changed.fetch_add(1, Ordering::Relaxed);
+            self.changed_chunks.fetch_add(1, Ordering::Relaxed);
         }
         let chunk = write::store(shared, self.lease.file_id, index, &self.attempts, &data).await?;
         self.sent.0.fetch_add(1, Ordering::Relaxed);
         self.sent.1.fetch_add(data.len() as u64, Ordering::Relaxed);
         let manifest = manifest.clone();
-        let noted = chunk.clone();
+        let stored_chunk = chunk.clone();
         let file_id = self.lease.file_id;
         failpoint::hit(Failpoint::UploadStored);
-        blocking(move || {
-            manifest.lock().add(index, file_id, &noted);
+        run_blocking(move || {
+            manifest.lock().add(index, file_id, &stored_chunk);
             Ok(())
         })
         .await?;
         failpoint::hit(Failpoint::UploadRecorded);
         if previous.is_none() {
-            self.advance(data.len() as u64);
+            self.report_progress(data.len() as u64);
         }
         Ok((index, Some(chunk)))
     }
 
     /// Returns the byte range of chunk `index` in the file.
-    fn slot(&self, index: u64) -> Range<u64> {
-        let start = index * u64::from(self.head.chunk_size);
-        start..self.head.size.min(start + u64::from(self.head.chunk_size))
+    fn chunk_range(&self, index: u64) -> Range<u64> {
+        let start = index * u64::from(self.header.chunk_size);
+        start..self.header.size.min(start + u64::from(self.header.chunk_size))
     }
 
     /// Reads a chunk of the local file; `None` if it is a hole.
     async fn read(&self, index: u64) -> Result<Option<Bytes>, Error> {
-        let slot = self.slot(index);
-        let len = usize::try_from(slot.end - slot.start).expect("chunks are small");
+        let range = self.chunk_range(index);
+        let len = usize::try_from(range.end - range.start).expect("chunks are small");
         let file = self.file.clone();
-        let path = self.head.local.clone();
+        let path = self.header.local.clone();
         let frame = self.dfs.options().frame_bytes.max(1);
-        blocking(move || {
-            if is_hole(&file, &slot) {
+        run_blocking(move || {
+            if is_hole(&file, &range) {
                 return Ok(None);
             }
             let mut data = BytesMut::zeroed(len);
             for (i, piece) in data.chunks_mut(frame).enumerate() {
-                let at = slot.start + (i * frame) as u64;
+                let at = range.start + (i * frame) as u64;
                 file.read_exact_at(piece, at)
-                    .map_err(|e| local("read", &path, e))?;
+                    .map_err(|e| local_io_error("read", &path, e))?;
             }
             Ok(Some(data.freeze()))
         })
@@ -613,17 +613,17 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
     /// content.
     async fn check_unchanged(&self) -> Result<(), Error> {
         let file = self.file.clone();
-        let head = self.head.clone();
-        blocking(move || {
-            let meta = file.metadata().map_err(|e| local("read", &head.local, e))?;
+        let header = self.header.clone();
+        run_blocking(move || {
+            let meta = file.metadata().map_err(|e| local_io_error("read", &header.local, e))?;
             let mtime_ns = meta
                 .mtime()
                 .saturating_mul(1_000_000_000)
                 .saturating_add(meta.mtime_nsec());
-            if meta.len() == head.size && mtime_ns == head.mtime_ns {
-                return check_end(&file, &head);
+            if meta.len() == header.size && mtime_ns == header.mtime_ns {
+                return check_end(&file, &header);
             }
-            Err(LocalFileError::Modified { path: head.local }.into())
+            Err(LocalFileError::Modified { path: header.local }.into())
         })
         .await
     }
@@ -632,10 +632,10 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         &self,
         lease: &UploadLease,
         chunks: &BTreeMap<u64, ChunkRef>,
-        done: bool,
+        release_lease: bool,
     ) -> Result<Attr, Error> {
         let set = SetAttr {
-            mtime: Some(SetTime::At(self.head.mtime_ns)),
+            mtime: Some(SetTime::At(self.header.mtime_ns)),
             ..SetAttr::default()
         };
         let rows = write::rows(
@@ -645,28 +645,28 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         )?;
         let op = Op::CommitFile(v1::CommitFile {
             file_id: convert::id_bytes(lease.file_id.as_bytes()),
-            size: self.head.size,
+            size: self.header.size,
             chunks: rows.into_iter().map(|(_, chunk)| chunk).collect(),
             attrs: Some(convert::set_attr_to_wire(lease.ino, &set)),
-            release_lease: done,
+            release_lease: release_lease,
         });
-        let operation = format!("commit \"{}\"", self.head.remote);
+        let operation = format!("commit \"{}\"", self.header.remote);
         let response = self
             .dfs
             .inner
             .meta
-            .mutate_in(&lease.session, operation, op)
+            .mutate_in_session(&lease.session, operation, op)
             .await?;
         let committed = required_attr(response.attr)?;
         // The cluster keeps an unlinked file until its write lease is released.
         lease
             .released
-            .store(done && committed.nlink > 0, Ordering::Relaxed);
+            .store(release_lease && committed.nlink > 0, Ordering::Relaxed);
         Ok(committed)
     }
 
     /// Returns the chunks that a write quorum of nodes still has, with their replica lists updated.
-    async fn present(
+    async fn filter_present(
         &self,
         chunks: BTreeMap<u64, ChunkRef>,
     ) -> Result<BTreeMap<u64, ChunkRef>, Error> {
@@ -681,8 +681,8 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             }
         }
         let rpc = async |node: &v1::NodeStatus, indices: &[u64]| {
-            let mut found = Vec::new();
-            for part in indices.chunks(STAT_MAX) {
+            let mut present_indices = Vec::new();
+            for part in indices.chunks(CHUNKS_PER_RPC_MAX) {
                 let ids = part
                     .iter()
                     .map(|index| convert::id_bytes(chunks[index].id.as_bytes()))
@@ -691,43 +691,43 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
                 let Ok(present) = self.dfs.admin().stat_chunks(&node.address, ids).await else {
                     break;
                 };
-                found.extend(
+                present_indices.extend(
                     part.iter()
                         .zip(present)
                         .filter(|(_, present)| *present)
                         .map(|(index, _)| *index),
                 );
             }
-            (node.node_id, found)
+            (node.node_id, present_indices)
         };
         let queries = status
             .nodes
             .iter()
             .filter_map(|node| Some(rpc(node, by_node.get(&node.node_id)?)));
-        let mut has: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
-        for (node, found) in future::join_all(queries).await {
-            found
+        let mut nodes_by_index: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
+        for (node, present_indices) in future::join_all(queries).await {
+            present_indices
                 .into_iter()
-                .for_each(|index| has.entry(index).or_default().push(node));
+                .for_each(|index| nodes_by_index.entry(index).or_default().push(node));
         }
         // The write quorum may have changed since the session was opened.
         let quorum = status
             .detector
             .as_ref()
-            .map_or(self.dfs.settings().write_quorum, |now| now.write_quorum)
+            .map_or(self.dfs.settings().write_quorum, |settings| settings.write_quorum)
             as usize;
-        let kept = chunks.into_iter().filter_map(|(index, mut chunk)| {
-            let nodes = has.remove(&index).filter(|nodes| nodes.len() >= quorum)?;
+        let present_chunks = chunks.into_iter().filter_map(|(index, mut chunk)| {
+            let nodes = nodes_by_index.remove(&index).filter(|nodes| nodes.len() >= quorum)?;
             chunk.replicas = convert::replicas(&nodes);
             Some((index, chunk))
         });
-        Ok(kept.collect())
+        Ok(present_chunks.collect())
     }
 
     async fn finish(&self, manifest: Arc<parking_lot::Mutex<UploadManifest>>) -> Result<(), Error> {
         self.release_lease(&self.lease).await;
         match Arc::try_unwrap(manifest).map(parking_lot::Mutex::into_inner) {
-            Ok(manifest) => blocking(move || manifest.remove()).await,
+            Ok(manifest) => run_blocking(move || manifest.remove()).await,
             // Unreachable: all tasks that shared the manifest have ended.
             Err(_) => Err(Error::Internal("the manifest is still in use")),
         }
@@ -749,7 +749,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             .dfs
             .inner
             .meta
-            .mutate_in(&lease.session, operation, op)
+            .mutate_in_session(&lease.session, operation, op)
             .await
         {
             tracing::debug!(%error, "write lease will be released when the session ends");
@@ -769,12 +769,12 @@ mod tests {
             sha256: [n; 32],
             ..ChunkRef::HOLE
         };
-        let own = FileId([1; 16]);
+        let own_lease = FileId([1; 16]);
         let previous = FileId([2; 16]);
         let claims = claims(
             [chunk(1), chunk(2)].iter(),
             &HashMap::from([(chunk(2).id, previous)]),
-            own,
+            own_lease,
         );
         let claimed: Vec<_> = claims
             .iter()

@@ -68,7 +68,7 @@ impl WriterInner {
             .await?;
         let mut state = self.lock().await?;
         let state = &mut *state;
-        let Some(pending) = state.pending else {
+        let Some(pending) = state.lease_id else {
             return Ok(None);
         };
         let is_early = trigger == CommitTrigger::Periodic

@@ -204,7 +204,7 @@ impl TailCache {
         let Some(inner) = Arc::get_mut(&mut buffer.inner) else {
             return;
         };
-        inner.grant = budget.forced(0);
+        inner.grant = budget.force_acquire(0);
         let size = buffer.capacity() as u64;
         let mut tails = self.lock();
         tails.bytes += size;
@@ -252,7 +252,7 @@ mod tests {
     fn writes_fill_gaps_and_fail_while_shared() {
         let budget = ClientMemory::new(1 << 20);
         let pool = BufferPool::new(8 << 20);
-        let mut buffer = ChunkBuffer::new(&pool, 4096, budget.forced(4096));
+        let mut buffer = ChunkBuffer::new(&pool, 4096, budget.force_acquire(4096));
         assert!(buffer.write(2, b"abc"));
         assert!(buffer.write(4, b"XY"));
         assert_eq!(buffer.as_slice(), b"\0\0abXY");
@@ -261,7 +261,7 @@ mod tests {
         drop(looker);
         assert!(buffer.write(0, b"z") && buffer.cut(1));
         assert_eq!(buffer.as_slice(), b"z");
-        buffer.grow(1 << 20, Some(budget.forced((1 << 20) - 4096)));
+        buffer.grow(1 << 20, Some(budget.force_acquire((1 << 20) - 4096)));
         assert_eq!((buffer.as_slice(), budget.usage().0), (&b"z"[..], 1 << 20));
         drop(buffer);
         assert_eq!(budget.usage().0, 0);
@@ -280,14 +280,14 @@ mod tests {
         let tails = TailCache::new(8192);
         let id = |n| ChunkId([n; 32]);
         for n in 0..3 {
-            let mut buffer = ChunkBuffer::new(&pool, 4096, budget.forced(4096));
+            let mut buffer = ChunkBuffer::new(&pool, 4096, budget.force_acquire(4096));
             assert!(buffer.write(0, &[n]));
             tails.put(&budget, id(n), buffer);
         }
         assert_eq!(budget.usage().0, 0);
         assert!(tails.peek(id(0), 0, 1).is_none());
         let back = tails
-            .take(id(2), |bytes| budget.try_write(bytes))
+            .take(id(2), |bytes| budget.try_acquire_for_write(bytes))
             .expect("still there");
         assert_eq!((back.as_slice(), budget.usage().0), (&[2][..], 4096));
         assert!(

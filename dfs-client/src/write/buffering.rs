@@ -36,8 +36,8 @@ impl WriterInner {
     ) -> Result<(), Error> {
         let end = at + data.len();
         self.open(state, index, at, end).await?;
-        let turn = state.turn;
-        state.turn += 1;
+        let turn = state.write_seq;
+        state.write_seq += 1;
         let open = state.slots.open_mut(index).expect("opened above");
         assert!(open.buffer.write(at, data), "an open chunk is not shared");
         state.slots.touch(index, turn);
@@ -115,7 +115,7 @@ impl WriterInner {
     }
 
     fn put(&self, state: &mut WriterState, index: u64, buffer: ChunkBuffer) {
-        let turn = state.turn;
+        let turn = state.write_seq;
         state.slots.set(
             index,
             Slot::Open(Box::new(OpenChunk {
@@ -153,7 +153,7 @@ impl WriterInner {
         let kept = self
             .shared
             .tails
-            .take(chunk.id, |bytes| self.shared.budget.try_write(bytes));
+            .take(chunk.id, |bytes| self.shared.budget.try_acquire_for_write(bytes));
         if let Some(buffer) = kept {
             self.put(state, index, buffer);
             return self.grow(state, index, end).await;
@@ -177,7 +177,7 @@ impl WriterInner {
             self.send(state, oldest).await?;
         }
         loop {
-            if let Some(grant) = self.shared.budget.try_write(bytes) {
+            if let Some(grant) = self.shared.budget.try_acquire_for_write(bytes) {
                 return Ok(grant);
             }
             self.check()?;
@@ -197,13 +197,13 @@ impl WriterInner {
                     None => {
                         let budget = &self.shared.budget;
                         return Ok(budget
-                            .try_write(bytes)
-                            .unwrap_or_else(|| budget.forced(bytes)));
+                            .try_acquire_for_write(bytes)
+                            .unwrap_or_else(|| budget.force_acquire(bytes)));
                     }
                 },
             };
             tokio::select! {
-                grant = self.shared.budget.write(bytes) => return Ok(grant),
+                grant = self.shared.budget.acquire_for_write(bytes) => return Ok(grant),
                 // An error of another file's upload is reported there.
                 outcome = upload.wait() => if is_own { outcome.as_ref().map_err(Clone::clone)?; },
             }
@@ -292,8 +292,8 @@ impl WriterInner {
         self.open(state, index, keep, keep).await?;
         let open = state.slots.open_mut(index).expect("opened above");
         assert!(open.buffer.cut(keep), "an open chunk is not shared");
-        let turn = state.turn;
-        state.turn += 1;
+        let turn = state.write_seq;
+        state.write_seq += 1;
         state.slots.touch(index, turn);
         Ok(())
     }

@@ -16,7 +16,7 @@ use crate::{
 impl WriterInner {
     /// The pending version; opens a new one if it has ended.
     pub(super) async fn ensure_lease(&self, state: &mut WriterState) -> Result<FileId, Error> {
-        match state.pending {
+        match state.lease_id {
             Some(file_id) => Ok(file_id),
             None => self.claim(state, self.request_lease().await?),
         }
@@ -28,7 +28,7 @@ impl WriterInner {
             let opened = self.request_lease().await?;
             let mut state = self.lock().await?;
             // Otherwise the new one ends here.
-            if state.pending.is_none() {
+            if state.lease_id.is_none() {
                 self.claim(&mut state, opened)?;
             }
         }
@@ -51,8 +51,8 @@ impl WriterInner {
     }
 
     fn claim(&self, state: &mut WriterState, opened: LeaseGuard) -> Result<FileId, Error> {
-        let (_, file_id) = opened.claim_one()?;
-        state.pending = Some(file_id);
+        let (_, file_id) = opened.claim_required()?;
+        state.lease_id = Some(file_id);
         state.commits = 0;
         self.has_lease.store(true, Ordering::Release);
         Ok(file_id)
@@ -169,7 +169,7 @@ impl WriterInner {
         let attr = self.finish_commit(state, pending, response)?;
         // The cluster keeps a file without a name only as long as it has a writer.
         if done && state.attr.nlink > 0 {
-            state.pending = None;
+            state.lease_id = None;
             self.has_lease.store(false, Ordering::Release);
             self.shared().meta.checkpoint.remove_lease(pending);
         }
@@ -256,7 +256,7 @@ impl WriterInner {
     ) -> Result<v1::MutateResponse, Error> {
         self.shared()
             .meta
-            .mutate_within(
+            .mutate_with_timeout(
                 limit,
                 &self.session,
                 format!("commit inode {}", self.ino),
@@ -268,7 +268,7 @@ impl WriterInner {
     /// Ends the pending version in the background.
     pub(super) fn release_lease(&self, state: &mut WriterState) {
         self.has_lease.store(false, Ordering::Release);
-        if let Some(file_id) = state.pending.take() {
+        if let Some(file_id) = state.lease_id.take() {
             self.shared().meta.release_lease(&self.session, file_id);
         }
     }

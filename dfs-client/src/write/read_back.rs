@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dfs_common::ChunkRef;
 
 use super::{WriterInner, slot::Slot};
-use crate::{Error, client::zeros, read};
+use crate::{Error, client::append_zeros, read};
 
 /// A part of the result.
 enum ReadSegment {
@@ -22,7 +22,7 @@ impl WriterInner {
         let mut out = Vec::with_capacity(plan.len());
         for part in plan {
             match part {
-                ReadSegment::Zeros(len) => zeros(len, &mut out),
+                ReadSegment::Zeros(len) => append_zeros(len, &mut out),
                 ReadSegment::Buffered(bytes) => out.push(bytes),
                 ReadSegment::Stored(chunk, index, at, len) => {
                     out.extend(read::fetch_blocks(self.shared(), &chunk, index, at, len).await?);

@@ -47,7 +47,7 @@ pub(crate) async fn store(
     attempts: &AtomicU64,
     data: &Bytes,
 ) -> Result<ChunkRef, Error> {
-    let sums = shared.hashing.checksums(data).await;
+    let sums = shared.hash_pool.checksums(data).await;
     let options = &shared.options;
     // Leaves time for a second attempt if the first one meets a node that does not answer.
     let once = chunk::transfer_timeout(options.rpc_timeout + RESPONSE_MARGIN, data.len() as u64)
@@ -138,7 +138,7 @@ impl ChunkUpload<'_> {
             file_id,
             chunk_id,
             data: data.clone(),
-            sums,
+            checksums: sums,
             write_quorum,
         };
         let outcome = chunk::put(nodes, &primary, others, self.once, put).await;

@@ -25,12 +25,12 @@ const ROOT: InodeId = InodeId::ROOT;
 #[tokio::test]
 async fn follower_redirects_and_leader_is_cached() {
     let cluster = Cluster::start(3, 0).await;
-    cluster.meta.lead(2);
+    cluster.meta.set_leader(2);
     let dfs = cluster.connect().await;
     for i in 0..5 {
         dfs.mkdir(ROOT, format!("d{i}").as_bytes(), 0o755, 0, 0)
             .await
-            .expect("made");
+            .expect("created");
     }
     assert_eq!(
         dfs.resolve(b"/d3").await.expect("found").ino,
@@ -73,7 +73,7 @@ async fn lost_response_does_not_reapply_mutation() {
     let dfs = cluster.connect().await;
     cluster.meta.lose_responses.store(3, Ordering::SeqCst);
     // If a retry were applied again, it would fail with `AlreadyExists`.
-    dfs.mkdir(ROOT, b"once", 0o755, 0, 0).await.expect("made");
+    dfs.mkdir(ROOT, b"once", 0o755, 0, 0).await.expect("created");
     assert_eq!(cluster.meta.state.lock().applied.len(), 1);
     assert!(cluster.meta.calls("mutate") >= 4);
 }
@@ -92,15 +92,15 @@ async fn concurrent_mutations_apply_once_across_failover() {
         });
     }
     cluster.metas[0].kill();
-    cluster.meta.lead(1);
+    cluster.meta.set_leader(1);
     while let Some(made) = tasks.join_next().await {
-        made.expect("no panic").expect("made");
+        made.expect("no panic").expect("created");
     }
     let state = cluster.meta.state.lock();
-    let mut names: Vec<_> = state.applied.iter().map(|(_, seq, _)| *seq).collect();
-    names.sort_unstable();
-    names.dedup();
-    assert_eq!((names.len(), state.applied.len()), (300, 300));
+    let mut seqs: Vec<_> = state.applied.iter().map(|(_, seq, _)| *seq).collect();
+    seqs.sort_unstable();
+    seqs.dedup();
+    assert_eq!((seqs.len(), state.applied.len()), (300, 300));
 }
 
 #[tokio::test]
@@ -112,20 +112,20 @@ async fn new_leader_is_found_after_election() {
     })
     .await
     .expect("connects");
-    dfs.mkdir(ROOT, b"before", 0o755, 0, 0).await.expect("made");
+    dfs.mkdir(ROOT, b"before", 0o755, 0, 0).await.expect("created");
     cluster.meta.no_leader.store(true, Ordering::SeqCst);
     cluster.metas[0].kill();
-    let work = dfs.clone();
+    let client = dfs.clone();
     let meta = cluster.meta.clone();
-    let waiting = tokio::spawn(async move { work.mkdir(ROOT, b"during", 0o755, 0, 0).await });
+    let waiting = tokio::spawn(async move { client.mkdir(ROOT, b"during", 0o755, 0, 0).await });
     tokio::time::sleep(Duration::from_millis(1200)).await;
-    meta.lead(2);
+    meta.set_leader(2);
     meta.no_leader.store(false, Ordering::SeqCst);
     timeout(TEST_TIMEOUT, waiting)
         .await
         .expect("found")
         .expect("no panic")
-        .expect("made");
+        .expect("created");
 }
 
 #[tokio::test]
@@ -138,11 +138,11 @@ async fn frozen_leader_is_abandoned_for_new_leader() {
     };
     let dfs = Client::connect(options).await.expect("connects");
     cluster.metas[0].freeze();
-    cluster.meta.lead(1);
+    cluster.meta.set_leader(1);
     timeout(TEST_TIMEOUT, dfs.mkdir(ROOT, b"d", 0o755, 0, 0))
         .await
         .expect("served by the new leader")
-        .expect("made");
+        .expect("created");
 }
 
 #[tokio::test]
@@ -199,16 +199,16 @@ async fn cancelled_caller_leaves_no_sequence_gap() {
     let cluster = Cluster::start(1, 0).await;
     let dfs = cluster.connect().await;
     cluster.meta.mutate_delay_ms.store(200, Ordering::SeqCst);
-    let cut = tokio::time::timeout(
+    let timed_out = tokio::time::timeout(
         Duration::from_millis(50),
         dfs.mkdir(ROOT, b"cut", 0o755, 0, 0),
     )
     .await;
-    assert!(cut.is_err());
+    assert!(timed_out.is_err());
     cluster.meta.mutate_delay_ms.store(0, Ordering::SeqCst);
-    dfs.mkdir(ROOT, b"next", 0o755, 0, 0).await.expect("made");
+    dfs.mkdir(ROOT, b"next", 0o755, 0, 0).await.expect("created");
     // Each request acknowledges the earlier ones that have completed.
-    let all_answered = || {
+    let all_acknowledged = || {
         let state = cluster.meta.state.lock();
         state.acked + 1 == state.applied.len() as u64
     };
@@ -216,8 +216,8 @@ async fn cancelled_caller_leaves_no_sequence_gap() {
         for i in 0.. {
             dfs.mkdir(ROOT, format!("d{i}").as_bytes(), 0o755, 0, 0)
                 .await
-                .expect("made");
-            if all_answered() {
+                .expect("created");
+            if all_acknowledged() {
                 return;
             }
         }
@@ -245,28 +245,28 @@ async fn cancelled_rmdir_is_not_retried() {
     })
     .await
     .expect("connects");
-    dfs.mkdir(ROOT, b"d", 0o755, 0, 0).await.expect("made");
+    dfs.mkdir(ROOT, b"d", 0o755, 0, 0).await.expect("created");
     cluster.meta.no_leader.store(true, Ordering::SeqCst);
-    let answered = Arc::new(AtomicBool::new(false));
-    let removing = cancellation::scope(answered.clone(), dfs.rmdir(ROOT, b"d"));
-    let told = async {
+    let cancelled = Arc::new(AtomicBool::new(false));
+    let removing = cancellation::scope(cancelled.clone(), dfs.rmdir(ROOT, b"d"));
+    let cancel = async {
         tokio::task::yield_now().await;
-        answered.store(true, Ordering::SeqCst);
+        cancelled.store(true, Ordering::SeqCst);
     };
-    let (removed, ()) = timeout(TEST_TIMEOUT, async { tokio::join!(removing, told) })
+    let (removed, ()) = timeout(TEST_TIMEOUT, async { tokio::join!(removing, cancel) })
         .await
-        .expect("gives up");
+        .expect("rmdir returns before the test timeout");
     assert_eq!(
-        removed.expect_err("too late").code(),
+        removed.expect_err("rmdir is cancelled").code(),
         ErrorCode::NotPermitted
     );
     cluster.meta.no_leader.store(false, Ordering::SeqCst);
-    dfs.lookup(ROOT, b"d").await.expect("still there");
+    dfs.lookup(ROOT, b"d").await.expect("the directory still exists");
 }
 
 async fn wait_for_no_leases(cluster: &Cluster) {
     eventually("all write leases are released", || {
-        cluster.meta.pending() == 0
+        cluster.meta.write_lease_count() == 0
     })
     .await;
 }
@@ -293,7 +293,7 @@ async fn lease_is_released_when_acquire_response_is_lost() {
         .await
         .expect_err("responses are lost");
     assert_eq!(error.code(), ErrorCode::TimedOut);
-    assert_eq!(cluster.meta.state.lock().applied.len(), 1, "it took effect");
+    assert_eq!(cluster.meta.state.lock().applied.len(), 1, "the create was applied");
     wait_for_no_leases(&cluster).await;
 }
 
@@ -302,8 +302,8 @@ async fn lease_is_released_when_caller_is_cancelled() {
     let cluster = Cluster::start(1, 0).await;
     let dfs = cluster.connect().await;
     cluster.meta.mutate_delay_ms.store(200, Ordering::SeqCst);
-    let cut = tokio::time::timeout(Duration::from_millis(50), dfs.create(ROOT, b"f", FILE)).await;
-    assert!(cut.is_err());
+    let timed_out = tokio::time::timeout(Duration::from_millis(50), dfs.create(ROOT, b"f", FILE)).await;
+    assert!(timed_out.is_err());
     while cluster.meta.state.lock().applied.is_empty() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -320,13 +320,13 @@ async fn lease_release_is_retried_until_acknowledged() {
     })
     .await
     .expect("connects");
-    let created = dfs.create(ROOT, b"f", FILE).await.expect("made");
+    let created = dfs.create(ROOT, b"f", FILE).await.expect("created");
     let writer = dfs.open_new_writer(&created).await.expect("opens");
     cluster.meta.no_leader.store(true, Ordering::SeqCst);
     writer.abort().await;
     // Longer than one release attempt.
     tokio::time::sleep(deadline * 3 / 2).await;
-    assert_eq!(cluster.meta.pending(), 1);
+    assert_eq!(cluster.meta.write_lease_count(), 1);
     cluster.meta.no_leader.store(false, Ordering::SeqCst);
     wait_for_no_leases(&cluster).await;
 }
@@ -336,7 +336,7 @@ async fn mutation_is_retried_in_new_session_after_expiry() {
     let cluster = Cluster::start(1, 0).await;
     let dfs = cluster.connect().await;
     cluster.meta.expire_sessions();
-    dfs.mkdir(ROOT, b"d", 0o755, 0, 0).await.expect("made");
+    dfs.mkdir(ROOT, b"d", 0o755, 0, 0).await.expect("created");
     assert_eq!(cluster.meta.calls("open_session"), 2);
 }
 
@@ -372,7 +372,7 @@ async fn session_expiry_poisons_only_existing_writers() {
         writer
             .commit(SetAttr::default())
             .await
-            .expect("published")
+            .expect("committed")
             .size,
         3
     );
@@ -392,7 +392,7 @@ async fn pins_are_sent_as_deltas_and_in_full_after_failover() {
     writer
         .commit_and_finish(SetAttr::default())
         .await
-        .expect("published");
+        .expect("committed");
     let reader = dfs.open_reader(created.attr.ino).await.expect("opens");
     let pinned = || cluster.meta.state.lock().pinned.len();
     eventually("pinned", || pinned() == 1).await;
@@ -405,12 +405,12 @@ async fn pins_are_sent_as_deltas_and_in_full_after_failover() {
     assert_eq!(
         renewals.iter().filter(|renewal| renewal.full).count(),
         1,
-        "only the first one"
+        "only the first renewal carries the full pin set"
     );
     // A new leader starts without pins.
     cluster.meta.state.lock().pinned.clear();
-    cluster.meta.lead(1);
-    eventually("pinned again", || pinned() == 1).await;
+    cluster.meta.set_leader(1);
+    eventually("the new leader has the pin", || pinned() == 1).await;
     drop(reader);
     let renewals = || cluster.meta.state.lock().renewals.len();
     let before = renewals();
@@ -432,20 +432,20 @@ async fn new_session_restores_pins() {
         .expect("created");
     let writer = dfs.open_new_writer(&created).await.expect("opens");
     writer.write_at(0, b"abc").await.expect("buffered");
-    let published = writer
+    let file_id = writer
         .commit_and_finish(SetAttr::default())
         .await
-        .expect("published")
+        .expect("committed")
         .file_id
-        .expect("a version");
+        .expect("the commit created a version");
     let _reader = dfs.open_reader(created.attr.ino).await.expect("opens");
     cluster.meta.expire_sessions();
-    // Its first renewal comes much later.
-    dfs.mkdir(ROOT, b"d", 0o755, 0, 0).await.expect("made");
+    // mkdir opens a new session, which must restore the pins before its first renewal.
+    dfs.mkdir(ROOT, b"d", 0o755, 0, 0).await.expect("created");
     let state = cluster.meta.state.lock();
     assert_eq!(
         state.pinned.iter().map(|id| &id[..]).collect::<Vec<_>>(),
-        [published.as_bytes()]
+        [file_id.as_bytes()]
     );
     assert!(state.renewals.is_empty());
 }
@@ -454,8 +454,8 @@ async fn new_session_restores_pins() {
 async fn small_file_costs_three_rpcs() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
-    let before = 20;
-    for i in 0..before {
+    let file_count = 20;
+    for i in 0..file_count {
         let created = dfs
             .create(ROOT, format!("f{i}").as_bytes(), NewFile::default())
             .await
@@ -465,9 +465,9 @@ async fn small_file_costs_three_rpcs() {
         writer
             .commit_and_finish(SetAttr::default())
             .await
-            .expect("published");
+            .expect("committed");
     }
-    assert_eq!(cluster.meta.calls("mutate"), 2 * before);
+    assert_eq!(cluster.meta.calls("mutate"), 2 * file_count);
     assert!(
         cluster.meta.calls("allocate_chunks") <= 4,
         "{}",
@@ -478,7 +478,7 @@ async fn small_file_costs_three_rpcs() {
         .iter()
         .map(|node| node.disk.puts.load(Ordering::SeqCst))
         .sum();
-    assert_eq!(puts, before);
+    assert_eq!(puts, file_count);
     tokio::time::sleep(Duration::from_millis(50)).await;
     let state = cluster.meta.state.lock();
     assert!(
@@ -497,29 +497,29 @@ async fn overdue_session_is_verified_immediately() {
     let created = dfs.create(ROOT, b"f", FILE).await.expect("created");
     let writer = dfs.open_new_writer(&created).await.expect("opens");
     assert!(!writer.session_may_be_expired());
-    for has_ended in [false, true] {
+    for expired in [false, true] {
         // Renewals fail until the lease runs out.
         cluster.meta.no_leader.store(true, Ordering::SeqCst);
         eventually("the lease runs out", || writer.session_may_be_expired()).await;
         assert!(!writer.is_session_expired(), "the client cannot know yet");
-        if has_ended {
+        if expired {
             cluster.meta.expire_sessions();
         }
         cluster.meta.no_leader.store(false, Ordering::SeqCst);
         writer.verify_session().await;
         assert_eq!(
             (writer.is_session_expired(), writer.session_may_be_expired()),
-            (has_ended, has_ended)
+            (expired, expired)
         );
     }
 }
 
 #[test]
 fn next_process_resumes_unacknowledged_unlock() {
-    let others = Runtime::new().expect("threads");
-    let process = Runtime::new().expect("threads");
-    let cluster = others.block_on(Cluster::start(1, 0));
-    let ledger = RecordFile::new().expect("memory");
+    let test_runtime = Runtime::new().expect("runtime starts");
+    let killed_runtime = Runtime::new().expect("runtime starts");
+    let cluster = test_runtime.block_on(Cluster::start(1, 0));
+    let record_file = RecordFile::new().expect("record file is created");
     let request = LockRequest {
         class: LockClass::Record,
         owner: 7,
@@ -528,16 +528,16 @@ fn next_process_resumes_unacknowledged_unlock() {
         end: 9,
         pid: 1,
     };
-    let first = process.block_on(async {
-        let saved = SavedSession::new(Arc::clone(&ledger), &mut Vec::new());
+    let first = killed_runtime.block_on(async {
+        let saved = SavedSession::new(Arc::clone(&record_file), &mut Vec::new());
         let dfs = Client::resume(cluster.options(), saved)
             .await
-            .expect("good options");
+            .expect("the session resumes");
         assert_eq!(
             dfs.locks()
                 .try_lock(ROOT, request, false)
                 .await
-                .expect("an answer"),
+                .expect("the lock request succeeds"),
             None
         );
         cluster.meta.state.lock().fail_unlocks = true;
@@ -545,32 +545,32 @@ fn next_process_resumes_unacknowledged_unlock() {
         dfs
     });
     // The process is killed: its tasks end, and nothing removes its records.
-    drop(process);
+    drop(killed_runtime);
     std::mem::forget(first);
     cluster.meta.state.lock().fail_unlocks = false;
     assert_eq!(cluster.meta.state.lock().locks.len(), 1);
-    let found = || {
+    let reopen_records = || {
         let file = File::from(
-            ledger
+            record_file
                 .descriptor()
                 .try_clone_to_owned()
-                .expect("a descriptor"),
+                .expect("the descriptor is duplicated"),
         );
-        RecordFile::open(file).expect("whole")
+        RecordFile::open(file).expect("record file is valid")
     };
-    others.block_on(async {
-        let (inherited, mut records) = found();
+    test_runtime.block_on(async {
+        let (inherited, mut records) = reopen_records();
         inherited.take_over();
         let saved = SavedSession::new(inherited, &mut records);
         let dfs = Client::resume(cluster.options(), saved)
             .await
-            .expect("good options");
+            .expect("the session resumes");
         dfs.locks().resume_unlocks();
         eventually("the lock is released", || {
             cluster.meta.state.lock().locks.is_empty()
         })
         .await;
-        eventually("only the session is recorded", || found().1.len() == 1).await;
+        eventually("only the session is recorded", || reopen_records().1.len() == 1).await;
     });
 }
 
@@ -585,6 +585,6 @@ async fn client_clock_follows_leader() {
     let year = || dfs.clock().now_ns() / YEAR_NS;
     assert_eq!(year(), 200, "set by the OpenSession response");
     set(201);
-    dfs.mkdir(ROOT, b"d", 0o755, 0, 0).await.expect("made");
+    dfs.mkdir(ROOT, b"d", 0o755, 0, 0).await.expect("created");
     assert_eq!(year(), 201, "set by a mutation response");
 }

@@ -27,12 +27,12 @@ async fn fsck_finds_replicas_on_node_that_joins_during_check() {
     let ino = writer
         .commit_and_finish(SetAttr::default())
         .await
-        .expect("published")
+        .expect("committed")
         .ino;
     assert!(
         cluster
             .meta
-            .replicated(ino.0)
+            .chunks_of(ino.0)
             .iter()
             .any(|chunk| chunk.replicas.contains(&4))
     );

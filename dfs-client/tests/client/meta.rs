@@ -66,7 +66,7 @@ pub(crate) struct State {
     pub(crate) acked: u64,
     inodes: BTreeMap<u64, Inode>,
     names: BTreeMap<(u64, Vec<u8>), u64>,
-    pending: HashMap<FileId, (u64, u64)>,
+    write_leases: HashMap<FileId, (u64, u64)>,
     /// Every committed version, by id.
     versions: HashMap<Bytes, v1::Layout>,
     pub(crate) chunks: HashMap<Bytes, v1::ChunkRef>,
@@ -74,7 +74,7 @@ pub(crate) struct State {
     pub(crate) renewals: Vec<v1::RenewSessionRequest>,
     pub(crate) pinned: BTreeSet<Bytes>,
     pub(crate) reports: Vec<v1::ReportCorruptionRequest>,
-    pub(crate) receipts: Vec<v1::ReplicaAck>,
+    pub(crate) replica_acks: Vec<v1::ReplicaAck>,
     /// Number of calls of each RPC.
     pub(crate) calls: HashMap<&'static str, u32>,
     pub(crate) allocate_error: Option<ErrorCode>,
@@ -82,8 +82,8 @@ pub(crate) struct State {
     pub(crate) has_consumer: bool,
     /// Changes to apply, one after each directory listing.
     pub(crate) after_listings: VecDeque<Change>,
-    turn: usize,
-    /// The node that comes first in every placement, if it is in it.
+    placement_count: usize,
+    /// The node that is the primary of every placement that contains it.
     pub(crate) preferred: Option<u32>,
 }
 
@@ -132,7 +132,7 @@ impl Meta {
         self.state.lock().calls.get(name).copied().unwrap_or(0)
     }
 
-    pub(crate) fn lead(&self, number: usize) {
+    pub(crate) fn set_leader(&self, number: usize) {
         self.leader.store(number, Ordering::SeqCst);
         self.term.fetch_add(1, Ordering::SeqCst);
     }
@@ -141,7 +141,7 @@ impl Meta {
     pub(crate) fn expire_sessions(&self) {
         let mut state = self.state.lock();
         state.sessions.clear();
-        state.pending.clear();
+        state.write_leases.clear();
         state.pinned.clear();
     }
 
@@ -160,12 +160,12 @@ impl Meta {
             .and_then(|inode| inode.layout.clone())
     }
 
-    pub(crate) fn replicated(&self, ino: u64) -> Vec<v1::ChunkRef> {
-        self.layout(ino).iter().flat_map(listed).cloned().collect()
+    pub(crate) fn chunks_of(&self, ino: u64) -> Vec<v1::ChunkRef> {
+        self.layout(ino).iter().flat_map(layout_chunks).cloned().collect()
     }
 
-    pub(crate) fn pending(&self) -> usize {
-        self.state.lock().pending.len()
+    pub(crate) fn write_lease_count(&self) -> usize {
+        self.state.lock().write_leases.len()
     }
 }
 
@@ -220,7 +220,7 @@ fn attr(ino: u64, kind: v1::FileKind) -> v1::Attr {
     }
 }
 
-fn listed(layout: &v1::Layout) -> &[v1::ChunkRef] {
+fn layout_chunks(layout: &v1::Layout) -> &[v1::ChunkRef] {
     match &layout.kind {
         Some(v1::layout::Kind::Replicated(layout)) => &layout.chunks,
         None => &[],
@@ -232,12 +232,12 @@ fn fail<T>(code: ErrorCode) -> Result<T, RpcError> {
 }
 
 impl State {
-    fn fresh(&mut self) -> u64 {
+    fn next_id(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
 
-    fn name(
+    fn create_entry(
         &mut self,
         parent: u64,
         name: &Bytes,
@@ -246,7 +246,7 @@ impl State {
         if self.names.contains_key(&(parent, name.to_vec())) {
             return fail(ErrorCode::AlreadyExists);
         }
-        let ino = self.fresh();
+        let ino = self.next_id();
         self.names.insert((parent, name.to_vec()), ino);
         let attr = attr(ino, kind);
         self.inodes.insert(
@@ -279,14 +279,14 @@ impl State {
         &mut self,
         session: u64,
         ino: u64,
-        draw: &[u8],
+        nonce: &[u8],
     ) -> Result<v1::MutateResponse, RpcError> {
         let Some(inode) = self.inodes.get(&ino) else {
             return fail(ErrorCode::NotFound);
         };
         let attr = Some(inode.attr.clone());
-        let file_id = FileId::from_nonce(draw.try_into().expect("16 bytes"));
-        self.pending.insert(file_id, (session, ino));
+        let file_id = FileId::from_nonce(nonce.try_into().expect("16 bytes"));
+        self.write_leases.insert(file_id, (session, ino));
         Ok(v1::MutateResponse {
             attr,
             file_id: id_bytes(file_id.as_bytes()),
@@ -313,20 +313,20 @@ impl State {
                         ..Default::default()
                     });
                 }
-                let made = self.name(create.parent, &create.name, v1::FileKind::File)?;
-                let ino = made.attr.as_ref().map_or(0, |attr| attr.ino);
-                self.inodes.get_mut(&ino).expect("made").attr.mode = create.mode;
+                let response = self.create_entry(create.parent, &create.name, v1::FileKind::File)?;
+                let ino = response.attr.as_ref().map_or(0, |attr| attr.ino);
+                self.inodes.get_mut(&ino).expect("created").attr.mode = create.mode;
                 self.open_write(session, ino, &create.nonce)
             }
-            Op::Mkdir(mkdir) => self.name(mkdir.parent, &mkdir.name, v1::FileKind::Directory),
+            Op::Mkdir(mkdir) => self.create_entry(mkdir.parent, &mkdir.name, v1::FileKind::Directory),
             Op::Unlink(unlink) => match self.names.remove(&(unlink.parent, unlink.name.to_vec())) {
                 Some(_) => Ok(v1::MutateResponse::default()),
                 None => fail(ErrorCode::NotFound),
             },
             Op::OpenWrite(open) => self.open_write(session, open.ino, &open.nonce),
             Op::AbortFile(abort) => {
-                let id = FileId::from_slice(&abort.file_id).expect("an id");
-                self.pending.remove(&id);
+                let id = FileId::from_slice(&abort.file_id).expect("the file id is valid");
+                self.write_leases.remove(&id);
                 Ok(v1::MutateResponse::default())
             }
             Op::CommitFile(commit) => self.commit(session, chunk_size, commit),
@@ -353,34 +353,34 @@ impl State {
         chunk_size: u32,
         changes: &v1::CommitChanges,
     ) -> Result<v1::MutateResponse, RpcError> {
-        let pending = self
-            .pending
-            .get(&FileId::from_slice(&changes.file_id).expect("an id"));
-        let Some((_, ino)) = pending.copied() else {
+        let lease = self
+            .write_leases
+            .get(&FileId::from_slice(&changes.file_id).expect("the file id is valid"));
+        let Some((_, ino)) = lease.copied() else {
             return fail(ErrorCode::NoWriteLease);
         };
         let base = Some(&changes.base).filter(|base| base.iter().any(|byte| *byte != 0));
-        let commit = self.whole(
+        let commit = self.expand_changes(
             changes,
             base.map(|id| self.versions[id].clone()),
             chunk_size,
         );
         let Inode { attr, layout } = &self.inodes[&ino];
         if layout.as_ref().map(|layout| &layout.file_id) != base {
-            let wanted: Vec<_> = commit.chunks.iter().map(|chunk| &chunk.chunk_id).collect();
+            let chunk_ids: Vec<_> = commit.chunks.iter().map(|chunk| &chunk.chunk_id).collect();
             let is_repeated = layout.as_ref().is_some_and(|layout| {
                 layout.size == commit.size
-                    && listed(layout)
+                    && layout_chunks(layout)
                         .iter()
                         .map(|chunk| &chunk.chunk_id)
-                        .eq(wanted)
+                        .eq(chunk_ids)
             });
-            let again = v1::MutateResponse {
+            let previous_response = v1::MutateResponse {
                 attr: Some(attr.clone()),
                 ..Default::default()
             };
             return if is_repeated {
-                Ok(again)
+                Ok(previous_response)
             } else {
                 fail(ErrorCode::VersionConflict)
             };
@@ -392,7 +392,7 @@ impl State {
     }
 
     /// Expands an incremental commit into a full one.
-    fn whole(
+    fn expand_changes(
         &self,
         changes: &v1::CommitChanges,
         base: Option<v1::Layout>,
@@ -403,7 +403,7 @@ impl State {
             size,
             chunks: changed,
             attrs: set,
-            release_lease: done,
+            release_lease: release_lease,
             ..
         } = changes.clone();
         let known = |chunk: v1::ChunkRef| {
@@ -421,7 +421,7 @@ impl State {
                 hole_run: 1,
             }
         };
-        let mut chunks: Vec<_> = base.iter().flat_map(listed).cloned().map(known).collect();
+        let mut chunks: Vec<_> = base.iter().flat_map(layout_chunks).cloned().map(known).collect();
         let count = usize::try_from(size.div_ceil(chunk_size.into())).expect("small");
         chunks.resize(count, known((&dfs_common::ChunkRef::HOLE).into()));
         for v1::ChangedChunk { index, chunk } in changed {
@@ -437,7 +437,7 @@ impl State {
             size,
             chunks,
             attrs: set,
-            release_lease: done,
+            release_lease: release_lease,
         }
     }
 
@@ -447,13 +447,13 @@ impl State {
         chunk_size: u32,
         commit: &v1::CommitFile,
     ) -> Result<v1::MutateResponse, RpcError> {
-        let pending = FileId::from_slice(&commit.file_id).expect("an id");
-        let Some((owner, ino)) = self.pending.get(&pending).copied() else {
+        let lease_id = FileId::from_slice(&commit.file_id).expect("the file id is valid");
+        let Some((owner, ino)) = self.write_leases.get(&lease_id).copied() else {
             return fail(ErrorCode::NoWriteLease);
         };
         assert_eq!(
             owner, session,
-            "a commit in the session of its pending version"
+            "the committing session holds the write lease"
         );
         let mut chunks = Vec::new();
         for chunk in &commit.chunks {
@@ -521,7 +521,7 @@ impl State {
             self.names.retain(|_, named| *named != ino);
         }
         if commit.release_lease {
-            self.pending.remove(&pending);
+            self.write_leases.remove(&lease_id);
         }
         Ok(v1::MutateResponse {
             attr,
@@ -574,7 +574,7 @@ impl MetadataService for Service {
             .filter(|session| state.sessions.contains(session));
         let session_id = open.unwrap_or_else(|| {
             state.pinned = pins.into_iter().collect();
-            state.fresh()
+            state.next_id()
         });
         state.clients.insert(client, session_id);
         state.sessions.insert(session_id);
@@ -665,7 +665,7 @@ impl MetadataService for Service {
         let names = state
             .names
             .iter()
-            .filter(|((within, _), _)| *within == parent);
+            .filter(|((dir, _), _)| *dir == parent);
         let entries = names.map(|((_, name), ino)| {
             let attr = state.inodes[ino].attr.clone();
             v1::DirEntry {
@@ -704,7 +704,7 @@ impl MetadataService for Service {
     }
     async fn lock(&self, request: Request<v1::LockRequest>) -> RpcResult<v1::LockResponse> {
         let request = request.into_inner();
-        let lock = request.lock.expect("a lock");
+        let lock = request.lock.expect("the request contains a lock");
         let mut state = self.enter("lock").await?;
         if request.action() != v1::LockAction::Unlock {
             state.locks.insert((lock.ino, lock.owner));
@@ -734,13 +734,13 @@ impl MetadataService for Service {
             let key = (request.session_id, request.seq);
             assert!(
                 request.seq > request.acked,
-                "a seq that was acknowledged is not used again"
+                "an acknowledged sequence number is not reused"
             );
             state.acked = state.acked.max(request.acked);
             match state.outcomes.get(&key) {
                 Some(outcome) => outcome.clone(),
                 None => {
-                    let op = request.op.expect("an operation");
+                    let op = request.op.expect("the request contains an operation");
                     let outcome = state.apply(request.session_id, self.meta.chunk_size, &op);
                     state.applied.push((key.0, key.1, op));
                     state.outcomes.insert(key, outcome.clone());
@@ -807,9 +807,9 @@ impl MetadataService for Service {
         }
         let mut placements = Vec::new();
         for _ in 0..request.count {
-            state.turn += 1;
+            state.placement_count += 1;
             let mut nodes: Vec<u32> = (0..usable.len().min(3))
-                .map(|i| usable[(state.turn + i) % usable.len()])
+                .map(|i| usable[(state.placement_count + i) % usable.len()])
                 .collect();
             nodes.sort_by_key(|node| Some(*node) != state.preferred);
             placements.push(v1::Placement { nodes });
@@ -888,7 +888,7 @@ impl MetadataService for Service {
     ) -> RpcResult<v1::CommitChunkResponse> {
         self.enter("commit_chunk")
             .await?
-            .receipts
+            .replica_acks
             .extend(request.into_inner().acks);
         Ok(Response::new(v1::CommitChunkResponse {}))
     }

@@ -33,8 +33,8 @@ enum Step {
         at: u64,
         len: u64,
     },
-    Publish,
-    PublishAndFinish,
+    Commit,
+    CommitAndFinish,
     Reopen,
 }
 
@@ -52,8 +52,8 @@ fn step() -> impl Strategy<Value = Step> {
             len,
         }),
         2 => (0..reach, 1..3 * u64::from(CHUNK)).prop_map(|(at, len)| Step::Zero { at, len }),
-        1 => Just(Step::Publish),
-        1 => Just(Step::PublishAndFinish),
+        1 => Just(Step::Commit),
+        1 => Just(Step::CommitAndFinish),
         1 => Just(Step::Reopen),
     ]
 }
@@ -67,18 +67,18 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
         .expect("created");
     let mut writer = dfs.open_new_writer(&created).await.expect("opens");
     let mut model: Vec<u8> = Vec::new();
-    let lent = pattern(4 * CHUNK as usize + 777, 4711);
-    let lender = dfs
+    let source_data = pattern(4 * CHUNK as usize + 777, 4711);
+    let source = dfs
         .create(InodeId::ROOT, b"lender", NewFile::default())
         .await
         .expect("created");
-    let lending = dfs.open_new_writer(&lender).await.expect("opens");
-    lending.write_at(0, &lent).await.expect("written");
-    lending
+    let source_writer = dfs.open_new_writer(&source).await.expect("opens");
+    source_writer.write_at(0, &source_data).await.expect("written");
+    source_writer
         .commit_and_finish(SetAttr::default())
         .await
-        .expect("published");
-    let lender = dfs.open_reader(lender.attr.ino).await.expect("opens");
+        .expect("committed");
+    let source = dfs.open_reader(source.attr.ino).await.expect("opens");
     for (number, step) in steps.into_iter().enumerate() {
         match step {
             Step::Write { at, len } => {
@@ -97,7 +97,7 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                 model.extend_from_slice(&data);
             }
             Step::Truncate { size } => {
-                writer.truncate(size).await.expect("cut");
+                writer.truncate(size).await.expect("truncated");
                 model.resize(usize::try_from(size).expect("small"), 0);
             }
             Step::Read { at, len } => {
@@ -111,7 +111,7 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
             }
             Step::Share { from, at, len } => {
                 let shared = writer
-                    .share_from(&lender, from, at, len)
+                    .share_from(&source, from, at, len)
                     .await
                     .expect("shared");
                 let from = usize::try_from(from).expect("small");
@@ -119,9 +119,9 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                 let shared = usize::try_from(shared).expect("small");
                 let wanted = usize::try_from(len)
                     .expect("small")
-                    .min(lent.len().saturating_sub(from));
+                    .min(source_data.len().saturating_sub(from));
                 let is_whole =
-                    wanted == lent.len().saturating_sub(from) && at + wanted >= model.len();
+                    wanted == source_data.len().saturating_sub(from) && at + wanted >= model.len();
                 prop_assert_eq!(
                     shared,
                     if is_whole {
@@ -132,7 +132,7 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                 );
                 if shared > 0 {
                     model.resize(model.len().max(at + shared), 0);
-                    model[at..at + shared].copy_from_slice(&lent[from..from + shared]);
+                    model[at..at + shared].copy_from_slice(&source_data[from..from + shared]);
                 }
             }
             Step::Zero { at, len } => {
@@ -141,19 +141,19 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                 let end = usize::try_from(at + len).expect("small").min(model.len());
                 model[start..end].fill(0);
             }
-            Step::Publish | Step::PublishAndFinish => {
+            Step::Commit | Step::CommitAndFinish => {
                 let attr = match step {
-                    Step::Publish => writer.commit(SetAttr::default()).await,
+                    Step::Commit => writer.commit(SetAttr::default()).await,
                     _ => writer.commit_and_finish(SetAttr::default()).await,
                 };
-                prop_assert_eq!(attr.expect("published").size, model.len() as u64);
+                prop_assert_eq!(attr.expect("committed").size, model.len() as u64);
                 prop_assert!(
                     content(&dfs, writer.ino()).await == model,
                     "committed in step {number}"
                 );
             }
             Step::Reopen => {
-                writer.commit(SetAttr::default()).await.expect("published");
+                writer.commit(SetAttr::default()).await.expect("committed");
                 writer = dfs
                     .open_writer(created.attr.ino, false)
                     .await
@@ -162,8 +162,8 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
         }
         prop_assert_eq!(writer.size(), model.len() as u64);
     }
-    writer.commit(SetAttr::default()).await.expect("published");
-    prop_assert!(content(&dfs, writer.ino()).await == model, "at the end");
+    writer.commit(SetAttr::default()).await.expect("committed");
+    prop_assert!(content(&dfs, writer.ino()).await == model, "the final content differs from the model");
     dfs.close().await;
     Ok(())
 }

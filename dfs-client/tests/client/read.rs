@@ -20,7 +20,7 @@ async fn file(dfs: &Client, data: &[u8]) -> InodeId {
     writer
         .commit_and_finish(SetAttr::default())
         .await
-        .expect("published")
+        .expect("committed")
         .ino
 }
 
@@ -75,7 +75,7 @@ async fn sequential_and_random_reads_return_written_data() {
 }
 
 #[tokio::test]
-async fn reads_out_of_order_from_two_threads_are_served_from_the_window() {
+async fn reordered_reads_hit_read_ahead_window() {
     let cluster = Cluster::with_chunk_size(1, 3, BIG).await;
     let dfs = cluster.connect().await;
     let data = pattern(16 * BIG as usize, 6);
@@ -94,7 +94,7 @@ async fn reads_out_of_order_from_two_threads_are_served_from_the_window() {
                 .concat();
             assert!(got == data[n * step..(n + 1) * step], "block {n}");
         };
-        // The second of the pair comes first.
+        // The second read of each pair is issued first.
         tokio::join!(read(2 * pair + 1), read(2 * pair));
     }
     // Allow for hedges on a busy machine: a credit of 16, plus one per ten fetches.
@@ -138,7 +138,7 @@ async fn concurrent_streams_keep_their_read_ahead() {
 }
 
 #[tokio::test]
-async fn the_first_read_of_a_large_file_fetches_little() {
+async fn first_read_fetches_one_small_range() {
     let cluster = Cluster::with_chunk_size(1, 3, 4 << 20).await;
     let dfs = cluster.connect().await;
     let data = pattern(12 << 20, 6);
@@ -147,11 +147,11 @@ async fn the_first_read_of_a_large_file_fetches_little() {
     reader.read_at(0, 4096).await.expect("reads");
     tokio::time::sleep(Duration::from_millis(50)).await;
     // A busy machine may send a hedge for the same range.
-    let asked = cluster
+    let requests = cluster
         .storage
         .iter()
         .flat_map(|node| node.disk.gets.lock().clone());
-    let ranges: HashSet<_> = asked
+    let ranges: HashSet<_> = requests
         .map(|get| (get.chunk_id, get.offset, get.length))
         .collect();
     assert_eq!(ranges.len(), 1, "{ranges:?}");
@@ -299,7 +299,7 @@ async fn unresponsive_replica_is_hedged() {
         let at = n * CHUNK as usize;
         let read = timeout(TEST_TIMEOUT, reader.read_at(at as u64, CHUNK as usize))
             .await
-            .expect("from another one");
+            .expect("another replica responds in time");
         let got = read.expect("reads").concat();
         assert!(got == data[at..at + CHUNK as usize]);
     }
@@ -312,48 +312,48 @@ async fn moved_chunks_are_found_again() {
     let ino = file(&dfs, b"moved").await;
     let reader = dfs.open_reader(ino).await.expect("opens");
     let another = dfs.open_reader(ino).await.expect("opens");
-    let chunk = cluster.meta.replicated(ino.0).remove(0);
-    let holders = chunk.replicas.clone();
-    let free = cluster
+    let chunk = cluster.meta.chunks_of(ino.0).remove(0);
+    let replica_nodes = chunk.replicas.clone();
+    let new_node = cluster
         .storage
         .iter()
-        .find(|node| !holders.contains(&node.id))
-        .expect("one of four is free");
+        .find(|node| !replica_nodes.contains(&node.id))
+        .expect("one of the four nodes has no replica");
     for node in cluster
         .storage
         .iter()
-        .filter(|node| holders.contains(&node.id))
+        .filter(|node| replica_nodes.contains(&node.id))
     {
         let bytes = node.disk.chunks.lock().remove(&chunk.chunk_id);
         if let Some(bytes) = bytes {
-            free.disk
+            new_node.disk
                 .chunks
                 .lock()
                 .insert(chunk.chunk_id.clone(), bytes);
         }
     }
     if let Some(known) = cluster.meta.state.lock().chunks.get_mut(&chunk.chunk_id) {
-        known.replicas = vec![free.id];
+        known.replicas = vec![new_node.id];
     }
     assert_eq!(
         reader.read_at(0, 5).await.expect("reads").concat(),
         b"moved"
     );
     // Readers with the same old layout need not search again.
-    let asked = || {
-        holders
+    let old_node_gets = || {
+        replica_nodes
             .iter()
             .map(|id| cluster.storage[*id as usize - 1].disk.gets.lock().len())
             .sum::<usize>()
     };
-    assert_eq!(asked(), 3);
+    assert_eq!(old_node_gets(), 3);
     assert_eq!(
         another.read_at(0, 5).await.expect("reads").concat(),
         b"moved"
     );
-    assert_eq!((asked(), gets(&cluster)), (3, 5));
+    assert_eq!((old_node_gets(), gets(&cluster)), (3, 5));
     // Replicas missing from the old nodes trigger a lookup, but no corruption report.
-    eventually("all are looked up", || {
+    eventually("the chunk locations are looked up", || {
         cluster.meta.calls("get_chunk_locations") >= 4
     })
     .await;
@@ -381,7 +381,7 @@ async fn memory_does_not_grow_with_the_number_of_readers() {
     for _ in 0..READERS {
         readers.push(dfs.open_reader(ino).await.expect("opens"));
     }
-    // All of them are in the middle of the file at any time.
+    // The readers advance in lockstep, so all are active at the same time.
     for (n, piece) in data.chunks(256 << 10).enumerate() {
         let reads = readers
             .iter()

@@ -144,7 +144,7 @@ impl StorageService for Service {
             header = header.or(message.header);
             data.extend_from_slice(&message.data);
         }
-        let header = header.expect("a header");
+        let header = header.expect("the stream contains a header");
         assert_eq!(header.length as usize, data.len());
         assert_eq!(header.sha256, checksum::sha256(&data)[..]);
         assert_eq!(header.block_crc32c, checksum::block_crcs(&data));
@@ -156,8 +156,8 @@ impl StorageService for Service {
         let mut response = v1::PutChunkResponse::default();
         for id in std::iter::once(self.id).chain(header.forward.iter().map(|to| to.node_id)) {
             let disk = self.registry.lock().get(&id).expect("registered").clone();
-            let out_of_reach = id != self.id && self.disk.is_partitioned.load(Ordering::SeqCst);
-            if out_of_reach || disk.down.load(Ordering::SeqCst) {
+            let is_unreachable = id != self.id && self.disk.is_partitioned.load(Ordering::SeqCst);
+            if is_unreachable || disk.down.load(Ordering::SeqCst) {
                 let code = ErrorCode::Unavailable as u32;
                 response.failed.push(v1::ReplicaFailure {
                     node_id: id,
@@ -194,7 +194,7 @@ impl StorageService for Service {
             length => (request.offset + length) as usize,
         };
         let end = end.next_multiple_of(checksum::BLOCK_BYTES).min(data.len());
-        let wanted = data.slice(start..end);
+        let range_data = data.slice(start..end);
         let hash = || id_bytes(&checksum::sha256(&data));
         let sha256 = self
             .disk
@@ -206,11 +206,11 @@ impl StorageService for Service {
         let header = v1::GetChunkHeader {
             chunk_length: u32::try_from(data.len()).expect("small"),
             offset: u32::try_from(start).expect("small"),
-            length: u32::try_from(wanted.len()).expect("small"),
+            length: u32::try_from(range_data.len()).expect("small"),
             sha256,
-            block_crc32c: checksum::block_crcs(&wanted),
+            block_crc32c: checksum::block_crcs(&range_data),
         };
-        let mut sent = wanted.to_vec();
+        let mut sent = range_data.to_vec();
         if self.disk.corrupt.load(Ordering::SeqCst)
             && let Some(byte) = sent.last_mut()
         {

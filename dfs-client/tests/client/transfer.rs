@@ -66,9 +66,9 @@ async fn upload_download_round_trip() {
     );
     let error = transfer::download(&dfs, b"a", &dir.path().join("x"), |_, _| {})
         .await
-        .expect_err("a directory");
+        .expect_err("a directory cannot be downloaded");
     assert_eq!(error.code(), ErrorCode::IsDirectory);
-    assert_eq!(cluster.meta.pending(), 0);
+    assert_eq!(cluster.meta.write_lease_count(), 0);
 }
 
 #[tokio::test]
@@ -81,7 +81,7 @@ async fn resumed_upload_sends_only_missing_chunks() {
     let data = pattern(count * CHUNK as usize, 4);
     fs::write(&source, &data).expect("write");
     let dfs = cluster.connect().await;
-    // Dies after some chunks.
+    // Interrupt the upload after five chunks.
     let reached = tokio::sync::Notify::new();
     let progress = |done: u64, _| {
         if done >= 5 * u64::from(CHUNK) {
@@ -89,7 +89,7 @@ async fn resumed_upload_sends_only_missing_chunks() {
         }
     };
     tokio::select! {
-        _ = transfer::upload(&dfs, &source, b"f", &manifests, false, progress) => panic!("faster than the crash"),
+        _ = transfer::upload(&dfs, &source, b"f", &manifests, false, progress) => panic!("the upload finished before the interruption"),
         () = reached.notified() => {}
     }
     drop(dfs);
@@ -97,7 +97,7 @@ async fn resumed_upload_sends_only_missing_chunks() {
     tokio::time::sleep(Duration::from_millis(200)).await;
     let before = puts(&cluster);
     let dfs = cluster.connect().await;
-    // One stored chunk is lost meanwhile on too many nodes.
+    // One stored chunk loses two of its three replicas.
     let manifest = fs::read_to_string(
         fs::read_dir(&manifests)
             .expect("list")
@@ -110,19 +110,19 @@ async fn resumed_upload_sends_only_missing_chunks() {
     let lines = manifest.lines().count() - 1;
     assert!(lines >= 5, "{lines}");
     let lose = |line: usize| {
-        let line = manifest.lines().nth(line).expect("a chunk");
-        let lost = &line.split("chunk_id\":\"").nth(1).expect("its id")[..64];
+        let line = manifest.lines().nth(line).expect("the manifest lists the chunk");
+        let lost = &line.split("chunk_id\":\"").nth(1).expect("the line has a chunk id")[..64];
         for node in &cluster.storage[..2] {
             let id = |id: &[u8]| {
                 dfs_common::ChunkId::from_slice(id)
-                    .expect("an id")
+                    .expect("the id is valid")
                     .to_string()
             };
             node.disk.chunks.lock().retain(|chunk, _| id(chunk) != lost);
         }
     };
     lose(1);
-    // And another one while the rest is sent.
+    // A second chunk loses two replicas during the resumed upload.
     let collected = std::sync::Once::new();
     let progress = |done: u64, _| {
         if done >= lines as u64 * u64::from(CHUNK) {
@@ -144,27 +144,27 @@ async fn resumed_upload_sends_only_missing_chunks() {
         uploaded.notices
     );
     // The reused chunks were attached to the new lease before the rest was sent.
-    let receipts = cluster.meta.state.lock().receipts.clone();
+    let replica_acks = cluster.meta.state.lock().replica_acks.clone();
     // The first upload may still be running, so they are attached to its lease too.
     let first = manifest
         .lines()
         .nth(1)
         .and_then(|line| line.split("file_id\":\"").nth(1))
-        .expect("its version");
-    let first: dfs_common::FileId = first[..32].parse().expect("an id");
-    let (earlier, own): (Vec<_>, Vec<_>) = receipts
+        .expect("the line has a file id");
+    let first: dfs_common::FileId = first[..32].parse().expect("the id is valid");
+    let (earlier, own): (Vec<_>, Vec<_>) = replica_acks
         .iter()
-        .partition(|receipt| receipt.file_id == first.0[..]);
+        .partition(|ack| ack.file_id == first.0[..]);
     assert_eq!((earlier.len(), own.len()), (lines - 1, lines - 1));
-    assert!(receipts.iter().all(|receipt| receipt.replicas.len() == 3));
-    assert!(own.iter().all(|receipt| receipt.file_id == own[0].file_id));
+    assert!(replica_acks.iter().all(|ack| ack.replicas.len() == 3));
+    assert!(own.iter().all(|ack| ack.file_id == own[0].file_id));
     let attr = uploaded.attr;
     let out = dir.path().join("out");
     transfer::download(&dfs, b"f", &out, |_, _| {})
         .await
         .expect("downloads");
     assert!(fs::read(&out).expect("read") == data);
-    assert_eq!((attr.size, cluster.meta.pending()), (data.len() as u64, 0));
+    assert_eq!((attr.size, cluster.meta.write_lease_count()), (data.len() as u64, 0));
 }
 
 #[tokio::test]
@@ -196,7 +196,7 @@ async fn failed_download_leaves_no_temporary_file() {
     assert_eq!(
         fs::read_dir(dir.path()).expect("list").count(),
         2,
-        "source and old file"
+        "only the source and the old file remain"
     );
 }
 
@@ -218,13 +218,13 @@ async fn download_does_not_widen_permissions() {
         .await
         .expect("downloads");
     assert_eq!(
-        fs::metadata(&out).expect("there").mode() & 0o7777,
+        fs::metadata(&out).expect("file exists").mode() & 0o7777,
         0o700,
-        "a new file"
+        "a new file gets the remote mode without setuid"
     );
     for mode in [0o600, 0o666] {
         set_mode(&out, mode);
-        // Only root can do this. Others check the permissions alone.
+        // Only root can change the owner. For other users, only the mode is checked.
         let owner = if chown(&out, Some(4711), Some(4712)).is_ok() {
             Some((4711, 4712))
         } else {
@@ -233,8 +233,8 @@ async fn download_does_not_widen_permissions() {
         transfer::download(&dfs, b"f", &out, |_, _| {})
             .await
             .expect("downloads");
-        let meta = fs::metadata(&out).expect("there");
-        assert_eq!(meta.mode() & 0o7777, mode, "an existing file");
+        let meta = fs::metadata(&out).expect("file exists");
+        assert_eq!(meta.mode() & 0o7777, mode, "an existing file keeps its mode");
         assert!(owner.is_none_or(|owner| owner == (meta.uid(), meta.gid())));
     }
 }
@@ -248,7 +248,7 @@ async fn holes_are_neither_sent_nor_written() {
     let out = dir.path().join("out");
     let chunk = u64::from(CHUNK);
     let data = pattern(CHUNK as usize, 5);
-    let file = fs::File::create(&source).expect("made");
+    let file = fs::File::create(&source).expect("created");
     file.set_len(100 * chunk + 7).expect("set");
     for index in [3, 50] {
         file.write_all_at(&data, index * chunk).expect("written");
@@ -267,7 +267,7 @@ async fn holes_are_neither_sent_nor_written() {
         .expect("downloads");
     assert_eq!(last.load(Ordering::SeqCst), 100 * chunk + 7);
     assert!(fs::read(&out).expect("read") == fs::read(&source).expect("read"));
-    let blocks = fs::metadata(&out).expect("there").blocks();
+    let blocks = fs::metadata(&out).expect("file exists").blocks();
     assert!(blocks * 512 < 10 * chunk, "{blocks} blocks for two chunks");
 }
 
@@ -327,7 +327,7 @@ async fn upload_recommits_after_concurrent_unlink() {
         );
         assert_eq!(puts(&cluster) - before, 5, "each chunk is sent once");
         assert_eq!(
-            dfs.resolve(b"f").await.expect("it is there").ino,
+            dfs.resolve(b"f").await.expect("the file exists").ino,
             uploaded.attr.ino
         );
         transfer::download(&dfs, b"f", &out, |_, _| {})
@@ -336,7 +336,7 @@ async fn upload_recommits_after_concurrent_unlink() {
         assert!(fs::read(&out).expect("read") == data);
     }
     // A file that was only renamed, or was removed after its commit, is not committed twice.
-    let ino = dfs.resolve(b"f").await.expect("it is there").ino;
+    let ino = dfs.resolve(b"f").await.expect("the file exists").ino;
     let renamed = upload(&|done, total| {
         if done == total {
             cluster.meta.set_name(b"g", Some(ino.0));
@@ -348,7 +348,7 @@ async fn upload_recommits_after_concurrent_unlink() {
     cluster.meta.state.lock().has_consumer = true;
     assert_eq!(upload(&|_, _| {}).await.notices, [""; 0]);
     assert_eq!(
-        dfs.resolve(b"f").await.expect_err("it was removed").code(),
+        dfs.resolve(b"f").await.expect_err("the file was removed").code(),
         ErrorCode::NotFound
     );
     assert_eq!(
@@ -383,33 +383,33 @@ async fn upload_resumes_after_unlink_and_lost_commit_response() {
                 .store(LONG_TIMEOUT.as_millis() as u64, Ordering::SeqCst);
         }
     };
-    let is_published = || {
+    let is_committed = || {
         let is_commit = |(_, _, op): &(u64, u64, Op)| matches!(op, Op::CommitFile(_));
         cluster.meta.state.lock().applied.iter().any(is_commit)
     };
     tokio::select! {
         _ = transfer::upload(&dfs, &source, b"f", &manifests, false, progress) => panic!("the commit got a response"),
-        () = eventually("the file is committed", is_published) => {}
+        () = eventually("the file is committed", is_committed) => {}
     }
     drop(dfs);
     cluster.meta.expire_sessions();
     cluster.meta.mutate_delay_ms.store(0, Ordering::SeqCst);
     let dfs = cluster.connect().await;
     assert_eq!(
-        dfs.resolve(b"f").await.expect_err("it was removed").code(),
+        dfs.resolve(b"f").await.expect_err("the file was removed").code(),
         ErrorCode::NotFound
     );
     let uploaded = transfer::upload(&dfs, &source, b"f", &manifests, true, |_, _| {})
         .await
         .expect("uploads");
     assert_eq!((uploaded.reused_chunks, uploaded.sent_chunks), (5, 0));
-    assert!(content(&dfs, dfs.resolve(b"f").await.expect("it is there").ino).await == data);
+    assert!(content(&dfs, dfs.resolve(b"f").await.expect("the file exists").ino).await == data);
 }
 
 async fn directory(dfs: &Client, parent: InodeId, name: &[u8]) -> InodeId {
     dfs.mkdir(parent, name, 0o755, 0, 0)
         .await
-        .expect("made")
+        .expect("created")
         .ino
 }
 
@@ -423,7 +423,7 @@ async fn file(dfs: &Client, parent: InodeId, name: &[u8], data: &[u8]) {
     writer
         .commit_and_finish(SetAttr::default())
         .await
-        .expect("published");
+        .expect("committed");
 }
 
 #[tokio::test]

@@ -35,7 +35,7 @@ async fn empty_file_is_committed() {
         writer
             .commit(SetAttr::default())
             .await
-            .expect("published")
+            .expect("committed")
             .size,
         0
     );
@@ -45,12 +45,12 @@ async fn empty_file_is_committed() {
     writer
         .commit(SetAttr::default())
         .await
-        .expect("nothing to do");
+        .expect("a clean commit succeeds");
     assert_eq!(cluster.meta.calls("mutate"), commits);
     writer.finish().await;
     drop(writer);
     eventually("all write leases are released", || {
-        cluster.meta.pending() == 0
+        cluster.meta.write_lease_count() == 0
     })
     .await;
 }
@@ -62,11 +62,11 @@ async fn empty_file_stays_writable_after_losing_create_race() {
     let writer = create(&dfs, "f").await;
     let other = create(&dfs, "other").await;
     cluster.meta.set_name(b"f", Some(other.ino().0));
-    let refused = writer
+    let error = writer
         .commit_and_finish(SetAttr::default())
         .await
         .expect_err("the name belongs to another file");
-    assert_eq!(refused.code(), ErrorCode::AlreadyExists);
+    assert_eq!(error.code(), ErrorCode::AlreadyExists);
     writer
         .write_at(0, b"x")
         .await
@@ -75,7 +75,7 @@ async fn empty_file_stays_writable_after_losing_create_race() {
         writer
             .commit(SetAttr::default())
             .await
-            .expect("published")
+            .expect("committed")
             .size,
         1
     );
@@ -105,11 +105,11 @@ async fn sizes_around_chunk_boundary() {
                 ..SetAttr::default()
             })
             .await
-            .expect("published");
+            .expect("committed");
         assert_eq!((attr.size, attr.mtime_ns), (len as u64, 77));
         assert!(content(&dfs, attr.ino).await == data, "{len} bytes");
         assert_eq!(
-            cluster.meta.replicated(attr.ino.0).len(),
+            cluster.meta.chunks_of(attr.ino.0).len(),
             len.div_ceil(chunk)
         );
     }
@@ -125,9 +125,9 @@ async fn appends_and_rewrites_share_untouched_chunks() {
     let ino = writer
         .commit_and_finish(SetAttr::default())
         .await
-        .expect("published")
+        .expect("committed")
         .ino;
-    let before = cluster.meta.replicated(ino.0);
+    let before = cluster.meta.chunks_of(ino.0);
     let writer = dfs.open_writer(ino, false).await.expect("opens");
     assert!(!writer.is_dirty());
     writer
@@ -140,9 +140,9 @@ async fn appends_and_rewrites_share_untouched_chunks() {
         .await
         .expect("written");
     data[CHUNK as usize + 3..][..6].copy_from_slice(b"middle");
-    writer.commit(SetAttr::default()).await.expect("published");
+    writer.commit(SetAttr::default()).await.expect("committed");
     assert!(content(&dfs, ino).await == data);
-    let after = cluster.meta.replicated(ino.0);
+    let after = cluster.meta.chunks_of(ino.0);
     let shared: Vec<bool> = before
         .iter()
         .zip(&after)
@@ -153,10 +153,10 @@ async fn appends_and_rewrites_share_untouched_chunks() {
     writer
         .commit_and_finish(SetAttr::default())
         .await
-        .expect("nothing new");
+        .expect("a clean commit succeeds");
     writer.write_at(0, b"again").await.expect("written");
     data[..5].copy_from_slice(b"again");
-    writer.commit(SetAttr::default()).await.expect("published");
+    writer.commit(SetAttr::default()).await.expect("committed");
     assert!(content(&dfs, ino).await == data);
 }
 
@@ -168,7 +168,7 @@ async fn holes_are_not_stored_and_read_as_zeros() {
     let end = 10 * u64::from(CHUNK);
     writer.write_at(end, b"x").await.expect("written");
     writer.truncate(end + 100).await.expect("extended");
-    let attr = writer.commit(SetAttr::default()).await.expect("published");
+    let attr = writer.commit(SetAttr::default()).await.expect("committed");
     let mut expected = vec![0; usize::try_from(end).expect("small") + 100];
     expected[usize::try_from(end).expect("small")] = b'x';
     assert!(content(&dfs, attr.ino).await == expected);
@@ -203,7 +203,7 @@ async fn interleaved_writes_upload_each_chunk_once() {
                 .expect("written");
         }
     }
-    let attr = writer.commit(SetAttr::default()).await.expect("published");
+    let attr = writer.commit(SetAttr::default()).await.expect("committed");
     assert!(content(&dfs, attr.ino).await == data);
     let stored: u32 = cluster
         .storage
@@ -222,13 +222,13 @@ async fn truncated_data_does_not_reappear() {
         .write_at(0, &vec![9; 2 * CHUNK as usize])
         .await
         .expect("written");
-    writer.commit(SetAttr::default()).await.expect("published");
-    writer.truncate(u64::from(CHUNK) + 10).await.expect("cut");
+    writer.commit(SetAttr::default()).await.expect("committed");
+    writer.truncate(u64::from(CHUNK) + 10).await.expect("truncated");
     writer
         .truncate(2 * u64::from(CHUNK))
         .await
         .expect("extended");
-    let attr = writer.commit(SetAttr::default()).await.expect("published");
+    let attr = writer.commit(SetAttr::default()).await.expect("committed");
     let mut expected = vec![9; CHUNK as usize + 10];
     expected.resize(2 * CHUNK as usize, 0);
     assert!(content(&dfs, attr.ino).await == expected);
@@ -236,11 +236,11 @@ async fn truncated_data_does_not_reappear() {
         writer
             .truncate(u64::MAX)
             .await
-            .expect_err("too large")
+            .expect_err("the size exceeds the maximum")
             .code(),
         ErrorCode::TooLarge
     );
-    writer.write_at(0, b"still fine").await.expect("not failed");
+    writer.write_at(0, b"still fine").await.expect("the writer is not poisoned");
 }
 
 /// Returns, for each commit, how many chunks it listed and whether it was incremental.
@@ -270,7 +270,7 @@ async fn large_file_is_committed_incrementally() {
     let ino = writer
         .commit(SetAttr::default())
         .await
-        .expect("published")
+        .expect("committed")
         .ino;
     let change = async |writer: &FileWriter, expected: &mut Vec<u8>, at: u32| {
         writer
@@ -278,7 +278,7 @@ async fn large_file_is_committed_incrementally() {
             .await
             .expect("written");
         expected[(at * CHUNK) as usize..][..7].copy_from_slice(b"changed");
-        writer.commit(SetAttr::default()).await.expect("published");
+        writer.commit(SetAttr::default()).await.expect("committed");
     };
     change(&writer, &mut expected, 3).await;
     // Extend with a hole, then truncate.
@@ -286,7 +286,7 @@ async fn large_file_is_committed_incrementally() {
         .truncate(u64::from(14 * CHUNK))
         .await
         .expect("extended");
-    writer.truncate(u64::from(13 * CHUNK)).await.expect("cut");
+    writer.truncate(u64::from(13 * CHUNK)).await.expect("truncated");
     expected.resize(13 * CHUNK as usize, 0);
     change(&writer, &mut expected, 0).await;
     assert!(content(&dfs, ino).await == expected);
@@ -301,7 +301,7 @@ async fn large_file_is_committed_incrementally() {
 
     // The first writer's base is now outdated, so it falls back to a full commit.
     writer.write_at(0, b"mine").await.expect("written");
-    writer.commit(SetAttr::default()).await.expect("published");
+    writer.commit(SetAttr::default()).await.expect("committed");
     assert_eq!(commits(&cluster)[4..], [(1, true), (11, false)]);
     expected[..4].copy_from_slice(b"mine");
     expected[12 * CHUNK as usize..].fill(0);
@@ -317,9 +317,9 @@ async fn failed_primary_is_retried_with_new_placement() {
     let writer = create(&dfs, "f").await;
     let data = pattern(20 * CHUNK as usize, 3);
     writer.write_at(0, &data).await.expect("written");
-    let attr = writer.commit(SetAttr::default()).await.expect("published");
+    let attr = writer.commit(SetAttr::default()).await.expect("committed");
     assert!(content(&dfs, attr.ino).await == data);
-    for chunk in cluster.meta.replicated(attr.ino.0) {
+    for chunk in cluster.meta.chunks_of(attr.ino.0) {
         assert!(
             chunk.replicas.len() >= 2 && !chunk.replicas.contains(&1),
             "{:?}",
@@ -341,7 +341,7 @@ async fn partitioned_node_is_not_used_as_primary() {
     let writer = create(&dfs, "f").await;
     let data = pattern(3 * CHUNK as usize, 3);
     writer.write_at(0, &data).await.expect("written");
-    let attr = writer.commit(SetAttr::default()).await.expect("published");
+    let attr = writer.commit(SetAttr::default()).await.expect("committed");
     assert!(content(&dfs, attr.ino).await == data);
 }
 
@@ -358,15 +358,15 @@ async fn commit_without_quorum_fails_and_keeps_old_content() {
     let ino = writer
         .commit(SetAttr::default())
         .await
-        .expect("published")
+        .expect("committed")
         .ino;
     cluster.storage[0].kill();
     cluster.storage[1].kill();
     writer.write_at(0, b"new").await.expect("buffered");
-    let published = timeout(TEST_TIMEOUT, writer.commit(SetAttr::default()))
+    let result = timeout(TEST_TIMEOUT, writer.commit(SetAttr::default()))
         .await
         .expect("ends");
-    let error = published.expect_err("one node is not a quorum");
+    let error = result.expect_err("one node is not a quorum");
     assert_eq!(error.errno(), 5);
     assert_eq!(
         writer
@@ -376,7 +376,7 @@ async fn commit_without_quorum_fails_and_keeps_old_content() {
             .to_string(),
         error.to_string()
     );
-    assert_eq!(cluster.meta.layout(ino.0).expect("published").size, 3);
+    assert_eq!(cluster.meta.layout(ino.0).expect("committed").size, 3);
     writer.abort().await;
 }
 
@@ -401,7 +401,7 @@ async fn full_cluster_returns_enospc() {
     );
     drop(writer);
     eventually("the write lease is released", || {
-        cluster.meta.pending() == 0
+        cluster.meta.write_lease_count() == 0
     })
     .await;
 }
@@ -418,14 +418,14 @@ async fn aborted_writer_commits_nothing() {
     writer.abort().await;
     assert!(writer.commit(SetAttr::default()).await.is_err());
     eventually("the write lease is released", || {
-        cluster.meta.pending() == 0
+        cluster.meta.write_lease_count() == 0
     })
     .await;
     assert_eq!(cluster.meta.layout(writer.ino().0), None);
 }
 
 #[tokio::test]
-async fn the_memory_budget_holds_for_many_writers_on_slow_nodes() {
+async fn writers_stay_within_budget_on_slow_nodes() {
     let chunk = 256 << 10;
     let cluster = Cluster::with_chunk_size(1, 3, chunk).await;
     cluster
@@ -458,7 +458,7 @@ async fn the_memory_budget_holds_for_many_writers_on_slow_nodes() {
             let ino = writer
                 .commit(SetAttr::default())
                 .await
-                .expect("published")
+                .expect("committed")
                 .ino;
             (ino, data)
         });
@@ -515,7 +515,7 @@ async fn memory_does_not_grow_with_open_writers() {
         let attr = writer
             .commit_and_finish(SetAttr::default())
             .await
-            .expect("published");
+            .expect("committed");
         assert!(content(&dfs, attr.ino).await == *data);
     }
     let (_, peak) = dfs.memory_usage();
@@ -533,7 +533,7 @@ async fn eviction_does_not_poison_clean_writer_of_expired_session() {
     .expect("connects");
     let idle = create(&dfs, "log").await;
     idle.write_at(0, b"synced").await.expect("written");
-    idle.commit(SetAttr::default()).await.expect("published");
+    idle.commit(SetAttr::default()).await.expect("committed");
     cluster.meta.expire_sessions();
     let mut others = Vec::new();
     // Together they far exceed the budget, which triggers eviction of other files' chunks.
@@ -577,10 +577,10 @@ async fn writers_of_expired_session_release_memory() {
     let attr = writer
         .commit_and_finish(SetAttr::default())
         .await
-        .expect("published");
+        .expect("committed");
     assert!(content(&dfs, attr.ino).await == data);
     for writer in lost {
-        writer.read_at(0, 1).await.expect_err("its bytes are lost");
+        writer.read_at(0, 1).await.expect_err("the uncommitted data is lost");
     }
 }
 
@@ -642,17 +642,17 @@ async fn background_commits_of_appends_are_incremental() {
         assert_eq!(
             gets(),
             before,
-            "appending needs nothing that was stored before"
+            "an append does not read stored chunks"
         );
     }
     assert_eq!(
         commits(&cluster),
         [(11, true), (1, true), (1, true), (2, true), (1, true)],
-        "only what was changed"
+        "each commit lists only the changed chunks"
     );
-    writer.truncate(5).await.expect("cut");
+    writer.truncate(5).await.expect("truncated");
     writer.append(b"end").await.expect("appended");
-    writer.commit(SetAttr::default()).await.expect("published");
+    writer.commit(SetAttr::default()).await.expect("committed");
     expected.truncate(5);
     expected.extend(b"end");
     assert!(content(&dfs, writer.ino()).await == expected);
@@ -670,27 +670,27 @@ async fn background_commit_never_overwrites_other_commits() {
         background_commit(&dfs, &new).await,
         Err(ErrorCode::AlreadyExists)
     );
-    other.commit(SetAttr::default()).await.expect("published");
-    let late = dfs.open_writer(other.ino(), false).await.expect("opened");
-    late.append(b"mine").await.expect("appended");
+    other.commit(SetAttr::default()).await.expect("committed");
+    let stale_writer = dfs.open_writer(other.ino(), false).await.expect("opened");
+    stale_writer.append(b"mine").await.expect("appended");
     let before = dfs.getattr(other.ino()).await.expect("exists").file_id;
     other.append(b"theirs").await.expect("appended");
-    other.commit(SetAttr::default()).await.expect("published");
+    other.commit(SetAttr::default()).await.expect("committed");
     assert_eq!(
-        background_commit(&dfs, &late).await,
+        background_commit(&dfs, &stale_writer).await,
         Ok(None),
-        "nothing is stored in vain"
+        "an outdated writer does not attempt a commit"
     );
-    let refused = late
+    let error = stale_writer
         .background_commit(before, SetAttr::default(), || true)
         .await
         .expect_err("another client committed after the version was fetched");
-    assert_eq!(refused.code(), ErrorCode::VersionConflict);
-    assert_eq!(content(&dfs, late.ino()).await, b"theirs");
-    late.commit(SetAttr::default()).await.expect("published");
-    late.append(b" again").await.expect("appended");
-    assert_eq!(background_commit(&dfs, &late).await, Ok(Some(10)));
-    assert_eq!(content(&dfs, late.ino()).await, b"mine again");
+    assert_eq!(error.code(), ErrorCode::VersionConflict);
+    assert_eq!(content(&dfs, stale_writer.ino()).await, b"theirs");
+    stale_writer.commit(SetAttr::default()).await.expect("committed");
+    stale_writer.append(b" again").await.expect("appended");
+    assert_eq!(background_commit(&dfs, &stale_writer).await, Ok(Some(10)));
+    assert_eq!(content(&dfs, stale_writer.ino()).await, b"mine again");
 }
 
 #[tokio::test]
@@ -713,11 +713,11 @@ async fn takeover_commit_ignores_backoff() {
     fail_puts(u32::MAX);
     background_commit(&dfs, &writer)
         .await
-        .expect_err("cannot be stored");
+        .expect_err("chunk uploads fail");
     writer
         .commit_before_takeover(None, SetAttr::default())
         .await
-        .expect_err("cannot be stored");
+        .expect_err("chunk uploads fail");
     fail_puts(0);
     writer.write_at(4, b"two").await.expect("written");
     assert_eq!(
@@ -755,7 +755,7 @@ async fn failed_background_commit_does_not_poison_writer() {
     fail_puts(u32::MAX);
     background_commit(&dfs, &one)
         .await
-        .expect_err("cannot be stored");
+        .expect_err("chunk uploads fail");
     fail_puts(0);
     cluster
         .meta
@@ -777,7 +777,7 @@ async fn failed_background_commit_does_not_poison_writer() {
             Ok(None),
             "still in backoff"
         );
-        writer.commit(SetAttr::default()).await.expect("published");
+        writer.commit(SetAttr::default()).await.expect("committed");
         writer.append(b" three").await.expect("appended");
         assert_eq!(background_commit(&dfs, &writer).await, Ok(Some(13)));
         assert_eq!(content(&dfs, writer.ino()).await, b"one two three");

@@ -22,7 +22,7 @@ use std::{
 use dfs_common::{
     ChunkId, FileId, NodeId,
     node::NodeLiveness,
-    text::{counted, counted_is},
+    text::{pluralize, pluralize_with_verb},
 };
 use serde::{Deserialize, Serialize};
 
@@ -330,17 +330,17 @@ impl MetaState {
         if lost.chunks > 0 {
             losses.push(format!(
                 "{} with no replica on another responsive node",
-                counted(lost.chunks, "chunk")
+                pluralize(lost.chunks, "chunk")
             ));
         }
         if endangered.chunks > 0 {
             losses.push(format!(
                 "{} that would have only one replica on a responsive node",
-                counted(endangered.chunks, "chunk")
+                pluralize(endangered.chunks, "chunk")
             ));
         }
         if node.health == NodeLiveness::Dead && spare.chunks > 0 {
-            let chunks = counted(spare.chunks, "chunk");
+            let chunks = pluralize(spare.chunks, "chunk");
             losses.push(format!(
                 "the only other replicas of {chunks} with one live replica; wait for \
              repair, or restart the node"
@@ -350,7 +350,7 @@ impl MetaState {
         if node.health == NodeLiveness::Dead && lacking > 0 {
             losses.push(format!(
                 "replicas of {}; wait for repair, or restart the node",
-                counted(lacking, "under-replicated chunk")
+                pluralize(lacking, "under-replicated chunk")
             ));
         }
         if !losses.is_empty() {
@@ -366,7 +366,7 @@ impl MetaState {
                     0 => None,
                     n => Some(format!(
                         "is not drained yet: {} left to move",
-                        counted_is(n, "chunk")
+                        pluralize_with_verb(n, "chunk")
                     )),
                 }
             }

@@ -151,12 +151,12 @@ impl Dispatcher {
     ) -> Option<(Result<T, Errno>, QuiesceGuard)> {
         let active = self.gate.try_enter()?;
         let _runtime = self.runtime.enter();
-        let began = Instant::now();
+        let started = Instant::now();
         let outcome = match poll_once(pin!(request.id.scope(work))) {
             Some(Poll::Ready(outcome)) => outcome?.map_err(|error| {
                 request
                     .span()
-                    .in_scope(|| self.stats.errno(request, &error))
+                    .in_scope(|| self.stats.record_error(request, &error))
             }),
             Some(Poll::Pending) => return None,
             None => {
@@ -165,7 +165,7 @@ impl Dispatcher {
             }
         };
         self.stats.count_request();
-        self.stats.record_latency(request.operation, began);
+        self.stats.record_latency(request.operation, started);
         Some((outcome, active))
     }
 
@@ -222,10 +222,10 @@ impl Dispatcher {
         let inflight = Arc::clone(&self.inflight);
         let fs = Arc::clone(&self.fs);
         stats.count_request();
-        let timed = Arc::clone(&stats);
-        let began = Instant::now();
+        let reply_stats = Arc::clone(&stats);
+        let started = Instant::now();
         let reply = move |outcome| {
-            timed.record_latency(request.operation, began);
+            reply_stats.record_latency(request.operation, started);
             reply(outcome);
         };
         // Enter before spawning, so that closing the gate also waits for requests that have not
@@ -247,7 +247,7 @@ impl Dispatcher {
             };
             if is_unsafe_replay {
                 fs.invalidate_all();
-                return reply(Err(stats.errno(request, &Error::OutcomeUnknown)));
+                return reply(Err(stats.record_error(request, &Error::OutcomeUnknown)));
             }
             let cancelled = Arc::new(AtomicBool::new(false));
             let mut work = pin!(cancellation::scope(Arc::clone(&cancelled), work));
@@ -270,14 +270,14 @@ impl Dispatcher {
                 fs.invalidate_all();
             }
             match outcome {
-                Ok(outcome) => reply(outcome.map_err(|error| stats.errno(request, &error))),
+                Ok(outcome) => reply(outcome.map_err(|error| stats.record_error(request, &error))),
                 Err(error) => {
                     cancelled.store(true, Ordering::Release);
-                    reply(Err(stats.errno(request, &error)));
+                    reply(Err(stats.record_error(request, &error)));
                     let late_result = match request.operation.survives_cancellation() {
                         // Run to completion, which the RPC deadlines guarantee. Otherwise a handle
                         // or lock would leak.
-                        true if request.operation.counts_handles() => work.await.ok(),
+                        true if request.operation.affects_handles() => work.await.ok(),
                         true => timeout(limit, work).await.ok().and_then(Result::ok),
                         false => None,
                     };

@@ -127,20 +127,20 @@ impl Drop for InflightGuard {
 
 impl InflightRequests {
     pub(super) fn register(self: &Arc<Self>, request: RequestContext) -> InflightGuard {
-        let (end, ending) = oneshot::channel();
+        let (cancel_sender, cancel_receiver) = oneshot::channel();
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         self.table.lock().insert(
             number,
             InflightRequest {
                 request,
                 started: Instant::now(),
-                cancel: end,
+                cancel: cancel_sender,
             },
         );
         InflightGuard {
             inflight: Arc::clone(self),
             number,
-            cancelled: ending,
+            cancelled: cancel_receiver,
         }
     }
 
@@ -167,13 +167,13 @@ impl InflightRequests {
         let list = table.values().map(
             |InflightRequest {
                  request,
-                 started: begun,
+                 started: started,
                  ..
              }| BlockedRequest {
                 operation: request.operation.name(),
                 ino: request.ino.0,
                 pid: request.pid,
-                age: begun.elapsed(),
+                age: started.elapsed(),
                 waits_for_lock: request.operation == Operation::SetlkWait,
             },
         );
@@ -182,10 +182,10 @@ impl InflightRequests {
 
     fn long_blocked(&self) -> Vec<(u64, RequestContext)> {
         let table = self.table.lock();
-        let old = table.iter().filter(|(_, entry)| {
+        let overdue_requests = table.iter().filter(|(_, entry)| {
             entry.request.pid != 0 && entry.started.elapsed() >= POLL_INTERVAL
         });
-        old.map(|(number, entry)| (*number, entry.request))
+        overdue_requests.map(|(number, entry)| (*number, entry.request))
             .collect()
     }
 }

@@ -78,7 +78,7 @@ pub(super) async fn class_of(pid: u32, range: LockRange) -> Result<LockClass, Er
 }
 
 /// The process that sent a request.
-pub(super) fn process(req: &Request, owner: Option<LockOwner>) -> CallerId {
+pub(super) fn caller_id(req: &Request, owner: Option<LockOwner>) -> CallerId {
     CallerId {
         owner: owner.map(|owner| owner.0),
         thread: req.pid(),
@@ -125,7 +125,7 @@ mod tests {
         let pid = link
             .file_name()
             .and_then(|name| name.to_str()?.parse().ok())
-            .expect("a number");
+            .expect("the thread id is numeric");
         // Not a range of flock(2), which the caller is about to call.
         let range = LockRange {
             start: 1,

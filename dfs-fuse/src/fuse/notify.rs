@@ -53,13 +53,13 @@ struct SubmountProbe {
 impl SubmountProbe {
     fn new(mountpoint: PathBuf) -> Self {
         let found_in_other_namespace = Arc::default();
-        let place = mountpoint.clone();
+        let scanned_mountpoint = mountpoint.clone();
         let found = Arc::downgrade(&found_in_other_namespace);
         // The scan is slow with many containers, so it must not run on the request path.
-        let watching = std::thread::Builder::new()
+        let scan_thread = std::thread::Builder::new()
             .name("mounts".into())
-            .spawn(move || scan_other_namespaces(&place, &found));
-        if let Err(error) = watching {
+            .spawn(move || scan_other_namespaces(&scanned_mountpoint, &found));
+        if let Err(error) = scan_thread {
             tracing::warn!(%error, "cannot start the mount namespace scan; submounts in containers will not be \
              detected");
         }
@@ -75,8 +75,8 @@ impl SubmountProbe {
     }
 
     fn check_own_namespace(&self) -> bool {
-        let mut known = self.cached.lock();
-        if let Some((table, found)) = &*known
+        let mut cache = self.cached.lock();
+        if let Some((table, found)) = &*cache
             && !has_changed(table)
         {
             return *found;
@@ -90,7 +90,7 @@ impl SubmountProbe {
                 let found = device.is_some_and(|device| {
                     mount_table::has_submounts(&mounts, device, &self.mountpoint)
                 });
-                *known = Some((table, found));
+                *cache = Some((table, found));
                 found
             }
             Err(error) => {
@@ -137,8 +137,8 @@ fn has_changed(table: &File) -> bool {
         revents: 0,
     };
     // SAFETY: the pointer is to one valid entry, and the call does not wait.
-    let found = unsafe { libc::poll(&raw mut poll, 1, 0) };
-    found != 0
+    let ready_count = unsafe { libc::poll(&raw mut poll, 1, 0) };
+    ready_count != 0
 }
 
 impl KernelNotifier {
@@ -156,7 +156,7 @@ impl KernelNotifier {
         }
     }
 
-    fn number(&self, ino: InodeId) -> INodeNo {
+    fn kernel_ino(&self, ino: InodeId) -> INodeNo {
         if ino == self.root {
             INodeNo::ROOT
         } else {
@@ -177,7 +177,7 @@ pub(crate) fn notification(code: i32, body: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes `struct fuse_notify_inval_entry_out`, followed by the name.
-fn expire(parent: INodeNo, name: &[u8]) -> Vec<u8> {
+fn expire_entry_notification(parent: INodeNo, name: &[u8]) -> Vec<u8> {
     let length = u32::try_from(name.len()).expect("names are short");
     let mut body = Vec::with_capacity(17 + name.len());
     body.extend(parent.0.to_ne_bytes());
@@ -199,7 +199,7 @@ impl KernelCache for KernelNotifier {
         log_failure(
             "attributes",
             ino,
-            self.notifier.inval_inode(self.number(ino), -1, 0),
+            self.notifier.inval_inode(self.kernel_ino(ino), -1, 0),
         );
     }
 
@@ -208,7 +208,7 @@ impl KernelCache for KernelNotifier {
         log_failure(
             "file data",
             ino,
-            self.notifier.inval_inode(self.number(ino), offset, 0),
+            self.notifier.inval_inode(self.kernel_ino(ino), offset, 0),
         );
     }
 
@@ -217,7 +217,7 @@ impl KernelCache for KernelNotifier {
         log_failure(
             "the file size",
             ino,
-            self.notifier.store(self.number(ino), size - 1, &[last]),
+            self.notifier.store(self.kernel_ino(ino), size - 1, &[last]),
         );
     }
 
@@ -226,12 +226,12 @@ impl KernelCache for KernelNotifier {
         log_failure(
             "a directory listing",
             dir,
-            self.notifier.inval_inode(self.number(dir), 0, 0),
+            self.notifier.inval_inode(self.kernel_ino(dir), 0, 0),
         );
     }
 
     fn invalidate_entry(&self, parent: InodeId, name: &[u8]) {
-        let written = (&self.device).write(&expire(self.number(parent), name));
+        let written = (&self.device).write(&expire_entry_notification(self.kernel_ino(parent), name));
         // ENOENT is normal: most names are not cached.
         let outcome = match written {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

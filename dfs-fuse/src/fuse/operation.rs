@@ -119,7 +119,7 @@ impl Operation {
 
     /// Whether the operation must run to completion after cancellation, because it acquires or
     /// releases handles or locks.
-    pub(super) fn counts_handles(self) -> bool {
+    pub(super) fn affects_handles(self) -> bool {
         self.has(Property::CountsHandles)
     }
 

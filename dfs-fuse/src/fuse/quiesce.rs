@@ -69,16 +69,16 @@ impl QuiesceGate {
     /// returns `false`.
     pub(crate) async fn close(&self, limit: Duration) -> bool {
         self.is_closed.send_replace(true);
-        let empty = async {
+        let drained = async {
             while self.active.load(Ordering::SeqCst) > 0 {
                 self.idle.notified().await;
             }
         };
-        let is_empty = timeout(limit, empty).await.is_ok();
-        if !is_empty {
+        let is_drained = timeout(limit, drained).await.is_ok();
+        if !is_drained {
             self.open();
         }
-        is_empty
+        is_drained
     }
 
     pub(crate) fn open(&self) {
@@ -98,7 +98,7 @@ mod tests {
             !gate.close(Duration::from_millis(10)).await,
             "a request is active"
         );
-        let other = gate.try_enter().expect("open again");
+        let other = gate.try_enter().expect("the gate reopens after the timeout");
         let closing = tokio::spawn({
             let gate = Arc::clone(&gate);
             async move { gate.close(Duration::from_secs(60)).await }

@@ -41,18 +41,18 @@ pub(super) fn entry(
 ) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
     let fs = Arc::clone(fs);
     move |outcome| match outcome {
-        Ok(found) => send_entry(&fs, &found, reply),
+        Ok(attr_reply) => send_entry(&fs, &attr_reply, reply),
         Err(errno) => reply.error(errno),
     }
 }
 
 /// Sends a directory entry with the current dentry TTL.
-pub(super) fn send_entry(fs: &FileSystem<Client>, found: &AttrReply, reply: ReplyEntry) {
+pub(super) fn send_entry(fs: &FileSystem<Client>, attr_reply: &AttrReply, reply: ReplyEntry) {
     let entry_ttl = fs.cache().entry_ttl();
     reply.entry_with_ttls(
-        &found.ttl,
+        &attr_reply.ttl,
         &entry_ttl,
-        &convert::attr(&found.attr),
+        &convert::attr(&attr_reply.attr),
         Generation(0),
     );
 }
@@ -60,7 +60,7 @@ pub(super) fn send_entry(fs: &FileSystem<Client>, found: &AttrReply, reply: Repl
 /// Replies with attributes.
 pub(super) fn attr(reply: ReplyAttr) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
     move |outcome| match outcome {
-        Ok(found) => reply.attr(&found.ttl, &convert::attr(&found.attr)),
+        Ok(attr_reply) => reply.attr(&attr_reply.ttl, &convert::attr(&attr_reply.attr)),
         Err(errno) => reply.error(stale_if_missing(errno)),
     }
 }

@@ -98,12 +98,12 @@ impl RequestStats {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records the latency of a request received at `began`.
-    pub(super) fn record_latency(&self, operation: Operation, began: Instant) {
+    /// Records the latency of a request received at `started`.
+    pub(super) fn record_latency(&self, operation: Operation, started: Instant) {
         let label = [("operation", operation.name())];
         self.latency
             .get_or_create(&label)
-            .observe(began.elapsed().as_secs_f64());
+            .observe(started.elapsed().as_secs_f64());
     }
 
     /// Replies to a read.
@@ -125,7 +125,7 @@ impl RequestStats {
 
     /// Counts and logs the error of a request, and returns its errno. Request errors are logged
     /// only here, inside the request's span.
-    pub(super) fn errno(&self, request: RequestContext, error: &Error) -> Errno {
+    pub(super) fn record_error(&self, request: RequestContext, error: &Error) -> Errno {
         let operation = request.operation.name();
         let ino = request.ino.0;
         let outcome = if error.is_unexpected() {

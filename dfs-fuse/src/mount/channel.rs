@@ -15,7 +15,7 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Maximum message size, bytes. A takeover command takes a few hundred.
+/// Maximum message size in bytes. A takeover command needs a few hundred bytes.
 const MESSAGE_MAX: usize = 16 << 10;
 /// Maximum number of descriptors per message.
 const DESCRIPTORS_MAX: usize = 8;

@@ -155,7 +155,7 @@ fn flags(request: &MountRequest) -> libc::c_ulong {
         (request.flags.sync, libc::MS_SYNCHRONOUS),
     ]
     .into_iter()
-    .filter_map(|(wanted, flag)| wanted.then_some(flag))
+    .filter_map(|(is_set, flag)| is_set.then_some(flag))
     .fold(0, |all, flag| all | flag)
 }
 
@@ -219,7 +219,7 @@ pub(super) fn option_text(request: &MountRequest) -> anyhow::Result<String> {
         "subtype=dfs".to_owned(),
     ];
     let flags = request.flags;
-    for (wanted, name) in [
+    for (is_set, name) in [
         (request.read_only, "ro"),
         (request.allow_other, "allow_other"),
         (request.default_permissions, "default_permissions"),
@@ -227,7 +227,7 @@ pub(super) fn option_text(request: &MountRequest) -> anyhow::Result<String> {
         (flags.no_atime, "noatime"),
         (flags.sync, "sync"),
     ] {
-        if wanted {
+        if is_set {
             options.push(name.to_owned());
         }
     }

@@ -39,7 +39,7 @@ pub(super) fn attach(request: &MountRequest) -> anyhow::Result<OwnedFd> {
     for program in PROGRAMS {
         let (ours, theirs) =
             UnixStream::pair().context("cannot create a socket for fusermount3")?;
-        let number = theirs.as_raw_fd();
+        let socket_fd = theirs.as_raw_fd();
         let mut command = Command::new(program);
         command
             .arg("-o")
@@ -47,11 +47,11 @@ pub(super) fn attach(request: &MountRequest) -> anyhow::Result<OwnedFd> {
             .arg("--")
             .arg(&request.mountpoint);
         command
-            .env("_FUSE_COMMFD", number.to_string())
+            .env("_FUSE_COMMFD", socket_fd.to_string())
             .stdin(Stdio::null())
             .stderr(Stdio::piped());
         // SAFETY: between fork and exec only fcntl(2) is called, which is async-signal-safe.
-        unsafe { command.pre_exec(move || keep_across_exec(number)) };
+        unsafe { command.pre_exec(move || keep_across_exec(socket_fd)) };
         let child = match command.spawn() {
             Ok(child) => child,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

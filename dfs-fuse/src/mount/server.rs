@@ -109,7 +109,7 @@ impl MountContext<'_> {
         set_read_ahead(device);
         if let (Some(supervisor), Some(checkpoint)) = (self.supervisor, checkpoint) {
             if sessions::can_resend(&init) {
-                let mounted = MountInfo {
+                let mount_info = MountInfo {
                     format: FORMAT,
                     init,
                     init_reply,
@@ -125,7 +125,7 @@ impl MountContext<'_> {
                     .chain([checkpoint.descriptor()])
                     .collect();
                 supervisor
-                    .send(&ServerEvent::Mounted(mounted), &descriptors)
+                    .send(&ServerEvent::Mounted(mount_info), &descriptors)
                     .context("the supervisor has exited")?;
             } else {
                 tracing::info!("mount takeover is disabled: it requires Linux 6.9");
@@ -153,27 +153,27 @@ impl MountContext<'_> {
         locks: &[LockOwnerKey],
     ) -> anyhow::Result<RunningMount> {
         let TakeoverState {
-            info: mounted,
+            info: mount_info,
             devices,
             ..
         } = takeover;
         ensure!(
-            mounted.format == FORMAT,
+            mount_info.format == FORMAT,
             "this version of mount.dfs cannot take over a mount with takeover format {}: \
              unmount, and mount again",
-            mounted.format
+            mount_info.format
         );
-        let fs = self.file_system(InodeId(mounted.root), checkpoint.clone());
-        let replay = if mounted.clean_shutdown {
+        let fs = self.file_system(InodeId(mount_info.root), checkpoint.clone());
+        let replay = if mount_info.clean_shutdown {
             ReplayPolicy::All
         } else {
             ReplayPolicy::IdempotentOnly
         };
         let adapter = self.adapter(&fs, replay);
-        let mut status = self.status_source(&fs, &adapter, mounted.generation);
-        status.upgrade_error.clone_from(&mounted.upgrade_error);
-        let connected = connect(&adapter, devices, &mounted.init)?;
-        sessions::check_init_reply(&mounted.init_reply, &connected.init_reply)?;
+        let mut status = self.status_source(&fs, &adapter, mount_info.generation);
+        status.upgrade_error.clone_from(&mount_info.upgrade_error);
+        let connected = connect(&adapter, devices, &mount_info.init)?;
+        sessions::check_init_reply(&mount_info.init_reply, &connected.init_reply)?;
         // Must precede the first read, or the kernel would send that request twice.
         sessions::resend(&connected.devices[0])
             .context("cannot make the kernel resend pending requests")?;
@@ -181,11 +181,11 @@ impl MountContext<'_> {
         if let Some(checkpoint) = &checkpoint {
             checkpoint.take_over();
         }
-        fs.set_device(libc::major(mounted.device), libc::minor(mounted.device));
+        fs.set_device(libc::major(mount_info.device), libc::minor(mount_info.device));
         fs.inherit(
             records,
-            mounted.generation * HANDLES_PER_PROCESS,
-            mounted.clean_shutdown,
+            mount_info.generation * HANDLES_PER_PROCESS,
+            mount_info.clean_shutdown,
         );
         self.dfs.locks().resume_unlocks();
         for (name_lock, request) in abandoned_name_locks(locks) {
@@ -205,8 +205,8 @@ impl MountContext<'_> {
         spawn_blocking(move || inherited.invalidate_after_takeover())
             .await
             .context("the cache invalidation thread panicked")?;
-        tracing::info!(mountpoint = %self.mountpoint.display(), lives = mounted.generation + 1, "took over the mount");
-        let device = mounted.device;
+        tracing::info!(mountpoint = %self.mountpoint.display(), lives = mount_info.generation + 1, "took over the mount");
+        let device = mount_info.device;
         let gate = adapter.dispatcher().gate();
         let socket = open_socket(self.args, device, &connected.devices[0], status);
         Ok(RunningMount {
@@ -262,7 +262,7 @@ impl MountContext<'_> {
             fs: Arc::clone(fs),
             inflight: adapter.dispatcher().inflight(),
             stats: Arc::clone(&self.stats),
-            since: Instant::now(),
+            started: Instant::now(),
             gate: adapter.dispatcher().gate(),
             supervisor: self.supervisor.cloned(),
             predecessors,
@@ -333,14 +333,14 @@ fn connect(
 /// Runs all sessions until the mount ends; returns the first error, if any.
 fn run_all(sessions: Vec<fuser::Session<FuseAdapter>>) -> std::io::Result<()> {
     std::thread::scope(|scope| {
-        let all: Vec<_> = sessions
+        let handles: Vec<_> = sessions
             .into_iter()
             .map(|session| scope.spawn(|| session.run()))
             .collect();
-        let ended = all.into_iter().map(|one| {
-            one.join()
+        let results = handles.into_iter().map(|handle| {
+            handle.join()
                 .unwrap_or_else(|_| Err(std::io::Error::other("a request thread panicked")))
         });
-        ended.collect::<Vec<_>>().into_iter().collect()
+        results.collect::<Vec<_>>().into_iter().collect()
     })
 }

@@ -67,13 +67,13 @@ pub(super) fn resend(device: &OwnedFd) -> io::Result<()> {
 /// Clones the device descriptor, with a separate queue of requests in progress. Falls back to
 /// dup(2) if the device cannot be opened.
 pub(super) fn clone_device(device: &OwnedFd) -> io::Result<OwnedFd> {
-    let Ok(clone_device) = super::device::open() else {
+    let Ok(new_device) = super::device::open() else {
         return device.try_clone();
     };
-    let mut number = u32::try_from(device.as_raw_fd()).expect("descriptors are not negative");
+    let mut source_fd = u32::try_from(device.as_raw_fd()).expect("descriptors are not negative");
     // SAFETY: the pointer is to a local that lives across the call.
-    match unsafe { libc::ioctl(clone_device.as_raw_fd(), DEV_IOC_CLONE, &raw mut number) } {
-        0 => Ok(clone_device.into()),
+    match unsafe { libc::ioctl(new_device.as_raw_fd(), DEV_IOC_CLONE, &raw mut source_fd) } {
+        0 => Ok(new_device.into()),
         _ => Err(io::Error::last_os_error()),
     }
 }
@@ -90,28 +90,28 @@ pub(super) fn start(
     kernel
         .write_all(init)
         .context("cannot replay FUSE_INIT")?;
-    let number: RawFd = ours.as_raw_fd();
+    let session_fd: RawFd = ours.as_raw_fd();
     // The kernel enforces access to the mount.
     let session = Session::from_fd(adapter, ours, SessionACL::All, Config::default());
     let session = session.context("the FUSE handshake failed")?;
-    let mut send_init_reply = vec![0; READ_MIN];
+    let mut init_reply = vec![0; READ_MIN];
     let length = kernel
-        .read(&mut send_init_reply)
+        .read(&mut init_reply)
         .context("cannot read the reply to FUSE_INIT")?;
-    send_init_reply.truncate(length);
-    // SAFETY: `number` is the session's own descriptor, and the session keeps it. Only the file behind the number is
-    // replaced, and nobody reads from it yet.
-    if unsafe { libc::dup3(device.as_raw_fd(), number, libc::O_CLOEXEC) } == -1 {
+    init_reply.truncate(length);
+    // SAFETY: `session_fd` is the session's own descriptor, and the session keeps it. Only the file
+    // behind the descriptor is replaced, and no thread reads from it yet.
+    if unsafe { libc::dup3(device.as_raw_fd(), session_fd, libc::O_CLOEXEC) } == -1 {
         return Err(io::Error::last_os_error()).context("cannot attach the FUSE device to the session");
     }
-    Ok((session, send_init_reply))
+    Ok((session, init_reply))
 }
 
 /// Sends the FUSE_INIT reply to the kernel.
-pub(super) fn send_init_reply(device: &OwnedFd, send_init_reply: &[u8]) -> anyhow::Result<()> {
+pub(super) fn send_init_reply(device: &OwnedFd, init_reply: &[u8]) -> anyhow::Result<()> {
     let mut device = File::from(device.try_clone().context("cannot write to the device")?);
     device
-        .write_all(send_init_reply)
+        .write_all(init_reply)
         .context("the FUSE handshake failed")
 }
 

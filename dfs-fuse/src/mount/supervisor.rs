@@ -54,8 +54,8 @@ use crate::{
 
 /// Number of consecutive servers that may exit before becoming ready.
 const ATTEMPTS_MAX: u32 = 10;
-/// A server that exits sooner may have been crashed by a request, which the kernel resends to the
-/// next server.
+/// Uptime below which a server's exit counts as early. A request may have crashed that server, and
+/// the kernel resends the request to the next server.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Number of consecutive early exits that are restarted without delay.
 const IMMEDIATE_RESTARTS_MAX: u32 = 2;
@@ -65,10 +65,9 @@ const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum characters of an upgrade error passed to the next server, so that it fits into one
 /// message.
 const UPGRADE_ERROR_MAX: usize = 1000;
-/// Interval between checks whether the server has died. A thread of a killed server may be stuck in
-/// a dentry invalidation until a request in that directory is answered, which only the next server
-/// can do. wait(2) and end of file on the channel both require the last thread to exit, so the
-/// supervisor has to poll.
+/// Interval between checks whether the server has died. Polling is necessary because wait(2) and
+/// end of file on the channel both require the last thread to exit. A thread of a killed server can
+/// be stuck in a dentry invalidation until the next server answers a request in that directory.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How a server exited.
@@ -114,7 +113,7 @@ fn binary_of(pid: u32) -> io::Result<File> {
 /// Copies the configuration file to memory. If that fails, the next server rereads the file.
 fn copy(config: &Path) -> Option<OwnedFd> {
     let copied = File::open(config).and_then(|mut file| {
-        // Without CLOEXEC: it is inherited.
+        // No CLOEXEC, so that the server inherits the descriptor.
         let mut copy = File::from(memfd_create("dfs-config", MemfdFlags::empty())?);
         io::copy(&mut file, &mut copy)?;
         Ok(copy.into())
@@ -202,7 +201,7 @@ impl Supervisor {
         let mut attempts = 0;
         let mut early_exits = 0;
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             let exit = self.serve_once(&mut stop).await?;
             if exit.is_unmounted {
                 return Ok(());
@@ -229,7 +228,7 @@ impl Supervisor {
                 return self.unmount().await;
             }
             attempts = if exit.was_ready { 0 } else { attempts + 1 };
-            early_exits = if begun.elapsed() < STABLE_AFTER {
+            early_exits = if started.elapsed() < STABLE_AFTER {
                 early_exits + 1
             } else {
                 0
@@ -240,13 +239,13 @@ impl Supervisor {
                 self.roll_back(&binary, exit.status);
             }
             if attempts >= ATTEMPTS_MAX {
-                let last = self
+                let last_error = self
                     .last_error
                     .take()
                     .unwrap_or_else(|| describe_exit(exit.status));
                 bail!(
                     "the FUSE server failed to start {ATTEMPTS_MAX} times in a row; last error: \
-                     {last}"
+                     {last_error}"
                 );
             }
             if !self
@@ -260,10 +259,10 @@ impl Supervisor {
                 );
             }
             if early_exits > IMMEDIATE_RESTARTS_MAX {
-                let pause = RESTART_BACKOFF
+                let delay = RESTART_BACKOFF
                     .saturating_mul(2_u32.saturating_pow(early_exits - IMMEDIATE_RESTARTS_MAX - 1));
                 tokio::select! {
-                    () = sleep(pause.min(RESTART_BACKOFF_MAX)) => {}
+                    () = sleep(delay.min(RESTART_BACKOFF_MAX)) => {}
                     _ = stop.recv() => return self.unmount().await,
                 }
             }
@@ -285,19 +284,19 @@ impl Supervisor {
     /// status report.
     fn roll_back(&mut self, binary: &Path, status: Option<ExitStatus>) {
         let binary = binary.display().to_string();
-        let why = self.last_error.take().unwrap_or_else(|| {
+        let reason = self.last_error.take().unwrap_or_else(|| {
             format!(
                 "exited ({}) without an error message",
                 describe_exit(status)
             )
         });
-        let why: String = why.chars().take(UPGRADE_ERROR_MAX).collect();
+        let reason: String = reason.chars().take(UPGRADE_ERROR_MAX).collect();
         tracing::error!(
             binary,
-            "upgrade failed; rolling back to the previous binary: {why}"
+            "upgrade failed; rolling back to the previous binary: {reason}"
         );
         if let Some(takeover) = &mut self.takeover {
-            takeover.info.upgrade_error = Some(format!("{binary} cannot take over: {why}"));
+            takeover.info.upgrade_error = Some(format!("{binary} cannot take over: {reason}"));
         }
     }
 
@@ -376,10 +375,10 @@ impl Supervisor {
         let pid = child.id();
         let (sender, mut events) = mpsc::unbounded_channel();
         let channel = Arc::new(channel);
-        let listening = Arc::clone(&channel);
+        let event_channel = Arc::clone(&channel);
         spawn_blocking(move || {
             // Ends when the server exits.
-            while let Ok(Some(event)) = listening.receive::<ServerEvent>() {
+            while let Ok(Some(event)) = event_channel.receive::<ServerEvent>() {
                 if sender.send(event).is_err() {
                     return;
                 }
@@ -408,9 +407,9 @@ impl Supervisor {
             };
             self.handle_event(event, descriptors, pid, &mut exit)?;
         }
-        let ended = spawn_blocking(move || child.wait());
+        let wait_task = spawn_blocking(move || child.wait());
         if !is_stuck {
-            exit.status = Some(ended.await?.context("cannot wait for the FUSE server")?);
+            exit.status = Some(wait_task.await?.context("cannot wait for the FUSE server")?);
         }
         // Otherwise some threads are still stuck in the kernel, and the task reaps the server in
         // the background.
@@ -492,11 +491,11 @@ mod tests {
         );
         let null = || OwnedFd::from(File::open("/dev/null").expect("the file exists"));
         let init = Vec::new();
-        let answer = Vec::new();
+        let init_reply = Vec::new();
         let info = MountInfo {
             format: FORMAT,
             init,
-            init_reply: answer,
+            init_reply: init_reply,
             root: 1,
             device: 0,
             generation: 1,
@@ -566,7 +565,7 @@ mod tests {
         assert!(
             upgrade_errors[3]
                 .as_ref()
-                .is_some_and(|why| why.contains("next cannot take over")),
+                .is_some_and(|reason| reason.contains("next cannot take over")),
             "{upgrade_errors:?}"
         );
     }
@@ -597,7 +596,7 @@ mod tests {
         let output = again
             .args(["-c", "readlink /proc/$$/exe; :"])
             .output()
-            .expect("it can still be started");
+            .expect("the deleted binary still starts");
         let binary = String::from_utf8(output.stdout).expect("text");
         assert_eq!(binary.trim_end(), format!("{} (deleted)", next.display()));
     }
@@ -616,11 +615,11 @@ mod tests {
             .supervise()
             .await
             .expect("unmounted");
-        let may_repeat: Vec<_> = commands(dir.path())
+        let clean_shutdowns: Vec<_> = commands(dir.path())
             .into_iter()
             .map(|info| info.clean_shutdown)
             .collect();
-        assert_eq!(may_repeat, [false, true, true, false]);
+        assert_eq!(clean_shutdowns, [false, true, true, false]);
     }
 
     #[tokio::test]

@@ -19,8 +19,8 @@ use super::{LeaderError, term::LeaderTerm};
 /// are still open. It doubles with each rescan.
 const RESCAN_INTERVAL_FIRST: Duration = Duration::from_secs(600);
 
-/// A lost volume. Files that were being written at the time may still be committed with replicas
-/// that were on it, which an earlier rescan could not detect.
+/// A volume loss. A file that was being written at that time may later be committed with replicas
+/// on the lost volume. A rescan before the commit cannot detect those replicas.
 #[derive(Clone, Copy, Debug)]
 struct VolumeLoss {
     /// Nanoseconds since the Unix epoch.
@@ -53,8 +53,8 @@ impl ChunkReportScheduler {
     }
 
     /// Schedules an immediate report of a node that has registered.
-    pub(super) fn registered(&self, node: NodeId) {
-        self.state.lock().schedule.registered(node, Instant::now());
+    pub(super) fn record_registration(&self, node: NodeId) {
+        self.state.lock().schedule.record_registration(node, Instant::now());
     }
 
     /// Starts a new report of `node` immediately, cancelling the current one.
@@ -72,7 +72,7 @@ impl ChunkReportScheduler {
         self.state.lock().schedule.expedite(node, Instant::now());
     }
 
-    /// Returns whether `node` has completed a report to this leader. If not, expedites it.
+    /// Returns whether `node` has completed a report to this leader. If not, expedites the report.
     pub(super) fn ensure_reported(&self, node: NodeId) -> bool {
         self.state
             .lock()
@@ -111,7 +111,7 @@ impl ChunkReportScheduler {
         let schedule = &mut self.state.lock().schedule;
         let was_in_progress = schedule.is_in_progress(node);
         let limit = self.term.settings().full_report_page;
-        let request = schedule.request(node, Instant::now(), limit, |after, limit| {
+        let request = schedule.next_request(node, Instant::now(), limit, |after, limit| {
             self.term
                 .snapshot()
                 .chunks_on(node, after)

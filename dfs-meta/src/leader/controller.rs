@@ -78,7 +78,8 @@ impl Controller {
         Ok(Arc::clone(current.insert(Arc::new(Leader::new(term)))))
     }
 
-    /// Like [`Self::try_leader`], but waits out a change of leader as a linearizable read does.
+    /// Like [`Self::try_leader`], but waits for a leader change in progress to complete, as a
+    /// linearizable read does.
     pub(crate) async fn leader(&self) -> Result<Arc<Leader>, RpcError> {
         if let Ok(leader) = self.try_leader() {
             return Ok(leader);

@@ -115,7 +115,7 @@ pub enum LeaderError {
     #[error(
         "storage node {name} is responding and has the only readable replicas of {}: drain it to \
          keep the data, or stop it first to discard the data",
-        dfs_common::text::counted(*.chunks, "chunk")
+        dfs_common::text::pluralize(*.chunks, "chunk")
     )]
     RemovalLosesReadableData {
         /// Name of the node.

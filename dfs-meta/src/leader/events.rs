@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use super::term::LeaderTerm;
 
 /// Minimum interval between two log entries with events.
-const ENTRY_GAP: Duration = Duration::from_secs(1);
+const ENTRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of distinct queued events. Further events are only counted.
 const QUEUE_MAX: usize = 256;
 /// Aggregated progress is reported after this long without an update.
@@ -29,23 +29,23 @@ const PROGRESS_IDLE: Duration = Duration::from_secs(1);
 /// Aggregated progress is reported at the latest this long after its first update.
 const PROGRESS_SPAN: Duration = Duration::from_secs(10);
 /// Minimum interval between two recurring events of the same kind.
-const REPEAT_GAP: Duration = Duration::from_secs(60);
+const RECURRING_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 struct QueuedEvent {
     event: EventKind,
     /// When the first merged event arrived or, if later, when its kind's rate limit expires.
-    first: Instant,
-    last: Instant,
+    first_at: Instant,
+    last_at: Instant,
 }
 
 impl QueuedEvent {
     fn due(&self) -> Instant {
         match self.event {
             EventKind::RepairProgress { .. } | EventKind::RebalanceProgress { .. } => {
-                (self.last + PROGRESS_IDLE).min(self.first + PROGRESS_SPAN)
+                (self.last_at + PROGRESS_IDLE).min(self.first_at + PROGRESS_SPAN)
             }
-            _ => self.first,
+            _ => self.first_at,
         }
     }
 }
@@ -55,7 +55,7 @@ impl QueuedEvent {
 struct EventBatcher {
     queue: Vec<QueuedEvent>,
     dropped: u64,
-    last_entry: Option<Instant>,
+    last_entry_at: Option<Instant>,
     /// When the rate limit of each recurring kind expires.
     rate_limited: HashMap<&'static str, Instant>,
 }
@@ -66,7 +66,7 @@ impl EventBatcher {
         for earlier in self.queue.iter_mut().rev() {
             match earlier.event.merge(event) {
                 Ok(()) => {
-                    earlier.last = now;
+                    earlier.last_at = now;
                     return;
                 }
                 Err(unmerged) => event = unmerged,
@@ -80,8 +80,8 @@ impl EventBatcher {
             let first = until.map_or(now, |until| now.max(*until));
             self.queue.push(QueuedEvent {
                 event,
-                first,
-                last: now,
+                first_at: first,
+                last_at: now,
             });
         } else {
             self.dropped += 1;
@@ -92,23 +92,23 @@ impl EventBatcher {
     fn due(&self) -> Option<Instant> {
         let first = self.queue.iter().map(QueuedEvent::due).min()?;
         Some(
-            self.last_entry
-                .map_or(first, |last| first.max(last + ENTRY_GAP)),
+            self.last_entry_at
+                .map_or(first, |last| first.max(last + ENTRY_INTERVAL_MIN)),
         )
     }
 
     /// Takes the events for the next entry: all queued ones, to preserve their order, except those
     /// that are rate-limited.
     fn take(&mut self, now: Instant) -> Vec<EventKind> {
-        self.last_entry = Some(now);
+        self.last_entry_at = Some(now);
         let (limited, due): (Vec<_>, Vec<_>) =
-            self.queue.drain(..).partition(|queued| queued.first > now);
+            self.queue.drain(..).partition(|queued| queued.first_at > now);
         self.queue = limited;
         let mut batch: Vec<EventKind> = due.into_iter().map(|queued| queued.event).collect();
         let recurring = batch
             .iter()
             .filter(|event| is_recurring(event))
-            .map(|event| (event.name(), now + REPEAT_GAP));
+            .map(|event| (event.name(), now + RECURRING_INTERVAL_MIN));
         self.rate_limited.extend(recurring);
         let dropped = std::mem::take(&mut self.dropped);
         batch.extend((dropped > 0).then_some(EventKind::EventsDropped { events: dropped }));
@@ -192,7 +192,7 @@ mod tests {
 
     use super::*;
 
-    fn bad(n: u16) -> EventKind {
+    fn corrupt_event(n: u16) -> EventKind {
         let chunk = ChunkId(std::array::from_fn(|at| n.to_be_bytes()[at % 2]));
         EventKind::ReplicaCorrupt {
             chunk,
@@ -217,14 +217,14 @@ mod tests {
         let t0 = Instant::now();
         let mut batcher = EventBatcher::default();
         assert_eq!(batcher.due(), None);
-        batcher.push(bad(1), t0);
+        batcher.push(corrupt_event(1), t0);
         assert_eq!(batcher.due(), Some(t0));
-        assert_eq!(batcher.take(t0), [bad(1)]);
+        assert_eq!(batcher.take(t0), [corrupt_event(1)]);
         for n in 0..600_u16 {
-            batcher.push(bad(n), t0 + Duration::from_millis(5));
+            batcher.push(corrupt_event(n), t0 + Duration::from_millis(5));
         }
-        assert_eq!(batcher.due(), Some(t0 + ENTRY_GAP));
-        let batch = batcher.take(t0 + ENTRY_GAP);
+        assert_eq!(batcher.due(), Some(t0 + ENTRY_INTERVAL_MIN));
+        let batch = batcher.take(t0 + ENTRY_INTERVAL_MIN);
         assert_eq!(batch.len(), QUEUE_MAX + 1);
         assert_eq!(
             batch.last(),
@@ -252,20 +252,20 @@ mod tests {
         for second in 1..50 {
             batcher.push(failed(second, 1), t0 + Duration::from_secs(second.into()));
         }
-        assert_eq!(batcher.due(), Some(t0 + REPEAT_GAP));
+        assert_eq!(batcher.due(), Some(t0 + RECURRING_INTERVAL_MIN));
         let t50 = t0 + Duration::from_secs(50);
-        batcher.push(bad(1), t50);
+        batcher.push(corrupt_event(1), t50);
         assert_eq!(
             (batcher.due(), batcher.take(t50)),
-            (Some(t50), vec![bad(1)]),
-            "others do not wait"
+            (Some(t50), vec![corrupt_event(1)]),
+            "other event kinds are not rate-limited"
         );
-        assert_eq!(batcher.take(t0 + REPEAT_GAP), [failed(1, 49)]);
-        batcher.push(failed(1, 1), t0 + REPEAT_GAP * 3);
+        assert_eq!(batcher.take(t0 + RECURRING_INTERVAL_MIN), [failed(1, 49)]);
+        batcher.push(failed(1, 1), t0 + RECURRING_INTERVAL_MIN * 3);
         assert_eq!(
             batcher.due(),
-            Some(t0 + REPEAT_GAP * 3),
-            "it was quiet for a minute"
+            Some(t0 + RECURRING_INTERVAL_MIN * 3),
+            "the rate limit has expired"
         );
     }
 

@@ -51,8 +51,8 @@ use super::{
 const SCAN_WINDOW: usize = 512;
 /// Maximum number of pending deletions. The next round finds the other excess replicas again.
 const DELETIONS_MAX: usize = 10_000;
-/// A deletion that cannot be issued for this long is abandoned. This is longer than a storage node
-/// keeps a command, so that no earlier command is executed afterwards.
+/// Time after which a deletion that cannot be issued is abandoned. It exceeds the time for which a
+/// storage node keeps a command, so that no earlier command is executed afterwards.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An excess replica that was removed from the metadata, but not yet from its node.
@@ -126,10 +126,10 @@ impl ReplicaTrimmer {
         self.start_trims(&mut state, &metadata, &candidates, now);
     }
 
-    /// Keeps replicas that could not be deleted in time. The next full chunk report of their node
-    /// records them again.
+    /// Abandons deletions that could not be issued in time. The node's next full chunk report
+    /// records those replicas again.
     fn abandon_stalled_deletions(&self, state: &mut TrimState, metadata: &MetaState, now: Instant) {
-        let before = state.deletions.len();
+        let count_before = state.deletions.len();
         state.deletions.retain(|(node, chunk), deletion| {
             let keep = now.saturating_duration_since(deletion.since) <= DELETION_TIMEOUT
                 || (metadata
@@ -142,7 +142,7 @@ impl ReplicaTrimmer {
             }
             keep
         });
-        let abandoned = before - state.deletions.len();
+        let abandoned = count_before - state.deletions.len();
         if abandoned > 0 {
             tracing::info!(
                 replicas = abandoned,
@@ -168,7 +168,7 @@ impl ReplicaTrimmer {
             return;
         }
         let stable_since_ns = self.term.now_ns().saturating_sub(nanos(grace));
-        let stable: HashSet<NodeId> = metadata
+        let stable_nodes: HashSet<NodeId> = metadata
             .nodes()
             .filter(|node| {
                 node.since_ns <= stable_since_ns && self.volumes.is_stable(node.id, grace)
@@ -185,7 +185,7 @@ impl ReplicaTrimmer {
             let Some(record) = metadata.chunk(chunk) else {
                 continue;
             };
-            if record.replicas.iter().all(|node| stable.contains(node))
+            if record.replicas.iter().all(|node| stable_nodes.contains(node))
                 && !state.is_deleting(chunk, &record.replicas)
                 && !self.repair.inspect(|planner| planner.has_job(chunk))
             {
@@ -209,8 +209,8 @@ impl ReplicaTrimmer {
     }
 
     /// Returns the number of trims that are waiting for verification.
-    pub(super) fn active(&self) -> usize {
-        self.state.lock().planner.active()
+    pub(super) fn active_trims(&self) -> usize {
+        self.state.lock().planner.active_trims()
     }
 
     /// Returns whether the replica of `chunk` on any of `nodes` is being deleted.
@@ -225,8 +225,8 @@ impl ReplicaTrimmer {
 
     /// Records that `node` has verified `chunks`, and removes from the metadata the excess replicas
     /// whose peers are now all verified.
-    pub(super) async fn verified(&self, node: NodeId, chunks: &[ChunkId]) -> Result<(), RpcError> {
-        let trims = self.state.lock().planner.verified(node, chunks);
+    pub(super) async fn record_verified(&self, node: NodeId, chunks: &[ChunkId]) -> Result<(), RpcError> {
+        let trims = self.state.lock().planner.record_verified(node, chunks);
         let mut by_victim: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
         self.term.read_local(|metadata| {
             for trim in trims
@@ -306,8 +306,8 @@ impl ReplicaTrimmer {
             .collect()
     }
 
-    /// Drops the pending deletions of `chunks` on `node`, which can be a repair target for them
-    /// again.
+    /// Drops the pending deletions of `chunks` on `node`, and unblocks the node as a repair target
+    /// for those chunks.
     pub(super) fn end_deletions(&self, node: NodeId, chunks: &[ChunkId]) {
         let mut state = self.state.lock();
         let ended: Vec<ChunkId> = chunks
@@ -362,8 +362,8 @@ fn may_delete(metadata: &MetaState, node: NodeId, chunk: ChunkId, required_repli
     })
 }
 
-/// Returns whether the victim and all verified replicas are still recorded, and the latter are on
-/// live nodes and still enough.
+/// Returns whether the trim is still safe: the victim is recorded, and enough verified replicas are
+/// recorded on live nodes.
 fn is_still_over_replicated(metadata: &MetaState, trim: &VerifiedTrim) -> bool {
     let replication = metadata.settings().replication;
     metadata.chunk(trim.chunk).is_some_and(|record| {

@@ -49,7 +49,7 @@ const EXCESS_SAMPLE: usize = 1024;
 /// Time from releasing a version until its space is reported as free: nodes receive the deletion
 /// with one heartbeat and report the space with the next.
 const SPACE_REPORT_DELAY: Duration = Duration::from_secs(15);
-/// The space of a removed file is free after this time, unless a client has the file open.
+/// Time within which the space of a removed file is freed, unless a client has the file open.
 const FREEING_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// What the garbage collector publishes for allocation and status requests.
@@ -82,7 +82,7 @@ impl GcStatus {
             .garbage()
             .next_back()
             .is_some_and(|(since_ns, _)| now_ns.saturating_sub(since_ns) < nanos(FREEING_TIME_MAX));
-        let garbage = if has_recent_garbage {
+        let garbage_bytes = if has_recent_garbage {
             self.unpinned_garbage_bytes(metadata)
         } else {
             0
@@ -92,20 +92,20 @@ impl GcStatus {
             metadata
                 .counters()
                 .trash_replica_bytes
-                .saturating_add(garbage),
+                .saturating_add(garbage_bytes),
         )
     }
 
     /// Returns the replica bytes of unreferenced versions that no client has open.
     fn unpinned_garbage_bytes(&self, metadata: &MetaState) -> u64 {
-        let pinned = self
+        let pinned_bytes = self
             .pinned
             .bytes
             .saturating_mul(metadata.settings().replication.into());
         metadata
             .counters()
             .garbage_replica_bytes
-            .saturating_sub(pinned)
+            .saturating_sub(pinned_bytes)
     }
 }
 
@@ -233,9 +233,9 @@ impl GarbageCollector {
     /// Evicts the oldest trash while space is low.
     async fn evict_trash(&self) -> Result<(), RpcError> {
         let batch = self.term.settings().release_batch;
-        let mut needed = self.bytes_to_evict(&self.term.snapshot());
+        let mut needed_bytes = self.bytes_to_evict(&self.term.snapshot());
         for _ in 0..BATCHES_MAX {
-            let (file_ids, bytes) = oldest_trash(&self.term.snapshot(), needed, batch);
+            let (file_ids, bytes) = oldest_trash(&self.term.snapshot(), needed_bytes, batch);
             if file_ids.is_empty() {
                 break;
             }
@@ -244,7 +244,8 @@ impl GarbageCollector {
                 bytes,
                 "space is low: evicting the oldest trash before its retention ends"
             );
-            // Before the trash shrinks, so that a writer never sees neither trash nor freed space.
+            // Publish this before the trash shrinks. Otherwise a writer could see no trash and no
+            // expected free space, and fail with `NoSpace`.
             self.expect_free_space();
             let reply = self.term.apply(Command::DropTrash { file_ids }).await?;
             if let CommandReply::TrashDropped { versions, bytes } = reply {
@@ -257,7 +258,7 @@ impl GarbageCollector {
                     reason: "space was low".to_owned(),
                 });
             }
-            needed = needed.saturating_sub(bytes);
+            needed_bytes = needed_bytes.saturating_sub(bytes);
         }
         Ok(())
     }
@@ -271,9 +272,9 @@ impl GarbageCollector {
         if metadata.counters().trash_versions == 0 {
             return 0;
         }
-        let spare = self.term.settings().trash_spare;
-        // Suspect nodes count here because they also count in the shortage.
-        let pending_deletes: u64 = metadata
+        let headroom_per_mille = self.term.settings().trash_headroom_per_mille;
+        // Suspect nodes are included because `bytes_to_free` includes them.
+        let pending_delete_bytes: u64 = metadata
             .pending_delete_stats()
             .filter(|(node, _)| {
                 metadata
@@ -282,27 +283,27 @@ impl GarbageCollector {
             })
             .map(|(_, stats)| stats.bytes)
             .sum();
-        let needed = self
-            .shortage(metadata, spare)
+        let needed_bytes = self
+            .bytes_to_free(metadata, headroom_per_mille)
             .saturating_sub(self.status().unpinned_garbage_bytes(metadata))
-            .saturating_sub(pending_deletes);
-        if needed == 0 || self.shortage(metadata, spare / 5) > 0 {
-            return needed;
+            .saturating_sub(pending_delete_bytes);
+        if needed_bytes == 0 || self.bytes_to_free(metadata, headroom_per_mille / 5) > 0 {
+            return needed_bytes;
         }
-        needed.saturating_sub(metadata.excess_bytes(EXCESS_SAMPLE))
+        needed_bytes.saturating_sub(metadata.excess_bytes(EXCESS_SAMPLE))
     }
 
     /// Returns the replica bytes to free so that enough nodes have space for a few chunks plus
-    /// `spare` thousandths of their capacity.
-    fn shortage(&self, metadata: &MetaState, spare: u64) -> u64 {
+    /// `headroom_per_mille` of their capacity.
+    fn bytes_to_free(&self, metadata: &MetaState, headroom_per_mille: u64) -> u64 {
         let cluster = metadata.settings();
         // At least two chunks, or a small node would be full before its space counts as low.
-        let reserve = self.term.settings().reserve_bytes + 2 * u64::from(cluster.chunk_size);
-        policy::shortage(
+        let reserve_bytes = self.term.settings().reserve_bytes + 2 * u64::from(cluster.chunk_size);
+        policy::bytes_to_free(
             &self.placement.candidates(metadata),
             cluster.replication as usize,
-            spare,
-            reserve,
+            headroom_per_mille,
+            reserve_bytes,
         )
     }
 
@@ -332,7 +333,7 @@ impl GarbageCollector {
         let Some(time) = self.cluster_time() else {
             return Vec::new();
         };
-        let led_for = self.clock.lock().steady_for();
+        let steady_uptime = self.clock.lock().steady_for();
         let metadata = self.term.snapshot();
         if metadata.garbage().next().is_none() {
             self.status
@@ -342,7 +343,7 @@ impl GarbageCollector {
         let pins = self.sessions.pin_snapshot(&metadata);
 
         let settings = self.term.settings();
-        let is_space_low = self.shortage(&metadata, settings.trash_spare) > 0;
+        let is_space_low = self.bytes_to_free(&metadata, settings.trash_headroom_per_mille) > 0;
         let gc_policy = GcPolicy {
             // When writers are waiting for the space, one renewal is enough to learn all pins.
             grace: if is_space_low {
@@ -350,7 +351,7 @@ impl GarbageCollector {
             } else {
                 settings.gc_grace
             },
-            led_for,
+            steady_uptime,
             warm_up: settings.renewal * 2,
             all_pins_known: pins.is_complete(),
             pin_report_age: pins.oldest_report_age(),
@@ -397,29 +398,30 @@ fn fits_one_write(cluster: ClusterSettings, replica_bytes: u64) -> bool {
 /// Truncates `versions` to what one log entry may free, but keeps at least one.
 fn limit_to_one_entry(metadata: &MetaState, mut versions: Vec<FileId>) -> Vec<FileId> {
     let mut cost = ReleaseCost::default();
-    let mut total = 0;
+    let mut total_chunks = 0;
     let count = versions
         .iter()
         .take_while(|id| {
-            let before = total;
-            total += metadata.cost_of_release(&mut cost, **id);
-            before == 0 || total <= ENTRY_CHUNKS_MAX
+            let chunks_before = total_chunks;
+            total_chunks += metadata.cost_of_release(&mut cost, **id);
+            chunks_before == 0 || total_chunks <= ENTRY_CHUNKS_MAX
         })
         .count();
     versions.truncate(count);
     versions
 }
 
-/// Returns up to `limit` of the oldest trash entries whose replicas add up to `needed` bytes, and
-/// their total. Chunks shared with other files free less, which the next round corrects.
-fn oldest_trash(metadata: &MetaState, needed: u64, limit: usize) -> (Vec<FileId>, u64) {
+/// Returns up to `limit` of the oldest trash entries whose replicas add up to `needed_bytes`, and
+/// their total bytes. Entries that share chunks with other files free less; the next round evicts
+/// the remainder.
+fn oldest_trash(metadata: &MetaState, needed_bytes: u64, limit: usize) -> (Vec<FileId>, u64) {
     let replication = u64::from(metadata.settings().replication);
     let mut file_ids = Vec::new();
     let mut bytes = 0_u64;
     let mut cost = ReleaseCost::default();
     let mut total_cost = 0;
     for (_, id) in metadata.trash_by_age().take(limit) {
-        if bytes >= needed || total_cost >= ENTRY_CHUNKS_MAX {
+        if bytes >= needed_bytes || total_cost >= ENTRY_CHUNKS_MAX {
             break;
         }
         total_cost += metadata.cost_of_release(&mut cost, id);

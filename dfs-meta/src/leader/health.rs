@@ -2,12 +2,13 @@
 //!
 //! Health describes the data, not the machines. A cluster is healthy when
 //! - there is a leader and a majority of the metadata voters is reachable,
-//! - every chunk that a file references is fully replicated (new chunks that are still replicating
-//!   are ignored, because there are always some during writes),
-//! - no such chunk has all its live replicas on unresponsive nodes, even nodes in maintenance,
+//! - every referenced chunk is fully replicated (new chunks that are still replicating are ignored,
+//!   because there are always some during writes),
+//! - every referenced chunk has a live replica on a responsive node (maintenance mode is no
+//!   exception),
 //! - enough storage nodes accept new chunks to form a write quorum,
 //! - no node is still determining which replicas it lost with a failed disk,
-//! - no storage node that stores chunks is suspect outside of maintenance, and
+//! - every suspect storage node is empty or in maintenance, and
 //! - garbage collection has not been halted by a reference count underflow.
 //!
 //! The following are warnings and do not make the cluster unhealthy: a dead storage node whose
@@ -18,7 +19,7 @@
 mod tests;
 
 use dfs_common::{
-    text::{bytes, counted, counted_is, seconds},
+    text::{bytes, pluralize, pluralize_with_verb, format_duration_ms},
     units::format_utc,
 };
 use dfs_proto::v1::{
@@ -39,7 +40,7 @@ pub(crate) fn evaluate(status: &ClusterStatusResponse) -> ClusterHealth {
         level: level.unwrap_or(HealthLevel::Ok).into(),
         checks,
         next_step: next_step(status).to_owned(),
-        writable_nodes: writable_nodes(status),
+        writable_nodes: writable_node_count(status),
     }
 }
 
@@ -103,7 +104,7 @@ fn problems(status: &ClusterStatusResponse) -> Vec<HealthCheck> {
             Kind::ChunksMissing,
             format!(
                 "{} missing (no live replica)",
-                counted_is(chunks.missing, "chunk")
+                pluralize_with_verb(chunks.missing, "chunk")
             ),
         ));
     }
@@ -112,7 +113,7 @@ fn problems(status: &ClusterStatusResponse) -> Vec<HealthCheck> {
             Kind::ChunksUnreadable,
             format!(
                 "{} unreadable (every live replica is on an unresponsive node)",
-                counted_is(status.unreadable, "chunk")
+                pluralize_with_verb(status.unreadable, "chunk")
             ),
         ));
     }
@@ -121,7 +122,7 @@ fn problems(status: &ClusterStatusResponse) -> Vec<HealthCheck> {
             Kind::ChunksEndangered,
             format!(
                 "{} endangered (one live replica left)",
-                counted_is(chunks.endangered, "chunk")
+                pluralize_with_verb(chunks.endangered, "chunk")
             ),
         ));
     }
@@ -131,7 +132,7 @@ fn problems(status: &ClusterStatusResponse) -> Vec<HealthCheck> {
             Kind::ChunksUnderReplicated,
             format!(
                 "{} under-replicated (replication factor {})",
-                counted_is(under_replicated, "chunk"),
+                pluralize_with_verb(under_replicated, "chunk"),
                 settings.replication
             ),
         ));
@@ -146,11 +147,11 @@ fn problems(status: &ClusterStatusResponse) -> Vec<HealthCheck> {
                 // The leader still receives its heartbeats.
                 "it has just stopped, or other storage nodes cannot reach it".to_owned()
             } else {
-                last_seen(node)
+                format_last_seen(node)
             };
             checks.push(problem(
                 Kind::NodeSuspect,
-                format!("{} is suspect{}: {cause}", node.name, since(node)),
+                format!("{} is suspect{}: {cause}", node.name, format_since(node)),
             ));
         }
     }
@@ -166,13 +167,13 @@ fn problems(status: &ClusterStatusResponse) -> Vec<HealthCheck> {
         }
     }
 
-    let writable = writable_nodes(status);
+    let writable = writable_node_count(status);
     if writable < settings.write_quorum {
         checks.push(problem(
             Kind::NoWriteQuorum,
             format!(
                 "writes fail: {} alive and in service, but the write quorum is {}",
-                counted_is(writable.into(), "storage node"),
+                pluralize_with_verb(writable.into(), "storage node"),
                 settings.write_quorum
             ),
         ));
@@ -226,15 +227,15 @@ fn warnings(status: &ClusterStatusResponse) -> Vec<HealthCheck> {
         if node.state() == NodeState::Dead {
             checks.push(warning(
                 Kind::NodeDead,
-                format!("{} is dead{}: {}", node.name, since(node), last_seen(node)),
+                format!("{} is dead{}: {}", node.name, format_since(node), format_last_seen(node)),
             ));
         }
     }
-    let full = nearly_full_nodes(status);
-    if !full.is_empty() {
+    let full_nodes = nearly_full_nodes(status);
+    if !full_nodes.is_empty() {
         checks.push(warning(Kind::StorageNearlyFull, format!(
             "storage is more than {FULL_PERCENT} % full on {}; add storage nodes or delete files",
-            full.join(", ")
+            full_nodes.join(", ")
         )));
     }
     checks.extend(
@@ -249,7 +250,7 @@ fn warnings(status: &ClusterStatusResponse) -> Vec<HealthCheck> {
             format!(
                 "the replicas of {} share a failure domain (as of {} UTC); run `dfsctl rebalance \
              start` to move them apart",
-                counted(misplaced.chunks, "chunk"),
+                pluralize(misplaced.chunks, "chunk"),
                 format_utc(misplaced.at_ns)
             ),
         ));
@@ -270,13 +271,13 @@ fn warnings(status: &ClusterStatusResponse) -> Vec<HealthCheck> {
             ),
         ));
     }
-    let writable = writable_nodes(status);
+    let writable = writable_node_count(status);
     if (settings.write_quorum..settings.replication).contains(&writable) {
         checks.push(warning(
             Kind::TooFewNodes,
             format!(
                 "only {} alive, so new chunks cannot have {} replicas",
-                counted_is(writable.into(), "storage node"),
+                pluralize_with_verb(writable.into(), "storage node"),
                 settings.replication
             ),
         ));
@@ -288,7 +289,7 @@ fn warnings(status: &ClusterStatusResponse) -> Vec<HealthCheck> {
                 "the metadata was restored to its state of {} UTC; garbage collection is suspended \
              and keeps {} until you run `dfsctl meta restore-finish`",
                 format_utc(restored.as_of_ns),
-                counted(restored.orphan_chunks, "orphan replica")
+                pluralize(restored.orphan_chunks, "orphan replica")
             ),
         ));
     }
@@ -314,7 +315,7 @@ fn check_admin_state(status: &ClusterStatusResponse, node: &NodeStatus) -> Optio
                 format_utc(node.maintenance_until_ns)
             );
             if node.state() == NodeState::Suspect {
-                message += &format!(" and was {}", last_seen(node));
+                message += &format!(" and was {}", format_last_seen(node));
             }
             Some(warning(Kind::NodeInMaintenance, message))
         }
@@ -332,16 +333,16 @@ fn drain_progress(status: &ClusterStatusResponse, node: &NodeStatus) -> String {
     let eta_ms = repair
         .eta_ms
         .filter(|_| remaining.chunks > 0 && repair.missing_replicas > 0);
-    let outlook = match eta_ms {
-        Some(ms) => format!(", done in {}", seconds(ms)),
+    let eta_suffix = match eta_ms {
+        Some(ms) => format!(", done in {}", format_duration_ms(ms)),
         None if remaining.chunks > 0 && status.repair_active == 0 && bytes_per_s == 0 => {
             format!("; no repair is running, and `dfsctl node drain {name} --dry-run` shows why")
         }
         None => String::new(),
     };
     format!(
-        "{name} is being drained: {} ({}) left to move at {}/s{outlook}",
-        counted(remaining.chunks, "chunk"),
+        "{name} is being drained: {} ({}) left to move at {}/s{eta_suffix}",
+        pluralize(remaining.chunks, "chunk"),
         bytes(remaining.bytes),
         bytes(bytes_per_s)
     )
@@ -350,7 +351,7 @@ fn drain_progress(status: &ClusterStatusResponse, node: &NodeStatus) -> String {
 /// Returns the advice for the most serious problem.
 fn next_step(status: &ClusterStatusResponse) -> &'static str {
     let repair = status.repair.unwrap_or_default();
-    let has_quorum = writable_nodes(status) >= status.detector.unwrap_or_default().write_quorum;
+    let has_quorum = writable_node_count(status) >= status.detector.unwrap_or_default().write_quorum;
     let rejects_writes = !has_quorum || !status.out_of_space.is_empty();
     let has_emptier_node = status.nodes.iter().any(|node| {
         node.state() == NodeState::Alive && node.used_bytes < node.capacity_bytes / 5 * 4
@@ -376,7 +377,7 @@ fn next_step(status: &ClusterStatusResponse) -> &'static str {
 }
 
 /// Returns the number of storage nodes that accept new chunks.
-fn writable_nodes(status: &ClusterStatusResponse) -> u32 {
+fn writable_node_count(status: &ClusterStatusResponse) -> u32 {
     let nodes = status.nodes.iter().filter(|node| {
         // The list of disks is empty until the first heartbeat.
         let has_disk = node.disks.is_empty() || node.disks.iter().any(|disk| !disk.failed);
@@ -388,28 +389,28 @@ fn writable_nodes(status: &ClusterStatusResponse) -> u32 {
 /// Returns the names of the nodes in service that are nearly full. Trash and garbage are freed on
 /// demand, so their cluster-wide share of the used space is discounted.
 fn nearly_full_nodes(status: &ClusterStatusResponse) -> Vec<&str> {
-    let used: u128 = status
+    let used_bytes: u128 = status
         .nodes
         .iter()
         .map(|node| u128::from(node.used_bytes))
         .sum();
-    let reclaimable: u128 = status
+    let reclaimable_bytes: u128 = status
         .reclaimable
         .iter()
         .flat_map(|space| [space.trash, space.garbage])
         .flatten()
         .map(|usage| u128::from(usage.replica_bytes))
         .sum();
-    let reclaimable_per_mille = (reclaimable * 1000)
-        .checked_div(used)
+    let reclaimable_per_mille = (reclaimable_bytes * 1000)
+        .checked_div(used_bytes)
         .unwrap_or(0)
         .min(1000);
     status
         .nodes
         .iter()
         .filter(|node| {
-            let needed = u128::from(node.used_bytes) * (1000 - reclaimable_per_mille) / 1000;
-            needed * 100 > u128::from(node.capacity_bytes) * u128::from(FULL_PERCENT)
+            let retained_bytes = u128::from(node.used_bytes) * (1000 - reclaimable_per_mille) / 1000;
+            retained_bytes * 100 > u128::from(node.capacity_bytes) * u128::from(FULL_PERCENT)
                 && is_serving(node)
                 && matches!(
                     node.admin(),
@@ -430,12 +431,12 @@ fn is_serving(node: &NodeStatus) -> bool {
     }
 }
 
-fn last_seen(node: &NodeStatus) -> String {
-    format!("last seen {} ago", seconds(node.last_seen_ms))
+fn format_last_seen(node: &NodeStatus) -> String {
+    format!("last seen {} ago", format_duration_ms(node.last_seen_ms))
 }
 
 /// Returns ` since TIME UTC` for the node's state, or an empty string if the time is unknown.
-fn since(node: &NodeStatus) -> String {
+fn format_since(node: &NodeStatus) -> String {
     match node.since_ns {
         0 => String::new(),
         since_ns => format!(" since {} UTC", format_utc(since_ns)),

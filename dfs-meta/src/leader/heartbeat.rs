@@ -138,7 +138,7 @@ pub(crate) async fn handle(
         });
     }
 
-    // First, so that the failure detector does not depend on any planner.
+    // Record the heartbeat first, so that failure detection never waits for a planner.
     record_status(leader, &heartbeat);
     leader.liveness.evaluate(node).await?;
 
@@ -153,7 +153,7 @@ pub(crate) async fn handle(
         apply_report_page(leader, node, page).await?;
     }
 
-    // Created before the jobs are taken, so that none that is planned in between is missed.
+    // Subscribe before collecting the jobs, so that a job planned in between is not missed.
     let jobs_planned = leader.repair.jobs_planned();
     let mut commands = collect_commands(leader, node)?;
     if may_get_jobs(leader, node) {
@@ -218,19 +218,19 @@ fn apply_disk_events(leader: &Leader, node: NodeId, events: Vec<DiskEvent>) {
                     replicas,
                 }
             }
-            DiskEventKind::Returned => {
+            DiskEventKind::Recovered => {
                 leader.lost_replicas.volume_recovered(node);
                 EventKind::DiskReturned { node, disk }
             }
             DiskEventKind::Pass(pass) => {
-                let took_ns = pass.ended_ns.saturating_sub(pass.started_ns);
+                let duration_ns = pass.ended_ns.saturating_sub(pass.started_ns);
                 EventKind::ScrubPass {
                     node,
                     disk,
                     chunks: pass.chunks,
                     bytes: pass.bytes,
                     corrupt: pass.bad,
-                    took_s: u64::try_from(took_ns / 1_000_000_000).unwrap_or(0),
+                    took_s: u64::try_from(duration_ns / 1_000_000_000).unwrap_or(0),
                 }
             }
         };
@@ -379,8 +379,8 @@ async fn apply_removals(
 ) -> Result<(), RpcError> {
     // Deleted replicas are included because a trimmed replica may have been recorded again before
     // the command was executed.
-    let gone = [removed, deleted].concat();
-    if gone.is_empty() {
+    let absent_chunks = [removed, deleted].concat();
+    if absent_chunks.is_empty() {
         return Ok(());
     }
     let uncommitted = leader.lost_replicas.track_uncommitted(node, removed);
@@ -389,7 +389,7 @@ async fn apply_removals(
     }
     leader
         .lost_replicas
-        .drop_replicas(node, gone.clone(), "the node reported them lost")
+        .drop_replicas(node, absent_chunks.clone(), "the node reported them lost")
         .await?;
 
     let confirmed: Vec<ChunkId> = leader.term.read_local(|metadata| {
@@ -410,8 +410,8 @@ async fn apply_removals(
             .await?;
     }
 
-    leader.orphans.remove(node, &gone);
-    for chunk in &gone {
+    leader.orphans.remove(node, &absent_chunks);
+    for chunk in &absent_chunks {
         leader.verify_queue.complete(node, *chunk);
     }
     leader.trimmer.end_deletions(node, removed);
@@ -440,7 +440,7 @@ async fn apply_verifications(
             );
         }
     }
-    leader.trimmer.verified(node, chunks).await
+    leader.trimmer.record_verified(node, chunks).await
 }
 
 async fn apply_report_page(
@@ -480,7 +480,7 @@ fn may_get_jobs(leader: &Leader, node: NodeId) -> bool {
                     && !other.is_in_maintenance(now_ns)
             })
     });
-    expects_repair || leader.repair.inspect(|planner| planner.has_jobs(node))
+    expects_repair || leader.repair.inspect(|planner| planner.source_has_jobs(node))
 }
 
 fn empty_response(leader: &Leader) -> NodeCommands {
@@ -527,7 +527,7 @@ fn collect_commands(leader: &Leader, node: NodeId) -> Result<NodeCommands, RpcEr
     Ok(NodeCommands {
         delete,
         repair: leader.repair.issue(node),
-        streams: leader.repair.inspect(RepairPlanner::streams),
+        streams: leader.repair.inspect(RepairPlanner::streams_per_source),
         verify,
         scrub: leader.volumes.pending_scrub_command(node),
         full_report,

@@ -190,7 +190,7 @@ impl LivenessMonitor {
             return;
         }
         if state.nearly_full.contains(&node) {
-            if !is_used_to(RECOVERED_PERCENT, used_bytes, capacity_bytes) {
+            if !is_utilization_at_least(RECOVERED_PERCENT, used_bytes, capacity_bytes) {
                 state.nearly_full.remove(&node);
                 tracing::info!(
                     %node,
@@ -204,7 +204,7 @@ impl LivenessMonitor {
                     capacity_bytes,
                 });
             }
-        } else if is_used_to(NEARLY_FULL_PERCENT, used_bytes, capacity_bytes) {
+        } else if is_utilization_at_least(NEARLY_FULL_PERCENT, used_bytes, capacity_bytes) {
             state.nearly_full.insert(node);
             tracing::info!(%node, used_bytes, capacity_bytes, "storage node is nearly full");
             self.events.record(EventKind::SpaceLow {
@@ -231,7 +231,8 @@ impl LivenessMonitor {
         state.detector.expect_return(node, now);
     }
 
-    /// Records that a suspect or dead node is back, and reports it if it is flapping.
+    /// Records that a suspect or dead node is alive again, and emits an event if the node is
+    /// flapping.
     pub(super) fn record_return(&self, node: NodeId) {
         let (mut state, now) = self.lock();
         if let Some(times) = state.detector.record_return(node, now) {
@@ -321,7 +322,8 @@ impl LivenessMonitor {
         let now_ns = self.term.now_ns();
         let mut result = Ok(());
         for (node, admin) in nodes {
-            // First, because the dead timeout applies again once maintenance is over.
+            // End maintenance before evaluating liveness, because the dead timeout then applies
+            // again.
             if matches!(admin, AdminState::Maintenance { until_ns } if until_ns <= now_ns) {
                 result = result.and(self.end_maintenance(node).await);
             }
@@ -405,7 +407,7 @@ impl LivenessMonitor {
 }
 
 /// Returns whether at least `percent` of the capacity is used.
-fn is_used_to(percent: u64, used_bytes: u64, capacity_bytes: u64) -> bool {
+fn is_utilization_at_least(percent: u64, used_bytes: u64, capacity_bytes: u64) -> bool {
     u128::from(used_bytes) * 100 >= u128::from(capacity_bytes) * u128::from(percent)
 }
 
@@ -415,12 +417,12 @@ mod tests {
 
     #[test]
     fn nearly_full_has_hysteresis() {
-        assert!(!is_used_to(NEARLY_FULL_PERCENT, 89, 100));
-        assert!(is_used_to(NEARLY_FULL_PERCENT, 90, 100));
-        assert!(is_used_to(RECOVERED_PERCENT, 85, 100));
-        assert!(!is_used_to(RECOVERED_PERCENT, 84, 100));
-        assert!(!is_used_to(NEARLY_FULL_PERCENT, 85, 100));
-        assert!(is_used_to(NEARLY_FULL_PERCENT, u64::MAX, u64::MAX));
+        assert!(!is_utilization_at_least(NEARLY_FULL_PERCENT, 89, 100));
+        assert!(is_utilization_at_least(NEARLY_FULL_PERCENT, 90, 100));
+        assert!(is_utilization_at_least(RECOVERED_PERCENT, 85, 100));
+        assert!(!is_utilization_at_least(RECOVERED_PERCENT, 84, 100));
+        assert!(!is_utilization_at_least(NEARLY_FULL_PERCENT, 85, 100));
+        assert!(is_utilization_at_least(NEARLY_FULL_PERCENT, u64::MAX, u64::MAX));
     }
 
     #[test]

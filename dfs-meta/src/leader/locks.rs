@@ -1,9 +1,9 @@
 //! File locks (`flock` and `fcntl`).
 //!
 //! Locks are not replicated. After a failover, each client reports its locks with its next full
-//! renewal. No lock is granted until every live session has done so or has ended, because another
-//! client may already hold it. Unlocks during that time are remembered, because the set that their
-//! session reports may be older.
+//! renewal. No lock is granted until every live session has reported or ended, because another
+//! client may already hold the lock. Unlocks during that time are kept and replayed, because the
+//! session's report may predate them.
 
 use std::{collections::HashSet, pin::pin, sync::Arc, time::Duration};
 
@@ -91,7 +91,8 @@ impl LockState {
         }
     }
 
-    /// Drops all other sessions. Returns whether any of them held a lock.
+    /// Drops the sessions for which `keep` returns false. Returns whether any dropped session held
+    /// a lock.
     fn retain_sessions(&mut self, keep: impl Fn(SessionId) -> bool) -> bool {
         self.recovered.retain(|session| keep(*session));
         self.early_unlocks
@@ -125,7 +126,7 @@ impl LockManager {
     ) -> Result<Option<Lock>, RpcError> {
         let deadline = tokio::time::Instant::now() + timeout;
         loop {
-            // Registered before the attempt, so that no release in between is missed.
+            // Register the waiter before the attempt, so that a release in between is not missed.
             let mut released = pin!(self.waiters.wait(ino));
             released.as_mut().enable();
             self.term.check_session(request.owner.session).await?;

@@ -4,12 +4,12 @@
 //!   chunk stored on 1, 2, 3 ──► 1 reports its replica lost ──► file committed with replicas on 1, 2, 3
 //! ```
 //!
-//! The writer lists the nodes that stored a chunk when it commits, which may be hours later, so
-//! loss reports for uncommitted chunks must be kept. A commit is rejected if a chunk has no replica
-//! left; otherwise the lost replicas are removed from the metadata afterwards.
+//! The leader learns a chunk's replicas only from the writer's commit, which may come hours after
+//! the write. Loss reports for uncommitted chunks must therefore be kept. A commit is rejected if a
+//! chunk has no replica left; otherwise the lost replicas are removed from the metadata afterwards.
 //!
-//! Only a node's report about that exact chunk counts. Nodes repeat their reports to a new or
-//! restarted leader.
+//! A replica is considered lost only if its node reports that chunk id. Nodes repeat their reports
+//! to a new or restarted leader.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -28,15 +28,16 @@ use super::{
     orphans::OrphanCollector, repair::RepairScheduler, term::LeaderTerm,
 };
 
-/// Maximum number of tracked chunks. A full chunk report finds the lost replicas of evicted ones.
+/// Maximum number of tracked chunks. If an entry is evicted, the next full chunk report detects the
+/// loss.
 const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
 
 /// Maximum number of chunks compared with the metadata in one round.
-const COMPARED_MAX: usize = 1000;
+const CHECK_BATCH_MAX: usize = 1000;
 
 #[derive(Debug)]
 struct LostChunk {
-    /// The nodes that have lost it. Never empty.
+    /// The nodes that have lost a replica of the chunk. Never empty.
     nodes: Vec<NodeId>,
     /// Time of the first report, in nanoseconds since the Unix epoch.
     since_ns: i64,
@@ -49,7 +50,7 @@ struct LostReplicaTable {
     /// Chunks that the current pass has yet to compare with the metadata.
     unchecked: Vec<ChunkId>,
     /// Start of the oldest write lease when the current pass began.
-    oldest_ns: i64,
+    oldest_lease_start_ns: i64,
 }
 
 impl Default for LostReplicaTable {
@@ -57,14 +58,14 @@ impl Default for LostReplicaTable {
         Self {
             chunks: LruCache::new(CHUNKS_MAX),
             unchecked: Vec::new(),
-            oldest_ns: 0,
+            oldest_lease_start_ns: 0,
         }
     }
 }
 
 impl LostReplicaTable {
-    /// Records that `node` has lost those of `chunks` that are not committed. Returns the number of
-    /// new entries.
+    /// Records the loss of `chunks` on `node`, skipping committed chunks. Returns the number of new
+    /// entries.
     fn insert(
         &mut self,
         state: &MetaState,
@@ -92,7 +93,7 @@ impl LostReplicaTable {
     /// Records that `node` has a replica of `chunk` again.
     fn remove(&mut self, node: NodeId, chunk: ChunkId) {
         if let Some(LostChunk { nodes, .. }) = self.chunks.peek_mut(&chunk) {
-            nodes.retain(|of| *of != node);
+            nodes.retain(|id| *id != node);
             if nodes.is_empty() {
                 self.chunks.pop(&chunk);
             }
@@ -102,7 +103,7 @@ impl LostReplicaTable {
     /// Removes all entries of `node`.
     fn remove_node(&mut self, node: NodeId) {
         self.chunks.retain(|_, LostChunk { nodes, .. }| {
-            nodes.retain(|of| *of != node);
+            nodes.retain(|id| *id != node);
             !nodes.is_empty()
         });
     }
@@ -113,12 +114,12 @@ impl LostReplicaTable {
     fn find_committed(&mut self, state: &MetaState, now_ns: i64) -> Vec<(ChunkId, Vec<NodeId>)> {
         if self.unchecked.is_empty() && !self.chunks.is_empty() {
             self.unchecked = self.chunks.iter().map(|(id, _)| *id).collect();
-            self.oldest_ns = state.oldest_lease_ns().unwrap_or(now_ns);
+            self.oldest_lease_start_ns = state.oldest_lease_ns().unwrap_or(now_ns);
         }
         let mut committed = Vec::new();
         for id in self
             .unchecked
-            .split_off(self.unchecked.len().saturating_sub(COMPARED_MAX))
+            .split_off(self.unchecked.len().saturating_sub(CHECK_BATCH_MAX))
         {
             let Some(lost) = self.chunks.peek(&id) else {
                 continue;
@@ -130,7 +131,7 @@ impl LostReplicaTable {
                     .copied()
                     .filter(|node| chunk.replicas.contains(node));
                 committed.push((id, recorded.collect()));
-            } else if lost.since_ns < self.oldest_ns {
+            } else if lost.since_ns < self.oldest_lease_start_ns {
                 self.chunks.pop(&id);
             }
         }
@@ -167,9 +168,11 @@ impl LostReplicaTracker {
         }
     }
 
-    /// Records that `node` has lost those of `chunks` that are not committed yet, and returns the
-    /// number of new entries. Call this before looking for the replicas in the metadata, so that a
-    /// concurrent commit is seen by one of the two.
+    /// Records the loss of `chunks` on `node`, skipping committed chunks. Returns the number of new
+    /// entries.
+    ///
+    /// Call this before looking up the replicas in the metadata, so that a concurrent commit either
+    /// sees the entry or is visible to the lookup.
     pub(super) fn track_uncommitted(&self, node: NodeId, chunks: &[ChunkId]) -> usize {
         let now_ns = self.term.now_ns();
         let mut table = self.table.lock();
@@ -184,13 +187,14 @@ impl LostReplicaTracker {
         }
     }
 
-    /// Discards the entries of a node whose volume has recovered. It reports again what is still
-    /// lost.
+    /// Discards the entries of a node whose volume has recovered. The node reports again the
+    /// replicas that are still lost.
     pub(super) fn volume_recovered(&self, node: NodeId) {
         self.table.lock().remove_node(node);
     }
 
-    /// Returns the nodes that have lost a replica, for each of `chunks` that has lost any.
+    /// Maps each of `chunks` to the nodes that lost a replica of it. Chunks without losses are
+    /// omitted.
     pub(crate) fn lost_among(
         &self,
         chunks: impl Iterator<Item = ChunkId>,
@@ -207,15 +211,15 @@ impl LostReplicaTracker {
     /// Tells all components that the replicas of `chunks` on `node` are gone. The caller removes
     /// them from the metadata.
     pub(super) fn invalidate(&self, node: NodeId, chunks: &[ChunkId]) {
-        // First, so that no further trim relies on these replicas.
+        // Cancel the trims first, so that no further trim relies on these replicas.
         self.trimmer.cancel(chunks);
         self.track_uncommitted(node, chunks);
         self.orphans.remove(node, chunks);
         self.repair.end_grace(chunks);
     }
 
-    /// Removes from the metadata those replicas of `chunks` on `node` that it records, and starts
-    /// their repair.
+    /// Removes the replicas of `chunks` on `node` from the metadata and starts repair. Unrecorded
+    /// replicas are ignored.
     pub(super) async fn drop_replicas(
         &self,
         node: NodeId,
@@ -291,17 +295,17 @@ mod tests {
     fn obsolete_entries_are_dropped_in_batches() {
         let mut lost = LostReplicaTable::default();
         let state = MetaState::default();
-        let ids: Vec<ChunkId> = (0..=2 * COMPARED_MAX as u64)
+        let ids: Vec<ChunkId> = (0..=2 * CHECK_BATCH_MAX as u64)
             .map(|n| ChunkId::derive(FileId([1; 16]), n, 0))
             .collect();
         assert_eq!(lost.insert(&state, NodeId(1), &ids, 5), ids.len());
-        let left = |lost: &mut LostReplicaTable, now_ns| {
+        let remaining_after_batch = |lost: &mut LostReplicaTable, now_ns| {
             assert_eq!(lost.find_committed(&state, now_ns), []);
             lost.chunks.len()
         };
         assert_eq!(
-            [6; 3].map(|now_ns| left(&mut lost, now_ns)),
-            [COMPARED_MAX + 1, 1, 0]
+            [6; 3].map(|now_ns| remaining_after_batch(&mut lost, now_ns)),
+            [CHECK_BATCH_MAX + 1, 1, 0]
         );
     }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use dfs_common::{
     ChunkId, ErrorCode,
     node::{NodeLiveness, NodeState},
-    text::{counted, counted_is},
+    text::{pluralize, pluralize_with_verb},
 };
 use dfs_fsm::{
     AdminAction, AdminState, ChunkTotals, Command, MetaState, NodeImpact, StorageNode,
@@ -20,10 +20,10 @@ use super::{
 };
 
 /// Maximum number of listed paths of endangered files.
-const ENDANGERED_MAX: usize = 20;
+const ENDANGERED_PATHS_MAX: usize = 20;
 /// Maximum number of listed paths of files that would lose data. Higher, because the administrator
 /// must see them to accept the loss.
-const LOST_MAX: usize = 1000;
+const LOST_PATHS_MAX: usize = 1000;
 /// Maximum number of chunks whose files are looked up.
 const CHUNKS_MAX: usize = 1 << 18;
 
@@ -79,8 +79,8 @@ pub struct NodeChangePreview {
     pub done: bool,
 }
 
-/// Previews `change` for the node called `name`, and applies it unless `dry_run` is set or an
-/// unforced removal has blockers.
+/// Previews `change` for the node called `name`, and applies the change. A dry run changes nothing.
+/// A removal with blockers requires `force`.
 pub(crate) async fn change_node(
     leader: &Leader,
     name: &str,
@@ -99,10 +99,10 @@ pub(crate) async fn change_node(
     check_admin_action(term.now_ns(), &node, action).map_err(LeaderError::Rejected)?;
 
     let candidates = leader.placement.candidates(&metadata);
-    let reserve = term.settings().reserve_bytes;
+    let reserve_bytes = term.settings().reserve_bytes;
     let budgets = (CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET);
     let mut preview = tokio::task::spawn_blocking(move || {
-        preview(&metadata, node, change, &candidates, reserve, budgets)
+        preview(&metadata, node, change, &candidates, reserve_bytes, budgets)
     })
     .await
     .map_err(|source| LeaderError::ScanFailed { source })?;
@@ -153,7 +153,7 @@ fn uncommitted_chunks_blocker(leader: &Leader, node: &StorageNode) -> Option<Str
         format!(
             "is not drained yet: {} part of files that are being written; wait until they are \
              closed",
-            counted_is(chunks, "chunk")
+            pluralize_with_verb(chunks, "chunk")
         )
     })
 }
@@ -186,7 +186,8 @@ pub(crate) fn drain_remaining(leader: &Leader, node: &StorageNode) -> ChunkTotal
     } else {
         Vec::new()
     };
-    // After the orphans, so that one that is being recorded is counted at least once.
+    // Read the metadata after the orphans, so that an orphan that is being recorded is counted at
+    // least once.
     let metadata = leader.term.snapshot();
     let recorded = metadata.drain_remaining(node.id);
     let uncommitted = orphan_files
@@ -205,8 +206,8 @@ pub(super) async fn finish_drains(leader: &Leader) -> Result<(), RpcError> {
     // Uploads to placements from before the drain may still be in progress.
     let started_before_ns = term
         .now_ns()
-        .saturating_sub(nanos(term.settings().placement_valid));
-    let emptied: Vec<StorageNode> = term.read_local(|metadata| {
+        .saturating_sub(nanos(term.settings().placement_ttl));
+    let empty_nodes: Vec<StorageNode> = term.read_local(|metadata| {
         metadata
             .nodes()
             .filter(|node| {
@@ -219,7 +220,7 @@ pub(super) async fn finish_drains(leader: &Leader) -> Result<(), RpcError> {
             .cloned()
             .collect()
     });
-    for node in emptied {
+    for node in empty_nodes {
         // Uncommitted chunks are known only from a full chunk report.
         if !leader.chunk_reports.ensure_reported(node.id)
             || drain_remaining(leader, &node) != ChunkTotals::default()
@@ -300,11 +301,11 @@ struct ChunkScan {
     is_partial: bool,
 }
 
-fn scan_chunks(state: &MetaState, node: &StorageNode, time: Duration) -> ChunkScan {
+fn scan_chunks(state: &MetaState, node: &StorageNode, time_limit: Duration) -> ChunkScan {
     let mut lost = BTreeSet::new();
     let mut endangered = BTreeSet::new();
     let mut peers_unresponsive = 0;
-    let mut budget = ScanBudget::new(time);
+    let mut budget = ScanBudget::new(time_limit);
     let mut impact = state.impact(node.id, || budget.try_step(), &mut |chunk, is_lost| {
         let chunks = if is_lost { &mut lost } else { &mut endangered };
         if chunks.len() < CHUNKS_MAX {
@@ -317,16 +318,16 @@ fn scan_chunks(state: &MetaState, node: &StorageNode, time: Duration) -> ChunkSc
     if is_partial {
         // These totals are maintained without a scan. They are exact if no node is unresponsive,
         // and decide whether a removal is allowed.
-        let known = state.removal_impact(node);
+        let maintained_totals = state.removal_impact(node);
         let larger = |a: ChunkTotals, b: ChunkTotals| if a.chunks > b.chunks { a } else { b };
         impact.stored = ChunkTotals {
             chunks: node.chunk_count,
             bytes: node.chunk_bytes,
         };
-        impact.lost = larger(impact.lost, known.lost);
-        impact.endangered = larger(impact.endangered, known.endangered);
-        impact.spare = larger(impact.spare, known.spare);
-        impact.to_copy = larger(impact.to_copy, known.to_copy);
+        impact.lost = larger(impact.lost, maintained_totals.lost);
+        impact.endangered = larger(impact.endangered, maintained_totals.endangered);
+        impact.spare = larger(impact.spare, maintained_totals.spare);
+        impact.to_copy = larger(impact.to_copy, maintained_totals.to_copy);
     }
     ChunkScan {
         impact,
@@ -337,13 +338,14 @@ fn scan_chunks(state: &MetaState, node: &StorageNode, time: Duration) -> ChunkSc
     }
 }
 
-/// `times` has the budgets for scanning the node's chunks and for scanning all files.
+/// Computes the effects of `change`. `budgets` holds the time limits for scanning the node's chunks
+/// and for scanning all files.
 fn preview(
     state: &MetaState,
     node: StorageNode,
     change: NodeChange,
     candidates: &[Candidate],
-    reserve: u64,
+    reserve_bytes: u64,
     budgets: (Duration, Duration),
 ) -> NodeChangePreview {
     let ChunkScan {
@@ -362,7 +364,7 @@ fn preview(
         .map(|c| {
             c.capacity_bytes
                 .saturating_sub(c.used_bytes)
-                .saturating_sub(reserve)
+                .saturating_sub(reserve_bytes)
         })
         .fold(0, u64::saturating_add);
     let targets = targets().count();
@@ -398,9 +400,9 @@ fn preview(
         }
     };
     let mut budget = ScanBudget::new(budgets.1);
-    let (lost_files, lost_paths) = paths_of(state, &lost, LOST_MAX, &mut budget);
+    let (lost_files, lost_paths) = paths_of(state, &lost, LOST_PATHS_MAX, &mut budget);
     let (endangered_files, endangered_paths) =
-        paths_of(state, &endangered, ENDANGERED_MAX, &mut budget);
+        paths_of(state, &endangered, ENDANGERED_PATHS_MAX, &mut budget);
     let more_files =
         is_partial || budget.is_exhausted() || lost.len().max(endangered.len()) >= CHUNKS_MAX;
     let done = false;
@@ -425,7 +427,7 @@ fn preview(
 fn unresponsive_warning(state: &MetaState, chunks: u64) -> String {
     format!(
         "the other replicas of {} on this node are all on unresponsive nodes ({})",
-        counted(chunks, "chunk"),
+        pluralize(chunks, "chunk"),
         unresponsive_nodes(state)
     )
 }
@@ -447,23 +449,24 @@ fn unresponsive_nodes(state: &MetaState) -> String {
     unresponsive.collect::<Vec<_>>().join(", ")
 }
 
-/// Warns if writes will suffer with only `left` other nodes.
-fn write_warning(replication: usize, write_quorum: usize, left: usize) -> Option<String> {
-    let nodes = if left == 1 {
+/// Returns a warning if `remaining_nodes` are too few for the write quorum or the replication
+/// factor.
+fn write_warning(replication: usize, write_quorum: usize, remaining_nodes: usize) -> Option<String> {
+    let nodes = if remaining_nodes == 1 {
         "1 other node is".to_owned()
     } else {
-        format!("{left} other nodes are")
+        format!("{remaining_nodes} other nodes are")
     };
-    if left < write_quorum {
+    if remaining_nodes < write_quorum {
         return Some(format!(
             "{nodes} alive and in service: without this node, writes are rejected because the \
              write quorum is {write_quorum}"
         ));
     }
-    let is_short = left < replication;
-    is_short.then(|| {
+    let is_under_replicated = remaining_nodes < replication;
+    is_under_replicated.then(|| {
         format!(
-            "{nodes} alive and in service: without this node, new chunks get {left} of \
+            "{nodes} alive and in service: without this node, new chunks get {remaining_nodes} of \
          {replication} replicas"
         )
     })
@@ -481,7 +484,7 @@ fn drain_blockers(
     if impact.to_copy.chunks > 0 && targets < replication {
         blockers.push(format!(
             "every chunk needs {replication} replicas, but only {} alive and in service",
-            counted_is(targets as u64, "other node")
+            pluralize_with_verb(targets as u64, "other node")
         ));
     }
     if impact.to_copy.bytes > free_bytes {
@@ -494,7 +497,7 @@ fn drain_blockers(
     blockers
 }
 
-/// Returns the number of files that contain any of `chunks`, and up to `most` of their paths,
+/// Returns the number of files that contain any of `chunks`, and up to `limit` of their paths,
 /// sorted. Scans every version, within the budget.
 fn paths_of(
     state: &MetaState,
@@ -612,7 +615,7 @@ mod tests {
     #[test]
     fn exhausted_budget_yields_partial_preview() {
         let mut state = state();
-        let look = |state: &MetaState, time| {
+        let preview_removal = |state: &MetaState, time| {
             let node = state.node(NodeId(1)).cloned().expect("registered");
             preview(
                 state,
@@ -623,7 +626,7 @@ mod tests {
                 (time, time),
             )
         };
-        let full = look(&state, Duration::from_secs(3600));
+        let full = preview_removal(&state, Duration::from_secs(3600));
         assert!(!full.is_partial && !full.more_files);
         assert_eq!(
             (
@@ -632,7 +635,7 @@ mod tests {
             ),
             (1, 1)
         );
-        let partial = look(&state, Duration::ZERO);
+        let partial = preview_removal(&state, Duration::ZERO);
         assert!(partial.is_partial && partial.more_files);
         assert_eq!(
             (
@@ -644,7 +647,7 @@ mod tests {
         assert_eq!(partial.blockers, ["is in service: drain it first"]);
 
         apply(&mut state, vec![suspect(2), suspect(3)]);
-        let full = look(&state, Duration::from_secs(3600));
+        let full = preview_removal(&state, Duration::from_secs(3600));
         assert_eq!((full.impact.lost.chunks, full.lost_files), (1, 1));
         assert_eq!(
             full.lost_paths,
@@ -658,7 +661,7 @@ mod tests {
             "{:?}",
             full.warnings
         );
-        let blockers = look(&state, Duration::ZERO).blockers;
+        let blockers = preview_removal(&state, Duration::ZERO).blockers;
         assert!(
             blockers
                 .iter()
@@ -694,7 +697,7 @@ mod tests {
             }],
         );
         for again in ["2", "2@05050505"] {
-            let error = find(&state, again).expect_err("it was removed");
+            let error = find(&state, again).expect_err("the node was removed");
             assert_eq!(error.code(), ErrorCode::NotPermitted, "{error}");
         }
     }

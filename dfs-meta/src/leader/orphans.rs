@@ -23,8 +23,8 @@ const LOOKUP_BATCH: usize = 1000;
 /// Capacity of the message queue, which is drained at least once per tick.
 const MESSAGES_MAX: usize = 1 << 16;
 
-/// A message from the request path. All are optimizations: without them, the orphans are found by
-/// a full chunk report and deleted after the grace period.
+/// A message from the request path. Messages are only an optimization: if one is dropped, a full
+/// chunk report finds the orphans, which are deleted after the grace period.
 enum WriterMessage {
     Committed {
         file: FileId,
@@ -177,12 +177,12 @@ impl OrphanCollector {
     }
 
     /// Returns the number of orphan replicas in the table.
-    pub(super) fn tracked(&self) -> u64 {
+    pub(super) fn tracked_count(&self) -> u64 {
         self.table().len() as u64
     }
 
     /// Returns the number of reported orphan replicas, including those that overflowed the table.
-    pub(crate) fn total(&self) -> u64 {
+    pub(crate) fn total_count(&self) -> u64 {
         let table = self.table();
         table.len() as u64 + table.overflow()
     }
@@ -230,8 +230,8 @@ impl OrphanCollector {
         for (node, chunk) in resolved {
             table.remove(node, chunk);
         }
-        // One node per round, or a few nodes that fill the table would make all nodes of a large
-        // cluster list their volumes.
+        // Request at most one report per round. Otherwise a few nodes that fill the table would
+        // make all nodes of a large cluster list their volumes.
         let overflowed = table.take_overflowed_node(
             |node| !reporting.contains(&node),
             |file| metadata.write_lease(file).is_some(),

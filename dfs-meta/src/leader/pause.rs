@@ -1,8 +1,8 @@
 //! Detects that this process was suspended, alone or with its machine.
 //!
-//! A suspended leader receives no heartbeats or renewals, and must not attribute that to their
-//! senders. This matters mostly for a single metadata node, which is still the leader afterwards;
-//! in a larger group another node has usually taken over.
+//! A suspended leader receives no heartbeats or renewals, and must not treat their senders as
+//! failed. This matters mostly for a single metadata node, which is still the leader afterwards; in
+//! a larger group another node has usually taken over.
 
 use std::time::{Duration, Instant};
 
@@ -21,10 +21,10 @@ pub(super) struct PauseDetector {
 impl PauseDetector {
     pub(super) fn new(settings: &LeaderSettings, now: Instant) -> Self {
         // A shorter pause cannot make a node suspect whose heartbeats are on time.
-        let harmless = settings.suspect.saturating_sub(settings.heartbeat);
+        let tolerated_pause = settings.suspect.saturating_sub(settings.heartbeat);
         Self {
             last_use: now,
-            threshold: harmless.max(settings.tick * 2).min(THRESHOLD_MAX),
+            threshold: tolerated_pause.max(settings.tick * 2).min(THRESHOLD_MAX),
         }
     }
 

@@ -24,7 +24,7 @@ const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
 /// A chunk that was committed with fewer replicas than the target.
 #[derive(Debug)]
 struct PendingChunk {
-    at: Instant,
+    committed_at: Instant,
     /// Number of replicas that the writer listed in the commit.
     replicas: u32,
 }
@@ -44,8 +44,8 @@ impl PendingReplicas {
         }
     }
 
-    /// Tracks those of `chunks` that are about to be committed for the first time and have fewer
-    /// replicas than the target.
+    /// Tracks `chunks` just before their commit. Chunks that are already committed or fully
+    /// replicated are skipped.
     pub(crate) fn track(&self, chunks: &[&CommittedChunk]) {
         let mut pending = self.chunks.lock();
         let at = Instant::now();
@@ -63,7 +63,7 @@ impl PendingReplicas {
                     pending.put(
                         *chunk,
                         PendingChunk {
-                            at,
+                            committed_at: at,
                             replicas: replicas.len() as u32,
                         },
                     );
@@ -83,7 +83,7 @@ impl PendingReplicas {
             .chunks
             .lock()
             .iter()
-            .take_while(|(_, pending)| now.saturating_duration_since(pending.at) < grace)
+            .take_while(|(_, pending)| now.saturating_duration_since(pending.committed_at) < grace)
             .map(|(chunk, pending)| (*chunk, pending.replicas))
             .collect();
         let replication = metadata.settings().replication;

@@ -104,14 +104,14 @@ impl ChunkAllocator {
         metadata: &MetaState,
         now: Instant,
     ) -> Vec<Candidate> {
-        let window = self.term.settings().placement_valid;
+        let window = self.term.settings().placement_ttl;
         metadata
             .nodes()
             .zip(self.liveness.observe(metadata.nodes()))
             .map(|(node, observed)| Candidate {
                 id: node.id,
                 state: node.state(),
-                leaving: node.is_draining(),
+                draining: node.is_draining(),
                 rack: node.rack.clone(),
                 host: host(node).to_owned(),
                 capacity_bytes: observed.load.capacity_bytes,

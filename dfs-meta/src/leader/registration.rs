@@ -110,12 +110,12 @@ pub(crate) async fn register(
     );
     // The node's volumes may have changed, so only a full report can tell what it has. It is marked
     // as unreported first, so that a drain does not complete while its orphans are unknown.
-    leader.chunk_reports.registered(node);
+    leader.chunk_reports.record_registration(node);
     leader.orphans.remove_node(node);
-    let recorded = leader
+    let recorded_chunks = leader
         .term
         .read_local(|metadata| metadata.node(node).map_or(0, |node| node.chunk_count));
-    if chunk_count < recorded {
+    if chunk_count < recorded_chunks {
         leader.chunk_reports.volume_lost(node);
     }
     tracing::info!(

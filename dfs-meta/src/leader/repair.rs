@@ -42,9 +42,9 @@ const SUSPECT_WINDOW: usize = 4096;
 /// Minimum interval between two such scans. Rounds may be milliseconds apart, and a scan takes
 /// several milliseconds.
 const SUSPECT_SCAN_INTERVAL: Duration = Duration::from_millis(500);
-/// A scan stops after this many consecutive chunks that wait for busy nodes, because the following
-/// ones probably wait for the same nodes.
-const BUSY_MAX: usize = 128;
+/// Number of consecutive chunks waiting for busy nodes after which a scan stops. The following
+/// chunks probably wait for the same nodes.
+const CONSECUTIVE_BUSY_MAX: usize = 128;
 
 /// A position in the index of under-replicated chunks: live replicas, then chunk id.
 type QueuePosition = (u32, ChunkId);
@@ -70,7 +70,8 @@ pub(crate) struct RepairScheduler {
     state: Mutex<RepairState>,
     /// Requests a round before the next tick.
     wakeup: Arc<Notify>,
-    /// Signals the end of such a round to the rebalance, which uses the capacity that is left.
+    /// Signals the end of a round requested by `wakeup`. The rebalance then uses the remaining
+    /// capacity.
     replanned: Notify,
     /// Wakes the heartbeats that are waiting for jobs.
     jobs_planned: Notify,
@@ -350,7 +351,8 @@ struct PlanningRound<'a> {
 }
 
 impl PlanningRound<'_> {
-    /// Scans for chunks to repair. Returns the summary of the repair if it has just completed.
+    /// Scans for chunks to repair. Returns the summary of the repair run if the run has just
+    /// completed.
     fn scan(&mut self, window: usize) -> Option<RepairSummary> {
         let metadata = self.metadata;
         self.state
@@ -384,8 +386,8 @@ impl PlanningRound<'_> {
             self.state.queue_cursor = self.scan_queue(start, u32::MAX, window);
         }
 
-        // The counter is also zero while no node is alive, and it omits the replicas that are made
-        // because of suspect nodes. Neither means that the repair is complete.
+        // `missing_replicas == 0` is not sufficient: the counter is also zero while no node is
+        // alive, and it omits replicas that are created because of suspect nodes.
         let is_complete = metadata.counters().missing_replicas == 0
             && metadata
                 .nodes()
@@ -393,7 +395,7 @@ impl PlanningRound<'_> {
             && !metadata.is_reclassifying()
             && (!may_be_endangered || self.state.planner.is_idle(self.now));
         if is_complete {
-            self.state.planner.end_of_repair()
+            self.state.planner.take_summary()
         } else {
             None
         }
@@ -408,18 +410,18 @@ impl PlanningRound<'_> {
         window: usize,
     ) -> Option<QueuePosition> {
         let queue = self.metadata.under_replicated(Some(start));
-        let mut busy = 0;
+        let mut consecutive_busy = 0;
         for (index, position) in queue
             .take_while(|(live, _)| *live <= live_max)
             .take(window)
             .enumerate()
         {
             match self.plan_chunk(position.1) {
-                Some(PlanOutcome::Busy | PlanOutcome::Throttled) => busy += 1,
-                Some(PlanOutcome::Planned) => busy = 0,
+                Some(PlanOutcome::Busy | PlanOutcome::Throttled) => consecutive_busy += 1,
+                Some(PlanOutcome::Planned) => consecutive_busy = 0,
                 Some(_) | None => {}
             }
-            if busy >= BUSY_MAX || index + 1 == window {
+            if consecutive_busy >= CONSECUTIVE_BUSY_MAX || index + 1 == window {
                 return Some(position);
             }
         }

@@ -83,10 +83,10 @@ fn preview(
         });
     }
     let free_space = |c: &Candidate| {
-        let spare = c.capacity_bytes / 1000 * settings.trash_spare + settings.reserve_bytes;
+        let headroom_bytes = c.capacity_bytes / 1000 * settings.trash_headroom_per_mille + settings.reserve_bytes;
         c.capacity_bytes
             .saturating_sub(c.used_bytes)
-            .saturating_sub(spare)
+            .saturating_sub(headroom_bytes)
     };
     let free_bytes = in_service().map(free_space).fold(0, u64::saturating_add);
     // Excess replicas may remain from an earlier setting, so check whether the final state fits. A
@@ -99,11 +99,11 @@ fn preview(
                 .min(logical_bytes)
         })
         .fold(0, u64::saturating_add);
-    let needed = logical_bytes.saturating_mul(nodes.min(replication as usize) as u64);
-    if replication > before.replication && needed > fits {
+    let needed_bytes = logical_bytes.saturating_mul(nodes.min(replication as usize) as u64);
+    if replication > before.replication && needed_bytes > fits {
         return Err(LeaderError::ReplicasDoNotFit {
             replication,
-            needed_bytes: needed,
+            needed_bytes: needed_bytes,
             available_bytes: fits,
         });
     }
@@ -159,7 +159,7 @@ mod tests {
         let node = |id| Candidate {
             id: NodeId(id),
             state: NodeState::Alive,
-            leaving: false,
+            draining: false,
             rack: String::new(),
             host: String::new(),
             capacity_bytes: 2000,
@@ -216,7 +216,7 @@ mod tests {
         );
         assert!(
             change((3, 3), (3, 2), 1, &all[..1]).is_ok(),
-            "better than now"
+            "lowering the write quorum is always allowed"
         );
         assert!(change((2, 2), (3, 2), 950, &all).is_ok());
         assert_eq!(

@@ -60,8 +60,8 @@ pub(crate) async fn record_replica_acks(
     Ok(())
 }
 
-/// Applies the results of the repair jobs of `source`. After an error, the jobs are planned again
-/// when their lease expires.
+/// Applies the results of the repair jobs of `source`. After an error, the jobs time out and are
+/// planned again.
 pub(crate) async fn record_repair_results(
     leader: &Leader,
     source: NodeId,
@@ -116,8 +116,8 @@ async fn record_new_replicas(leader: &Leader, results: &[&RepairResult]) -> Resu
             to_ns: now_ns,
         });
     }
-    // After the events, because finishing the last job lets the scheduler report the end of the
-    // repair.
+    // Finish the jobs after recording their events, because finishing the last job triggers the
+    // event for the end of the repair run.
     leader
         .repair
         .finish(results.iter().map(|result| (result.job, None)));

@@ -13,15 +13,15 @@ pub(crate) const FILE_SCAN_BUDGET: Duration = Duration::from_secs(3);
 /// The deadline of a scan.
 #[derive(Debug)]
 pub(crate) struct ScanBudget {
-    end: Instant,
+    deadline: Instant,
     steps: u64,
     is_exhausted: bool,
 }
 
 impl ScanBudget {
-    pub(crate) fn new(time: Duration) -> Self {
+    pub(crate) fn new(time_limit: Duration) -> Self {
         Self {
-            end: Instant::now() + time,
+            deadline: Instant::now() + time_limit,
             steps: 0,
             is_exhausted: false,
         }
@@ -31,7 +31,7 @@ impl ScanBudget {
     pub(crate) fn try_step(&mut self) -> bool {
         // Reading the clock for every record would double the scan time.
         if self.steps.is_multiple_of(1024) {
-            self.is_exhausted = Instant::now() >= self.end;
+            self.is_exhausted = Instant::now() >= self.deadline;
         }
         self.steps += u64::from(!self.is_exhausted);
         !self.is_exhausted

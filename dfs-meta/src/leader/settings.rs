@@ -39,9 +39,9 @@ pub struct LeaderSettings {
     pub release_batch: usize,
     /// Fraction of capacity, in thousandths, that must stay free on as many nodes as the
     /// replication factor. Below that, the oldest trash is evicted early.
-    pub trash_spare: u64,
+    pub trash_headroom_per_mille: u64,
     /// How long a placement may be used.
-    pub placement_valid: Duration,
+    pub placement_ttl: Duration,
     /// Bytes of a storage node that placement leaves free, in addition to what the node itself
     /// reserves.
     pub reserve_bytes: u64,
@@ -62,10 +62,10 @@ pub struct RepairSettings {
     /// Maximum total size of these jobs in bytes.
     pub queue_bytes: u64,
     /// Maximum number of jobs in total, which bounds the leader's memory.
-    pub total: usize,
-    /// A job without a result is planned again after this time, or later for a large chunk, see
-    /// [`Self::lease_of`].
-    pub lease: Duration,
+    pub jobs_max: usize,
+    /// Time after which a job without a result is planned again. Large chunks get longer, see
+    /// [`Self::job_timeout_for`].
+    pub job_timeout: Duration,
     /// Grace period before a chunk is repaired if all its recorded replicas are alive: the last
     /// replica of a new chunk is usually still being written.
     pub grace: Duration,
@@ -73,19 +73,20 @@ pub struct RepairSettings {
     pub backoff: Duration,
     /// Maximum backoff.
     pub backoff_max: Duration,
-    /// Chunks scanned per round: this many with the fewest replicas, and as many from where the
-    /// last round stopped.
+    /// Number of chunks in each of a round's two scans. One scan starts at the chunks with the
+    /// fewest replicas, the other where the last round stopped.
     pub window: usize,
 }
 
-/// Bytes that can be copied within one lease even over a slow link. Larger chunks get more time.
-const LEASE_BYTES: u32 = 4 << 20;
+/// Bytes that can be copied within one job timeout even over a slow link. Larger chunks get more
+/// time.
+const TIMEOUT_REFERENCE_BYTES: u32 = 4 << 20;
 
 impl RepairSettings {
-    /// Returns the lease of a job for a chunk of `length` bytes.
+    /// Returns the timeout of a job for a chunk of `length` bytes.
     #[must_use]
-    pub fn lease_of(&self, length: u32) -> Duration {
-        self.lease * length.div_ceil(LEASE_BYTES).max(1)
+    pub fn job_timeout_for(&self, length: u32) -> Duration {
+        self.job_timeout * length.div_ceil(TIMEOUT_REFERENCE_BYTES).max(1)
     }
 }
 
@@ -94,8 +95,8 @@ impl Default for RepairSettings {
         Self {
             queue_jobs: 512,
             queue_bytes: 128 << 20,
-            total: 65_536,
-            lease: Duration::from_secs(30),
+            jobs_max: 65_536,
+            job_timeout: Duration::from_secs(30),
             grace: Duration::from_secs(5),
             backoff: Duration::from_secs(5),
             backoff_max: Duration::from_secs(300),
@@ -121,8 +122,8 @@ impl Default for LeaderSettings {
             full_report_page: 1000,
             delete_page: 1000,
             release_batch: 1024,
-            trash_spare: 50,
-            placement_valid: Duration::from_secs(10),
+            trash_headroom_per_mille: 50,
+            placement_ttl: Duration::from_secs(10),
             reserve_bytes: 0,
             trim_grace: Duration::from_secs(60),
             repair: RepairSettings::default(),

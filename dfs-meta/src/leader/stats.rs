@@ -61,7 +61,7 @@ pub(crate) fn reclaimable_space(leader: &Leader) -> ReclaimableSpace {
             .pinned
             .oldest
             .and_then(|(_, file)| leader.sessions.readers(file).first().copied()),
-        orphans: leader.orphans.tracked(),
+        orphans: leader.orphans.tracked_count(),
         trash_evicted: gc.trash_evicted,
     }
 }

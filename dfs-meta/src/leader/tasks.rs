@@ -10,7 +10,8 @@ use tokio::{
     time::{Instant, MissedTickBehavior},
 };
 
-/// Errors that are expected around a failover become a warning after a task has failed this long.
+/// Time for which a task may fail with errors that are expected around a failover before a warning
+/// is logged.
 const TRANSIENT_FAILURE_MAX: Duration = Duration::from_secs(10);
 /// Minimum interval between two warnings of one task that keeps failing.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -101,7 +102,7 @@ impl RoundRunner {
             Ok(Err(error)) => self.log_error(&error, now),
             Err(_) => {
                 self.failing_since.get_or_insert(now);
-                if self.may_warn(now) {
+                if self.try_acquire_warning_slot(now) {
                     tracing::error!(
                         task,
                         "leader task panicked and will be retried; this is a bug in dfs"
@@ -126,12 +127,12 @@ impl RoundRunner {
             if is_first {
                 tracing::info!(task, %error, "leader task was interrupted and will be retried");
             }
-        } else if self.may_warn(now) {
+        } else if self.try_acquire_warning_slot(now) {
             tracing::warn!(task, %error, ?failing_for, "leader task failed and will be retried");
         }
     }
 
-    fn may_warn(&mut self, now: Instant) -> bool {
+    fn try_acquire_warning_slot(&mut self, now: Instant) -> bool {
         let is_due = self
             .last_warning
             .is_none_or(|last| now - last >= WARNING_INTERVAL);

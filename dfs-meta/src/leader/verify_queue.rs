@@ -135,11 +135,11 @@ mod tests {
         let queue = VerifyQueue::default();
         let now = Instant::now();
         let id = |n: u32| ChunkId(std::array::from_fn(|at| n.to_be_bytes()[at % 4]));
-        let taken = (0..2 * QUEUE_MAX as u32)
+        let accepted = (0..2 * QUEUE_MAX as u32)
             .filter(|n| queue.report(NodeId(1), id(*n), "", now))
             .count();
         assert_eq!(
-            (taken, queue.requests_for(NodeId(1)).len()),
+            (accepted, queue.requests_for(NodeId(1)).len()),
             (QUEUE_MAX, REQUESTS_PER_RESPONSE_MAX)
         );
     }

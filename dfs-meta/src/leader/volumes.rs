@@ -41,7 +41,7 @@ struct NodeVolumes {
     executed_command: u64,
     command: Option<ScrubCommand>,
     /// When a failed volume last recovered.
-    recovered: Option<Instant>,
+    recovered_at: Option<Instant>,
 }
 
 /// The volumes of all nodes.
@@ -64,11 +64,11 @@ pub struct NodeScrubStatus {
 }
 
 impl VolumeTable {
-    /// Command ids start after `last`.
-    fn new(last: u64) -> Self {
+    /// Creates an empty table. Command ids start after `last_command`.
+    fn new(last_command: u64) -> Self {
         Self {
             nodes: HashMap::new(),
-            last_command: last,
+            last_command: last_command,
         }
     }
 
@@ -130,7 +130,7 @@ impl VolumeTable {
     /// Returns whether no volume of `node` has recovered within `grace`. A flapping volume must not
     /// cause replicas elsewhere to be trimmed.
     fn is_stable(&self, node: NodeId, grace: Duration, now: Instant) -> bool {
-        let recovered = self.nodes.get(&node).and_then(|entry| entry.recovered);
+        let recovered = self.nodes.get(&node).and_then(|entry| entry.recovered_at);
         recovered.is_none_or(|at| now.saturating_duration_since(at) >= grace)
     }
 
@@ -165,15 +165,15 @@ impl VolumeMonitor {
         self.table.lock().update(node, reports, executed_command)
     }
 
-    /// Returns those of the events in a heartbeat that were not received before.
+    /// Filters out the events that were already received, and returns the rest.
     pub(super) fn accept_events(&self, node: NodeId, events: Vec<DiskEvent>) -> Vec<DiskEvent> {
         let mut table = self.table.lock();
         let events = table.deduplicate(node, events);
         if events
             .iter()
-            .any(|event| matches!(event.kind, DiskEventKind::Returned))
+            .any(|event| matches!(event.kind, DiskEventKind::Recovered))
         {
-            table.nodes.entry(node).or_default().recovered = Some(Instant::now());
+            table.nodes.entry(node).or_default().recovered_at = Some(Instant::now());
         }
         events
     }
@@ -249,10 +249,10 @@ mod tests {
     fn retransmitted_events_are_deduplicated_but_repeated_failures_are_not() {
         let mut disks = VolumeTable::default();
         let node = NodeId(1);
-        let event = |what| DiskEvent {
+        let event = |kind| DiskEvent {
             id: Uuid([1; 16]),
             path: "/d".into(),
-            kind: what,
+            kind: kind,
         };
         let failed = || {
             event(DiskEventKind::Failed {
@@ -270,26 +270,26 @@ mod tests {
         assert_eq!(disks.deduplicate(node, vec![failed(), pass()]).len(), 0);
         assert_eq!(
             disks
-                .deduplicate(node, vec![event(DiskEventKind::Returned)])
+                .deduplicate(node, vec![event(DiskEventKind::Recovered)])
                 .len(),
             1
         );
         assert_eq!(
             disks.deduplicate(node, vec![failed(), pass()]).len(),
             1,
-            "it failed again"
+            "a failure after a recovery is a new event"
         );
         assert_eq!(
             disks
-                .deduplicate(node, vec![event(DiskEventKind::Returned)])
+                .deduplicate(node, vec![event(DiskEventKind::Recovered)])
                 .len(),
             1
         );
-        let both = vec![failed(), event(DiskEventKind::Returned)];
+        let both = vec![failed(), event(DiskEventKind::Recovered)];
         assert_eq!(
             disks.deduplicate(node, both).len(),
             2,
-            "it failed and recovered while there was no leader"
+            "a failure and a recovery in one heartbeat are both new"
         );
     }
 

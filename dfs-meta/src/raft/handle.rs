@@ -219,7 +219,7 @@ impl RaftHandle {
     /// Number of receivers of [`RaftHandle::newest_change`].
     #[must_use]
     pub fn watchers(&self) -> usize {
-        self.core.state_machine.changes.watchers()
+        self.core.state_machine.changes.watcher_count()
     }
 
     /// Builds a `NotLeader` error with the leader's address, if known.

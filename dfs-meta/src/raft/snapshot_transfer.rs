@@ -99,7 +99,7 @@ pub(crate) async fn send(
             // The cause may be the peer's disk, or a corrupt local file that would be resent
             // forever. Verifying the file is as slow as sending it, so do it only once.
             if error.code == ErrorCode::Io && !rejected_before {
-                blocking(move || file.head().map_err(io::Error::from))
+                blocking(move || file.read_header().map_err(io::Error::from))
                     .await
                     .map_err(SendError::Local)?;
             }

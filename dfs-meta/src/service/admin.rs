@@ -59,7 +59,7 @@ pub(super) async fn handle_cluster_status(
         .await?;
     let leader = service.controller.try_leader()?;
     let gc_halted = state.gc_halt().map(|cause| cause.to_string());
-    let arriving = leader.pending_replicas().count(&state);
+    let replicating = leader.pending_replicas().count(&state);
     let ClusterRisks {
         by_node,
         unreadable,
@@ -83,14 +83,14 @@ pub(super) async fn handle_cluster_status(
         .find(|m| m.leader)
         .map(|m| m.member.name.clone())
         .unwrap_or_default();
-    let tunables = service.controller.settings();
+    let leader_settings = service.controller.settings();
     let held = stats::reclaimable_space(&leader);
     let client = held.holder.and_then(|id| {
         service
             .raft
             .read_local(|s| s.session(id).map(|s| s.description.clone()))
     });
-    let space_held = v1::ReclaimableSpace {
+    let reclaimable_space = v1::ReclaimableSpace {
         untracked_bytes: untracked_bytes(&nodes, &stats, &pending_deletes),
         ..reclaimable_to_wire(
             counters,
@@ -102,12 +102,12 @@ pub(super) async fn handle_cluster_status(
     };
     let repair = repair::admin::stats(&leader, &counters);
     let repair_active = repair.active;
-    let no_room = leader.placement().out_of_space().unwrap_or_default();
+    let out_of_space = leader.placement().out_of_space().unwrap_or_default();
     let mut status = v1::ClusterStatusResponse {
-        out_of_space: no_room,
+        out_of_space,
         misplaced: leader.rebalance().misplaced().map(misplaced_to_wire),
         restored: restored(service),
-        reclaimable: Some(space_held),
+        reclaimable: Some(reclaimable_space),
         cluster_id: cluster_id
             .map(|id| id_bytes(id.as_bytes()))
             .unwrap_or_default(),
@@ -120,7 +120,7 @@ pub(super) async fn handle_cluster_status(
             .map(|((node, stats), (risks, disks))| node_to_wire(node, stats, risks, &disks))
             .collect(),
         chunks: Some(chunks_to_wire(counters)),
-        replicating: arriving,
+        replicating,
         unreadable,
         inodes: counters.inodes,
         sessions: counters.sessions,
@@ -131,9 +131,9 @@ pub(super) async fn handle_cluster_status(
         repair_active,
         repair: Some(repair_progress_to_wire(repair)),
         detector: Some(v1::DetectorSettings {
-            suspect_ms: millis(tunables.suspect),
-            dead_ms: millis(tunables.dead),
-            heartbeat_ms: millis(tunables.heartbeat),
+            suspect_ms: millis(leader_settings.suspect),
+            dead_ms: millis(leader_settings.dead),
+            heartbeat_ms: millis(leader_settings.heartbeat),
             replication: settings.replication,
             write_quorum: settings.write_quorum,
             chunk_size: settings.chunk_size,
@@ -223,13 +223,13 @@ pub(super) async fn handle_file_users(
                 .map(|s| s.description.clone())
                 .unwrap_or_default()
         };
-        let writer = |(file_id, pending): (FileId, &WriteLease)| v1::FileWriter {
+        let writer = |(file_id, lease): (FileId, &WriteLease)| v1::FileWriter {
             file_id: id_bytes(file_id.as_bytes()),
-            session_id: pending.session.0,
-            client: client(pending.session),
-            opened_ns: pending.opened_ns,
-            commits: pending.commits,
-            chunks: pending.staged_count(),
+            session_id: lease.session.0,
+            client: client(lease.session),
+            opened_ns: lease.opened_ns,
+            commits: lease.commits,
+            chunks: lease.staged_count(),
         };
         let reader = |(file_id, session): (FileId, SessionId)| v1::FileReader {
             file_id: id_bytes(file_id.as_bytes()),
@@ -258,7 +258,7 @@ fn restored(service: &MetaService) -> Option<v1::RestoreInfo> {
         orphan_chunks: service
             .controller
             .try_leader()
-            .map_or(0, |leader| leader.orphans().total()),
+            .map_or(0, |leader| leader.orphans().total_count()),
     })
 }
 
@@ -321,7 +321,7 @@ fn member_to_wire(status: MemberStatus) -> v1::MetaMember {
 pub(super) fn node_to_wire(
     node: &StorageNode,
     stats: NodeStats,
-    (risk, rests): (NodeRisk, ChunkTotals),
+    (risk, to_drain): (NodeRisk, ChunkTotals),
     disks: &[DiskReport],
 ) -> v1::NodeStatus {
     let (admin, until_ns) = match node.admin {
@@ -329,7 +329,7 @@ pub(super) fn node_to_wire(
         AdminState::Draining => (v1::AdminState::Draining, 0),
         // A drained node can receive replicas again as a last resort. It counts as draining until
         // they have moved.
-        AdminState::Drained if rests.chunks > 0 && node.health != NodeLiveness::Dead => {
+        AdminState::Drained if to_drain.chunks > 0 && node.health != NodeLiveness::Dead => {
             (v1::AdminState::Draining, 0)
         }
         AdminState::Drained => (v1::AdminState::Drained, 0),
@@ -353,25 +353,25 @@ pub(super) fn node_to_wire(
         disks: disks.iter().map(Into::into).collect(),
         admin: admin.into(),
         maintenance_until_ns: until_ns,
-        drain_remaining: Some(totals_to_wire(rests)),
+        drain_remaining: Some(totals_to_wire(to_drain)),
         rescan_pending: stats.rescan_pending,
     }
 }
 
-pub(super) fn totals_to_wire(figure: ChunkTotals) -> v1::ChunkTotals {
+pub(super) fn totals_to_wire(totals: ChunkTotals) -> v1::ChunkTotals {
     v1::ChunkTotals {
-        chunks: figure.chunks,
-        bytes: figure.bytes,
+        chunks: totals.chunks,
+        bytes: totals.bytes,
     }
 }
 
 fn replica_histogram(counters: &ClusterCounters) -> Vec<v1::ReplicaHistogramBucket> {
-    let class = |(live, figure): (u32, &ChunkTotals)| v1::ReplicaHistogramBucket {
+    let to_bucket = |(live, totals): (u32, &ChunkTotals)| v1::ReplicaHistogramBucket {
         live,
-        chunks: figure.chunks,
-        bytes: figure.bytes,
+        chunks: totals.chunks,
+        bytes: totals.bytes,
     };
-    (0..).zip(&counters.by_live).map(class).collect()
+    (0..).zip(&counters.by_live).map(to_bucket).collect()
 }
 
 pub(super) fn chunks_to_wire(counters: ClusterCounters) -> v1::ChunkCounts {
@@ -388,11 +388,11 @@ pub(super) fn chunks_to_wire(counters: ClusterCounters) -> v1::ChunkCounts {
 fn reclaimable_to_wire(
     counters: ClusterCounters,
     trash_retention_ms: u64,
-    held: &ReclaimableSpace,
+    reclaimable: &ReclaimableSpace,
     client: Option<String>,
     pending_deletes: Vec<v1::PendingDeletes>,
 ) -> v1::ReclaimableSpace {
-    let short = counters.trash_under_replicated + counters.trash_missing;
+    let trash_degraded_chunks = counters.trash_under_replicated + counters.trash_missing;
     v1::ReclaimableSpace {
         trash: Some(v1::SpaceUsage {
             versions: counters.trash_versions,
@@ -409,24 +409,24 @@ fn reclaimable_to_wire(
             replica_bytes: counters.garbage_replica_bytes,
         }),
         pinned: Some(v1::PinnedSpace {
-            versions: held.pinned.versions,
-            bytes: held.pinned.bytes,
-            oldest_ns: held.pinned.oldest.map_or(0, |(since_ns, _)| since_ns),
-            session_id: held.holder.map_or(0, |session| session.0),
+            versions: reclaimable.pinned.versions,
+            bytes: reclaimable.pinned.bytes,
+            oldest_ns: reclaimable.pinned.oldest.map_or(0, |(since_ns, _)| since_ns),
+            session_id: reclaimable.holder.map_or(0, |session| session.0),
             client: client.unwrap_or_default(),
         }),
-        pending_deletes: pending_deletes,
-        orphan_replicas: held.orphans,
+        pending_deletes,
+        orphan_replicas: reclaimable.orphans,
         trash_retention_ms,
         trash_chunks: Some(v1::ChunkCounts {
             total: counters.trash_chunks,
-            full: counters.trash_chunks.saturating_sub(short),
+            full: counters.trash_chunks.saturating_sub(trash_degraded_chunks),
             under_replicated: counters.trash_under_replicated,
             endangered: counters.trash_endangered,
             missing: counters.trash_missing,
             moving: 0,
         }),
-        trash_evicted: held.trash_evicted,
+        trash_evicted: reclaimable.trash_evicted,
         untracked_bytes: 0,
     }
 }
@@ -438,11 +438,11 @@ fn untracked_bytes(
     stats: &[NodeStats],
     pending_deletes: &[(NodeId, PendingDeleteStats)],
 ) -> u64 {
-    let on_node = |(node, stats): (&StorageNode, &NodeStats)| {
+    let untracked_on_node = |(node, stats): (&StorageNode, &NodeStats)| {
         let pending_deletes = pending_deletes
             .iter()
             .find(|(id, _)| *id == node.id)
-            .map_or(0, |(_, on)| on.bytes);
+            .map_or(0, |(_, delete_stats)| delete_stats.bytes);
         let footers = stats.chunk_count * FOOTER_BYTES;
         stats
             .used_bytes
@@ -454,7 +454,7 @@ fn untracked_bytes(
         .iter()
         .zip(stats)
         .filter(|(node, _)| node.health != NodeLiveness::Dead)
-        .map(on_node)
+        .map(untracked_on_node)
         .sum()
 }
 
@@ -462,15 +462,15 @@ fn pending_deletes_to_wire(
     pending_deletes: &[(NodeId, PendingDeleteStats)],
     nodes: &[StorageNode],
 ) -> Vec<v1::PendingDeletes> {
-    let space = |(id, on): &(NodeId, PendingDeleteStats)| {
+    let to_wire = |(id, delete_stats): &(NodeId, PendingDeleteStats)| {
         let node = nodes.iter().find(|node| node.id == *id)?;
         Some(v1::PendingDeletes {
             node_id: id.0,
             node: node.name.clone(),
             state: state_to_wire(node.state()).into(),
-            replicas: on.replicas,
-            bytes: on.bytes,
+            replicas: delete_stats.replicas,
+            bytes: delete_stats.bytes,
         })
     };
-    pending_deletes.iter().filter_map(space).collect()
+    pending_deletes.iter().filter_map(to_wire).collect()
 }

@@ -39,7 +39,7 @@ pub(super) async fn handle_backup(
             parts: parts.clone(),
             buffer: BytesMut::new(),
             runtime: runtime.clone(),
-            sent: 0,
+            sent_bytes: 0,
         };
         let written = backup::write(&mut sink, &backup_header, |out| state.write_snapshot(out));
         match written {
@@ -47,12 +47,12 @@ pub(super) async fn handle_backup(
                 tracing::info!(
                     last_index,
                     inodes = backup_header.inodes,
-                    bytes = sink.sent,
+                    bytes = sink.sent_bytes,
                     "backup complete"
                 );
                 controller.record_event(EventKind::BackupCreated {
                     index: last_index,
-                    bytes: sink.sent,
+                    bytes: sink.sent_bytes,
                 });
             }
             Err(error) => {
@@ -68,9 +68,9 @@ pub(super) async fn handle_backup(
     Ok(ReceiverStream::new(stream))
 }
 
-/// Freezes the state and returns it with the index and term of its last entry. The state
-/// includes every mutation acknowledged before the call. Its file versions go to the trash when
-/// they are replaced.
+/// Freezes the state and returns it with the index and term of its last entry. The state includes
+/// every mutation acknowledged before the call. File versions in the frozen state go to the trash
+/// when they are replaced.
 async fn freeze_for_backup(service: &MetaService) -> Result<(MetaState, u64, u64), RpcError> {
     loop {
         service.controller.apply(Command::NoteBackup).await?;
@@ -117,13 +117,13 @@ struct PartWriter {
     parts: mpsc::Sender<Part>,
     buffer: BytesMut,
     runtime: Handle,
-    sent: u64,
+    sent_bytes: u64,
 }
 
 impl PartWriter {
     fn send(&mut self) -> io::Result<()> {
         let data: Bytes = self.buffer.split().freeze();
-        self.sent += data.len() as u64;
+        self.sent_bytes += data.len() as u64;
         if data.is_empty() {
             return Ok(());
         }
@@ -140,8 +140,8 @@ impl PartWriter {
 
 impl Write for PartWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = PART_BYTES - self.buffer.len();
-        let taken = &bytes[..bytes.len().min(room)];
+        let free_bytes = PART_BYTES - self.buffer.len();
+        let taken = &bytes[..bytes.len().min(free_bytes)];
         self.buffer.extend_from_slice(taken);
         if self.buffer.len() == PART_BYTES {
             self.send()?;

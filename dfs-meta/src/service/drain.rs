@@ -38,27 +38,27 @@ pub(super) async fn handle_change_node(
     let leader = service.controller.leader().await?;
     let preview = node_admin::change_node(&leader, &request.node, action, request.dry_run).await?;
     let id = preview.node.id;
-    let (now, risk) = service
+    let (updated_node, risk) = service
         .raft
         .read_linearizable(|state| (state.node(id).cloned(), state.node_risks().remove(&id)))
         .await?;
     let risk = risk.unwrap_or_default();
-    let now = now.unwrap_or_else(|| preview.node.clone());
-    let drain_remaining = node_admin::drain_remaining(&leader, &now);
-    let stats = stats::node_stats(&leader, std::slice::from_ref(&now));
+    let updated_node = updated_node.unwrap_or_else(|| preview.node.clone());
+    let drain_remaining = node_admin::drain_remaining(&leader, &updated_node);
+    let stats = stats::node_stats(&leader, std::slice::from_ref(&updated_node));
     let disks = leader.volumes().reports(id);
     let node = stats
         .into_iter()
         .next()
-        .map(|stats| node_to_wire(&now, stats, (risk, drain_remaining), &disks));
-    let done = preview.done;
+        .map(|stats| node_to_wire(&updated_node, stats, (risk, drain_remaining), &disks));
+    let applied = preview.done;
     let blockers = preview.blockers.clone();
     let warnings = preview.warnings.clone();
     Ok(v1::ChangeNodeResponse {
         node,
         impact: Some(impact_to_wire(preview)),
-        applied: done,
-        blockers: blockers,
+        applied,
+        blockers,
         warnings,
     })
 }
@@ -81,19 +81,19 @@ pub(super) async fn handle_rebalance(
         nodes,
         active,
         rate,
-        misplaced: badly_spread,
+        misplaced,
     } = leader.rebalance().status().await?;
     let name = |id: NodeId| {
         service
             .raft
             .read_local(|state| state.node(id).map(|node| node.name.clone()))
     };
-    let fill = |(fill, even): (NodeUsage, bool)| v1::NodeUtilization {
+    let fill = |(fill, balanced): (NodeUsage, bool)| v1::NodeUtilization {
         node_id: fill.node.0,
         name: name(fill.node).unwrap_or_default(),
         bytes: fill.bytes,
         capacity_bytes: fill.capacity_bytes,
-        balanced: even,
+        balanced,
     };
     Ok(v1::RebalanceResponse {
         running: rebalance.running,
@@ -104,7 +104,7 @@ pub(super) async fn handle_rebalance(
         active,
         bytes_per_s: rate.bytes_per_s,
         nodes: nodes.into_iter().map(fill).collect(),
-        misplaced: badly_spread.map(misplaced_to_wire),
+        misplaced: misplaced.map(misplaced_to_wire),
     })
 }
 

@@ -37,8 +37,8 @@ pub(super) async fn handle_list_events(
             .raft
             .read_linearizable(|state| page(state, &request))
             .await?;
-        let is_over = request.wait_ms == 0 || !page.events.is_empty();
-        if is_over {
+        let should_respond = request.wait_ms == 0 || !page.events.is_empty();
+        if should_respond {
             return Ok(page);
         }
         tokio::select! {
@@ -57,18 +57,18 @@ fn page(state: &MetaState, request: &v1::ListEventsRequest) -> v1::ListEventsRes
     };
     // A cursor from before a restore may be ahead of the log and must not hide new events.
     let after = request.after.min(state.last_event());
-    let is_wanted = |event: &&Event| {
+    let matches_filter = |event: &&Event| {
         event.at_ns >= request.since_ns
             && (request.kinds.is_empty()
                 || request.kinds.iter().any(|kind| kind == event.kind.name()))
     };
-    let wanted = state.events_after(after).filter(is_wanted);
+    let matching = state.events_after(after).filter(matches_filter);
     let events: Vec<v1::Event> = if request.newest {
-        let mut all: Vec<&Event> = wanted.collect();
+        let mut all: Vec<&Event> = matching.collect();
         all.drain(..all.len().saturating_sub(limit));
         all.into_iter().map(|event| to_wire(state, event)).collect()
     } else {
-        wanted
+        matching
             .take(limit)
             .map(|event| to_wire(state, event))
             .collect()

@@ -114,7 +114,7 @@ pub(super) async fn handle_allocate_chunks(
             })
             .collect(),
         nodes: nodes.iter().map(Into::into).collect(),
-        valid_ms: millis(service.controller.settings().placement_valid),
+        valid_ms: millis(service.controller.settings().placement_ttl),
         write_quorum,
     })
 }
@@ -140,7 +140,7 @@ pub(super) async fn handle_get_chunk_locations(
                 .iter()
                 .filter_map(|id| state.chunk_ref(*id))
                 .map(|mut chunk| {
-                    live_first(state, &mut chunk.replicas);
+                    sort_healthiest_first(state, &mut chunk.replicas);
                     chunk
                 })
                 .collect();
@@ -169,14 +169,14 @@ pub(super) async fn handle_report_corruption(
         .filter(|c| !c.is_control())
         .take(REASON_MAX)
         .collect();
-    let bad = BadReplicaReport {
+    let report = BadReplicaReport {
         chunk,
         node: NodeId(request.node_id),
         reason,
         missing: request.missing,
     };
     let leader = service.controller.leader().await?;
-    reports::record_bad_replica(&leader, bad).await?;
+    reports::record_bad_replica(&leader, report).await?;
     Ok(v1::ReportCorruptionResponse {})
 }
 
@@ -184,7 +184,7 @@ fn file_to_wire(state: &MetaState, file: FileLayout) -> v1::GetFileResponse {
     let FileLayout { attr, mut layout } = file;
     let Layout::Replicated { chunks, .. } = &mut layout;
     for chunk in chunks.iter_mut() {
-        live_first(state, &mut chunk.replicas);
+        sort_healthiest_first(state, &mut chunk.replicas);
     }
     let nodes = addresses(
         state,
@@ -199,13 +199,13 @@ fn file_to_wire(state: &MetaState, file: FileLayout) -> v1::GetFileResponse {
 }
 
 /// Sorts replicas by node state, healthiest first, because readers try them in order.
-fn live_first(state: &MetaState, replicas: &mut Replicas) {
-    let rank = |id: &NodeId| {
+fn sort_healthiest_first(state: &MetaState, replicas: &mut Replicas) {
+    let state_of = |id: &NodeId| {
         state
             .node(*id)
             .map_or(NodeState::Decommissioned, |node| node.state())
     };
-    replicas.sort_by_key(|id| match rank(id) {
+    replicas.sort_by_key(|id| match state_of(id) {
         NodeState::Alive => 0,
         NodeState::Draining | NodeState::Maintenance => 1,
         NodeState::Suspect => 2,

@@ -29,7 +29,7 @@ pub(super) async fn handle_list_files(
     service: &MetaService,
     request: v1::ListFilesRequest,
 ) -> Result<v1::ListFilesResponse, RpcError> {
-    let prefix = absolute(&request.prefix);
+    let prefix = to_absolute(&request.prefix);
     if prefix.len() > PATH_MAX {
         return Err(path_error(ErrorCode::NameTooLong, &prefix));
     }
@@ -40,7 +40,7 @@ pub(super) async fn handle_list_files(
     let mut after = if request.after.is_empty() {
         Vec::new()
     } else {
-        absolute(&request.after)
+        to_absolute(&request.after)
     };
     if after.len() > PATH_MAX * 256 {
         return Err(invalid("the cursor path is too long"));
@@ -68,7 +68,7 @@ pub(super) async fn handle_list_files(
     }
 }
 
-fn absolute(path: &[u8]) -> Vec<u8> {
+fn to_absolute(path: &[u8]) -> Vec<u8> {
     let slash: &[u8] = if path.starts_with(b"/") { b"" } else { b"/" };
     [slash, path].concat()
 }
@@ -100,7 +100,7 @@ struct DirScan {
     /// Last name fetched from the state.
     after: Vec<u8>,
     buffer: VecDeque<(Vec<u8>, Attr)>,
-    end: bool,
+    is_exhausted: bool,
     /// Subdirectories whose children sort after the current position.
     deferred: Vec<(Vec<u8>, InodeId)>,
 }
@@ -113,11 +113,11 @@ fn list(
     limit: usize,
     budget: usize,
 ) -> Result<ListPage, ErrorCode> {
-    let cut = prefix
+    let base_len = prefix
         .iter()
         .rposition(|b| *b == b'/')
         .map_or(0, |slash| slash + 1);
-    let (base, name_prefix) = prefix.split_at(cut);
+    let (base, name_prefix) = prefix.split_at(base_len);
     let Some(ino) = find_directory(state, base)? else {
         return Ok(ListPage::default());
     };
@@ -132,7 +132,7 @@ fn list(
         rest,
     );
     let mut page = ListPage::default();
-    let mut left = budget;
+    let mut remaining_budget = budget;
     while let Some(frame) = frames.last_mut() {
         match frame.next() {
             ScanStep::File(name, attr) => {
@@ -145,7 +145,7 @@ fn list(
             }
             ScanStep::Directory(name, ino) => {
                 let path = [frame.path.as_slice(), &name, b"/"].concat();
-                if left == 0 {
+                if remaining_budget == 0 {
                     // The budget is only checked here, where the position can be expressed as a
                     // path. Files are bounded by `limit`.
                     page.resume = Some(path);
@@ -155,7 +155,7 @@ fn list(
                     frames.push(DirScan::new(ino, path, Vec::new()));
                 }
             }
-            ScanStep::Refill => left = left.saturating_sub(frame.refill(state)?.max(1)),
+            ScanStep::Refill => remaining_budget = remaining_budget.saturating_sub(frame.refill(state)?.max(1)),
             ScanStep::End => drop(frames.pop()),
         }
     }
@@ -166,7 +166,7 @@ fn list(
 fn find_directory(state: &MetaState, path: &[u8]) -> Result<Option<InodeId>, ErrorCode> {
     let mut ino = InodeId::ROOT;
     for name in dfs_common::name::split(path)? {
-        match directory(state, ino, name) {
+        match lookup_directory(state, ino, name) {
             Some(child) => ino = child,
             None => return Ok(None),
         }
@@ -174,7 +174,7 @@ fn find_directory(state: &MetaState, path: &[u8]) -> Result<Option<InodeId>, Err
     Ok(Some(ino))
 }
 
-fn directory(state: &MetaState, parent: InodeId, name: &[u8]) -> Option<InodeId> {
+fn lookup_directory(state: &MetaState, parent: InodeId, name: &[u8]) -> Option<InodeId> {
     dfs_common::name::check(name).ok()?;
     let attr = state.lookup(None, parent, name).ok()?;
     (attr.kind == FileKind::Directory).then_some(attr.ino)
@@ -194,7 +194,7 @@ fn resume(state: &MetaState, mut frame: DirScan, mut rest: &[u8]) -> Vec<DirScan
             frame.start_after(state, name, slash.is_some());
         }
         let child = slash
-            .and_then(|_| directory(state, frame.ino, name))
+            .and_then(|_| lookup_directory(state, frame.ino, name))
             .filter(|_| frame.matches_prefix(name));
         let path = [frame.path.as_slice(), name, b"/"].concat();
         frames.push(frame);
@@ -216,7 +216,7 @@ impl DirScan {
             name_prefix,
             after: Vec::new(),
             buffer: VecDeque::new(),
-            end: false,
+            is_exhausted: false,
             deferred: Vec::new(),
         }
     }
@@ -243,14 +243,14 @@ impl DirScan {
     /// again.
     fn start_after(&mut self, state: &MetaState, name: &[u8], and_children: bool) {
         for length in 1..=name.len() {
-            let behind = match name.get(length) {
+            let children_sort_later = match name.get(length) {
                 Some(next) => *next < b'/',
                 None => !and_children,
             };
             let candidate = &name[..length];
-            if behind
+            if children_sort_later
                 && self.matches_prefix(candidate)
-                && let Some(ino) = directory(state, self.ino, candidate)
+                && let Some(ino) = lookup_directory(state, self.ino, candidate)
             {
                 self.deferred.push((candidate.to_vec(), ino));
             }
@@ -266,7 +266,7 @@ impl DirScan {
     fn next(&mut self) -> ScanStep {
         loop {
             let Some((name, attr)) = self.buffer.front() else {
-                if !self.end {
+                if !self.is_exhausted {
                     return ScanStep::Refill;
                 }
                 return self
@@ -301,21 +301,21 @@ impl DirScan {
             Ok(page) => page,
             // The directory was removed since its parent was read.
             Err(ErrorCode::NotFound | ErrorCode::NotDirectory) => {
-                self.end = true;
+                self.is_exhausted = true;
                 return Ok(0);
             }
             Err(code) => return Err(code),
         };
-        self.end = page.end;
+        self.is_exhausted = page.end;
         let count = page.entries.len();
         if let Some(last) = page.entries.last() {
             self.after.clone_from(&last.name);
         } else {
-            self.end = true;
+            self.is_exhausted = true;
         }
         for entry in page.entries {
             if !self.matches_prefix(&entry.name) {
-                self.end = true;
+                self.is_exhausted = true;
                 break;
             }
             self.buffer.push_back((entry.name, entry.attr));

@@ -19,14 +19,14 @@ use crate::{
 /// Maximum number of progress messages buffered for the client.
 const STEPS_MAX: usize = 16;
 
-fn find(raft: &RaftHandle, name: &str) -> Option<Member> {
+fn find_member(raft: &RaftHandle, name: &str) -> Option<Member> {
     raft.members()
         .into_iter()
         .map(|status| status.member)
         .find(|member| member.name == name)
 }
 
-fn removed(member: Member) -> EventKind {
+fn member_removed_event(member: Member) -> EventKind {
     let Member {
         raft_id,
         name,
@@ -42,38 +42,38 @@ fn removed(member: Member) -> EventKind {
 /// Maximum wait for a new member's address to propagate. Must be below the client's 30 s timeout.
 const ANNOUNCE_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// Returns how long the removal of `leaves` must wait.
+/// Returns how long the removal of the named member must wait.
 ///
 /// Storage nodes and clients learn a new member's address with their next heartbeat or session
-/// renewal. At least one remaining member must be that old, or they would lose contact with the
+/// renewal. They must know at least one remaining member, or they would lose contact with the
 /// cluster.
-fn removal_delay(raft: &RaftHandle, controller: &leader::Controller, leaves: &str) -> Duration {
+fn removal_delay(raft: &RaftHandle, controller: &leader::Controller, leaving_name: &str) -> Duration {
     let propagation_time = (controller
         .settings()
         .renewal
         .max(controller.settings().heartbeat)
         * 2)
     .min(ANNOUNCE_WAIT_MAX);
-    let joined: BTreeMap<String, i64> = raft.read_local(|state| {
+    let join_times_ns: BTreeMap<String, i64> = raft.read_local(|state| {
         let added = state.events_after(0).filter_map(|event| match &event.kind {
             EventKind::MemberAdded { name, .. } => Some((name.clone(), event.at_ns)),
             _ => None,
         });
         added.collect()
     });
-    let stay = raft
+    let remaining_voters = raft
         .members()
         .into_iter()
-        .filter(|status| status.voter && status.member.name != leaves);
+        .filter(|status| status.voter && status.member.name != leaving_name);
     // A member that joined before the oldest event is known everywhere. If no member remains, Raft
     // rejects the change anyway.
-    let since_ns = stay
-        .map(|status| joined.get(&status.member.name).copied().unwrap_or(0))
+    let since_ns = remaining_voters
+        .map(|status| join_times_ns.get(&status.member.name).copied().unwrap_or(0))
         .min()
         .unwrap_or(0);
-    let known_for =
+    let oldest_member_age =
         Duration::from_nanos(u64::try_from(raft.now_ns().saturating_sub(since_ns)).unwrap_or(0));
-    propagation_time.saturating_sub(known_for)
+    propagation_time.saturating_sub(oldest_member_age)
 }
 
 /// Streams progress messages. A client disconnect cancels the change, unless the new node is
@@ -97,8 +97,8 @@ pub(super) fn handle_add_meta_node(
     let raft = service.raft.clone();
     let controller = service.controller.clone();
     tokio::spawn(async move {
-        let leaves = find(&raft, &request.replaces);
-        let added = new.clone();
+        let leaves = find_member(&raft, &request.replaces);
+        let added_member = new.clone();
         let replaces = Some(request.replaces.as_str()).filter(|name| !name.is_empty());
         let adding = async {
             // Dropping the sender ends the progress forwarding below.
@@ -153,7 +153,7 @@ pub(super) fn handle_add_meta_node(
                 raft_id,
                 name,
                 address,
-            } = added;
+            } = added_member;
             controller.record_event(EventKind::MemberAdded {
                 raft_id,
                 name,
@@ -161,7 +161,7 @@ pub(super) fn handle_add_meta_node(
             });
             leaves
                 .into_iter()
-                .for_each(|member| controller.record_event(removed(member)));
+                .for_each(|member| controller.record_event(member_removed_event(member)));
             // Flush now: the next membership change reads the join times from the event log.
             if let Ok(leader) = controller.try_leader()
                 && let Err(error) = leader.events().flush().await
@@ -169,12 +169,12 @@ pub(super) fn handle_add_meta_node(
                 tracing::info!(%error, "cannot record the membership change in the event log");
             }
         }
-        let last = outcome.map(|()| v1::MembershipProgress {
+        let final_message = outcome.map(|()| v1::MembershipProgress {
             done: true,
             ..v1::MembershipProgress::default()
         });
         // Fails only if the client has disconnected.
-        drop(responses.send(last.map_err(tonic::Status::from)).await);
+        drop(responses.send(final_message.map_err(tonic::Status::from)).await);
     });
     Ok(ReceiverStream::new(stream))
 }
@@ -183,8 +183,8 @@ pub(super) async fn handle_remove_meta_node(
     service: &MetaService,
     request: v1::RemoveMetaNodeRequest,
 ) -> Result<v1::RemoveMetaNodeResponse, RpcError> {
-    let leaves = find(&service.raft, &request.name);
-    let wait = leaves.as_ref().map_or(Duration::ZERO, |_| {
+    let leaving_member = find_member(&service.raft, &request.name);
+    let wait = leaving_member.as_ref().map_or(Duration::ZERO, |_| {
         removal_delay(&service.raft, &service.controller, &request.name)
     });
     if !wait.is_zero() {
@@ -197,9 +197,9 @@ pub(super) async fn handle_remove_meta_node(
         return Err(RpcError::new(ErrorCode::Unavailable, why));
     }
     let voters = service.raft.remove_member(&request.name).await?;
-    leaves
+    leaving_member
         .into_iter()
-        .for_each(|member| service.controller.record_event(removed(member)));
+        .for_each(|member| service.controller.record_event(member_removed_event(member)));
     Ok(v1::RemoveMetaNodeResponse { voters })
 }
 

@@ -27,8 +27,8 @@ pub(super) async fn handle_mutate(
     let wire = request.op.ok_or_else(|| {
         invalid("the mutation has no operation, or one that this release does not support")
     })?;
-    let op = op(wire)?;
-    let released = match &op {
+    let op = op_from_wire(wire)?;
+    let released_lease = match &op {
         FsOp::AbortFile { file_id }
         | FsOp::CommitFile {
             file_id,
@@ -42,11 +42,11 @@ pub(super) async fn handle_mutate(
         } => Some(*file_id),
         _ => None,
     };
-    let abandoned = match &op {
+    let abandoned_chunks = match &op {
         FsOp::AbandonFile { file_id } => service.raft.read_local(|state| state.staged_by(*file_id)),
         _ => Vec::new(),
     };
-    let (committed, chunks): (_, Vec<&CommittedChunk>) = match &op {
+    let (committed_file, chunks): (_, Vec<&CommittedChunk>) = match &op {
         FsOp::CommitFile {
             file_id, chunks, ..
         } => (Some(*file_id), chunks.iter().collect()),
@@ -63,7 +63,7 @@ pub(super) async fn handle_mutate(
         FsOp::Create { parent, .. } | FsOp::Unlink { parent, .. } => Some(*parent),
         _ => None,
     };
-    let applied = match &op {
+    let applied_failpoint = match &op {
         FsOp::Create { .. } => Some(Failpoint::CreateApplied),
         FsOp::CommitFile { .. } | FsOp::CommitChanges { .. } => Some(Failpoint::CommitApplied),
         FsOp::Restore { .. } => Some(Failpoint::RestoreApplied),
@@ -76,15 +76,15 @@ pub(super) async fn handle_mutate(
         op,
     };
     let reply = service.controller.apply(command).await?;
-    applied.into_iter().for_each(failpoint::hit);
+    applied_failpoint.into_iter().for_each(failpoint::hit);
     // If leadership was lost, the next leader finds the orphans in full chunk reports.
     if let Ok(leader) = service.controller.try_leader() {
         let orphans = leader.orphans();
-        orphans.notify_abandoned(abandoned);
-        if let Some(file) = committed {
+        orphans.notify_abandoned(abandoned_chunks);
+        if let Some(file) = committed_file {
             orphans.notify_committed(file);
         }
-        if let Some(file) = released {
+        if let Some(file) = released_lease {
             orphans.notify_lease_ended(file);
         }
     }
@@ -96,13 +96,13 @@ pub(super) async fn handle_mutate(
             existed,
         } => {
             // A local read suffices, because this node has just applied the mutation.
-            let dir_now = |state: &MetaState| {
+            let read_parent_attr = |state: &MetaState| {
                 let dir = parent.or_else(|| state.parent_of(attr.as_ref()?.ino))?;
                 state.getattr(None, dir).ok()
             };
-            let returns_dir = parent.is_some() || committed.is_some();
+            let returns_dir = parent.is_some() || committed_file.is_some();
             let dir = if returns_dir {
-                service.raft.read_local(dir_now)
+                service.raft.read_local(read_parent_attr)
             } else {
                 None
             };
@@ -136,14 +136,14 @@ pub(super) async fn check_replicas_live(
     seq: u64,
     chunks: &[&CommittedChunk],
 ) -> Result<(), RpcError> {
-    for (turn, some) in chunks.chunks(INLINE_CHUNKS_MAX).enumerate() {
-        if turn > 0 {
+    for (batch_index, batch) in chunks.chunks(INLINE_CHUNKS_MAX).enumerate() {
+        if batch_index > 0 {
             tokio::task::yield_now().await;
         }
-        check_batch_live(service, session, seq, some).await?;
+        check_batch_live(service, session, seq, batch).await?;
         // Fails only on a follower, which rejects the mutation anyway.
         if let Ok(leader) = service.controller.try_leader() {
-            leader.pending_replicas().track(some);
+            leader.pending_replicas().track(batch);
         }
     }
     Ok(())
@@ -156,7 +156,7 @@ async fn check_batch_live(
     chunks: &[&CommittedChunk],
 ) -> Result<(), RpcError> {
     // Only the leader tracks lost replicas, and a follower rejects the mutation anyway.
-    let mut gone = service
+    let mut lost_replicas = service
         .controller
         .try_leader()
         .map(|leader| {
@@ -168,31 +168,31 @@ async fn check_batch_live(
     // The local state may be outdated, so a hit is confirmed with a linearizable read.
     if service
         .raft
-        .read_local(|state| without_live_replica(state, chunks, &gone).next().is_none())
+        .read_local(|state| without_live_replica(state, chunks, &lost_replicas).next().is_none())
     {
         return Ok(());
     }
-    let lost: BTreeSet<ChunkId> = service
+    let lost_chunks: BTreeSet<ChunkId> = service
         .raft
         .read_linearizable(|state| {
             // A retry of an applied mutation must get the cached result.
-            let is_done = state
+            let is_applied = state
                 .session(session)
                 .is_some_and(|session| session.has_outcome(seq));
-            if is_done {
+            if is_applied {
                 BTreeSet::new()
             } else {
-                without_live_replica(state, chunks, &gone).collect()
+                without_live_replica(state, chunks, &lost_replicas).collect()
             }
         })
         .await?;
     // The other chunks have a live replica.
-    gone.retain(|chunk, _| lost.contains(chunk));
-    for chunk in lost {
+    lost_replicas.retain(|chunk, _| lost_chunks.contains(chunk));
+    for chunk in lost_chunks {
         let leader = service.controller.try_leader()?;
         if !leader.orphans().is_on_live_node(chunk) {
             // A node may not have reported yet that its replica is readable again.
-            leader.verify_queue().recheck_lost(&gone);
+            leader.verify_queue().recheck_lost(&lost_replicas);
             let message = format!(
                 "cannot commit the file: every replica of chunk {chunk} is lost or on a \
                  dead node"
@@ -203,32 +203,32 @@ async fn check_batch_live(
     Ok(())
 }
 
-/// Returns the new chunks of a commit whose known replicas are all on dead nodes or lost. `gone`
-/// maps a chunk to the nodes that have lost it.
+/// Returns the new chunks of a commit whose known replicas are all on dead nodes or lost. The map
+/// argument lists, for each chunk, the nodes that have lost their replica.
 fn without_live_replica(
     state: &MetaState,
     chunks: &[&CommittedChunk],
-    gone: &HashMap<ChunkId, Vec<NodeId>>,
+    lost_replicas: &HashMap<ChunkId, Vec<NodeId>>,
 ) -> impl Iterator<Item = ChunkId> {
     let is_dead =
         |node: &StorageNode| matches!(node.state(), NodeState::Dead | NodeState::Decommissioned);
     let has_no_live_replica = move |chunk: &&&CommittedChunk| {
-        let known = state.chunk(chunk.chunk);
-        if known.is_some_and(ChunkRecord::is_acknowledged) {
+        let record = state.chunk(chunk.chunk);
+        if record.is_some_and(ChunkRecord::is_acknowledged) {
             return false;
         }
-        let replica_nodes = known
+        let replica_nodes = record
             .into_iter()
-            .flat_map(|known| known.replicas.iter())
+            .flat_map(|record| record.replicas.iter())
             .chain(&chunk.replicas);
         let mut replica_nodes = replica_nodes
             .filter_map(|node| state.node(*node))
             .peekable();
-        let is_gone = |node: &StorageNode| {
-            gone.get(&chunk.chunk)
+        let has_lost_replica = |node: &StorageNode| {
+            lost_replicas.get(&chunk.chunk)
                 .is_some_and(|nodes| nodes.contains(&node.id))
         };
-        replica_nodes.peek().is_some() && replica_nodes.all(|node| is_dead(node) || is_gone(node))
+        replica_nodes.peek().is_some() && replica_nodes.all(|node| is_dead(node) || has_lost_replica(node))
     };
     chunks
         .iter()
@@ -237,7 +237,7 @@ fn without_live_replica(
 }
 
 /// Converts a wire operation. Names and paths are validated by the state machine.
-fn op(wire: mutate_request::Op) -> Result<FsOp, RpcError> {
+fn op_from_wire(wire: mutate_request::Op) -> Result<FsOp, RpcError> {
     use mutate_request::Op as Wire;
     Ok(match wire {
         Wire::Create(v1::Create {
@@ -407,21 +407,21 @@ fn commit_file(commit: v1::CommitFile) -> Result<FsOp, RpcError> {
         file_id,
         size,
         chunks,
-        attrs: set,
-        release_lease: done,
+        attrs,
+        release_lease,
     } = commit;
     let file_id = convert::file_id(&file_id)?;
     let chunks = chunks
         .into_iter()
         .map(committed_chunk)
         .collect::<Result<_, _>>()?;
-    let set = set.as_ref().map(convert::set_attr).unwrap_or_default();
+    let attrs = attrs.as_ref().map(convert::set_attr).unwrap_or_default();
     Ok(FsOp::CommitFile {
         file_id,
         size,
         chunks,
-        attrs: set,
-        release_lease: done,
+        attrs,
+        release_lease,
     })
 }
 
@@ -431,8 +431,8 @@ fn commit_changes(commit: v1::CommitChanges) -> Result<FsOp, RpcError> {
         base,
         size,
         chunks,
-        attrs: set,
-        release_lease: done,
+        attrs,
+        release_lease,
     } = commit;
     let (file_id, base) = (convert::file_id(&file_id)?, convert::file_id(&base)?);
     let changed = |v1::ChangedChunk { index, chunk }| {
@@ -445,14 +445,14 @@ fn commit_changes(commit: v1::CommitChanges) -> Result<FsOp, RpcError> {
         .into_iter()
         .map(changed)
         .collect::<Result<_, RpcError>>()?;
-    let set = set.as_ref().map(convert::set_attr).unwrap_or_default();
+    let attrs = attrs.as_ref().map(convert::set_attr).unwrap_or_default();
     Ok(FsOp::CommitChanges {
         file_id,
         base,
         size,
         chunks,
-        attrs: set,
-        release_lease: done,
+        attrs,
+        release_lease,
     })
 }
 
@@ -462,10 +462,10 @@ fn committed_chunk(wire: v1::CommittedChunk) -> Result<CommittedChunk, RpcError>
         length,
         sha256,
         replicas,
-        hole_run: slots,
+        hole_run,
     } = wire;
     let chunk = convert::chunk_id(&chunk_id)?;
-    let sha256 = hash(chunk, &sha256)?;
+    let sha256 = parse_sha256(chunk, &sha256)?;
     if replicas.len() > REPLICAS_MAX {
         return Err(invalid(format!(
             "chunk {chunk} lists more than {REPLICAS_MAX} replicas"
@@ -476,12 +476,12 @@ fn committed_chunk(wire: v1::CommittedChunk) -> Result<CommittedChunk, RpcError>
         length,
         sha256,
         replicas: convert::replicas(&replicas),
-        hole_run: slots,
+        hole_run,
     })
 }
 
 /// Parses a chunk's SHA-256, which may be omitted for a hole.
-fn hash(chunk: ChunkId, sha256: &Bytes) -> Result<[u8; 32], RpcError> {
+fn parse_sha256(chunk: ChunkId, sha256: &Bytes) -> Result<[u8; 32], RpcError> {
     if chunk.is_zero() && sha256.is_empty() {
         Ok([0; 32])
     } else {

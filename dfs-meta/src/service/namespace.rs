@@ -51,10 +51,10 @@ pub(super) async fn handle_read_dir(
         0 => READDIR_MAX,
         limit => limit.min(READDIR_MAX),
     };
-    let own = session(request.session_id);
+    let session_id = session(request.session_id);
     let page = service
         .raft
-        .read_linearizable(|state| state.readdir(own, ino, &request.after, limit))
+        .read_linearizable(|state| state.readdir(session_id, ino, &request.after, limit))
         .await?;
     let page = page.map_err(|code| inode_error(code, ino))?;
     let entries = page
@@ -134,8 +134,8 @@ pub(super) async fn handle_stat_fs(
         .await?;
     let leader = service.controller.try_leader()?;
     let stats = crate::leader::stats::node_stats(&leader, &nodes);
-    let sum = |of: fn(&crate::leader::stats::NodeStats) -> u64| {
-        stats.iter().map(of).fold(0, u64::saturating_add)
+    let sum = |field: fn(&crate::leader::stats::NodeStats) -> u64| {
+        stats.iter().map(field).fold(0, u64::saturating_add)
     };
     let capacity = sum(|f| f.capacity_bytes);
     let free = sum(|f| f.capacity_bytes.saturating_sub(f.used_bytes));

@@ -128,7 +128,7 @@ pub(super) async fn handle_report_repair_result(
     let results = request
         .outcomes
         .into_iter()
-        .map(outcome)
+        .map(repair_result_from_wire)
         .collect::<Result<_, _>>()?;
     let leader = service.controller.leader().await?;
     reports::record_repair_results(&leader, NodeId(request.node_id), results).await?;
@@ -146,7 +146,7 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
             sha256: id_bytes(&job.sha256),
             target: job.target.0,
             target_address,
-            lease_ms: millis(job.lease),
+            lease_ms: millis(job.timeout),
             urgent: job.urgent,
         });
     v1::HeartbeatResponse {
@@ -241,21 +241,21 @@ fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
         quarantined: request
             .quarantined
             .into_iter()
-            .map(quarantined)
+            .map(quarantined_from_wire)
             .collect::<Result<_, _>>()?,
         disk_events: request
             .disk_events
             .into_iter()
             .map(TryInto::try_into)
             .collect::<Result<_, _>>()?,
-        disks: disks(request.disks)?,
+        disks: disks_from_wire(request.disks)?,
         executed_scrub_command: request.applied_scrub_command,
         full_report_due: request.full_report_due,
         clock_ns: request.now_ns,
     })
 }
 
-fn quarantined(wire: v1::QuarantinedReplica) -> Result<QuarantinedReplica, RpcError> {
+fn quarantined_from_wire(wire: v1::QuarantinedReplica) -> Result<QuarantinedReplica, RpcError> {
     Ok(QuarantinedReplica {
         chunk: convert::chunk_id(&wire.chunk_id)?,
         disk: sanitize(&wire.disk),
@@ -263,7 +263,7 @@ fn quarantined(wire: v1::QuarantinedReplica) -> Result<QuarantinedReplica, RpcEr
     })
 }
 
-fn disks(wire: Vec<v1::DiskReport>) -> Result<Vec<DiskReport>, RpcError> {
+fn disks_from_wire(wire: Vec<v1::DiskReport>) -> Result<Vec<DiskReport>, RpcError> {
     if wire.len() > DISKS_MAX {
         return Err(invalid(format!(
             "the node reports {} volumes, but the limit is {DISKS_MAX}",
@@ -286,7 +286,7 @@ fn chunk_entries(wire: Vec<v1::ChunkEntry>) -> Result<Vec<ReportedReplica>, RpcE
         .collect()
 }
 
-fn outcome(wire: v1::RepairOutcome) -> Result<RepairResult, RpcError> {
+fn repair_result_from_wire(wire: v1::RepairOutcome) -> Result<RepairResult, RpcError> {
     let failure = (wire.code != 0).then(|| FailureCause {
         code: ErrorCode::from_wire(wire.code).unwrap_or(ErrorCode::Io),
         message: wire

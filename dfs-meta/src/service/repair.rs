@@ -68,24 +68,24 @@ pub(super) async fn handle_repair_queue(
             request.chunk_ids.len()
         )));
     }
-    let named: Vec<ChunkId> = request
+    let requested_chunks: Vec<ChunkId> = request
         .chunk_ids
         .iter()
         .map(|id| convert::chunk_id(id))
         .collect::<Result<_, _>>()?;
     let leader = service.controller.leader().await?;
-    let (chunks, end) = match named.is_empty() {
+    let (chunks, end) = match requested_chunks.is_empty() {
         true => admin::queue(&leader, after, limit).await?,
-        false => (admin::chunk_status(&leader, &named).await?, true),
+        false => (admin::chunk_status(&leader, &requested_chunks).await?, true),
     };
-    let wanted: BTreeSet<ChunkId> = chunks.iter().map(|queued| queued.chunk).collect();
+    let listed_chunks: BTreeSet<ChunkId> = chunks.iter().map(|queued| queued.chunk).collect();
     // Finding the paths scans all versions, so it runs on the blocking pool.
     let find_paths = move |state: &MetaState| {
         let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
-        let paths = state.paths_of_chunks(&wanted, || budget.try_step());
+        let paths = state.paths_of_chunks(&listed_chunks, || budget.try_step());
         (state.under_replicated_count(), paths, budget.is_exhausted())
     };
-    let (total, paths, more_paths) = service.raft.read_blocking(find_paths).await?;
+    let (total, paths, paths_incomplete) = service.raft.read_blocking(find_paths).await?;
     let to_wire = |queued: ChunkRepairStatus| {
         let path = paths
             .get(&queued.chunk)
@@ -101,7 +101,7 @@ pub(super) async fn handle_repair_queue(
         chunks,
         total: total as u64,
         end,
-        paths_incomplete: more_paths,
+        paths_incomplete,
     })
 }
 
@@ -121,15 +121,15 @@ pub(super) async fn handle_repair_now(
         .map(|id| convert::chunk_id(id))
         .collect::<Result<_, _>>()?;
     let leader = service.controller.leader().await?;
-    let begun = admin::repair_now(&leader, &chunks).await?;
+    let result = admin::repair_now(&leader, &chunks).await?;
     let counters = service
         .raft
         .read_linearizable(|state| state.counters())
         .await?;
     let stats = admin::stats(&leader, &counters);
     Ok(v1::RepairNowResponse {
-        backoffs_cleared: begun.backoffs_cleared as u64,
-        chunks: begun.chunks.into_iter().map(queued_to_wire).collect(),
+        backoffs_cleared: result.backoffs_cleared as u64,
+        chunks: result.chunks.into_iter().map(queued_to_wire).collect(),
         active_replicas: stats.active,
         missing_replicas: stats.missing,
     })
@@ -227,8 +227,8 @@ fn queued_to_wire(queued: ChunkRepairStatus) -> v1::QueuedChunk {
     }
 }
 
-fn wait_to_wire(verdict: PlanOutcome) -> v1::RepairWait {
-    match verdict {
+fn wait_to_wire(outcome: PlanOutcome) -> v1::RepairWait {
+    match outcome {
         PlanOutcome::Planned => v1::RepairWait::Next,
         PlanOutcome::Satisfied => v1::RepairWait::Satisfied,
         PlanOutcome::Running => v1::RepairWait::Running,

@@ -16,7 +16,7 @@ pub(super) async fn handle_set_replication(
         dry_run,
     } = request;
     let write_quorum = write_quorum.unwrap_or(replication / 2 + 1);
-    let (settings, prospect) = leader::replication::change(
+    let (settings, preview) = leader::replication::change(
         &*service.controller.leader().await?,
         replication,
         write_quorum,
@@ -30,14 +30,14 @@ pub(super) async fn handle_set_replication(
     } = settings;
     let ReplicationPreview {
         copy_bytes,
-        free_bytes: room_bytes,
+        free_bytes,
         warnings,
-    } = prospect;
+    } = preview;
     Ok(v1::SetReplicationResponse {
         replication,
         write_quorum,
         copy_bytes,
-        free_bytes: room_bytes,
+        free_bytes,
         warnings,
     })
 }

@@ -41,9 +41,9 @@ pub(super) async fn handle_control_scrub(
     let action = scrub_action(request.action)?;
     let nodes: Vec<NodeId> = request.node_ids.into_iter().map(NodeId).collect();
     let leader = service.controller.leader().await?;
-    let (number, notified) = leader.volumes().control_scrub(action, &nodes).await?;
+    let (seq, notified) = leader.volumes().control_scrub(action, &nodes).await?;
     Ok(v1::ControlScrubResponse {
-        seq: number,
+        seq,
         node_ids: notified.into_iter().map(|node| node.0).collect(),
     })
 }

@@ -28,7 +28,7 @@ pub(super) async fn handle_open_session(
     }
     let pins = file_ids(&request.pins)?;
     let cluster_id = cluster_id(service).await?;
-    let asked_ns = service.raft.now_ns();
+    let requested_ns = service.raft.now_ns();
     let reply = service
         .controller
         .apply(Command::OpenSession {
@@ -49,7 +49,7 @@ pub(super) async fn handle_open_session(
         )
     });
     // An existing session may have pins that this leader does not know.
-    if opened_ns.is_some_and(|opened| opened >= asked_ns) {
+    if opened_ns.is_some_and(|opened| opened >= requested_ns) {
         service
             .controller
             .try_leader()?
@@ -100,7 +100,7 @@ pub(super) async fn handle_close_session(
     request: v1::CloseSessionRequest,
 ) -> Result<v1::CloseSessionResponse, RpcError> {
     let session = SessionId(request.session_id);
-    let left = service
+    let staged_chunks = service
         .raft
         .read_local(|state| state.staged_by_session(session));
     service
@@ -108,7 +108,7 @@ pub(super) async fn handle_close_session(
         .apply(Command::CloseSession { session })
         .await?;
     let leader = service.controller.try_leader()?;
-    leader.orphans().notify_abandoned(left);
+    leader.orphans().notify_abandoned(staged_chunks);
     leader.sessions().closed(session);
     Ok(v1::CloseSessionResponse {})
 }

@@ -35,12 +35,12 @@ pub(super) async fn handle_list_trash(
         .raft
         .read_linearizable(|state| {
             let page = filter.page(state, after, limit);
-            let entries = page.found.iter().filter_map(|id| {
+            let entries = page.file_ids.iter().filter_map(|id| {
                 let (entry, size) = state.trashed(*id)?;
-                let kept_ns = state
+                let effective_retention_ns = state
                     .trash_retention_ns()
                     .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
-                Some(entry_to_wire(*id, entry, size, kept_ns))
+                Some(entry_to_wire(*id, entry, size, effective_retention_ns))
             });
             v1::ListTrashResponse {
                 entries: entries.collect(),
@@ -61,7 +61,7 @@ pub(super) async fn handle_empty_trash(
         .read_linearizable(|state| {
             let page = filter.page(state, after, PAGE_MAX);
             let bytes = page
-                .found
+                .file_ids
                 .iter()
                 .filter_map(|id| state.trashed(*id))
                 .map(|(_, size)| size)
@@ -70,8 +70,8 @@ pub(super) async fn handle_empty_trash(
         })
         .await?;
     let next = page.next.map(cursor_to_wire);
-    let versions = page.found.len() as u64;
-    if request.dry_run || page.found.is_empty() {
+    let versions = page.file_ids.len() as u64;
+    if request.dry_run || page.file_ids.is_empty() {
         return Ok(v1::EmptyTrashResponse {
             versions,
             bytes,
@@ -82,7 +82,7 @@ pub(super) async fn handle_empty_trash(
     match service
         .controller
         .apply(Command::DropTrash {
-            file_ids: page.found,
+            file_ids: page.file_ids,
         })
         .await?
     {
@@ -156,7 +156,7 @@ struct TrashFilter {
 
 #[derive(Debug, Default, PartialEq)]
 struct TrashPage {
-    found: Vec<FileId>,
+    file_ids: Vec<FileId>,
     next: Option<TrashCursor>,
 }
 
@@ -164,7 +164,7 @@ impl TrashFilter {
     fn new(wire: Option<v1::TrashFilter>) -> Result<Self, RpcError> {
         let v1::TrashFilter {
             path,
-            subtree: whole,
+            subtree,
             since_ns,
             until_ns,
             file_id,
@@ -184,11 +184,11 @@ impl TrashFilter {
             [b"/", &path[..]].concat()
         };
         // The subtree of the root is the whole trash.
-        let whole = whole && path != b"/";
+        let subtree = subtree && path != b"/";
         let until_ns = if until_ns == 0 { i64::MAX } else { until_ns };
         Ok(Self {
             path,
-            subtree: whole,
+            subtree,
             since_ns,
             until_ns,
             id,
@@ -196,24 +196,24 @@ impl TrashFilter {
         })
     }
 
-    fn matches(&self, state: &MetaState, at: &TrashCursor) -> bool {
-        if self.ino.is_some() && self.ino != state.trashed(at.id).map(|(entry, _)| entry.ino) {
+    fn matches(&self, state: &MetaState, position: &TrashCursor) -> bool {
+        if self.ino.is_some() && self.ino != state.trashed(position.id).map(|(entry, _)| entry.ino) {
             return false;
         }
         // Clock jumps do not count towards the age of an entry.
-        let removed_ns = at
+        let removed_ns = position
             .at_ns
-            .saturating_add(state.clock_jumps_since_ns(at.at_ns));
-        let is_time =
+            .saturating_add(state.clock_jumps_since_ns(position.at_ns));
+        let in_time_range =
             removed_ns < self.until_ns && (self.since_ns == 0 || self.since_ns <= removed_ns);
-        is_time && (!self.subtree || matches!(at.path.get(self.path.len()), None | Some(b'/')))
+        in_time_range && (!self.subtree || matches!(position.path.get(self.path.len()), None | Some(b'/')))
     }
 
     /// Returns at most `limit` entries after `after`, and the next cursor.
     fn page(&self, state: &MetaState, after: Option<TrashCursor>, limit: usize) -> TrashPage {
         if let Some(id) = self.id {
             return TrashPage {
-                found: state.trashed(id).map(|_| id).into_iter().collect(),
+                file_ids: state.trashed(id).map(|_| id).into_iter().collect(),
                 next: None,
             };
         }
@@ -222,13 +222,13 @@ impl TrashFilter {
         let start = after.filter(|after| *after > first).unwrap_or(first);
         let entries = state
             .trash_after(start)
-            .take_while(|at| at.path.starts_with(&self.path));
-        for (visited, at) in entries.enumerate() {
-            if self.matches(state, at) {
-                page.found.push(at.id);
+            .take_while(|position| position.path.starts_with(&self.path));
+        for (visited, position) in entries.enumerate() {
+            if self.matches(state, position) {
+                page.file_ids.push(position.id);
             }
-            if page.found.len() == limit || visited + 1 == ENTRIES_PER_READ {
-                page.next = Some(at.clone());
+            if page.file_ids.len() == limit || visited + 1 == ENTRIES_PER_READ {
+                page.next = Some(position.clone());
                 break;
             }
         }
@@ -263,7 +263,7 @@ fn cursor_to_wire(cursor: TrashCursor) -> v1::TrashCursor {
     }
 }
 
-fn entry_to_wire(id: FileId, entry: &TrashEntry, size: u64, kept_ns: i64) -> v1::TrashEntry {
+fn entry_to_wire(id: FileId, entry: &TrashEntry, size: u64, effective_retention_ns: i64) -> v1::TrashEntry {
     let reason = match entry.reason {
         TrashReason::Removed => v1::TrashReason::Removed,
         TrashReason::Replaced => v1::TrashReason::Replaced,
@@ -275,7 +275,7 @@ fn entry_to_wire(id: FileId, entry: &TrashEntry, size: u64, kept_ns: i64) -> v1:
         parent: entry.parent.0,
         reason: reason.into(),
         at_ns: entry.at_ns,
-        expires_ns: entry.at_ns.saturating_add(kept_ns),
+        expires_ns: entry.at_ns.saturating_add(effective_retention_ns),
         size,
         mode: entry.mode,
         uid: entry.uid,
@@ -361,7 +361,7 @@ mod tests {
                 ..Default::default()
             }))
             .expect("valid");
-            filter.page(&state, None, 10).found
+            filter.page(&state, None, 10).file_ids
         };
         assert_eq!(found(ino.0), [FIRST]);
         assert_eq!(found(0).len(), 2);

@@ -38,12 +38,12 @@ pub(super) async fn handle_watch(
         epoch: request.epoch,
         number: request.seq,
     };
-    let begun = Instant::now();
-    let deadline = begun + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
+    let started = Instant::now();
+    let deadline = started + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
     let mut newest = service.raft.newest_change();
     loop {
         newest.mark_unchanged();
-        let as_of = begun.elapsed();
+        let as_of = started.elapsed();
         let batch = service
             .raft
             .read_linearizable(|_| service.raft.changes_since(position, session, CHANGES_MAX))

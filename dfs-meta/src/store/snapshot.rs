@@ -100,14 +100,14 @@ impl SnapshotFile {
     /// Reads up to `max` bytes at `offset`; returns no bytes at the end of the file.
     pub(crate) fn read_at(&self, offset: u64, max: usize) -> io::Result<Vec<u8>> {
         let file = self.file()?;
-        let left = usize::try_from(self.length.saturating_sub(offset)).unwrap_or(usize::MAX);
-        let mut bytes = vec![0; left.min(max)];
+        let remaining_bytes = usize::try_from(self.length.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let mut bytes = vec![0; remaining_bytes.min(max)];
         file.read_exact_at(&mut bytes, offset)?;
         Ok(bytes)
     }
 
     /// Verifies the whole file and returns its header.
-    pub(crate) fn head(&self) -> Result<SnapshotHeader, StoreError> {
+    pub(crate) fn read_header(&self) -> Result<SnapshotHeader, StoreError> {
         open_checked(&self.path, self.file().map_err(StoreError::io(&self.path))?)
             .map(|(head, _)| head)
     }
@@ -139,17 +139,17 @@ impl Drop for SnapshotFile {
 #[derive(Debug)]
 pub(crate) struct SnapshotDir {
     path: PathBuf,
-    temporaries: AtomicU64,
+    next_tmp_number: AtomicU64,
     /// See [`SnapshotFile::id`].
     newest_id: AtomicU64,
     /// Whether the newest snapshot is unreadable, so that older ones must be retained.
-    is_newest_bad: AtomicBool,
+    is_newest_unreadable: AtomicBool,
 }
 
 impl SnapshotDir {
     /// Opens the directory, or creates it, and removes incomplete files that a crash has left.
     pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
-        let mut temporaries = 0_u64;
+        let mut next_tmp_number = 0_u64;
         let mut prepare = || {
             atomic_file::create_dir_all(path)?;
             for entry in fs::read_dir(path)? {
@@ -164,8 +164,8 @@ impl SnapshotDir {
                         .file_stem()
                         .and_then(|name| name.to_str()?.strip_prefix("snapshot-"));
                     let number = name.and_then(|name| name.parse::<u64>().ok());
-                    temporaries =
-                        temporaries.max(number.map_or(0, |number| number.saturating_add(1)));
+                    next_tmp_number =
+                        next_tmp_number.max(number.map_or(0, |number| number.saturating_add(1)));
                 }
             }
             // A killed process may have renamed a file without syncing the directory. The log is
@@ -175,9 +175,9 @@ impl SnapshotDir {
         prepare().map_err(StoreError::io(path))?;
         Ok(Self {
             path: path.to_owned(),
-            temporaries: AtomicU64::new(temporaries),
+            next_tmp_number: AtomicU64::new(next_tmp_number),
             newest_id: AtomicU64::new(rand::random()),
-            is_newest_bad: AtomicBool::new(false),
+            is_newest_unreadable: AtomicBool::new(false),
         })
     }
 
@@ -188,7 +188,7 @@ impl SnapshotDir {
 
     /// Loads the newest valid snapshot. Corrupt files are logged and quarantined. Files that fail
     /// with an I/O error are skipped but left in place, because the error may be transient.
-    pub(crate) fn newest(&self) -> Result<Option<(SnapshotHeader, MetaState)>, StoreError> {
+    pub(crate) fn load_newest(&self) -> Result<Option<(SnapshotHeader, MetaState)>, StoreError> {
         for path in self.list()? {
             let file = SnapshotFile::open(path.clone(), false).map_err(StoreError::io(&path));
             match file.and_then(|mut file| file.take()) {
@@ -199,8 +199,8 @@ impl SnapshotDir {
                 }
                 Err(error @ StoreError::Snapshot { .. }) => {
                     tracing::warn!(%error, "trying the previous snapshot; the damaged one is kept as .damaged");
-                    let aside = path.with_extension("damaged");
-                    atomic_file::rename(&path, &aside).map_err(StoreError::io(&path))?;
+                    let quarantine_path = path.with_extension("damaged");
+                    atomic_file::rename(&path, &quarantine_path).map_err(StoreError::io(&path))?;
                 }
                 Err(error) => return Err(error),
             }
@@ -222,7 +222,7 @@ impl SnapshotDir {
 
     /// Records that the newest snapshot is unreadable.
     pub(crate) fn mark_newest_unreadable(&self) {
-        self.is_newest_bad.store(true, Ordering::Release);
+        self.is_newest_unreadable.store(true, Ordering::Release);
     }
 
     /// Free bytes in the file system.
@@ -260,17 +260,18 @@ impl SnapshotDir {
     /// there is still too little space: the rest is reserved for the log.
     pub(crate) fn write(
         &self,
-        head: &SnapshotHeader,
+        header: &SnapshotHeader,
         state: &MetaState,
     ) -> Result<Option<SnapshotFile>, StoreError> {
         if !self.reclaim_space()? {
             return Ok(None);
         }
-        self.write_by(&head.meta, |tmp| write(tmp, head, state))
+        self.write_with(&header.meta, |tmp| write(tmp, header, state))
     }
 
-    /// Adds the snapshot that `write` writes to a file.
-    fn write_by(
+    /// Calls `write` to fill a temporary file, and commits that file as a snapshot. Returns `None`
+    /// if the disk is full.
+    fn write_with(
         &self,
         meta: &SnapshotMeta,
         write: impl FnOnce(&Path) -> io::Result<()>,
@@ -301,7 +302,7 @@ impl SnapshotDir {
     /// Deletes all snapshots except the newest, unless that one is unreadable. Returns whether any
     /// was deleted.
     fn remove_older(&self) -> Result<bool, StoreError> {
-        if self.is_newest_bad.load(Ordering::Acquire) {
+        if self.is_newest_unreadable.load(Ordering::Acquire) {
             return Ok(false);
         }
         let mut removed = false;
@@ -315,10 +316,10 @@ impl SnapshotDir {
     /// Whether there is space for a snapshot a quarter larger than the last one. Quotas may not be
     /// visible here.
     fn has_space(&self) -> Result<bool, StoreError> {
-        // The newest may be unreadable; that was already logged when loading it.
-        let last = self.newest_bytes()?;
+        // The newest snapshot may be unreadable; that was already logged when loading it.
+        let newest_size = self.newest_bytes()?;
         let free = self.free_bytes().map_err(StoreError::io(&self.path))?;
-        Ok(free >= last + last / 4 + LOG_RESERVE_BYTES)
+        Ok(free >= newest_size + newest_size / 4 + LOG_RESERVE_BYTES)
     }
 
     /// Creates a temporary file for an incoming snapshot, deleting older snapshots if space is
@@ -352,12 +353,12 @@ impl SnapshotDir {
         meta: &SnapshotMeta,
     ) -> Result<SnapshotFile, StoreError> {
         let contents = received.contents.take();
-        let mut placed = self.place(received, meta)?;
+        let mut placed = self.move_or_copy_in(received, meta)?;
         placed.contents = contents;
         Ok(placed)
     }
 
-    fn place(
+    fn move_or_copy_in(
         &self,
         mut received: SnapshotFile,
         meta: &SnapshotMeta,
@@ -385,12 +386,12 @@ impl SnapshotDir {
         failpoint::hit(Failpoint::SnapshotDurable);
         let file = SnapshotFile::open(path.clone(), false).map_err(StoreError::io(&path))?;
         self.newest_id.store(rand::random(), Ordering::Release);
-        let all = self.list()?;
+        let snapshot_paths = self.list()?;
         // The unreadable snapshot may be newer than this one.
-        if all.first() == Some(&path) {
-            self.is_newest_bad.store(false, Ordering::Release);
+        if snapshot_paths.first() == Some(&path) {
+            self.is_newest_unreadable.store(false, Ordering::Release);
         }
-        for old in all.into_iter().skip(SNAPSHOTS_KEPT) {
+        for old in snapshot_paths.into_iter().skip(SNAPSHOTS_KEPT) {
             remove(&old);
         }
         Ok(file)
@@ -415,7 +416,7 @@ impl SnapshotDir {
     }
 
     fn temporary_path(&self) -> PathBuf {
-        let number = self.temporaries.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_tmp_number.fetch_add(1, Ordering::Relaxed);
         self.path.join(format!("snapshot-{number}.tmp"))
     }
 }
@@ -470,13 +471,13 @@ impl Drop for IncomingSnapshot {
     }
 }
 
-fn write(path: &Path, head: &SnapshotHeader, state: &MetaState) -> io::Result<()> {
+fn write(path: &Path, header: &SnapshotHeader, state: &MetaState) -> io::Result<()> {
     let mut file = ChecksumWriter::new(BufWriter::with_capacity(BUFFER_BYTES, File::create(path)?));
-    let head = postcard::to_allocvec(head).map_err(io::Error::other)?;
-    let head_bytes = u32::try_from(head.len()).map_err(io::Error::other)?;
+    let header = postcard::to_allocvec(header).map_err(io::Error::other)?;
+    let header_len = u32::try_from(header.len()).map_err(io::Error::other)?;
     file.write_all(MAGIC)?;
-    file.write_all(&head_bytes.to_le_bytes())?;
-    file.write_all(&head)?;
+    file.write_all(&header_len.to_le_bytes())?;
+    file.write_all(&header)?;
     state.write_snapshot(&mut file)?;
     file.finish()?
         .into_inner()
@@ -485,7 +486,7 @@ fn write(path: &Path, head: &SnapshotHeader, state: &MetaState) -> io::Result<()
 }
 
 fn load(path: &Path, file: &File) -> Result<(SnapshotHeader, MetaState), StoreError> {
-    let (head, mut body) = open_checked(path, file)?;
+    let (header, mut body) = open_checked(path, file)?;
     // The checksum is valid, so a decoding error means another version.
     let state = MetaState::read_snapshot(&mut body).map_err(|error| match error {
         SnapshotError::Io(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
@@ -496,7 +497,7 @@ fn load(path: &Path, file: &File) -> Result<(SnapshotHeader, MetaState), StoreEr
             reason: other.to_string(),
         },
     })?;
-    Ok((head, state))
+    Ok((header, state))
 }
 
 /// Verifies the whole file. Returns its header and a reader for the state.
@@ -517,14 +518,14 @@ fn open_checked<'f>(
         .map_err(StoreError::io(path))?;
     let mut body = BufReader::with_capacity(BUFFER_BYTES, rewound.take(length));
     // As in `load`: anything but an I/O error means another version.
-    let head = read_header(&mut body).map_err(|error| match error.raw_os_error() {
+    let header = read_header(&mut body).map_err(|error| match error.raw_os_error() {
         Some(_) => StoreError::io(path)(error),
         None => StoreError::Version {
             path: path.to_owned(),
             reason: error.to_string(),
         },
     })?;
-    Ok((head, body))
+    Ok((header, body))
 }
 
 fn read_header(body: &mut impl Read) -> io::Result<SnapshotHeader> {
@@ -555,12 +556,12 @@ fn verify(mut file: &File) -> io::Result<Result<u64, String>> {
         return Ok(Err("it is too short".into()));
     };
     file.seek(SeekFrom::Start(0))?;
-    let mut checked = ChecksumWriter::new(io::sink());
+    let mut checksum = ChecksumWriter::new(io::sink());
     let mut body = BufReader::with_capacity(BUFFER_BYTES, file.take(length));
-    io::copy(&mut body, &mut checked)?;
+    io::copy(&mut body, &mut checksum)?;
     let mut trailer = [0; TRAILER_BYTES];
     file.read_exact_at(&mut trailer, length)?;
-    Ok(if trailer == checked.trailer() {
+    Ok(if trailer == checksum.trailer() {
         Ok(length)
     } else if trailer.starts_with(&length.to_le_bytes()) {
         Err("its checksum does not match".into())
@@ -575,7 +576,7 @@ mod tests {
 
     use super::*;
 
-    fn fails(errno: i32) -> impl FnOnce(&Path) -> io::Result<()> {
+    fn write_failing_with(errno: i32) -> impl FnOnce(&Path) -> io::Result<()> {
         move |tmp| fs::write(tmp, "half written").and(Err(io::Error::from_raw_os_error(errno)))
     }
 
@@ -585,7 +586,7 @@ mod tests {
         let dir = SnapshotDir::open(tmp.path())?;
         for errno in [libc::ENOSPC, libc::EDQUOT] {
             assert!(
-                dir.write_by(&SnapshotMeta::default(), fails(errno))?
+                dir.write_with(&SnapshotMeta::default(), write_failing_with(errno))?
                     .is_none(),
                 "error {errno}"
             );
@@ -595,8 +596,8 @@ mod tests {
                 "the partial file is deleted"
             );
         }
-        dir.write_by(&SnapshotMeta::default(), fails(libc::EIO))
-            .expect_err("the disk is broken");
+        dir.write_with(&SnapshotMeta::default(), write_failing_with(libc::EIO))
+            .expect_err("an I/O error is not deferred");
         Ok(())
     }
 
@@ -605,8 +606,8 @@ mod tests {
         let tmp = tempfile::tempdir().expect("tmp");
         fs::create_dir(tmp.path().join("snapshot-0.tmp")).expect("creates");
         let dir = SnapshotDir::open(tmp.path())?;
-        let written = dir.write_by(&SnapshotMeta::default(), |tmp| fs::write(tmp, "state"))?;
-        assert!(written.is_some(), "it gets another name");
+        let written = dir.write_with(&SnapshotMeta::default(), |tmp| fs::write(tmp, "state"))?;
+        assert!(written.is_some(), "the snapshot uses another temporary name");
         Ok(())
     }
 
@@ -628,7 +629,7 @@ mod tests {
                 last_log_id: at(index),
                 ..SnapshotMeta::default()
             };
-            dir.write_by(&meta, |tmp| fs::write(tmp, "state"))
+            dir.write_with(&meta, |tmp| fs::write(tmp, "state"))
         };
         write(10)?;
         let unreadable = dir.path_of(at(20));
@@ -637,16 +638,16 @@ mod tests {
         write(15)?;
         assert!(
             !dir.remove_older()? && dir.path_of(at(15)).exists(),
-            "it is the newest that can be read"
+            "the newest readable snapshot is retained"
         );
         write(30)?;
-        assert!(dir.remove_older()?, "the newest can be read again");
+        assert!(dir.remove_older()?, "older snapshots are deleted once the newest is readable");
         assert_eq!(dir.list()?, [dir.path_of(at(30))]);
         Ok(())
     }
 
     /// Creates two sparse snapshot files of `bytes` bytes each.
-    fn two(dir: &SnapshotDir, bytes: u64) -> [PathBuf; 2] {
+    fn create_two_snapshots(dir: &SnapshotDir, bytes: u64) -> [PathBuf; 2] {
         [1, 2].map(|index| {
             let path = dir.path.join(format!("snapshot-{index:020}-1"));
             File::create(&path)
@@ -660,25 +661,25 @@ mod tests {
     fn older_snapshot_is_deleted_for_incoming_one() -> Result<(), StoreError> {
         let tmp = tempfile::tempdir().expect("tmp");
         let dir = SnapshotDir::open(tmp.path())?;
-        let [old, new] = two(&dir, 1);
+        let [old, new] = create_two_snapshots(&dir, 1);
         let mut incoming = dir.receive()?;
         assert!(old.exists() && new.exists(), "there is enough space");
-        // It turns out to be larger than the disk.
+        // Simulate an incoming snapshot that is larger than the free space.
         incoming.file = File::options()
             .write(true)
             .open("/dev/full")
             .expect("opens");
         let error = dir
             .append(&mut incoming, b"more")
-            .expect_err("it is still too large");
+            .expect_err("the disk is still full");
         assert!(atomic_file::is_full(&error), "{error}");
         assert!(!old.exists() && new.exists());
 
-        let [old, new] = two(&dir, atomic_file::free_bytes(tmp.path()).expect("tells"));
+        let [old, new] = create_two_snapshots(&dir, atomic_file::free_bytes(tmp.path()).expect("tells"));
         dir.mark_newest_unreadable();
         drop(dir.receive()?);
-        assert!(old.exists(), "it may be the only one that is left");
-        dir.is_newest_bad.store(false, Ordering::Release);
+        assert!(old.exists(), "the only readable snapshot is retained");
+        dir.is_newest_unreadable.store(false, Ordering::Release);
         let mut incoming = dir.receive()?;
         assert!(
             !old.exists() && new.exists(),

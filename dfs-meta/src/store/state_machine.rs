@@ -96,10 +96,10 @@ impl StateMachine {
         purged: Option<u64>,
         feature_version_max: u32,
     ) -> Result<Self, StoreError> {
-        let restored = snapshots.newest()?;
+        let restored = snapshots.load_newest()?;
         let found = restored
             .as_ref()
-            .and_then(|(head, _)| head.meta.last_log_id)
+            .and_then(|(header, _)| header.meta.last_log_id)
             .map(|id| id.index);
         if let Some(purged) = purged.filter(|purged| found < Some(*purged)) {
             return Err(StoreError::NoSnapshot {
@@ -108,18 +108,18 @@ impl StateMachine {
                 found: found.unwrap_or(0),
             });
         }
-        let position = restored.map_or_else(AppliedState::default, |(head, state)| AppliedState {
+        let applied_state = restored.map_or_else(AppliedState::default, |(header, state)| AppliedState {
             state,
-            applied: head.meta.last_log_id,
-            membership: head.meta.last_membership.clone(),
-            now_ns: head.now_ns,
-            snapshot: Some(head.meta),
+            applied: header.meta.last_log_id,
+            membership: header.meta.last_membership.clone(),
+            now_ns: header.now_ns,
+            snapshot: Some(header.meta),
         });
-        let newest_event = Arc::new(watch::Sender::new(position.state.last_event()));
+        let newest_event = Arc::new(watch::Sender::new(applied_state.state.last_event()));
         let changes = Arc::new(ChangeFeed::new());
-        let now_ns = Arc::new(AtomicI64::new(position.now_ns));
+        let now_ns = Arc::new(AtomicI64::new(applied_state.now_ns));
         Ok(Self {
-            applied_state: Arc::new(RwLock::new(position)),
+            applied_state: Arc::new(RwLock::new(applied_state)),
             now_ns,
             snapshots,
             feature_version_max,
@@ -135,8 +135,8 @@ impl StateMachine {
 
     /// Returns a clone of the state with the id of its last entry.
     pub(crate) fn clone_state(&self) -> (MetaState, Option<LogId>) {
-        let position = self.read();
-        (position.state.clone(), position.applied)
+        let applied_state = self.read();
+        (applied_state.state.clone(), applied_state.applied)
     }
 
     /// Id of the last applied entry.
@@ -183,13 +183,13 @@ impl StateMachine {
         self.applied_state.write()
     }
 
-    async fn blocking<R: Send + 'static>(
+    async fn run_blocking<R: Send + 'static>(
         &self,
         f: impl FnOnce(&SnapshotDir) -> Result<R, StoreError> + Send + 'static,
     ) -> io::Result<R> {
         let snapshots = self.snapshots.clone();
-        let done = dfs_rpc::sim_hooks::spawn_blocking(move || f(&snapshots)).await;
-        Ok(done.map_err(io::Error::other)??)
+        let result = dfs_rpc::sim_hooks::spawn_blocking(move || f(&snapshots)).await;
+        Ok(result.map_err(io::Error::other)??)
     }
 
     /// Applies committed entries and returns the outcomes of each.
@@ -202,20 +202,20 @@ impl StateMachine {
     ) -> io::Result<Vec<BatchOutcomes>> {
         let known = self.feature_version_max;
         let cost = {
-            let position = self.read();
-            if let Some(found) = position.first_unsupported(&entries, known) {
+            let applied_state = self.read();
+            if let Some(found) = applied_state.first_unsupported(&entries, known) {
                 // Applying the entry would make this node diverge. The error stops the node; after
                 // an upgrade it continues from here.
                 return Err(StoreError::FeatureVersion { found, known }.into());
             }
-            position.apply_cost(&entries)
+            applied_state.apply_cost(&entries)
         };
         let outcomes = if cost > BLOCKING_CHUNKS_MAX {
             self.apply_on_clone(entries).await?
         } else {
-            let mut position = self.write();
-            let output = position.apply_all(entries);
-            self.publish(&position, output)
+            let mut applied_state = self.write();
+            let output = applied_state.apply_all(entries);
+            self.finish_apply(&applied_state, output)
         };
         self.publish_newest_event(self.read_local(MetaState::last_event));
         Ok(outcomes)
@@ -224,40 +224,40 @@ impl StateMachine {
     /// Applies `entries` to a clone of the state while readers use the original, then swaps the
     /// two. The caller is the only writer, so no change is lost.
     async fn apply_on_clone(&self, entries: Vec<Entry>) -> io::Result<Vec<BatchOutcomes>> {
-        let mut position = {
-            let now = self.read();
-            let state = now.state.clone();
-            let membership = now.membership.clone();
+        let mut applied_state = {
+            let current = self.read();
+            let state = current.state.clone();
+            let membership = current.membership.clone();
             AppliedState {
                 state,
                 membership,
-                applied: now.applied,
-                now_ns: now.now_ns,
+                applied: current.applied,
+                now_ns: current.now_ns,
                 snapshot: None,
             }
         };
         let work = move || {
-            let done = position.apply_all(entries);
-            (position, done)
+            let output = applied_state.apply_all(entries);
+            (applied_state, output)
         };
-        let (made, done) = dfs_rpc::sim_hooks::spawn_blocking(work)
+        let (new_state, output) = dfs_rpc::sim_hooks::spawn_blocking(work)
             .await
             .map_err(io::Error::other)?;
-        let mut position = self.write();
+        let mut applied_state = self.write();
         // A snapshot may have been written in the meantime.
-        let snapshot = position.snapshot.take();
-        let old = std::mem::replace(&mut *position, AppliedState { snapshot, ..made });
-        let applied = self.publish(&position, done);
-        drop(position);
+        let snapshot = applied_state.snapshot.take();
+        let old = std::mem::replace(&mut *applied_state, AppliedState { snapshot, ..new_state });
+        let applied = self.finish_apply(&applied_state, output);
+        drop(applied_state);
         drop(dfs_rpc::sim_hooks::spawn_blocking(move || drop(old)));
         Ok(applied)
     }
 
     /// Updates the timestamp and the change feed. The caller holds the write lock.
-    fn publish(&self, position: &AppliedState, done: ApplyOutput) -> Vec<BatchOutcomes> {
-        self.now_ns.store(position.now_ns, Ordering::Release);
-        self.changes.append(done.changed);
-        done.applied
+    fn finish_apply(&self, applied_state: &AppliedState, output: ApplyOutput) -> Vec<BatchOutcomes> {
+        self.now_ns.store(applied_state.now_ns, Ordering::Release);
+        self.changes.append(output.invalidations);
+        output.outcomes
     }
 
     async fn install(&self, meta: SnapshotMeta, mut snapshot: SnapshotFile) -> io::Result<()> {
@@ -267,27 +267,27 @@ impl StateMachine {
         }
         let expected = meta.clone();
         let (now_ns, state) = self
-            .blocking(move |dir| {
-                let (head, state) = snapshot.take()?;
-                if head.meta.last_log_id != expected.last_log_id {
+            .run_blocking(move |dir| {
+                let (header, state) = snapshot.take()?;
+                if header.meta.last_log_id != expected.last_log_id {
                     let path = "received".into();
-                    let reason = format!("it holds {}, but {expected} was announced", head.meta);
+                    let reason = format!("it holds {}, but {expected} was announced", header.meta);
                     return Err(StoreError::Snapshot { path, reason });
                 }
                 dir.adopt(snapshot, &expected)?;
-                Ok((head.now_ns, state))
+                Ok((header.now_ns, state))
             })
             .await?;
         let old = {
-            let mut position = self.write();
-            position.applied = meta.last_log_id;
-            position.now_ns = position.now_ns.max(now_ns);
-            self.now_ns.store(position.now_ns, Ordering::Release);
-            position.membership = meta.last_membership.clone();
-            position.snapshot = Some(meta);
+            let mut applied_state = self.write();
+            applied_state.applied = meta.last_log_id;
+            applied_state.now_ns = applied_state.now_ns.max(now_ns);
+            self.now_ns.store(applied_state.now_ns, Ordering::Release);
+            applied_state.membership = meta.last_membership.clone();
+            applied_state.snapshot = Some(meta);
             self.publish_newest_event(state.last_event());
             self.changes.reset();
-            std::mem::replace(&mut position.state, state)
+            std::mem::replace(&mut applied_state.state, state)
         };
         failpoint::hit(Failpoint::SnapshotInstalled);
         // Freeing millions of tree nodes takes a while.
@@ -302,8 +302,8 @@ const BLOCKING_CHUNKS_MAX: u64 = 5_000;
 
 /// Result of applying entries.
 struct ApplyOutput {
-    applied: Vec<BatchOutcomes>,
-    changed: Vec<(Option<SessionId>, Invalidation)>,
+    outcomes: Vec<BatchOutcomes>,
+    invalidations: Vec<(Option<SessionId>, Invalidation)>,
 }
 
 impl AppliedState {
@@ -317,26 +317,26 @@ impl AppliedState {
 
     /// Returns the first feature version above `known` that an entry requires or sets.
     fn first_unsupported(&self, entries: &[Entry], known: u32) -> Option<u32> {
-        let needed = |entry: &Entry| match &entry.payload {
+        let required_version = |entry: &Entry| match &entry.payload {
             EntryPayload::Normal(batch) => self.state.feature_version_after(batch),
             EntryPayload::Blank | EntryPayload::Membership(_) => self.state.feature_version(),
         };
-        entries.iter().map(needed).find(|version| *version > known)
+        entries.iter().map(required_version).find(|version| *version > known)
     }
 
     fn apply_all(&mut self, entries: Vec<Entry>) -> ApplyOutput {
-        let mut changed = Vec::new();
+        let mut invalidations = Vec::new();
         let applied = entries
             .into_iter()
-            .map(|entry| self.apply(entry, &mut changed))
+            .map(|entry| self.apply(entry, &mut invalidations))
             .collect();
-        ApplyOutput { applied, changed }
+        ApplyOutput { outcomes: applied, invalidations }
     }
 
     fn apply(
         &mut self,
         entry: Entry,
-        changed: &mut Vec<(Option<SessionId>, Invalidation)>,
+        invalidations: &mut Vec<(Option<SessionId>, Invalidation)>,
     ) -> BatchOutcomes {
         self.applied = Some(entry.log_id);
         match entry.payload {
@@ -346,7 +346,7 @@ impl AppliedState {
                 self.now_ns = self.now_ns.max(batch.now_ns);
                 BatchOutcomes(
                     self.state.apply_with_changes(&batch, |session, change| {
-                        changed.push((session, change))
+                        invalidations.push((session, change))
                     }),
                 )
             }
@@ -366,8 +366,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let position = self.read();
-        Ok((position.applied, position.membership.clone()))
+        let applied_state = self.read();
+        Ok((applied_state.applied, applied_state.membership.clone()))
     }
 
     async fn apply<S>(&mut self, entries: S) -> io::Result<()>
@@ -385,17 +385,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let position = self.read();
+        let applied_state = self.read();
         let meta = SnapshotMeta {
-            last_log_id: position.applied,
-            last_membership: position.membership.clone(),
+            last_log_id: applied_state.applied,
+            last_membership: applied_state.membership.clone(),
         };
         SnapshotBuilder {
-            head: SnapshotHeader {
+            header: SnapshotHeader {
                 meta,
-                now_ns: position.now_ns,
+                now_ns: applied_state.now_ns,
             },
-            state: position.state.clone(),
+            state: applied_state.state.clone(),
             state_machine: self.clone(),
         }
     }
@@ -413,7 +413,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return Ok(None);
         };
         let wanted = meta.clone();
-        let snapshot = self.blocking(move |dir| Ok(dir.get(&wanted))).await?;
+        let snapshot = self.run_blocking(move |dir| Ok(dir.get(&wanted))).await?;
         Ok(Some(Snapshot { meta, snapshot }))
     }
 }
@@ -423,7 +423,7 @@ const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Writes one snapshot.
 pub(crate) struct SnapshotBuilder {
-    head: SnapshotHeader,
+    header: SnapshotHeader,
     state: MetaState,
     state_machine: StateMachine,
 }
@@ -434,13 +434,13 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let state = std::mem::take(&mut self.state);
         let started = std::time::Instant::now();
-        let meta = self.head.meta.clone();
+        let meta = self.header.meta.clone();
         let snapshot = loop {
-            let head = self.head.clone();
+            let header = self.header.clone();
             let state = state.clone();
             let written = self
                 .state_machine
-                .blocking(move |dir| dir.write(&head, &state))
+                .run_blocking(move |dir| dir.write(&header, &state))
                 .await;
             match written? {
                 Some(snapshot) => break snapshot,
@@ -457,11 +457,11 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         };
         let index = meta.last_log_id.map_or(0, |id| id.index);
         tracing::info!(index, bytes = snapshot.length(), elapsed = ?started.elapsed(), "snapshot written");
-        let mut position = self.state_machine.write();
-        if position.snapshot.as_ref().and_then(|s| s.last_log_id) <= meta.last_log_id {
-            position.snapshot = Some(meta.clone());
+        let mut applied_state = self.state_machine.write();
+        if applied_state.snapshot.as_ref().and_then(|s| s.last_log_id) <= meta.last_log_id {
+            applied_state.snapshot = Some(meta.clone());
         }
-        drop(position);
+        drop(applied_state);
         // Dropping the clone frees the old versions of everything that changed meanwhile, which can
         // take long.
         drop(dfs_rpc::sim_hooks::spawn_blocking(move || drop(state)));
@@ -670,7 +670,7 @@ mod tests {
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
         let mut state_machine =
             StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
-        let mut alone = MetaState::default();
+        let mut reference_state = MetaState::default();
         for (index, command) in (1..).zip(commands()) {
             let batch = SharedBatch::new(CommandBatch {
                 now_ns: 1_000 * index as i64,
@@ -688,10 +688,10 @@ mod tests {
                 log_id,
                 payload: EntryPayload::Normal(batch.clone()),
             };
-            let is_long =
+            let is_expensive =
                 state_machine.read_local(|state| state.apply_cost(&batch)) > BLOCKING_CHUNKS_MAX;
             assert_eq!(
-                is_long,
+                is_expensive,
                 index >= 7,
                 "only the commit and the unlink of the large file are expensive"
             );
@@ -699,7 +699,7 @@ mod tests {
                 .apply_entries(vec![entry])
                 .await
                 .expect("applied");
-            assert_eq!(applied[0].0, alone.apply(&batch));
+            assert_eq!(applied[0].0, reference_state.apply(&batch));
             assert!(applied[0].0.iter().all(Result::is_ok), "{applied:?}");
             assert_eq!(
                 (state_machine.applied(), state_machine.now_ns()),
@@ -711,11 +711,11 @@ mod tests {
             state.write_snapshot(&mut bytes).expect("in memory");
             bytes
         };
-        assert!(state_machine.read_local(bytes) == bytes(&alone));
+        assert!(state_machine.read_local(bytes) == bytes(&reference_state));
         assert_eq!(
             state_machine.read_local(|state| state.counters().garbage_chunks),
             BLOCKING_CHUNKS_MAX + 1
         );
-        assert_eq!(*state_machine.newest_event().borrow(), alone.last_event());
+        assert_eq!(*state_machine.newest_event().borrow(), reference_state.last_event());
     }
 }

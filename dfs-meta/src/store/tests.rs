@@ -62,7 +62,7 @@ fn blank(index: u64) -> Entry {
 }
 
 fn encoded(value: &impl serde::Serialize) -> Vec<u8> {
-    codec::encode(value).expect("it can be encoded")
+    codec::encode(value).expect("value is encodable")
 }
 
 fn session(index: u64, bytes: usize) -> Entry {
@@ -133,17 +133,17 @@ async fn purge_removes_entries_that_conflict_with_snapshot() -> Outcome {
     let mut log = LogStore::open(dir.path())?;
     log.blocking_append((0..20).map(blank)).await?;
     // The snapshot has another entry 10, committed in a later term.
-    let agreed = LogId::new(
+    let snapshot_id = LogId::new(
         LeaderId {
             term: 2,
             node_id: 2,
         },
         10,
     );
-    log.purge(agreed).await?;
+    log.purge(snapshot_id).await?;
     let state = LogState {
-        last_purged_log_id: Some(agreed),
-        last_log_id: Some(agreed),
+        last_purged_log_id: Some(snapshot_id),
+        last_log_id: Some(snapshot_id),
     };
     assert_eq!(log.get_log_state().await?, state);
     log.close().await?;
@@ -223,7 +223,7 @@ async fn purge_frees_disk_space() -> Outcome {
         next += 100;
         log.purge(at(next - 10)).await?;
         // In total, 40 MB are written.
-        let size = walk(dir.path());
+        let size = disk_usage(dir.path());
         assert!(size < 6 << 20, "{size} bytes");
     }
     log.close().await?;
@@ -237,14 +237,14 @@ async fn purge_frees_disk_space() -> Outcome {
     Ok(())
 }
 
-fn walk(path: &Path) -> u64 {
+fn disk_usage(path: &Path) -> u64 {
     fs::read_dir(path)
         .unwrap()
         .map(|entry| {
             let entry = entry.unwrap();
             let meta = entry.metadata().unwrap();
             if meta.is_dir() {
-                walk(&entry.path())
+                disk_usage(&entry.path())
             } else {
                 meta.len()
             }
@@ -299,7 +299,7 @@ fn log_of_other_version_is_not_reported_as_corrupt() -> Outcome {
     }
     // Payloads are decoded lazily.
     let (_dir, wal) = put(encoded(&(at(1), 99_u32)))?;
-    check(wal.read(0, 2).expect_err("no such payload is known"));
+    check(wal.read(0, 2).expect_err("payload type is unknown"));
     Ok(())
 }
 
@@ -365,7 +365,7 @@ async fn log_behind_watermark_is_rejected() -> Outcome {
         change(&wal)?;
         Ok(wal.flush()?)
     };
-    let refused = || {
+    let open_error = || {
         LogStore::open(dir.path())
             .err()
             .expect("refused")
@@ -375,7 +375,7 @@ async fn log_behind_watermark_is_rejected() -> Outcome {
         wal.truncate(19);
         Ok(())
     })?;
-    let error = refused();
+    let error = open_error();
     assert!(
         error.contains("up to 19, and it ends at 18") && error.contains("start this node again"),
         "{error}"
@@ -386,7 +386,7 @@ async fn log_behind_watermark_is_rejected() -> Outcome {
         wal.put_vote(encoded(&Vote::new(1, 1)));
         Ok(())
     })?;
-    let error = refused();
+    let error = open_error();
     assert!(error.contains("its vote was"), "{error}");
     // The solution that the message suggests.
     fs::remove_file(dir.path().join("MARK"))?;
@@ -395,7 +395,7 @@ async fn log_behind_watermark_is_rejected() -> Outcome {
     log.close().await?;
     drop(log);
     fs::remove_file(dir.path().join("journal-0000000001"))?;
-    let error = refused();
+    let error = open_error();
     assert!(error.contains("it is empty"), "{error}");
     Ok(())
 }
@@ -465,13 +465,13 @@ fn files(dir: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn the_newest_two_snapshots_are_kept_and_the_newest_is_restored() {
+async fn two_snapshots_are_retained_and_newest_is_loaded() {
     let dir = tempfile::tempdir().unwrap();
     let state_machine = snapshots(dir.path(), &[10, 20, 30]).await;
     assert_eq!(files(dir.path()).len(), 2);
     fs::write(dir.path().join("snapshots/snapshot-7.tmp"), "half written").unwrap();
     let restored = open_state_machine(dir.path(), Some(30)).unwrap();
-    assert_eq!(files(dir.path()).len(), 2, "left-overs are removed");
+    assert_eq!(files(dir.path()).len(), 2, "temporary files are removed");
     assert_eq!((restored.applied(), restored.now_ns()), (Some(at(30)), 30));
     let bytes = |state_machine: &StateMachine| {
         let mut bytes = Vec::new();
@@ -522,7 +522,7 @@ async fn unreadable_snapshot_is_skipped() {
     fs::create_dir(&newest).unwrap();
     let state_machine = open_state_machine(dir.path(), Some(10)).unwrap();
     assert_eq!(state_machine.applied().map(|id| id.index), Some(10));
-    assert!(newest.exists(), "it may be readable next time");
+    assert!(newest.exists(), "the snapshot is not quarantined, because the error may be transient");
 }
 
 #[tokio::test]
@@ -530,7 +530,7 @@ async fn inaccessible_snapshot_does_not_block_others() {
     let dir = tempfile::tempdir().unwrap();
     drop(snapshots(dir.path(), &[10, 20]).await);
     let newest = dir.path().join("snapshots").join(&files(dir.path())[1]);
-    // A link to itself can neither be opened nor examined, as a file with an unreadable inode.
+    // A symlink loop makes both open and stat fail, like an unreadable inode.
     fs::remove_file(&newest).unwrap();
     symlink(&newest, &newest).unwrap();
     // A directory cannot be deleted like a file.
@@ -550,7 +550,7 @@ async fn inaccessible_snapshot_does_not_block_others() {
         .unwrap();
     assert!(
         oldest.exists() && files(dir.path()).len() == 3,
-        "the older good one has gone"
+        "the older valid snapshot is deleted"
     );
     assert_eq!(
         open_state_machine(dir.path(), Some(30))
@@ -572,7 +572,7 @@ async fn snapshot_of_other_version_is_preserved() {
     let newest = dir.path().join("snapshots").join(&files(dir.path())[1]);
     let good = fs::read(&newest).unwrap();
     let head = u32::from_le_bytes(good[8..12].try_into().unwrap()) as usize;
-    // The first bytes, the length of the head, and the state, which begins with its format.
+    // Modify the magic number, the header length, and the format byte of the state.
     for at in [7, 11, 12 + head] {
         let mut bytes = good.clone();
         bytes[at] = 99;
@@ -614,6 +614,6 @@ async fn an_older_snapshot_is_not_installed() {
             .unwrap()
             .applied(),
         Some(at(20)),
-        "it is on disk too"
+        "the installed snapshot is persisted"
     );
 }

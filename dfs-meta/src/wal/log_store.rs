@@ -114,7 +114,7 @@ impl LogStore {
                 });
             }
             view.last = Some(id);
-            view.place(id, size);
+            view.push_span(id, size);
         }
         view.tail_from = view.last.map_or(0, |id| id.index + 1);
         watermark.check(
@@ -182,7 +182,7 @@ impl LogStore {
 
     /// Writes what is queued, flushes, and stops the writer.
     pub(crate) async fn close(&self) -> io::Result<()> {
-        let committed = self.committed_record()?;
+        let committed = self.take_committed_record()?;
         self.request(|done| WriteRequest::Close { committed, done })
             .await
     }
@@ -227,7 +227,7 @@ impl LogStore {
     }
 
     /// Encodes the committed log id if it changed since it was last written.
-    fn committed_record(&self) -> io::Result<Option<Vec<u8>>> {
+    fn take_committed_record(&self) -> io::Result<Option<Vec<u8>>> {
         let mut view = self.view();
         if !std::mem::take(&mut view.committed_dirty) {
             return Ok(None);
@@ -247,7 +247,7 @@ impl LogStore {
 
     /// Entries with an index in `from..to`.
     async fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
-        let (old_to, mut recent) = {
+        let (cached_from, mut cached_entries) = {
             let view = self.view();
             let split = view.tail_from.clamp(from, to.max(from));
             (
@@ -258,20 +258,20 @@ impl LogStore {
                     .collect(),
             )
         };
-        if from >= old_to {
-            return Ok(recent);
+        if from >= cached_from {
+            return Ok(cached_entries);
         }
         let wal = self.shared.wal.clone();
-        let old = dfs_rpc::sim_hooks::spawn_blocking(move || wal.read(from, old_to))
+        let disk_entries = dfs_rpc::sim_hooks::spawn_blocking(move || wal.read(from, cached_from))
             .await
             .map_err(io::Error::other)??;
         // Purged entries may still be on disk.
         let purged = self.purged_index();
-        let mut entries: Vec<Entry> = old
+        let mut entries: Vec<Entry> = disk_entries
             .into_iter()
             .filter(|entry| Some(entry.log_id.index) > purged)
             .collect();
-        entries.append(&mut recent);
+        entries.append(&mut cached_entries);
         Ok(entries)
     }
 }
@@ -280,11 +280,11 @@ impl LogView {
     fn push(&mut self, entry: Entry, size: u32) {
         let id = entry.log_id;
         self.last = self.last.max(Some(id));
-        self.place(id, size);
+        self.push_span(id, size);
         self.tail.insert(id.index, entry);
     }
 
-    fn place(&mut self, id: LogId, size: u32) {
+    fn push_span(&mut self, id: LogId, size: u32) {
         let start = self
             .entries
             .last_key_value()
@@ -378,11 +378,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let end = {
             let view = self.view();
             let mut spans = view.entries.range(start..end);
-            let full = spans
+            let end_offset_max = spans
                 .next()
                 .map_or(0, |(_, first)| first.start + MESSAGE_BYTES_MAX);
             spans
-                .find(|(_, span)| span.end > full)
+                .find(|(_, span)| span.end > end_offset_max)
                 .map_or(end, |(index, _)| *index)
         };
         let mut entries = self.read(start, end).await?;
@@ -414,7 +414,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let bytes = codec::encode(vote).map_err(io::Error::other)?;
-        let committed = self.committed_record()?;
+        let committed = self.take_committed_record()?;
         self.request(|done| WriteRequest::Vote {
             vote: *vote,
             bytes,
@@ -428,7 +428,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        // Written with the next append: it only saves work at the next start.
+        // The committed log id is written with the next append, because it only speeds up a
+        // restart.
         let mut view = self.view();
         view.committed = committed;
         view.committed_dirty = true;
@@ -460,7 +461,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         view.trim(self.shared.progress.flushed_next.load(Ordering::Acquire));
         drop(view);
-        let committed = self.committed_record()?;
+        let committed = self.take_committed_record()?;
         self.shared.writer.send(WriteRequest::Append {
             records,
             committed,
@@ -477,12 +478,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // A different entry at this index means that the snapshot came from another node and a
         // crash may have interrupted its installation. That entry and its successors were never
         // committed.
-        let is_other = self
+        let conflicts = self
             .view()
             .entries
             .get(&log_id.index)
             .is_some_and(|span| span.id != log_id);
-        if is_other {
+        if conflicts {
             self.truncate_from(log_id.index).await?;
         }
         self.view().purge(log_id);

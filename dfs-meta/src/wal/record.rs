@@ -32,7 +32,7 @@ pub(super) enum RecordKind {
 }
 
 impl RecordKind {
-    fn of(byte: u8) -> Option<Self> {
+    fn from_byte(byte: u8) -> Option<Self> {
         [
             Self::Entry,
             Self::Truncated,
@@ -51,7 +51,7 @@ pub(super) struct Record<'a> {
     pub(super) kind: RecordKind,
     pub(super) index: u64,
     /// Offset of the value in the file.
-    pub(super) at: usize,
+    pub(super) offset: usize,
     pub(super) value: &'a [u8],
 }
 
@@ -60,15 +60,15 @@ pub(super) fn segment_header(number: u64) -> [u8; SEGMENT_HEADER_BYTES] {
     let mut head = [0; SEGMENT_HEADER_BYTES];
     head[..8].copy_from_slice(&MAGIC);
     head[8..16].copy_from_slice(&number.to_le_bytes());
-    let sum = crc32c_of(&[&head[..16]]);
-    head[16..].copy_from_slice(&sum.to_le_bytes());
+    let crc = crc32c_of(&[&head[..16]]);
+    head[16..].copy_from_slice(&crc.to_le_bytes());
     head
 }
 
 /// Returns the format version if `bytes` starts with an intact header of another version.
 pub(super) fn other_version(bytes: &[u8]) -> Option<u8> {
-    let (head, sum) = bytes.get(..SEGMENT_HEADER_BYTES)?.split_at(16);
-    let is_intact = head.starts_with(&MAGIC[..7]) && sum == crc32c_of(&[head]).to_le_bytes();
+    let (head, crc) = bytes.get(..SEGMENT_HEADER_BYTES)?.split_at(16);
+    let is_intact = head.starts_with(&MAGIC[..7]) && crc == crc32c_of(&[head]).to_le_bytes();
     Some(head[7]).filter(|version| is_intact && *version != MAGIC[7])
 }
 
@@ -92,8 +92,8 @@ pub(super) fn head(
     head[0] = kind as u8;
     head[1..9].copy_from_slice(&index.to_le_bytes());
     head[9..13].copy_from_slice(&length.to_le_bytes());
-    let sum = crc32c_of(&[&number.to_le_bytes(), &head[..13], value]);
-    head[13..].copy_from_slice(&sum.to_le_bytes());
+    let crc = crc32c_of(&[&number.to_le_bytes(), &head[..13], value]);
+    head[13..].copy_from_slice(&crc.to_le_bytes());
     head
 }
 
@@ -107,7 +107,7 @@ pub(super) struct Records<'a> {
 
 impl<'a> Records<'a> {
     /// Returns `None` if `bytes` does not start with the header of segment `number`.
-    pub(super) fn of(bytes: &'a [u8], number: u64) -> Option<Self> {
+    pub(super) fn new(bytes: &'a [u8], number: u64) -> Option<Self> {
         (bytes.get(..SEGMENT_HEADER_BYTES)? == segment_header(number)).then_some(Self {
             bytes,
             number,
@@ -120,22 +120,22 @@ impl<'a> Iterator for Records<'a> {
     type Item = Record<'a>;
 
     fn next(&mut self) -> Option<Record<'a>> {
-        let found: &[u8; RECORD_HEADER_BYTES] = self.bytes.get(self.end..)?.first_chunk()?;
-        let kind = RecordKind::of(found[0])?;
-        let index = u64::from_le_bytes(*found[1..].first_chunk()?);
-        let length = u32::from_le_bytes(*found[9..].first_chunk()?);
+        let stored_header: &[u8; RECORD_HEADER_BYTES] = self.bytes.get(self.end..)?.first_chunk()?;
+        let kind = RecordKind::from_byte(stored_header[0])?;
+        let index = u64::from_le_bytes(*stored_header[1..].first_chunk()?);
+        let length = u32::from_le_bytes(*stored_header[9..].first_chunk()?);
         let at = self.end + RECORD_HEADER_BYTES;
         let value = self
             .bytes
             .get(at..at.checked_add(usize::try_from(length).ok()?)?)?;
-        if head(self.number, kind, index, length, value) != *found {
+        if head(self.number, kind, index, length, value) != *stored_header {
             return None;
         }
         self.end = at + value.len();
         Some(Record {
             kind,
             index,
-            at,
+            offset: at,
             value,
         })
     }
@@ -158,20 +158,20 @@ mod tests {
             push(&mut bytes, 7, kind, index, value);
             ends.push(bytes.len());
         }
-        let count = |bytes: &[u8]| Records::of(bytes, 7).map(Iterator::count);
+        let count = |bytes: &[u8]| Records::new(bytes, 7).map(Iterator::count);
         assert_eq!(count(&bytes), Some(4));
         assert!(
-            Records::of(&bytes, 8).is_none(),
+            Records::new(&bytes, 8).is_none(),
             "header of another segment"
         );
         for at in 0..bytes.len() {
-            let whole = ends.iter().filter(|end| **end <= at).count().checked_sub(1);
+            let intact_records = ends.iter().filter(|end| **end <= at).count().checked_sub(1);
             for bit in 0..8 {
                 let mut bad = bytes.clone();
                 bad[at] ^= 1 << bit;
-                assert_eq!(count(&bad), whole, "bit {bit} of byte {at}");
+                assert_eq!(count(&bad), intact_records, "bit {bit} of byte {at}");
             }
-            assert_eq!(count(&bytes[..at]), whole, "cut at {at}");
+            assert_eq!(count(&bytes[..at]), intact_records, "cut at {at}");
         }
         bytes.extend_from_slice(&[0; 100]);
         assert_eq!(count(&bytes), Some(4), "zeros are not a record");
@@ -183,16 +183,16 @@ mod tests {
         assert_eq!(other_version(&bytes), None);
         bytes[7] = 2;
         assert_eq!(other_version(&bytes), None, "its checksum does not match");
-        let sum = crc32c_of(&[&bytes[..16]]);
-        bytes[16..].copy_from_slice(&sum.to_le_bytes());
+        let crc = crc32c_of(&[&bytes[..16]]);
+        bytes[16..].copy_from_slice(&crc.to_le_bytes());
         assert_eq!(other_version(&bytes), Some(2));
-        assert!(Records::of(&bytes, 7).is_none());
+        assert!(Records::new(&bytes, 7).is_none());
     }
 
     #[test]
     fn record_of_other_segment_is_invalid() {
         let mut bytes = segment_header(7).to_vec();
         push(&mut bytes, 6, RecordKind::Entry, 1, b"left over");
-        assert_eq!(Records::of(&bytes, 7).map(Iterator::count), Some(0));
+        assert_eq!(Records::new(&bytes, 7).map(Iterator::count), Some(0));
     }
 }

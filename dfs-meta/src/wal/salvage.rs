@@ -43,14 +43,14 @@ impl SalvagedLog {
     /// # Errors
     /// The log is intact but was written by another version.
     pub(crate) fn open(root: &Path, next: u64) -> Result<Self, StoreError> {
-        let is_there = root.try_exists().map_err(StoreError::io(root))?;
-        let files = if is_there {
+        let root_exists = root.try_exists().map_err(StoreError::io(root))?;
+        let files = if root_exists {
             segment_numbers(root)?
         } else {
             Vec::new()
         };
-        let mut replay = Replay::of(root);
-        let mut parts = Vec::new();
+        let mut replay = Replay::new(root);
+        let mut runs = Vec::new();
         let mut damage = Vec::new();
         let mut expected = files.first().copied();
         for number in &files {
@@ -59,10 +59,10 @@ impl SalvagedLog {
                     "a file before {} is missing",
                     super::path_of(root, *number).display()
                 ));
-                parts.push(std::mem::take(&mut replay.index.entries));
+                runs.push(std::mem::take(&mut replay.index.entries));
             }
             expected = Some(number + 1);
-            if let Err(error) = replay.records(*number, files.last() == Some(number)) {
+            if let Err(error) = replay.replay_records(*number, files.last() == Some(number)) {
                 damage.push(match error {
                     StoreError::Corrupt {
                         path,
@@ -72,7 +72,7 @@ impl SalvagedLog {
                     StoreError::Io { path, source } => format!("{}: {source}", path.display()),
                     other => return Err(other),
                 });
-                parts.push(std::mem::take(&mut replay.index.entries));
+                runs.push(std::mem::take(&mut replay.index.entries));
             }
         }
         let WalContents {
@@ -81,30 +81,30 @@ impl SalvagedLog {
             purged,
             ..
         } = replay.contents()?;
-        parts.push(replay.index.entries);
-        let marked = if is_there {
+        runs.push(replay.index.entries);
+        let watermark_next = if root_exists {
             WatermarkFile::open(root).map(|mark| mark.current().next)
         } else {
             Ok(0)
         };
-        let marked = marked.unwrap_or_else(|error| {
+        let watermark_next = watermark_next.unwrap_or_else(|error| {
             damage.push(error.to_string());
             0
         });
-        let ends = parts
+        let ends = runs
             .iter()
             .filter_map(|part| part.last_key_value())
             .map(|(last, _)| last + 1);
-        let had = ends.max().unwrap_or(0).max(marked);
-        if had == 0 && vote.is_none() {
+        let original_end = ends.max().unwrap_or(0).max(watermark_next);
+        if original_end == 0 && vote.is_none() {
             damage.push(format!(
                 "{} holds no log: everything after the last snapshot is lost",
                 root.display()
             ));
         }
-        let entries = usable(parts, next);
+        let entries = usable_entries(runs, next);
         let end = entries.last_key_value().map_or(next, |(last, _)| last + 1);
-        let lost = (end < had).then(|| (end, had - 1));
+        let lost = (end < original_end).then(|| (end, original_end - 1));
         let files = replay.index.files;
         Ok(Self {
             root: root.to_owned(),
@@ -121,22 +121,22 @@ impl SalvagedLog {
     /// Returns the next batch of recoverable entries, starting at `next`.
     pub(crate) fn read(&self, next: u64) -> Result<Vec<Entry>, StoreError> {
         let mut bytes = 0;
-        let some = self.entries.range(next..).take_while(|(_, extent)| {
-            let fits = bytes == 0 || bytes + u64::from(extent.length) <= READ_BYTES_MAX;
-            bytes += u64::from(extent.length);
+        let batch = self.entries.range(next..).take_while(|(_, location)| {
+            let fits = bytes == 0 || bytes + u64::from(location.length) <= READ_BYTES_MAX;
+            bytes += u64::from(location.length);
             fits
         });
-        some.map(|(index, extent)| {
-            read_entry(&self.root, *index, *extent, &self.files[&extent.file])
+        batch.map(|(index, location)| {
+            read_entry(&self.root, *index, *location, &self.files[&location.segment])
         })
         .collect()
     }
 }
 
 /// Returns the contiguous entries from `next` on in the last run that starts at or before `next`.
-fn usable(parts: Vec<BTreeMap<u64, RecordLocation>>, next: u64) -> BTreeMap<u64, RecordLocation> {
+fn usable_entries(runs: Vec<BTreeMap<u64, RecordLocation>>, next: u64) -> BTreeMap<u64, RecordLocation> {
     let mut end = u64::MAX;
-    for mut part in parts.into_iter().rev() {
+    for mut part in runs.into_iter().rev() {
         let Some(first) = part.first_key_value().map(|(first, _)| *first) else {
             continue;
         };
@@ -167,8 +167,8 @@ mod tests {
                     (
                         index,
                         RecordLocation {
-                            file: 1,
-                            at: 0,
+                            segment: 1,
+                            offset: 0,
                             length: 0,
                         },
                     )
@@ -176,7 +176,7 @@ mod tests {
                 .collect()
         };
         let found = |next| {
-            usable(vec![part(0..10), part(6..8)], next)
+            usable_entries(vec![part(0..10), part(6..8)], next)
                 .into_keys()
                 .collect::<Vec<_>>()
         };

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::raft::types::{Entry, LeaderId, LogId};
 
-const SMALL: u64 = 2000;
+const SMALL_SEGMENT_BYTES: u64 = 2000;
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
@@ -16,7 +16,7 @@ fn id(term: u64, index: u64) -> LogId {
 }
 
 fn record(value: &impl serde::Serialize) -> Vec<u8> {
-    codec::encode(value).expect("it can be encoded")
+    codec::encode(value).expect("value is encodable")
 }
 
 fn entry(term: u64, index: u64) -> (u64, Vec<u8>) {
@@ -25,7 +25,7 @@ fn entry(term: u64, index: u64) -> (u64, Vec<u8>) {
 }
 
 fn open(dir: &Path) -> Outcome<Wal> {
-    Ok(Wal::open(dir, SMALL)?.0)
+    Ok(Wal::open(dir, SMALL_SEGMENT_BYTES)?.0)
 }
 
 /// Puts and flushes the first `count` entries, one by one.
@@ -41,7 +41,7 @@ fn fill(wal: &Wal, count: u64) -> Outcome {
 type Summary = (Vec<(u64, u64)>, Option<Vote>, Option<LogId>, Option<LogId>);
 
 fn summary(dir: &Path) -> Outcome<Summary> {
-    let (wal, contents) = Wal::open(dir, SMALL)?;
+    let (wal, contents) = Wal::open(dir, SMALL_SEGMENT_BYTES)?;
     let entries: Vec<(u64, u64)> = contents
         .entries
         .iter()
@@ -163,12 +163,13 @@ proptest! {
         cut in any::<prop::sample::Index>(),
         hole in any::<prop::sample::Index>(),
     ) {
-        power_fails(&steps, &last, cut, hole).map_err(|error| TestCaseError::fail(error.to_string()))?;
+        check_power_failure(&steps, &last, cut, hole).map_err(|error| TestCaseError::fail(error.to_string()))?;
     }
 }
 
-/// `steps` are flushed, `last` is cut at `cut` and lacks 64 bytes at `hole`.
-fn power_fails(
+/// Flushes `steps`, then writes `last` and simulates a power failure that truncates this write at
+/// `cut` and zeroes 64 bytes at `hole`.
+fn check_power_failure(
     steps: &[Step],
     last: &[Step],
     cut: prop::sample::Index,
@@ -192,18 +193,18 @@ fn power_fails(
     };
     // Any prefix of the last changes may survive. Each entry is a separate record.
     let single = |step: &Step| match step {
-        Step::Append(count) => vec![Step::Append(1); usize::try_from(*count).expect("it is small")],
+        Step::Append(count) => vec![Step::Append(1); usize::try_from(*count).expect("count fits in usize")],
         step => vec![step.clone()],
     };
-    let mut possible = vec![model.summary()];
+    let mut allowed_states = vec![model.summary()];
     for step in last.iter().flat_map(single) {
         model.apply(&step, &wal)?;
-        possible.push(model.summary());
+        allowed_states.push(model.summary());
     }
     let unwritten = {
         let tail = &mut *wal.tail();
         let length = tail.unwritten.len();
-        tail.write(SMALL)?;
+        tail.write(SMALL_SEGMENT_BYTES)?;
         length
     };
     drop(wal);
@@ -219,7 +220,7 @@ fn power_fails(
     bytes[hole..hole_end].fill(0);
     fs::write(&path, &bytes)?;
     let found = summary(dir.path())?;
-    assert!(possible.contains(&found), "{found:?}");
+    assert!(allowed_states.contains(&found), "{found:?}");
     // Records after the hole must not reappear when the hole is filled.
     let wal = open(dir.path())?;
     let vote = Vote::new(1000, 1);
@@ -238,7 +239,7 @@ fn corrupt_or_missing_sealed_segment_is_reported() -> Outcome {
     let dir = tempfile::tempdir()?;
     fill(&open(dir.path())?, 300)?;
     assert!(names(dir.path())?.len() > 3, "{:?}", names(dir.path())?);
-    let refused = || {
+    let open_error = || {
         Wal::open(dir.path(), SEGMENT_BYTES)
             .err()
             .expect("refused")
@@ -250,16 +251,16 @@ fn corrupt_or_missing_sealed_segment_is_reported() -> Outcome {
         let mut bad = good.clone();
         bad[at] ^= 4;
         fs::write(&path, &bad)?;
-        let error = refused();
+        let error = open_error();
         assert!(
             error.contains("journal-0000000002") && error.contains("start this node again"),
             "byte {at}: {error}"
         );
     }
     fs::write(&path, &good[..good.len() - 1])?;
-    assert!(refused().contains("journal-0000000002"));
+    assert!(open_error().contains("journal-0000000002"));
     fs::remove_file(&path)?;
-    let error = refused();
+    let error = open_error();
     assert!(
         error.contains("journal-0000000002") && error.contains("missing"),
         "{error}"
@@ -275,10 +276,10 @@ fn corruption_after_open_is_detected_on_read() -> Outcome {
     let wal = open(dir.path())?;
     wal.put_entries(&[entry(1, 0), entry(1, 1)])?;
     wal.flush()?;
-    let at = wal.index().entries[&1].at;
+    let at = wal.index().entries[&1].offset;
     wal.tail().file.write_all_at(b"!", at + 2)?;
     assert_eq!(wal.read(0, 1)?.len(), 1);
-    let error = wal.read(0, 2).expect_err("it is damaged").to_string();
+    let error = wal.read(0, 2).expect_err("entry 1 is corrupt").to_string();
     assert!(
         error.contains("entry 1") && error.contains("journal-0000000001"),
         "{error}"
@@ -296,7 +297,7 @@ fn purged_segments_are_deleted_after_crash() -> Outcome {
     assert!(before > 5);
     wal.purge(300, record(&id(1, 300)));
     // The purge record is on disk, but the crash happens before a segment is deleted.
-    wal.tail().write(SMALL)?;
+    wal.tail().write(SMALL_SEGMENT_BYTES)?;
     drop(wal);
     assert_eq!(names(dir.path())?.len(), before);
     let wal = open(dir.path())?;
@@ -323,11 +324,11 @@ fn missing_purged_segment_does_not_block_deletion() -> Outcome {
     let dir = tempfile::tempdir()?;
     let wal = open(dir.path())?;
     fill(&wal, 500)?;
-    // As if its directory could not be synced after it was removed.
+    // Simulate a directory sync that failed after the segment was removed.
     fs::remove_file(path_of(dir.path(), 1))?;
     wal.purge(300, record(&id(1, 300)));
     wal.flush()?;
-    let needed = wal.index().entries[&301].file;
+    let needed = wal.index().entries[&301].segment;
     assert!(needed > 2, "several segments were purged");
     assert!(!path_of(dir.path(), needed - 1).exists() && path_of(dir.path(), needed).exists());
     drop(wal);
@@ -368,7 +369,7 @@ fn salvage_loses_nothing_if_snapshot_covers_corruption() -> Outcome {
         .index()
         .entries
         .iter()
-        .find(|(_, place)| place.file > 1)
+        .find(|(_, place)| place.segment > 1)
         .map(|(index, _)| *index);
     let second = next_file.ok_or("there is one file only")?;
     drop(wal);

@@ -49,7 +49,7 @@ impl WatermarkFile {
     /// Opens the watermark file in `root`, or creates it with an empty watermark.
     pub(super) fn open(root: &Path) -> Result<Self, StoreError> {
         let path = root.join(NAME);
-        let opened = || {
+        let open_or_create = || {
             if !path.try_exists()? {
                 atomic_file::write_file(&path, &block(DurableWatermark::default())?)?;
             }
@@ -58,7 +58,7 @@ impl WatermarkFile {
             file.read_at(&mut block, 0)?;
             Ok((file, block))
         };
-        let (file, block) = opened().map_err(StoreError::io(&path))?;
+        let (file, block) = open_or_create().map_err(StoreError::io(&path))?;
         let record = block[1..].get(..usize::from(block[0])).unwrap_or_default();
         let damaged = |error: CodecError| StoreError::Watermark {
             path: path.clone(),
@@ -88,12 +88,12 @@ impl WatermarkFile {
             .partial_cmp(&self.current.vote)
             .is_none_or(Ordering::is_lt)
         {
-            let told =
+            let format_vote =
                 |vote: Option<Vote>| vote.map_or_else(|| "none".into(), |vote| vote.to_string());
             format!(
                 "its vote was {}, and is {}",
-                told(self.current.vote),
-                told(found.vote)
+                format_vote(self.current.vote),
+                format_vote(found.vote)
             )
         } else {
             return Ok(());
@@ -138,10 +138,10 @@ fn block(watermark: DurableWatermark) -> io::Result<[u8; SIZE]> {
     let record = codec::encode(&watermark).map_err(io::Error::other)?;
     let mut block = [0; SIZE];
     block[0] = u8::try_from(record.len()).map_err(io::Error::other)?;
-    let room = block
+    let payload = block
         .get_mut(1..=record.len())
         .ok_or_else(|| io::Error::other("the record is too long"))?;
-    room.copy_from_slice(&record);
+    payload.copy_from_slice(&record);
     Ok(block)
 }
 

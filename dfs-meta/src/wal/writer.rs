@@ -44,7 +44,8 @@ const SIZE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A change of the log.
 pub(crate) enum WriteRequest {
-    /// Entries by index. `committed` is piggybacked, because it may be stale.
+    /// Appends encoded entries, keyed by index. The committed log id is piggybacked, because it
+    /// need not be written promptly.
     Append {
         records: Vec<(u64, Vec<u8>)>,
         committed: Option<Vec<u8>>,
@@ -106,13 +107,13 @@ impl WriterProgress {
         pending.since = pending.since.map(|_| Instant::now());
     }
 
-    fn sent(&self) {
+    fn record_submitted(&self) {
         let mut pending = self.pending.lock();
         pending.requests += 1;
         pending.since.get_or_insert_with(Instant::now);
     }
 
-    fn completed(&self, requests: usize) {
+    fn record_completed(&self, requests: usize) {
         let mut pending = self.pending.lock();
         pending.requests = pending.requests.saturating_sub(requests);
         pending.since = (pending.requests > 0).then(Instant::now);
@@ -132,13 +133,13 @@ impl WriterProgress {
 pub(crate) struct WalWriter {
     queue: SyncSender<WriteRequest>,
     progress: Arc<WriterProgress>,
-    runs: Executor,
+    executor: Executor,
 }
 
 /// Where the receiving side runs.
 enum Executor {
     Thread(Option<JoinHandle<()>>),
-    Simulated(Arc<Mutex<(Thread, Receiver<WriteRequest>)>>),
+    Simulated(Arc<Mutex<(WriterThread, Receiver<WriteRequest>)>>),
 }
 
 impl WalWriter {
@@ -154,19 +155,19 @@ impl WalWriter {
             .size_bytes
             .store(wal.size_bytes(), Ordering::Relaxed);
         let watermark = watermark_file.current();
-        let thread = Thread {
+        let thread = WriterThread {
             wal,
             watermark_file,
             watermark,
             progress: progress.clone(),
             committed_at: None,
-            failed: None,
+            failure: None,
         };
         if sim_hooks::installed().is_some() {
             return Ok(Self {
                 queue,
                 progress,
-                runs: Executor::Simulated(Arc::new(Mutex::new((thread, requests)))),
+                executor: Executor::Simulated(Arc::new(Mutex::new((thread, requests)))),
             });
         }
         let thread = Builder::new()
@@ -176,28 +177,28 @@ impl WalWriter {
         Ok(Self {
             queue,
             progress,
-            runs: Executor::Thread(Some(thread)),
+            executor: Executor::Thread(Some(thread)),
         })
     }
 
     /// Queues a request.
     ///
     /// # Errors
-    /// The thread is gone, or the queue is full, which means that the disk has stopped answering.
+    /// The thread has exited, or the queue is full, which means that the disk is unresponsive.
     pub(crate) fn send(&self, request: WriteRequest) -> io::Result<()> {
         // Count first, because the thread may complete the request before `try_send` returns.
-        self.progress.sent();
+        self.progress.record_submitted();
         self.queue.try_send(request).map_err(|error| {
-            self.progress.completed(1);
+            self.progress.record_completed(1);
             match error {
                 TrySendError::Full(_) => io::Error::other("the log's disk does not keep up"),
                 TrySendError::Disconnected(_) => io::Error::other("the log is closed"),
             }
         })?;
-        if let Executor::Simulated(turns) = &self.runs {
-            let turns = turns.clone();
+        if let Executor::Simulated(shared_writer) = &self.executor {
+            let shared_writer = shared_writer.clone();
             drop(sim_hooks::spawn_blocking(move || {
-                let (thread, requests) = &mut *turns.lock();
+                let (thread, requests) = &mut *shared_writer.lock();
                 thread.poll(requests);
             }));
         }
@@ -210,7 +211,7 @@ impl Drop for WalWriter {
     fn drop(&mut self) {
         let (queue, _) = sync_channel(0);
         self.queue = queue;
-        if let Executor::Thread(thread) = &mut self.runs
+        if let Executor::Thread(thread) = &mut self.executor
             && let Some(thread) = thread.take()
             && thread.join().is_err()
         {
@@ -229,7 +230,7 @@ enum Completion {
     Done(Done),
 }
 
-struct Thread {
+struct WriterThread {
     wal: Arc<Wal>,
     watermark_file: WatermarkFile,
     /// The extent of the log, including buffered records.
@@ -238,22 +239,22 @@ struct Thread {
     /// When the committed log id was last written with an append.
     committed_at: Option<Instant>,
     /// Set after a failure. From then on, all requests fail, because the state on disk is unknown.
-    failed: Option<String>,
+    failure: Option<String>,
 }
 
-impl Thread {
+impl WriterThread {
     fn run(mut self, requests: &Receiver<WriteRequest>) {
         let mut open = true;
-        let mut noted = Instant::now();
+        let mut size_updated_at = Instant::now();
         while open {
             match requests.recv_timeout(SIZE_INTERVAL) {
                 Ok(first) => open = self.write_batch(first, requests),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => open = false,
             }
-            if noted.elapsed() >= SIZE_INTERVAL {
+            if size_updated_at.elapsed() >= SIZE_INTERVAL {
                 self.update_size();
-                noted = Instant::now();
+                size_updated_at = Instant::now();
             }
         }
         if let Err(error) = self.wal.flush() {
@@ -278,19 +279,19 @@ impl Thread {
             .take(FLUSH_REQUESTS_MAX)
         {
             open &= !matches!(request, WriteRequest::Close { .. });
-            let (done, answer) = self.change(request);
-            completions.push(answer);
-            result = result.and(done);
+            let (buffer_result, completion) = self.buffer_request(request);
+            completions.push(completion);
+            result = result.and(buffer_result);
         }
-        let appends = completions
+        let has_appends = completions
             .iter()
-            .any(|answer| matches!(answer, Completion::Append { .. }));
+            .any(|completion| matches!(completion, Completion::Append { .. }));
         let result = result.and_then(|()| self.wal.flush());
-        if appends {
+        if has_appends {
             failpoint::hit(Failpoint::LogFlushed);
         }
         // After a failure, the extent of the log is unknown.
-        let result = if self.failed.is_none() {
+        let result = if self.failure.is_none() {
             result.and_then(|()| self.watermark_file.set(self.watermark))
         } else {
             result
@@ -299,7 +300,7 @@ impl Thread {
         open
     }
 
-    fn change(&mut self, request: WriteRequest) -> (io::Result<()>, Completion) {
+    fn buffer_request(&mut self, request: WriteRequest) -> (io::Result<()>, Completion) {
         match request {
             WriteRequest::Append {
                 records,
@@ -315,7 +316,7 @@ impl Thread {
                 if committed.is_some() {
                     self.committed_at = Some(Instant::now());
                 }
-                self.committed(committed);
+                self.put_committed(committed);
                 (
                     self.wal.put_entries(&records),
                     Completion::Append { next, callback },
@@ -328,7 +329,7 @@ impl Thread {
                 done,
             } => {
                 self.watermark.vote = Some(vote);
-                self.committed(committed);
+                self.put_committed(committed);
                 self.wal.put_vote(bytes);
                 (Ok(()), Completion::Done(done))
             }
@@ -344,30 +345,30 @@ impl Thread {
                 (Ok(()), Completion::Purge)
             }
             WriteRequest::Close { committed, done } => {
-                self.committed(committed);
+                self.put_committed(committed);
                 (Ok(()), Completion::Done(done))
             }
         }
     }
 
-    fn committed(&self, bytes: Option<Vec<u8>>) {
+    fn put_committed(&self, bytes: Option<Vec<u8>>) {
         if let Some(bytes) = bytes {
             self.wal.put_committed(bytes);
         }
     }
 
     fn complete(&mut self, result: io::Result<()>, completions: Vec<Completion>) {
-        if let (Err(error), None) = (&result, &self.failed) {
+        if let (Err(error), None) = (&result, &self.failure) {
             tracing::error!(path = %self.wal.path().display(), %error, "the log cannot be written; this node must stop");
-            self.failed = Some(error.to_string());
+            self.failure = Some(error.to_string());
         }
-        self.progress.completed(completions.len());
-        for answer in completions {
-            let result = match &self.failed {
+        self.progress.record_completed(completions.len());
+        for completion in completions {
+            let result = match &self.failure {
                 Some(reason) => Err(io::Error::other(reason.clone())),
                 None => Ok(()),
             };
-            match answer {
+            match completion {
                 Completion::Append { next, callback } => {
                     if result.is_ok() {
                         self.progress.flushed_next.store(next, Ordering::Release);

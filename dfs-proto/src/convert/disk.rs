@@ -79,8 +79,8 @@ impl From<ScrubReport> for v1::ScrubReport {
             started_ns: report.started_ns,
             chunks: report.chunks,
             bytes: report.bytes,
-            corrupt: report.bad,
-            progress: report.done,
+            corrupt: report.corrupt,
+            progress: report.progress,
             bytes_per_s: report.bytes_per_s,
             eta_ms: report.eta_ms,
             next_ns: report.next_ns,
@@ -98,8 +98,8 @@ impl TryFrom<v1::ScrubReport> for ScrubReport {
             started_ns: wire.started_ns,
             chunks: wire.chunks,
             bytes: wire.bytes,
-            bad: wire.corrupt,
-            done: if wire.progress.is_finite() {
+            corrupt: wire.corrupt,
+            progress: if wire.progress.is_finite() {
                 wire.progress.clamp(0.0, 1.0)
             } else {
                 0.0
@@ -207,12 +207,12 @@ pub fn scrub_action(wire: i32) -> Result<ScrubAction, RpcError> {
 impl From<ScrubCommand> for v1::ScrubCommand {
     fn from(
         ScrubCommand {
-            seq: number,
+            seq,
             action: verb,
         }: ScrubCommand,
     ) -> Self {
         Self {
-            seq: number,
+            seq,
             action: scrub_action_to_wire(verb).into(),
         }
     }
@@ -240,7 +240,7 @@ impl From<&DiskEvent> for v1::DiskEvent {
                 reason: reason.clone(),
                 replicas: *copies,
             }),
-            DiskEventKind::Returned => Kind::Recovered(v1::DiskRecovery {}),
+            DiskEventKind::Recovered => Kind::Recovered(v1::DiskRecovery {}),
             DiskEventKind::Pass(pass) => Kind::ScrubPass((*pass).into()),
         };
         Self {
@@ -259,12 +259,12 @@ impl TryFrom<v1::DiskEvent> for DiskEvent {
         let kind = match wire.kind.ok_or_else(|| malformed("disk event"))? {
             Kind::Failed(v1::DiskFailure {
                 reason,
-                replicas: copies,
+                replicas,
             }) => DiskEventKind::Failed {
                 reason: sanitize(&reason),
-                replicas: copies,
+                replicas,
             },
-            Kind::Recovered(v1::DiskRecovery {}) => DiskEventKind::Returned,
+            Kind::Recovered(v1::DiskRecovery {}) => DiskEventKind::Recovered,
             Kind::ScrubPass(pass) => DiskEventKind::Pass(pass.into()),
         };
         Ok(Self {
@@ -299,8 +299,8 @@ mod tests {
                 started_ns: 3,
                 chunks: 4,
                 bytes: 5,
-                bad: 1,
-                done: 0.5,
+                corrupt: 1,
+                progress: 0.5,
                 bytes_per_s: 2.0,
                 eta_ms: Some(9),
                 next_ns: 8,
@@ -325,7 +325,7 @@ mod tests {
             reason: "EIO".into(),
             replicas: 3,
         };
-        for kind in [failed, DiskEventKind::Returned, DiskEventKind::Pass(pass)] {
+        for kind in [failed, DiskEventKind::Recovered, DiskEventKind::Pass(pass)] {
             let event = DiskEvent {
                 id: Uuid([2; 16]),
                 path: "/e".into(),

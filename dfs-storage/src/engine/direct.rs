@@ -25,8 +25,8 @@ const ALIGN: usize = 4096;
 const BUFFER_BYTES: usize = 4 << 20;
 /// Maximum number of buffers (32 MiB in total). More concurrent writes do not increase throughput.
 const BUFFERS_MAX: usize = 8;
-/// Smaller chunks go through the page cache: small files are often read soon, and their cost is
-/// dominated by per-file overhead.
+/// Minimum chunk size for direct writes. Smaller chunks go through the page cache: small files are
+/// often read soon, and their cost is dominated by per-file overhead.
 pub(super) const DIRECT_BYTES_MIN: u32 = 128 << 10;
 
 /// Size of a huge page on x86-64, and on ARM with pages of 4 KiB.
@@ -143,8 +143,9 @@ pub(super) fn create(path: &Path) -> io::Result<Option<File>> {
 #[derive(Debug, Default)]
 pub(super) struct DirectWriter {
     offset: u64,
-    bytes: Vec<u8>,
-    /// The disk requires a larger alignment than [`ALIGN`], so the rest goes through the page cache.
+    partial_block: Vec<u8>,
+    /// Whether the remaining data goes through the page cache, because the disk requires a larger
+    /// alignment than [`ALIGN`].
     buffered: bool,
 }
 
@@ -164,15 +165,15 @@ impl DirectWriter {
     }
 
     fn write_with(&mut self, file: &File, buffer: &mut [u8], pieces: &[Bytes]) -> io::Result<()> {
-        let mut filled = self.bytes.len();
-        buffer[..filled].copy_from_slice(&self.bytes);
+        let mut filled = self.partial_block.len();
+        buffer[..filled].copy_from_slice(&self.partial_block);
         for piece in pieces {
             let mut piece = &piece[..];
             while !piece.is_empty() {
-                let (now, later) = piece.split_at(piece.len().min(buffer.len() - filled));
-                buffer[filled..filled + now.len()].copy_from_slice(now);
-                filled += now.len();
-                piece = later;
+                let (head, remainder) = piece.split_at(piece.len().min(buffer.len() - filled));
+                buffer[filled..filled + head.len()].copy_from_slice(head);
+                filled += head.len();
+                piece = remainder;
                 if filled == buffer.len() {
                     self.write_blocks(file, buffer)?;
                     filled = 0;
@@ -181,8 +182,8 @@ impl DirectWriter {
         }
         let aligned = filled / ALIGN * ALIGN;
         self.write_blocks(file, &buffer[..aligned])?;
-        self.bytes.clear();
-        self.bytes.extend_from_slice(&buffer[aligned..filled]);
+        self.partial_block.clear();
+        self.partial_block.extend_from_slice(&buffer[aligned..filled]);
         Ok(())
     }
 
@@ -211,8 +212,8 @@ impl DirectWriter {
         if !self.buffered {
             clear_direct_flag(file)?;
         }
-        self.bytes.extend_from_slice(last);
-        file.write_all_at(&self.bytes, self.offset)
+        self.partial_block.extend_from_slice(last);
+        file.write_all_at(&self.partial_block, self.offset)
     }
 }
 
@@ -242,9 +243,9 @@ mod tests {
             ) {
                 let dir = tempfile::tempdir().expect("tmp");
                 let path = dir.path().join("chunk");
-                let file = match create(&path).expect("made") {
+                let file = match create(&path).expect("the file is created") {
                     Some(file) => file,
-                    None => File::create(&path).expect("made"),
+                    None => File::create(&path).expect("the file is created"),
                 };
                 let pieces: Vec<Bytes> = pieces.into_iter().map(|(byte, length)| vec![byte; length].into()).collect();
                 let buffers = AlignedBufferPool::default();

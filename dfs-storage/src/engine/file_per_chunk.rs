@@ -46,7 +46,7 @@ use super::{
 
 /// Capacity of the open-chunk cache of a volume. Random reads of one file touch many chunks
 /// repeatedly.
-const OPEN_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
+const OPEN_CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
 /// Size of the first read from the end of a file. It covers the whole footer of chunks up to 8 MiB.
 const TAIL_BYTES: usize = 4 * 128 + TRAILER_BYTES;
 /// Read size when verifying a whole chunk.
@@ -65,7 +65,7 @@ pub(super) struct EngineInner {
     shards: ShardTree,
     quarantine: Quarantine,
     stripes: [Mutex<()>; STRIPES],
-    open: Mutex<LruCache<ChunkId, Arc<ChunkFile>>>,
+    open_chunks: Mutex<LruCache<ChunkId, Arc<ChunkFile>>>,
     /// Chunks with a corrupt replica that cannot be quarantined.
     unquarantined: Mutex<HashSet<ChunkId>>,
 }
@@ -125,7 +125,7 @@ impl FileEngine {
         let space = Arc::new(SpaceTracker::new(dir.into(), capacity, reserve, share));
         space.add(count.bytes, count.chunks);
         let stripes = std::array::from_fn(|_| Mutex::new(()));
-        let open = Mutex::new(LruCache::new(OPEN_MAX));
+        let open = Mutex::new(LruCache::new(OPEN_CHUNKS_MAX));
         let direct = AlignedBufferPool::default();
         let unquarantined = Mutex::default();
         let shared = Arc::new(EngineInner {
@@ -135,7 +135,7 @@ impl FileEngine {
             shards,
             quarantine,
             stripes,
-            open,
+            open_chunks: open,
             unquarantined,
         });
         Ok(Self {
@@ -187,8 +187,8 @@ impl FileEngine {
         self.unreadable.get().map(String::as_str)
     }
 
-    /// Records a listing that failed because several subdirectories are unreadable. Those reads
-    /// were already retried. The root is excluded because every probe checks it.
+    /// Records the error if a listing failed because several subdirectories are unreadable despite
+    /// retries. Errors on the root directory are not recorded, because every probe checks the root.
     fn record_unreadable<T>(&self, listed: Result<T, EngineError>) -> Result<T, EngineError> {
         if let Err(error @ EngineError::Io { path, .. }) = &listed
             && error.is_file_error()
@@ -227,9 +227,9 @@ impl FileEngine {
             .map_err(|e| EngineError::io("delete a quarantined replica in", &self.shared.tmp, e))
     }
 
-    /// Verifies a quarantined replica again and restores it if it is intact, because the read error
-    /// was transient or an administrator repaired the file. Returns `None` if it is still corrupt
-    /// or the chunk already has a replica here.
+    /// Verifies a quarantined replica again, and restores it if it is intact. That is the case if
+    /// the read error was transient or an administrator repaired the file. Returns `None` if the
+    /// replica is still corrupt or the volume already stores the chunk.
     ///
     /// # Errors
     /// An I/O error.
@@ -261,11 +261,11 @@ impl FileEngine {
         let path = self.shared.shards.file(id);
         match fs::metadata(&path) {
             // Chunk files are immutable, so the mtime is the time of the write.
-            Ok(found) => Ok(Some(
-                found
+            Ok(metadata) => Ok(Some(
+                metadata
                     .mtime()
                     .saturating_mul(1_000_000_000)
-                    .saturating_add(found.mtime_nsec()),
+                    .saturating_add(metadata.mtime_nsec()),
             )),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(EngineError::io("stat", path, error)),
@@ -323,19 +323,19 @@ impl FileEngine {
     }
 
     fn open_chunk(&self, id: ChunkId) -> Result<Arc<ChunkFile>, EngineError> {
-        if let Some(chunk) = self.shared.open.lock().get(&id) {
+        if let Some(chunk) = self.shared.open_chunks.lock().get(&id) {
             return Ok(chunk.clone());
         }
-        let _stripe = self.shared.stripe(id);
+        let _stripe = self.shared.lock_stripe(id);
         let (file, info) = open_file(&self.shared.shards.file(id), id)?;
         let chunk = Arc::new(ChunkFile { file, info });
-        self.shared.open.lock().put(id, chunk.clone());
+        self.shared.open_chunks.lock().put(id, chunk.clone());
         Ok(chunk)
     }
 }
 
 impl EngineInner {
-    fn stripe(&self, id: ChunkId) -> MutexGuard<'_, ()> {
+    fn lock_stripe(&self, id: ChunkId) -> MutexGuard<'_, ()> {
         self.stripes[usize::from(id.0[2]) % STRIPES].lock()
     }
 
@@ -343,27 +343,27 @@ impl EngineInner {
     /// known to be corrupt.
     pub(super) fn commit(&self, tmp: &Path, info: &ChunkInfo) -> Result<WriteOutcome, EngineError> {
         let path = self.shards.file(info.id);
-        let failed = |e| EngineError::io("commit", &path, e);
-        let _stripe = self.stripe(info.id);
+        let io_error = |e| EngineError::io("commit", &path, e);
+        let _stripe = self.lock_stripe(info.id);
         let is_known_corrupt = self.unquarantined.lock().contains(&info.id);
-        let mut overwritten = None;
+        let mut overwritten_bytes = None;
         match open_file(&path, info.id) {
             Err(EngineError::Missing(_)) => {}
-            _ if is_known_corrupt => overwritten = self.displace(info.id, &path)?,
-            Ok((_, present)) if present == *info => {
+            _ if is_known_corrupt => overwritten_bytes = self.quarantine_before_replace(info.id, &path)?,
+            Ok((_, existing)) if existing == *info => {
                 // The file may be from a process that crashed between rename and fsync.
-                self.shards.sync(info.id).map_err(failed)?;
+                self.shards.sync(info.id).map_err(io_error)?;
                 return Ok(WriteOutcome::AlreadyExists);
             }
             Ok(_) => return Err(EngineError::Conflict(info.id)),
             Err(EngineError::Corrupt { source, .. }) => {
                 tracing::warn!(chunk = %info.id, reason = %source, "quarantining a corrupt replica to store a new one");
-                overwritten = self.displace(info.id, &path)?;
+                overwritten_bytes = self.quarantine_before_replace(info.id, &path)?;
             }
             Err(error) => return Err(error),
         }
-        self.shards.commit(tmp, info.id).map_err(failed)?;
-        if let Some(size) = overwritten {
+        self.shards.commit(tmp, info.id).map_err(io_error)?;
+        if let Some(size) = overwritten_bytes {
             self.space.remove(size, 1);
         }
         if is_known_corrupt {
@@ -373,9 +373,9 @@ impl EngineInner {
         Ok(WriteOutcome::Created)
     }
 
-    /// Quarantines a corrupt replica before an intact one replaces it. If that fails, returns the
-    /// size of the corrupt file, which will be overwritten.
-    fn displace(&self, id: ChunkId, path: &Path) -> Result<Option<u64>, EngineError> {
+    /// Quarantines a corrupt replica before it is replaced. If the quarantine fails, returns the
+    /// size of the corrupt file, which the caller will overwrite.
+    fn quarantine_before_replace(&self, id: ChunkId, path: &Path) -> Result<Option<u64>, EngineError> {
         let Err(error) = self.move_to_quarantine(id, path) else {
             return Ok(None);
         };
@@ -388,10 +388,10 @@ impl EngineInner {
 
     /// Moves a chunk file to quarantine. The caller holds the stripe.
     fn move_to_quarantine(&self, id: ChunkId, path: &Path) -> Result<(), EngineError> {
-        let failed = |e| EngineError::io("quarantine", path, e);
-        self.open.lock().pop(&id);
-        let size = fs::symlink_metadata(path).map_err(failed)?.len();
-        self.quarantine.insert(path, id, size).map_err(failed)?;
+        let io_error = |e| EngineError::io("quarantine", path, e);
+        self.open_chunks.lock().pop(&id);
+        let size = fs::symlink_metadata(path).map_err(io_error)?.len();
+        self.quarantine.insert(path, id, size).map_err(io_error)?;
         self.space.remove(size, 1);
         Ok(())
     }
@@ -403,7 +403,7 @@ impl EngineInner {
         path: &Path,
         inode: u64,
     ) -> Result<bool, EngineError> {
-        let _stripe = self.stripe(id);
+        let _stripe = self.lock_stripe(id);
         match fs::symlink_metadata(path) {
             Ok(meta) if meta.ino() == inode => self.move_to_quarantine(id, path).map(|()| true),
             Ok(_) => Ok(false),
@@ -415,7 +415,7 @@ impl EngineInner {
     /// Moves an intact replica out of quarantine. Returns `false` if the chunk file already exists.
     fn restore(&self, replica: &QuarantinedFile) -> Result<bool, EngineError> {
         let path = self.shards.file(replica.id);
-        let _stripe = self.stripe(replica.id);
+        let _stripe = self.lock_stripe(replica.id);
         if path
             .try_exists()
             .map_err(|e| EngineError::io("stat", &path, e))?
@@ -427,7 +427,7 @@ impl EngineInner {
         synced
             .and_then(|()| self.shards.rename_into_place(replica.path(), replica.id))
             .map_err(|e| EngineError::io("restore", &path, e))?;
-        self.quarantine.uncount(replica);
+        self.quarantine.subtract_from_stats(replica);
         self.space.add(replica.bytes, 1);
         // If the sync fails, a crash may undo the rename. The replica is then restored again.
         if let Err(error) = self.shards.sync(replica.id) {
@@ -438,10 +438,10 @@ impl EngineInner {
 
     /// Unlinks a chunk file. The caller holds the stripe.
     fn remove(&self, id: ChunkId, path: &Path) -> Result<(), EngineError> {
-        let failed = |e| EngineError::io("remove", path, e);
-        self.open.lock().pop(&id);
-        let size = fs::symlink_metadata(path).map_err(failed)?.len();
-        fs::remove_file(path).map_err(failed)?;
+        let io_error = |e| EngineError::io("remove", path, e);
+        self.open_chunks.lock().pop(&id);
+        let size = fs::symlink_metadata(path).map_err(io_error)?.len();
+        fs::remove_file(path).map_err(io_error)?;
         self.unquarantined.lock().remove(&id);
         self.space.remove(size, 1);
         Ok(())
@@ -590,7 +590,7 @@ impl ChunkEngine for FileEngine {
     }
 
     fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
-        let _stripe = self.shared.stripe(id);
+        let _stripe = self.shared.lock_stripe(id);
         let path = self.shared.shards.file(id);
         match self.shared.remove(id, &path) {
             Ok(()) => Ok(true),

@@ -12,26 +12,26 @@ use dfs_common::ChunkId;
 use super::{ChunkEntry, ChunkPage, EngineError, file_per_chunk, shard, shard::ShardTree};
 use crate::io_pool::IoSlot;
 
-/// Threads for the startup scan. `stat` blocks on a cold file_per_chunk, so more threads than cores help, but
-/// a rotating disk gains nothing beyond this number.
+/// Number of threads for the startup scan. `stat` blocks on a cold cache, so more threads than
+/// cores help, but a rotating disk gains nothing beyond this number.
 const SCAN_THREADS: usize = 4;
 
 /// Maximum threads that open the files of a page, and minimum files per thread. A rotating disk
 /// serves parallel requests faster than sequential ones.
 const OPEN_THREADS: usize = 8;
-const OPEN_EACH_MIN: usize = 16;
+const FILES_PER_THREAD_MIN: usize = 16;
 
 /// Attempts before a directory counts as unreadable, and the delay between them.
 const LIST_ATTEMPTS: u32 = 15;
 const LIST_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Time limit for those attempts. A bad sector can take seconds per read, and a call that takes
-/// minutes is considered hung.
+/// Time limit for all attempts to list one directory. A bad sector can take seconds per read, and a
+/// call that takes minutes is considered hung.
 const LIST_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of unreadable directories that one listing may skip.
 const UNREADABLE_MAX: usize = 2;
 /// Maximum number of permission errors per page. More than this indicates a problem with the whole
 /// volume.
-const FORBIDDEN_MAX: usize = 16;
+const PERMISSION_ERRORS_MAX: usize = 16;
 /// Attempts before a footer counts as unreadable.
 const OPEN_ATTEMPTS: usize = 4;
 
@@ -98,7 +98,7 @@ fn count_top(
                 .flatten()
                 .collect::<io::Result<Vec<_>>>()
         })? {
-            if shard::chunk_of(&entry.file_name(), top, leaf).is_some() {
+            if shard::parse_chunk_name(&entry.file_name(), top, leaf).is_some() {
                 // One bad inode must not fail the volume. The full chunk report lists the chunk as
                 // damaged.
                 match entry.metadata() {
@@ -126,11 +126,11 @@ pub(super) fn page(
     limit: usize,
 ) -> Result<ChunkPage, EngineError> {
     let mut page = ChunkPage::default();
-    let forbidden = AtomicUsize::new(0);
+    let permission_errors = AtomicUsize::new(0);
     let mut after = after;
     let slot = IoSlot::current();
     let open = |id: &ChunkId| {
-        let opened = open(root, *id, &forbidden);
+        let opened = open(root, *id, &permission_errors);
         if let Some(slot) = &slot {
             slot.record_progress();
         }
@@ -139,14 +139,14 @@ pub(super) fn page(
     // Damaged chunks do not count against the limit, because the next page starts after the last
     // valid chunk.
     while !page.last && page.chunks.len() < limit {
-        let wanted = limit - page.chunks.len();
-        let ids = ids(root, after, wanted)?;
-        page.last = ids.len() < wanted;
+        let remaining = limit - page.chunks.len();
+        let ids = ids(root, after, remaining)?;
+        page.last = ids.len() < remaining;
         after = ids.last().copied().or(after);
-        let each = ids.len().div_ceil(OPEN_THREADS).max(OPEN_EACH_MIN);
+        let files_per_thread = ids.len().div_ceil(OPEN_THREADS).max(FILES_PER_THREAD_MIN);
         let opened: Vec<Result<Vec<OpenOutcome>, EngineError>> = std::thread::scope(|scope| {
             let threads: Vec<_> = ids
-                .chunks(each)
+                .chunks(files_per_thread)
                 .map(|ids| scope.spawn(move || ids.iter().map(open).collect()))
                 .collect();
             threads
@@ -171,45 +171,45 @@ pub(super) fn ids(
     after: Option<ChunkId>,
     limit: usize,
 ) -> Result<Vec<ChunkId>, EngineError> {
-    let mut found = Vec::new();
+    let mut chunk_ids = Vec::new();
     let lister = DirLister::new(LIST_RETRY_DELAY);
-    let from = after.map_or([0, 0], |id| [id.0[0], shard::leaf_of(id)]);
+    let first_dir = after.map_or([0, 0], |id| [id.0[0], shard::leaf_of(id)]);
     for top in shard::subdirs(root).map_err(|e| EngineError::io("list", root, e))? {
         let dir = root.join(format!("{top:02x}"));
-        if top < from[0] {
+        if top < first_dir[0] {
             continue;
         }
         for leaf in lister.list(&dir, shard::subdirs)? {
-            if [top, leaf] < from {
+            if [top, leaf] < first_dir {
                 continue;
             }
             let dir = shard::leaf_dir(root, top, leaf);
-            found.extend(lister.list(&dir, |dir| ids_after(dir, top, leaf, after))?);
-            if found.len() >= limit {
-                found.truncate(limit);
-                return Ok(found);
+            chunk_ids.extend(lister.list(&dir, |dir| ids_after(dir, top, leaf, after))?);
+            if chunk_ids.len() >= limit {
+                chunk_ids.truncate(limit);
+                return Ok(chunk_ids);
             }
         }
     }
-    Ok(found)
+    Ok(chunk_ids)
 }
 
 /// Reads the chunk directories of one volume, with retries.
 struct DirLister {
     retry_delay: Duration,
-    unreadable: AtomicUsize,
+    unreadable_dirs: AtomicUsize,
 }
 
 impl DirLister {
     fn new(retry_delay: Duration) -> Self {
         Self {
             retry_delay,
-            unreadable: AtomicUsize::new(0),
+            unreadable_dirs: AtomicUsize::new(0),
         }
     }
 
-    /// Lists `dir`. A directory that stays unreadable is treated as empty, so only its replicas
-    /// count as lost, until a later report can read it. If several directories are unreadable, the
+    /// Lists `dir`. A directory that stays unreadable is treated as empty, so its replicas are
+    /// considered lost until a later report can read it. If several directories are unreadable, the
     /// disk is failing and the call returns an error.
     fn list<T>(
         &self,
@@ -234,7 +234,7 @@ impl DirLister {
             // Transient errors, such as a path failover, clear within seconds.
             std::thread::sleep(self.retry_delay);
         };
-        if self.unreadable.fetch_add(1, Ordering::Relaxed) >= UNREADABLE_MAX {
+        if self.unreadable_dirs.fetch_add(1, Ordering::Relaxed) >= UNREADABLE_MAX {
             return Err(EngineError::io("list", dir, error));
         }
         tracing::error!(path = %dir.display(), %error, "cannot read a chunk directory; its replicas are reported as missing");
@@ -246,7 +246,7 @@ fn ids_after(dir: &Path, top: u8, leaf: u8, after: Option<ChunkId>) -> io::Resul
     let mut ids = Vec::new();
     for entry in shard::read_dir(dir)?.into_iter().flatten() {
         ids.extend(
-            shard::chunk_of(&entry?.file_name(), top, leaf)
+            shard::parse_chunk_name(&entry?.file_name(), top, leaf)
                 .filter(|id| after.is_none_or(|after| *id > after)),
         );
     }
@@ -262,7 +262,7 @@ enum OpenOutcome {
     Deleted,
 }
 
-fn open(root: &Path, id: ChunkId, forbidden: &AtomicUsize) -> Result<OpenOutcome, EngineError> {
+fn open(root: &Path, id: ChunkId, permission_errors: &AtomicUsize) -> Result<OpenOutcome, EngineError> {
     let dir = shard::leaf_dir(root, id.0[0], shard::leaf_of(id));
     let path = dir.join(format!("{id}.chunk"));
     let open = || file_per_chunk::open_file(&path, id);
@@ -287,9 +287,9 @@ fn open(root: &Path, id: ChunkId, forbidden: &AtomicUsize) -> Result<OpenOutcome
         // The file may have been restored with the wrong owner. The replica is reported again once
         // verification can read it.
         Err(EngineError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
-            if forbidden.fetch_add(1, Ordering::Relaxed) >= FORBIDDEN_MAX {
-                let many = io::Error::other("permission denied for many chunk files");
-                return Err(EngineError::io("list", dir, many));
+            if permission_errors.fetch_add(1, Ordering::Relaxed) >= PERMISSION_ERRORS_MAX {
+                let cause = io::Error::other("permission denied for many chunk files");
+                return Err(EngineError::io("list", dir, cause));
             }
             tracing::error!(path = %path.display(), "cannot read a chunk file: permission denied; the replica is reported as missing \
              until its owner is corrected");
@@ -301,9 +301,9 @@ fn open(root: &Path, id: ChunkId, forbidden: &AtomicUsize) -> Result<OpenOutcome
 
 /// Returns whether an error may be limited to one file, such as a bad sector or inode.
 pub(super) fn is_file_error(error: &io::Error) -> bool {
-    // ext4 and XFS return the last three for a metadata checksum error, inconsistent metadata and a
-    // bad sector under metadata. Permission errors are excluded because they do not indicate
-    // damage.
+    // ext4 and XFS return EBADMSG for a metadata checksum error, EUCLEAN for inconsistent metadata
+    // and ENODATA for a bad sector under metadata. Permission errors are excluded because they do
+    // not indicate damage.
     matches!(
         error.raw_os_error(),
         Some(libc::EIO | libc::EISDIR | libc::EBADMSG | libc::EUCLEAN | libc::ENODATA)
@@ -320,16 +320,16 @@ mod tests {
         let lister = DirLister::new(Duration::ZERO);
         let fails =
             |errno: i32| move |_: &Path| Err::<Vec<u8>, _>(io::Error::from_raw_os_error(errno));
-        let passes = std::cell::Cell::new(0);
-        let passing = |_: &Path| {
-            passes.set(passes.get() + 1);
-            if passes.get() < 3 {
+        let attempts = std::cell::Cell::new(0);
+        let fails_twice = |_: &Path| {
+            attempts.set(attempts.get() + 1);
+            if attempts.get() < 3 {
                 Err(io::Error::from_raw_os_error(libc::EIO))
             } else {
                 Ok(vec![7_u8])
             }
         };
-        assert_eq!(lister.list(dir, passing).expect("passes"), [7]);
+        assert_eq!(lister.list(dir, fails_twice).expect("the third attempt succeeds"), [7]);
         for errno in [libc::EMFILE, libc::EACCES] {
             assert!(
                 lister.list(dir, fails(errno)).is_err(),

@@ -24,7 +24,7 @@ pub struct QuarantinedFile {
     /// Chunk id.
     pub id: ChunkId,
     /// Wall-clock time at which the replica was quarantined.
-    pub at: SystemTime,
+    pub quarantined_at: SystemTime,
     /// Size of the file in bytes.
     pub bytes: u64,
     path: PathBuf,
@@ -52,13 +52,13 @@ impl Quarantine {
             replicas: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
         };
-        let kept = quarantine.list()?;
+        let files = quarantine.list()?;
         quarantine
             .replicas
-            .store(kept.len() as u64, Ordering::Relaxed);
+            .store(files.len() as u64, Ordering::Relaxed);
         quarantine
             .bytes
-            .store(kept.iter().map(|replica| replica.bytes).sum(), Ordering::Relaxed);
+            .store(files.iter().map(|replica| replica.bytes).sum(), Ordering::Relaxed);
         Ok(quarantine)
     }
 
@@ -87,21 +87,21 @@ impl Quarantine {
             .unwrap_or(Duration::ZERO)
             .as_millis();
         let name = format!("{id}-{ms:013}-{:08x}.bad", rand::random::<u32>());
-        let kept = self.dir.join(name);
-        fs::rename(file, &kept).or_else(|error| {
+        let destination = self.dir.join(name);
+        fs::rename(file, &destination).or_else(|error| {
             // Recreate the quarantine directory if it was removed externally.
             if error.kind() != io::ErrorKind::NotFound || self.dir.exists() {
                 return Err(error);
             }
             fs::create_dir(&self.dir)?;
             atomic_file::sync_parent(&self.dir)?;
-            fs::rename(file, &kept)
+            fs::rename(file, &destination)
         })?;
         failpoint::hit(Failpoint::QuarantineRenamed);
         self.replicas.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         // The rename has succeeded. If a crash undoes it, the corruption is detected again.
-        if let Err(error) = sync(&kept).and_then(|()| sync(file)) {
+        if let Err(error) = sync(&destination).and_then(|()| sync(file)) {
             tracing::warn!(chunk = %id, %error, "cannot sync the move of a corrupt replica to quarantine");
         }
         Ok(())
@@ -109,7 +109,7 @@ impl Quarantine {
 
     /// Lists all quarantined replicas, oldest first. Skips foreign files.
     pub(super) fn list(&self) -> io::Result<Vec<QuarantinedFile>> {
-        let mut kept = Vec::new();
+        let mut files = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
             let Some((id, at)) = parse(&entry.file_name()) else {
@@ -117,15 +117,15 @@ impl Quarantine {
             };
             // The inode may be on a bad sector, which must not fail the volume.
             let bytes = entry.metadata().map_or(0, |meta| meta.len());
-            kept.push(QuarantinedFile {
+            files.push(QuarantinedFile {
                 id,
-                at,
+                quarantined_at: at,
                 bytes,
                 path: entry.path(),
             });
         }
-        kept.sort_by_key(|replica| (replica.at, replica.id));
-        Ok(kept)
+        files.sort_by_key(|replica| (replica.quarantined_at, replica.id));
+        Ok(files)
     }
 
     /// Deletes a quarantined replica. Idempotent.
@@ -135,15 +135,15 @@ impl Quarantine {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(e) => return Err(e),
         }
-        self.uncount(replica);
+        self.subtract_from_stats(replica);
         Ok(())
     }
 
     /// Subtracts a replica that has left the quarantine from the counters.
-    pub(super) fn uncount(&self, replica: &QuarantinedFile) {
-        let sub = |value: &AtomicU64, by: u64| {
-            let _ = value.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |now| {
-                Some(now.saturating_sub(by))
+    pub(super) fn subtract_from_stats(&self, replica: &QuarantinedFile) {
+        let sub = |value: &AtomicU64, amount: u64| {
+            let _ = value.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |current| {
+                Some(current.saturating_sub(amount))
             });
         };
         sub(&self.replicas, 1);
@@ -173,14 +173,14 @@ mod tests {
         let file = tmp.path().join("x.chunk");
         for n in 0..3 {
             fs::write(&file, vec![n; 10]).expect("write");
-            quarantine.insert(&file, ChunkId([1; 32]), 10).expect("taken");
+            quarantine.insert(&file, ChunkId([1; 32]), 10).expect("quarantined");
             assert!(!file.exists());
         }
         assert_eq!(quarantine.size(), (3, 30));
-        let kept = Quarantine::open(dir).expect("opens").list().expect("lists");
+        let files = Quarantine::open(dir).expect("opens").list().expect("lists");
         assert!(
-            kept.len() == 3
-                && kept
+            files.len() == 3
+                && files
                     .iter()
                     .all(|replica| replica.id == ChunkId([1; 32]) && replica.bytes == 10)
         );
@@ -192,8 +192,8 @@ mod tests {
         quarantine
             .remove(&quarantine.list().expect("lists")[3])
             .expect("removed");
-        quarantine.remove(&kept[0]).expect("removed");
-        quarantine.remove(&kept[0]).expect("removal is idempotent");
+        quarantine.remove(&files[0]).expect("removed");
+        quarantine.remove(&files[0]).expect("removal is idempotent");
         assert_eq!(
             (quarantine.size(), quarantine.list().expect("lists").len()),
             ((2, 20), 2)

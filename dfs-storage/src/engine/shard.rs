@@ -54,11 +54,11 @@ impl ShardTree {
 
     /// Scans for first-level directories that were removed externally.
     pub(super) fn scan_for_removed(&self) -> io::Result<()> {
-        let known: Vec<usize> = (0..self.durable_tops.len())
+        let known_tops: Vec<usize> = (0..self.durable_tops.len())
             .filter(|top| self.durable_tops[*top].load(Ordering::Acquire))
             .collect();
         let found = subdirs(&self.root)?;
-        for top in known
+        for top in known_tops
             .into_iter()
             .filter(|top| found.iter().all(|found| usize::from(*found) != *top))
         {
@@ -115,8 +115,8 @@ impl ShardTree {
     pub(super) fn rename_into_place(&self, from: &Path, id: ChunkId) -> io::Result<()> {
         let leaf = self.leaf(id);
         let file = self.file(id);
-        let known = &self.durable[index(id.0[0], leaf_of(id))];
-        if !known.load(Ordering::Acquire) {
+        let is_durable = &self.durable[index(id.0[0], leaf_of(id))];
+        if !is_durable.load(Ordering::Acquire) {
             create_leaf(&leaf)?;
         }
         if let Err(error) = fs::rename(from, &file) {
@@ -135,16 +135,16 @@ impl ShardTree {
     /// Makes the entries of a chunk's directory durable, and the directory itself.
     pub(super) fn sync(&self, id: ChunkId) -> io::Result<()> {
         let leaf = self.leaf(id);
-        let known = &self.durable[index(id.0[0], leaf_of(id))];
+        let is_durable = &self.durable[index(id.0[0], leaf_of(id))];
         atomic_file::sync_dir(&leaf)?;
-        if !known.load(Ordering::Acquire) {
+        if !is_durable.load(Ordering::Acquire) {
             atomic_file::sync_parent(&leaf)?;
-            let known_top = &self.durable_tops[usize::from(id.0[0])];
-            if !known_top.load(Ordering::Acquire) {
+            let is_top_durable = &self.durable_tops[usize::from(id.0[0])];
+            if !is_top_durable.load(Ordering::Acquire) {
                 atomic_file::sync_dir(&self.root)?;
-                known_top.store(true, Ordering::Release);
+                is_top_durable.store(true, Ordering::Release);
             }
-            known.store(true, Ordering::Release);
+            is_durable.store(true, Ordering::Release);
         }
         Ok(())
     }
@@ -206,8 +206,8 @@ pub(super) fn read_dir(dir: &Path) -> io::Result<Option<fs::ReadDir>> {
 }
 
 fn hex_byte(text: &str) -> Option<u8> {
-    let lower = text.len() == 2 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    if lower {
+    let is_lowercase_hex = text.len() == 2 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    if is_lowercase_hex {
         u8::from_str_radix(text, 16).ok()
     } else {
         None
@@ -215,7 +215,7 @@ fn hex_byte(text: &str) -> Option<u8> {
 }
 
 /// Parses a file name in the directory `top`/`leaf`. Returns `None` for foreign files.
-pub(super) fn chunk_of(name: &std::ffi::OsStr, top: u8, leaf: u8) -> Option<ChunkId> {
+pub(super) fn parse_chunk_name(name: &std::ffi::OsStr, top: u8, leaf: u8) -> Option<ChunkId> {
     let digits = name.to_str()?.strip_suffix(".chunk")?;
     if digits.bytes().any(|b| b.is_ascii_uppercase()) {
         return None;
@@ -243,9 +243,9 @@ mod tests {
     fn names_are_valid_only_in_their_own_directory() {
         let id = ChunkId::derive(dfs_common::FileId([1; 16]), 0, 0);
         let name = std::ffi::OsString::from(format!("{id}.chunk"));
-        assert_eq!(chunk_of(&name, id.0[0], leaf_of(id)), Some(id));
-        assert_eq!(chunk_of(&name, id.0[0].wrapping_add(1), leaf_of(id)), None);
-        assert_eq!(chunk_of("x.chunk".as_ref(), 0, 0), None);
+        assert_eq!(parse_chunk_name(&name, id.0[0], leaf_of(id)), Some(id));
+        assert_eq!(parse_chunk_name(&name, id.0[0].wrapping_add(1), leaf_of(id)), None);
+        assert_eq!(parse_chunk_name("x.chunk".as_ref(), 0, 0), None);
         assert_eq!(
             (
                 hex_byte("0a"),
@@ -269,7 +269,7 @@ mod tests {
             fs::write(&tmp, b"x").expect("write");
             shards.commit(&tmp, id)
         };
-        commit().expect("published");
+        commit().expect("committed");
         fs::remove_dir_all(shards.leaf(id).parent().expect("two levels")).expect("removed");
         commit().expect("committed again");
         fs::remove_dir_all(&root).expect("removed");

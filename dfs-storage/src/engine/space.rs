@@ -40,7 +40,7 @@ pub(super) struct SpaceTracker {
     /// Bytes to leave free on the file system; `None` for the default.
     reserve: Option<u64>,
     /// Number of this node's volumes on the file system.
-    share: u64,
+    volumes_on_file_system: u64,
     used: AtomicU64,
     chunks: AtomicU64,
     reserved: AtomicU64,
@@ -58,7 +58,7 @@ impl SpaceTracker {
             dir,
             capacity,
             reserve,
-            share,
+            volumes_on_file_system: share,
             used: AtomicU64::new(0),
             chunks: AtomicU64::new(0),
             reserved: AtomicU64::new(0),
@@ -72,9 +72,9 @@ impl SpaceTracker {
 
     pub(super) fn remove(&self, bytes: u64, chunks: u64) {
         // Files added externally were never counted, so the counters must saturate at zero.
-        let sub = |value: &AtomicU64, by: u64| {
-            let _ = value.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |now| {
-                Some(now.saturating_sub(by))
+        let sub = |value: &AtomicU64, amount: u64| {
+            let _ = value.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |current| {
+                Some(current.saturating_sub(amount))
             });
         };
         sub(&self.used, bytes);
@@ -90,18 +90,18 @@ impl SpaceTracker {
     }
 
     pub(super) fn usage(&self) -> io::Result<SpaceUsage> {
-        let disk = statvfs(&self.dir)?;
-        let total = disk.f_blocks * disk.f_frsize;
+        let fs_stats = statvfs(&self.dir)?;
+        let total = fs_stats.f_blocks * fs_stats.f_frsize;
         let (chunks, used) = self.counts();
-        let files = InodeCounts {
-            total: disk.f_files,
-            free: disk.f_favail,
+        let inodes = InodeCounts {
+            total: fs_stats.f_files,
+            free: fs_stats.f_favail,
         };
         let available =
-            (disk.f_bavail * disk.f_frsize).min(files.usable_bytes(total, used.checked_div(chunks)));
+            (fs_stats.f_bavail * fs_stats.f_frsize).min(inodes.usable_bytes(total, used.checked_div(chunks)));
         let capacity = self.capacity.unwrap_or(total);
         let reserve = self.reserve.unwrap_or(RESERVE_MAX.min(capacity / 100));
-        let free = (available / self.share)
+        let free = (available / self.volumes_on_file_system)
             .min(capacity.saturating_sub(used))
             .saturating_sub(reserve);
         Ok(SpaceUsage {
@@ -154,21 +154,21 @@ struct InodeCounts {
 
 impl InodeCounts {
     /// Estimates how many bytes of chunks the free inodes can hold, given the file system size and
-    /// the `average` chunk size in bytes.
+    /// the average chunk size in bytes.
     ///
     /// While most inodes are free, the estimate assumes that bytes and inodes run out together. The
-    /// fewer are free, the more weight the observed average has. A few small chunks therefore do
+    /// weight of the observed average grows as inodes are used up. A few small chunks therefore do
     /// not make an empty disk look small, large chunks are never limited, and the result is 0 when
     /// no inode is free.
-    fn usable_bytes(self, disk: u64, average: Option<u64>) -> u64 {
+    fn usable_bytes(self, disk_bytes: u64, average: Option<u64>) -> u64 {
         if self.total == 0 {
             return u64::MAX;
         }
-        let disk = disk as f64;
-        let files = self.total as f64;
-        let free = (self.free as f64 / files).min(1.0);
-        let all = average.map_or(disk, |average| files * average as f64);
-        (free * (free * disk + (1.0 - free) * all)) as u64
+        let disk_bytes = disk_bytes as f64;
+        let inodes = self.total as f64;
+        let free_fraction = (self.free as f64 / inodes).min(1.0);
+        let projected_bytes = average.map_or(disk_bytes, |average| inodes * average as f64);
+        (free_fraction * (free_fraction * disk_bytes + (1.0 - free_fraction) * projected_bytes)) as u64
     }
 }
 

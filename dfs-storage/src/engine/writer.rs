@@ -62,9 +62,9 @@ impl ChunkFileWriter {
         let path = shared
             .tmp
             .join(format!("{}-{:08x}", info.id, rand::random::<u32>()));
-        let large = info.length >= DIRECT_BYTES_MIN;
+        let use_direct_io = info.length >= DIRECT_BYTES_MIN;
         let (file, direct) =
-            create_file(&path, large).map_err(|e| EngineError::io("create", &path, e))?;
+            create_file(&path, use_direct_io).map_err(|e| EngineError::io("create", &path, e))?;
         let verifier = Some(BlockVerifier::new(info.block_crcs.clone()));
         let tmp = TmpFile {
             path,
@@ -83,8 +83,8 @@ impl ChunkFileWriter {
     }
 
     fn write_all(&mut self, pieces: &[Bytes]) -> io::Result<()> {
-        if let Some(tail) = &mut self.direct {
-            return tail.write(&self.file, &self.shared.direct, pieces);
+        if let Some(direct_writer) = &mut self.direct {
+            return direct_writer.write(&self.file, &self.shared.direct, pieces);
         }
         for group in pieces.chunks(SLICES_MAX) {
             let mut slices: Vec<_> = group.iter().map(|piece| IoSlice::new(piece)).collect();
@@ -103,8 +103,8 @@ impl ChunkFileWriter {
     }
 }
 
-fn create_file(path: &Path, large: bool) -> io::Result<(File, Option<DirectWriter>)> {
-    if large && let Some(file) = direct::create(path)? {
+fn create_file(path: &Path, use_direct_io: bool) -> io::Result<(File, Option<DirectWriter>)> {
+    if use_direct_io && let Some(file) = direct::create(path)? {
         return Ok((file, Some(DirectWriter::default())));
     }
     OpenOptions::new()
@@ -157,7 +157,7 @@ impl ChunkWriter for ChunkFileWriter {
         };
         let footer = footer::encode(&self.info);
         match self.direct.take() {
-            Some(tail) => tail.finish(&self.file, &footer),
+            Some(direct_writer) => direct_writer.finish(&self.file, &footer),
             None => self.file.write_all(&footer),
         }
         .map_err(io_error("write the footer of"))?;

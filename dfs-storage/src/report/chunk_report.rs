@@ -163,7 +163,7 @@ impl ChangeTracker {
         let merged = state
             .pending
             .get(&id)
-            .map_or(change.clone(), |open| open.merge(change));
+            .map_or(change.clone(), |unsent| unsent.merge(change));
         state.pending.insert(id, merged);
         if state.pending.len() > PENDING_MAX
             || state
@@ -187,8 +187,8 @@ impl ChangeTracker {
         self.record(id, Change::Removed);
     }
 
-    /// Discards unsent reports of missing chunks, because a volume that may have them is back
-    /// online.
+    /// Discards unsent reports of missing chunks, because a volume that may store those chunks is
+    /// back online.
     pub fn discard_unsent_losses(&self) {
         self.state()
             .pending
@@ -208,7 +208,7 @@ impl ChangeTracker {
             .recent
             .0
             .iter()
-            .filter(|(_, is_here)| !**is_here)
+            .filter(|(_, is_present)| !**is_present)
             .map(|(id, _)| *id)
             .collect()
     }
@@ -291,7 +291,7 @@ impl ChangeTracker {
     }
 
     /// Waits until a heartbeat is triggered.
-    pub async fn woken(&self) {
+    pub async fn wait_for_wake(&self) {
         self.wake.notified().await;
     }
 
@@ -525,7 +525,7 @@ mod tests {
         let event = DiskEvent {
             id: Uuid([1; 16]),
             path: "/d".into(),
-            kind: DiskEventKind::Returned,
+            kind: DiskEventKind::Recovered,
         };
         changes.record_event(event.clone());
         assert_eq!(

@@ -53,9 +53,9 @@ use crate::{
 type VolumeStats = (SpaceUsage, Vec<DiskReport>);
 
 /// Minimum time between two heartbeats.
-const GAP_MIN: Duration = Duration::from_millis(20);
+const HEARTBEAT_GAP_MIN: Duration = Duration::from_millis(20);
 /// Bounds for the interval that the leader sets.
-const INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(60));
+const INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(60));
 /// How long a heartbeat waits for current volume stats before it sends the previous ones.
 const USAGE_WAIT: Duration = Duration::from_millis(500);
 /// Maximum number of chunks per full-report page, regardless of the leader's request.
@@ -128,7 +128,7 @@ impl HeartbeatTask {
         deletes: DeleteQueue,
         repairs: RepairRunner,
     ) -> Self {
-        let known = node
+        let last_scrub_command = node
             .scrubbers()
             .iter()
             .map(|scrubber| scrubber.last_command())
@@ -141,13 +141,13 @@ impl HeartbeatTask {
             registration,
             deletes,
             repairs,
-            interval: INTERVAL.1,
+            interval: INTERVAL_BOUNDS.1,
             term: (0, 0),
             leader_incarnation: 0,
             usage: SpaceUsage::default(),
             stats_query: None,
             disks: vec![],
-            scrub_seq: (known, known),
+            scrub_seq: (last_scrub_command, last_scrub_command),
             pages: mpsc::channel(1),
             requested_page: None,
             page: None,
@@ -191,7 +191,7 @@ impl HeartbeatTask {
                 })
                 .await;
             match result.and_then(|response| Ok((membership(&response)?, response))) {
-                Ok((member, _)) if self.is_stale_epoch(member.epoch) => {
+                Ok((member, _)) if self.check_stale_epoch(member.epoch) => {
                     let delay = backoff.next_delay(&mut rand::rng());
                     sleep(delay).await;
                 }
@@ -208,7 +208,7 @@ impl HeartbeatTask {
                         }
                         sleep(
                             Duration::from_millis(response.heartbeat_ms)
-                                .clamp(INTERVAL.0, INTERVAL.1),
+                                .clamp(INTERVAL_BOUNDS.0, INTERVAL_BOUNDS.1),
                         )
                         .await;
                     }
@@ -262,7 +262,7 @@ impl HeartbeatTask {
             return Err(FatalError::Renumbered(membership.node));
         }
 
-        self.interval = Duration::from_millis(response.heartbeat_ms).clamp(INTERVAL.0, INTERVAL.1);
+        self.interval = Duration::from_millis(response.heartbeat_ms).clamp(INTERVAL_BOUNDS.0, INTERVAL_BOUNDS.1);
         self.failing = false;
         self.page = None;
         self.requested_page = None;
@@ -277,11 +277,11 @@ impl HeartbeatTask {
     async fn heartbeat_loop(&mut self) {
         // Send the first heartbeat immediately, because its response requests the full chunk
         // report.
-        let mut next = Instant::now();
+        let mut next_heartbeat = Instant::now();
         loop {
             tokio::select! {
-                () = sleep_until(next) => {}
-                () = self.node.changes().woken() => {}
+                () = sleep_until(next_heartbeat) => {}
+                () = self.node.changes().wait_for_wake() => {}
                 Some(page) = self.pages.1.recv() => self.on_page_listed(page),
             }
             if self.node.changes().take_overflow() {
@@ -294,9 +294,9 @@ impl HeartbeatTask {
             let start = Instant::now();
             match self.send_heartbeat().await {
                 Ok(response) => {
-                    if self.is_deposed(&response) {
-                        next = start + self.interval;
-                        sleep(GAP_MIN).await;
+                    if self.check_deposed(&response) {
+                        next_heartbeat = start + self.interval;
+                        sleep(HEARTBEAT_GAP_MIN).await;
                         continue;
                     }
                     self.failing = false;
@@ -308,7 +308,7 @@ impl HeartbeatTask {
                         );
                         return;
                     } else {
-                        next = if response.more {
+                        next_heartbeat = if response.more {
                             start
                         } else {
                             start + self.interval
@@ -318,10 +318,10 @@ impl HeartbeatTask {
                 }
                 Err(error) => {
                     self.log_failure("heartbeat failed; retrying", &error);
-                    next = start + self.interval;
+                    next_heartbeat = start + self.interval;
                 }
             }
-            sleep(GAP_MIN).await;
+            sleep(HEARTBEAT_GAP_MIN).await;
         }
     }
 
@@ -376,8 +376,8 @@ impl HeartbeatTask {
         response
     }
 
-    fn is_deposed(&mut self, response: &HeartbeatResponse) -> bool {
-        if self.is_stale_epoch(response.epoch) {
+    fn check_deposed(&mut self, response: &HeartbeatResponse) -> bool {
+        if self.check_stale_epoch(response.epoch) {
             return true;
         }
         let term = (response.epoch, response.leader_term);
@@ -395,9 +395,9 @@ impl HeartbeatTask {
     }
 
     /// Returns whether a response comes from metadata nodes that a restore or rescue has replaced.
-    /// If so, switches to another node. Their commands must be ignored because they would delete
-    /// newer data.
-    fn is_stale_epoch(&mut self, epoch: u64) -> bool {
+    /// If so, switches to another metadata node. Commands from replaced nodes must be ignored,
+    /// because they would delete newer data.
+    fn check_stale_epoch(&mut self, epoch: u64) -> bool {
         let seen = self.identity.membership().map_or(0, |member| member.epoch);
         if epoch >= seen {
             return false;

@@ -13,14 +13,14 @@ use tokio::{sync::mpsc, time::timeout};
 use crate::node::StorageNode;
 
 /// Capacity of each queue.
-const QUEUE: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 /// Maximum number of reports per request.
 const BATCH_MAX: usize = 512;
 /// How long a batch waits for more replica acks. Each request adds a Raft log entry, and a quorum
 /// of replicas is already readable.
 const LINGER: Duration = Duration::from_millis(100);
 /// How long a report is retried.
-const RETRY_FOR: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The sending side of the report queues.
 #[derive(Clone, Debug)]
@@ -40,8 +40,8 @@ impl Outbox {
     /// Creates an outbox and its receivers.
     #[must_use]
     pub fn new() -> (Self, OutboxReceivers) {
-        let (acks, acks_rx) = mpsc::channel(QUEUE);
-        let (repairs, repairs_rx) = mpsc::channel(QUEUE);
+        let (acks, acks_rx) = mpsc::channel(QUEUE_CAPACITY);
+        let (repairs, repairs_rx) = mpsc::channel(QUEUE_CAPACITY);
         (
             Self { acks, repairs },
             OutboxReceivers {
@@ -101,7 +101,7 @@ async fn send_replica_acks(
         }
         let request = v1::CommitChunkRequest { acks };
         let sent = meta
-            .call_metadata(RETRY_FOR, |mut client| {
+            .call_metadata(RETRY_TIMEOUT, |mut client| {
                 let request = request.clone();
                 async move { client.commit_chunk(request).await }
             })
@@ -127,7 +127,7 @@ async fn send_repair_results(
             outcomes,
         };
         let sent = meta
-            .call_metadata(RETRY_FOR, |mut client| {
+            .call_metadata(RETRY_TIMEOUT, |mut client| {
                 let request = request.clone();
                 async move { client.report_repair_result(request).await }
             })

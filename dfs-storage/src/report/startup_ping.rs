@@ -15,28 +15,28 @@ use tokio::time::sleep;
 /// Ping interval; a fraction of the leader's dead-node timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Awaits `scan` while pinging the leader on behalf of the node with uuid `known`.
+/// Awaits `scan` while pinging the leader on behalf of the node with uuid `node_uuid`.
 ///
 /// Pings are suspended while `progress` does not change, so a node that is blocked on a hung disk
-/// is declared dead. A node that has never registered (`known` is `None`) sends none.
+/// is declared dead. A node that has never registered (`node_uuid` is `None`) sends none.
 ///
 /// # Cancel safety
 /// Cancel safe if `scan` is.
 pub async fn ping_during<T>(
     meta: &LeaderClient,
-    known: Option<Uuid>,
+    node_uuid: Option<Uuid>,
     progress: impl Fn() -> u64,
     scan: impl Future<Output = T>,
 ) -> T {
-    let Some(uuid) = known else {
+    let Some(uuid) = node_uuid else {
         return scan.await;
     };
     let pinging = async {
-        let mut before = None;
+        let mut last_progress = None;
         loop {
-            let now = Some(progress());
-            if now != before {
-                before = now;
+            let current_progress = Some(progress());
+            if current_progress != last_progress {
+                last_progress = current_progress;
                 let request = NodeStartingRequest {
                     uuid: Bytes::copy_from_slice(uuid.as_bytes()),
                 };

@@ -29,7 +29,7 @@ use crate::{
     node::StorageNode,
 };
 
-/// Ranges up to this many bytes are read by a single I/O job.
+/// Maximum size of a range that is read by a single I/O job.
 const SMALL_BYTES: u32 = 128 << 10;
 /// Maximum number of queued body frames. A message takes two, so four messages are read ahead.
 const FRAMES: usize = 8;
@@ -64,13 +64,13 @@ async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
     validate::destination(node, &request.cluster_id, request.node_id)?;
     let id = validate::chunk_id(&request.chunk_id)?;
     let opened = {
-        let reading = node.clone();
+        let io_node = node.clone();
         node.pool()
-            .run(move || open_and_read_small(&reading, id, request.offset, request.length))
+            .run(move || open_and_read_small(&io_node, id, request.offset, request.length))
             .await?
     };
     let (mut sender, body) = stream::body(FRAMES);
-    let (chunk, range) = match opened.map_err(|error| failed(node, id, error))? {
+    let (chunk, range) = match opened.map_err(|error| handle_read_error(node, id, error))? {
         OpenedChunk::Large(chunk, range) => (chunk, range),
         OpenedChunk::Small(header, data) => {
             node.stats().record_read(data.len() as u64);
@@ -101,7 +101,7 @@ async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
     Ok(body)
 }
 
-fn failed(node: &StorageNode, id: ChunkId, error: EngineError) -> RpcError {
+fn handle_read_error(node: &StorageNode, id: ChunkId, error: EngineError) -> RpcError {
     let error = node.to_rpc_error(error);
     node.on_read_error(id, &error);
     error
@@ -168,8 +168,8 @@ fn open_and_read_small(
 ) -> Result<OpenedChunk, EngineError> {
     let chunk = node.volumes().open(id)?;
     let range = BlockRange::aligned(chunk.info(), offset, length)?;
-    let wanted = Some(range.length).filter(|length| *length <= SMALL_BYTES);
-    let Some(permit) = wanted.and_then(|length| node.budgets().reads.try_acquire(length.into()))
+    let requested_bytes = Some(range.length).filter(|length| *length <= SMALL_BYTES);
+    let Some(permit) = requested_bytes.and_then(|length| node.budgets().reads.try_acquire(length.into()))
     else {
         return Ok(OpenedChunk::Large(chunk, range));
     };
@@ -224,24 +224,24 @@ async fn send_range(
     let end = range.offset + range.length;
     let verify = node.limits().verify_reads;
     while offset < end {
-        let wanted = (end - offset).min(MESSAGE_BYTES as u32);
+        let requested_bytes = (end - offset).min(MESSAGE_BYTES as u32);
         let (length, guard) = memory
-            .acquire(wanted, stall)
+            .acquire(requested_bytes, stall)
             .await
             .map_err(SendError::Failed)?;
         let weak_permit = guard.permit.as_ref().map(MemoryPermit::downgrade);
         let mut buffer = node.buffers().acquire(length as usize, guard);
-        let part = chunk.clone();
-        let filled = node.pool().run(move || {
-            read(part.as_ref(), offset, buffer.as_mut_slice(), verify).map(|()| buffer)
+        let io_chunk = chunk.clone();
+        let read_job = node.pool().run(move || {
+            read(io_chunk.as_ref(), offset, buffer.as_mut_slice(), verify).map(|()| buffer)
         });
-        let buffer = filled
+        let buffer = read_job
             .await
             .map_err(|error| {
                 weak_permit.iter().for_each(WeakPermit::release);
                 SendError::Failed(error.into())
             })?
-            .map_err(|error| SendError::Failed(failed(node, chunk.info().id, error)))?;
+            .map_err(|error| SendError::Failed(handle_read_error(node, chunk.info().id, error)))?;
         match timeout(stall, sender.send(header.take().as_ref(), buffer.freeze())).await {
             Ok(Ok(())) => {}
             Ok(Err(StreamClosed)) => return Err(SendError::Closed),
@@ -282,11 +282,11 @@ impl<'a> StreamMemory<'a> {
         }
     }
 
-    /// Acquires memory for the next message of up to `wanted` bytes, and returns the granted
+    /// Acquires memory for the next message of up to `requested_bytes` bytes, and returns the granted
     /// length.
     async fn acquire(
         &mut self,
-        wanted: u32,
+        requested_bytes: u32,
         stall: Duration,
     ) -> Result<(u32, BufferGuard), RpcError> {
         let budget = self.shared;
@@ -294,7 +294,7 @@ impl<'a> StreamMemory<'a> {
         let mut shared = self.waiting.take().unwrap_or_else(|| {
             Box::pin(async move {
                 loop {
-                    match budget.acquire_within(wanted.into(), WAIT_LIMIT).await {
+                    match budget.acquire_within(requested_bytes.into(), WAIT_LIMIT).await {
                         Ok(permit) => break permit,
                         Err(_) => sleep(MEMORY_WAIT).await, // the wait queue is full
                     }
@@ -324,9 +324,9 @@ impl<'a> StreamMemory<'a> {
         })?;
         self.waiting = Some(shared).filter(|_| !is_shared);
         let length = if is_shared {
-            wanted
+            requested_bytes
         } else {
-            wanted.min(BLOCK_BYTES as u32)
+            requested_bytes.min(BLOCK_BYTES as u32)
         };
         Ok((
             length,

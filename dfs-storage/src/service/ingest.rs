@@ -37,7 +37,8 @@ use crate::{
 /// Target batch size: large enough to amortize a thread switch, and small enough that replication
 /// starts before the primary has half of the chunk.
 pub const BATCH_BYTES: usize = 256 << 10;
-/// Smaller pieces are coalesced, which bounds the per-piece overhead that a sender can cause.
+/// Size below which pieces are coalesced. This bounds the per-piece overhead that a sender can
+/// cause.
 const SMALL_PIECE_BYTES: usize = 4 << 10;
 /// Minimum size of an engine write, if the data arrives in time. Smaller writes reduce disk
 /// throughput; larger ones add latency at the end of the chunk.
@@ -48,10 +49,10 @@ pub const WRITE_BYTES_MAX: usize = 4 << 20;
 /// How long a write waits for more data, and how often a transfer checks for memory contention.
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// A sender that has not completed its chunk after this time is considered slow.
-const SLOW_AFTER: Duration = Duration::from_secs(2);
+/// Time after which a sender that has not completed its chunk is considered slow.
+const SLOW_SENDER_TIME: Duration = Duration::from_secs(2);
 /// Memory that a slow sender keeps once the budget is contended.
-const SLOW_BYTES: u64 = 1 << 20;
+const SLOW_SENDER_BYTES: u64 = 1 << 20;
 
 /// Maximum bytes of other chunks that may arrive on the connection between two pieces of a chunk.
 const INTERLEAVED_BYTES_MAX: u64 = 64 << 20;
@@ -76,14 +77,14 @@ pub fn batch_bytes(batch: &[Bytes]) -> usize {
 struct Batcher {
     batch: Batch,
     bytes: usize,
-    small: BytesMut,
+    small_pieces: BytesMut,
 }
 
 impl Batcher {
     fn push(&mut self, piece: Bytes) {
         self.bytes += piece.len();
         if piece.len() < SMALL_PIECE_BYTES {
-            self.small.extend_from_slice(&piece);
+            self.small_pieces.extend_from_slice(&piece);
         } else {
             self.flush_small();
             self.batch.push(piece);
@@ -91,8 +92,8 @@ impl Batcher {
     }
 
     fn flush_small(&mut self) {
-        if !self.small.is_empty() {
-            self.batch.push(self.small.split().freeze());
+        if !self.small_pieces.is_empty() {
+            self.batch.push(self.small_pieces.split().freeze());
         }
     }
 
@@ -196,7 +197,7 @@ impl<'a> ChunkReceiver<'a> {
 pub struct SlowSenderLimiter<'a> {
     budget: &'a MemoryBudget,
     permit: WeakPermit,
-    since: Instant,
+    started_at: Instant,
     shrunk: bool,
 }
 
@@ -207,7 +208,7 @@ impl<'a> SlowSenderLimiter<'a> {
         Self {
             budget,
             permit,
-            since: Instant::now(),
+            started_at: Instant::now(),
             shrunk: false,
         }
     }
@@ -239,7 +240,7 @@ impl<'a> SlowSenderLimiter<'a> {
     /// Releases most of the permit if the sender is slow and the budget is contended. From then on,
     /// waits for the consumers to drain their queues before each read.
     async fn shrink_if_contended(&mut self, queues: &[mpsc::Sender<Batch>]) {
-        if !self.shrunk && (self.since.elapsed() < SLOW_AFTER || !self.budget.is_contended()) {
+        if !self.shrunk && (self.started_at.elapsed() < SLOW_SENDER_TIME || !self.budget.is_contended()) {
             return;
         }
         let drained = async {
@@ -253,7 +254,7 @@ impl<'a> SlowSenderLimiter<'a> {
         let drained = timeout(BATCH_WAIT_MAX, drained).await.is_ok();
         if drained && !self.shrunk {
             self.shrunk = true;
-            self.permit.shrink_to(SLOW_BYTES);
+            self.permit.shrink_to(SLOW_SENDER_BYTES);
         }
     }
 }
@@ -269,20 +270,20 @@ impl WriteBatcher {
         let aborted = || RpcError::new(ErrorCode::Unavailable, "the sender aborted");
         let mut batch = self.queue.recv().await.ok_or_else(aborted)?;
         let mut bytes = batch_bytes(&batch);
-        let end = Instant::now() + BATCH_WAIT_MAX;
+        let deadline = Instant::now() + BATCH_WAIT_MAX;
         while bytes < self.remaining.min(WRITE_BYTES_MAX) {
-            let more = if bytes < WRITE_BYTES_MIN {
-                match timeout_at(end, self.queue.recv()).await {
-                    Ok(more) => more.ok_or_else(aborted)?,
+            let next_batch = if bytes < WRITE_BYTES_MIN {
+                match timeout_at(deadline, self.queue.recv()).await {
+                    Ok(next_batch) => next_batch.ok_or_else(aborted)?,
                     Err(_) => break,
                 }
-            } else if let Ok(more) = self.queue.try_recv() {
-                more
+            } else if let Ok(next_batch) = self.queue.try_recv() {
+                next_batch
             } else {
                 break;
             };
-            bytes += batch_bytes(&more);
-            batch.extend(more);
+            bytes += batch_bytes(&next_batch);
+            batch.extend(next_batch);
         }
         self.remaining = self.remaining.checked_sub(bytes).ok_or_else(aborted)?;
         Ok(batch)
@@ -336,7 +337,7 @@ pub async fn write_local(
             }
         };
         let is_last = incoming.remaining == 0;
-        let weak_permit = memory.clone();
+        let job_memory = memory.clone();
         let volumes = node.volumes().clone();
         let placement = guard.placement().clone();
         let step = node.with_engine(move |_| {
@@ -350,7 +351,7 @@ pub async fn write_local(
             if !is_last {
                 return Ok(ControlFlow::Continue(WriteState::Started(writer)));
             }
-            release_memory(&weak_permit);
+            release_memory(&job_memory);
             writer.finish().map(ControlFlow::Break)
         });
         match step.await.inspect_err(|_| release_memory(&memory))? {

@@ -48,9 +48,9 @@ use crate::{
     stats::StreamGuard,
 };
 
-/// Maximum time that the response waits for replicas beyond the quorum; it waits no longer than the
-/// quorum took. A late replica costs an RPC and a Raft log entry, and the chunk appears
-/// under-replicated until then.
+/// Maximum time that the response waits for replicas beyond the quorum. The wait is also limited to
+/// the time that reaching the quorum took. A late replica costs an RPC and a Raft log entry, and
+/// the chunk appears under-replicated until then.
 const STRAGGLER_MAX: Duration = Duration::from_millis(20);
 
 pub(super) async fn put_chunk(
@@ -118,7 +118,7 @@ struct PrimaryUpload {
     stored: Vec<NodeId>,
     failed: Vec<(NodeId, RpcError)>,
     /// Shared with the local write task. If the write is never acknowledged, the replica is deleted
-    /// when both drop the guard.
+    /// when the upload and that task have both dropped the guard.
     guard: Arc<WriteGuard>,
 }
 
@@ -132,34 +132,34 @@ impl PrimaryUpload {
         channels: Vec<Channel>,
         resources: UploadPermit,
     ) -> Result<(Self, Vec<mpsc::Sender<Batch>>), RpcError> {
-        let own = node.member()?.node;
+        let local_node = node.member()?.node;
         let guard = Arc::new(WriteGuard::begin(node, info.id)?);
-        let (outcome, outcomes) = mpsc::channel(1 + channels.len());
+        let (outcome_tx, outcomes) = mpsc::channel(1 + channels.len());
         let mut queues = Vec::with_capacity(1 + channels.len());
-        let mut pending = BTreeSet::from([own]);
+        let mut pending = BTreeSet::from([local_node]);
         let mut queue = || {
             let (tx, rx) = mpsc::channel(queue_length(info.length));
             queues.push(tx);
             rx
         };
-        let local = queue();
+        let local_queue = queue();
         node.tasks().spawn(request_id::propagate({
             let node = node.clone();
             let info = info.clone();
-            let outcome = outcome.clone();
+            let outcome_tx = outcome_tx.clone();
             let guard = guard.clone();
             let UploadPermit {
                 memory,
                 _stream: stream,
             } = resources.clone();
             async move {
-                let result = ingest::write_local(&node, info, local, &guard, memory)
+                let result = ingest::write_local(&node, info, local_queue, &guard, memory)
                     .await
                     .map(drop);
                 if result.is_ok() {
                     failpoint::hit(Failpoint::PrimaryStored);
                 }
-                let _ = outcome.send(ReplicaOutcome { node: own, result }).await;
+                let _ = outcome_tx.send(ReplicaOutcome { node: local_node, result }).await;
                 drop(stream);
             }
         }));
@@ -176,9 +176,9 @@ impl PrimaryUpload {
                 _stream: guard,
             } = resources.clone();
             let replica = forward(node.clone(), to.clone(), channel, header, queue(), memory);
-            let outcome = outcome.clone();
+            let outcome_tx = outcome_tx.clone();
             node.tasks().spawn(request_id::propagate(async move {
-                let _ = outcome.send(replica.await).await;
+                let _ = outcome_tx.send(replica.await).await;
                 drop(guard);
             }));
         }
@@ -205,11 +205,11 @@ impl PrimaryUpload {
         queues: Vec<mpsc::Sender<Batch>>,
         limiter: SlowSenderLimiter<'_>,
     ) -> Result<PutChunkResponse, RpcError> {
-        let since = Instant::now();
+        let started_at = Instant::now();
         self.receive(reader, traffic, queues, limiter).await?;
-        self.collect(since).await;
+        self.collect(started_at).await;
         if self.stored.len() < self.quorum {
-            return self.failure();
+            return self.quorum_failure_response();
         }
         failpoint::hit(Failpoint::QuorumStored);
         self.guard.mark_acknowledged();
@@ -245,7 +245,7 @@ impl PrimaryUpload {
     }
 
     /// Waits until the quorum is reached, unreachable or timed out.
-    async fn collect(&mut self, since: Instant) {
+    async fn collect(&mut self, started_at: Instant) {
         let deadline = Instant::now() + self.node.limits().response;
         while self.stored.len() < self.quorum {
             if self.is_quorum_unreachable() {
@@ -266,7 +266,7 @@ impl PrimaryUpload {
                 }
             }
         }
-        let straggler_deadline = Instant::now() + since.elapsed().min(STRAGGLER_MAX);
+        let straggler_deadline = Instant::now() + started_at.elapsed().min(STRAGGLER_MAX);
         while !self.pending.is_empty()
             && let Ok(Some(outcome)) = timeout_at(straggler_deadline, self.outcomes.recv()).await
         {
@@ -286,10 +286,10 @@ impl PrimaryUpload {
         self.stored.len() + self.pending.len() < self.quorum
     }
 
-    /// Builds the response for a failed quorum. It lists the failed nodes, so that the client's
-    /// retry avoids them rather than the primary. Returns an error if all of them rejected the data
-    /// itself.
-    fn failure(self) -> Result<PutChunkResponse, RpcError> {
+    /// Builds the response for a failed quorum. The response lists the failed nodes, so that the
+    /// client's retry avoids those nodes rather than the primary. Returns an error if every failed
+    /// node rejected the data as corrupt or conflicting.
+    fn quorum_failure_response(self) -> Result<PutChunkResponse, RpcError> {
         let mut message = format!(
             "stored only {} of {} required replicas of chunk {}",
             self.stored.len(),
@@ -300,10 +300,10 @@ impl PrimaryUpload {
             let _ = write!(message, "; node {node}: {error}");
         }
         let mut codes = self.failed.iter().map(|(_, error)| error.code);
-        let shared = codes
+        let common_code = codes
             .next()
             .filter(|code| codes.all(|other| other == *code));
-        if let Some(code @ (ErrorCode::Corrupt | ErrorCode::AlreadyExists)) = shared {
+        if let Some(code @ (ErrorCode::Corrupt | ErrorCode::AlreadyExists)) = common_code {
             return Err(RpcError::new(code, message));
         }
         tracing::debug!(message, "upload failed");
@@ -369,8 +369,8 @@ async fn fan_out(
     mut limiter: SlowSenderLimiter<'_>,
 ) -> Result<(), RpcError> {
     while let Some(batch) = limiter.next(&mut receiver, &queues).await? {
-        // A queue can hold the whole chunk, so this fails only if the consumer has exited, and its
-        // result reports why.
+        // A queue can hold the whole chunk, so sending fails only if the consumer has exited. The
+        // consumer's result then reports the cause.
         for queue in &queues {
             let _ = queue.try_send(batch.clone());
         }

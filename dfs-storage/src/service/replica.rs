@@ -30,16 +30,16 @@ use crate::{
     },
 };
 
-/// Progress is acknowledged after this many bytes or, on a slow link, after `ACK_TIME`, so that the
-/// sender's stall timeout does not expire.
+/// Bytes received between two progress acks. On a slow link, an ack is also sent after `ACK_TIME`,
+/// so that the sender's stall timeout does not expire.
 const ACK_BYTES: usize = 1 << 20;
 const ACK_TIME: Duration = Duration::from_secs(1);
 /// Maximum number of batches queued for the disk. Further data waits at the sender, under flow
 /// control.
-const QUEUE: usize = 8;
+const QUEUED_BATCHES_MAX: usize = 8;
 /// Maximum memory per replica: the write in progress, the queued batches and the batch being
 /// received.
-const REPLICA_BYTES_MAX: usize = ingest::WRITE_BYTES_MAX + (QUEUE + 2) * ingest::BATCH_BYTES;
+const REPLICA_BYTES_MAX: usize = ingest::WRITE_BYTES_MAX + (QUEUED_BATCHES_MAX + 2) * ingest::BATCH_BYTES;
 /// The stall timeout for a sending node, as a multiple of that for clients.
 const SENDER_STALL_FACTOR: u32 = 12;
 /// Capacity of the response queue: enough for all acks of a 64 MiB chunk on a fast link, so that
@@ -91,19 +91,19 @@ async fn receive(
         .await?;
     let limiter = SlowSenderLimiter::new(&node.budgets().replicas, permit.downgrade());
     let guard = WriteGuard::begin(node, info.id)?;
-    let (queue, incoming) = mpsc::channel(QUEUE);
+    let (queue, incoming) = mpsc::channel(QUEUED_BATCHES_MAX);
     let write = ingest::write_local(node, info, incoming, &guard, Arc::new(permit));
-    let ended = Notify::new();
+    let write_finished = Notify::new();
     let write = async {
         let written = write.await;
-        ended.notify_one();
+        write_finished.notify_one();
         written
     };
     let receiver = async {
         let receiver = ChunkReceiver::new(&mut reader, traffic, length, stall);
         receive_data(receiver, length as usize, queue, limiter, responses).await?;
         // The disk is slow. Tell the sender that all data has arrived.
-        if timeout(ACK_TIME, ended.notified()).await.is_err() {
+        if timeout(ACK_TIME, write_finished.notified()).await.is_err() {
             let _ = responses
                 .send_message(&ReplicateChunkResponse {
                     received: length,
@@ -113,13 +113,13 @@ async fn receive(
         }
         Ok(())
     };
-    let (written, fed) = tokio::join!(write, receiver);
-    match (written, fed) {
+    let (written, receive_result) = tokio::join!(write, receiver);
+    match (written, receive_result) {
         // The replica is complete and durable even if the sender has failed since. It may be the
         // only one left.
         (Ok(_), _) => {}
-        // Return the root cause: a failed write stops the receiver without an error, whereas a
-        // failed receiver makes the write report only that the sender aborted.
+        // Return the root cause. A failed write stops the receiver without an error. A failed
+        // receiver makes the write report only that the sender aborted.
         (Err(error), Ok(())) | (Err(_), Err(error)) => return Err(error),
     }
     failpoint::hit(Failpoint::ReplicaStored);
@@ -144,17 +144,17 @@ async fn receive_data(
 ) -> Result<(), RpcError> {
     let mut received = 0;
     let mut acknowledged = 0;
-    let mut since = Instant::now();
+    let mut last_ack_at = Instant::now();
     while let Some(batch) = limiter.next(&mut receiver, slice::from_ref(&queue)).await? {
         received += batch_bytes(&batch);
         if queue.send(batch).await.is_err() {
             return Ok(());
         }
         // A replica that arrives in one batch gets only the final response.
-        let due = received - acknowledged >= ACK_BYTES || since.elapsed() >= ACK_TIME;
-        if due || (received == length && acknowledged > 0) {
+        let is_ack_due = received - acknowledged >= ACK_BYTES || last_ack_at.elapsed() >= ACK_TIME;
+        if is_ack_due || (received == length && acknowledged > 0) {
             acknowledged = received;
-            since = Instant::now();
+            last_ack_at = Instant::now();
             let received = u32::try_from(received).expect("at most the chunk's length");
             responses
                 .send_message(&ReplicateChunkResponse {

@@ -43,7 +43,7 @@ pub const PATH: &str = "/dfs.v1.ReplicationService/ReplicateChunk";
 /// rest.
 const FRAMES: usize = 8;
 /// How often to check for a stall.
-const TICK: Duration = Duration::from_millis(100);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum total time spent waiting for a receiver, even if it makes steady progress.
 const TOTAL_WAIT_MAX: Duration = Duration::from_secs(120);
 
@@ -60,7 +60,7 @@ impl StallPolicy<'_> {
     fn current_timeout(&self, progress: &Progress) -> Duration {
         match self.contended {
             Some((budget, limit))
-                if budget.is_contended() && !progress.has_all.load(Ordering::Relaxed) =>
+                if budget.is_contended() && !progress.all_data_acked.load(Ordering::Relaxed) =>
             {
                 limit
             }
@@ -74,17 +74,17 @@ struct Progress {
     /// rather than for the data source.
     awaiting_receiver: AtomicBool,
     /// Whether the receiver has acknowledged all data.
-    has_all: AtomicBool,
+    all_data_acked: AtomicBool,
     /// Time of the last progress or change of `awaiting_receiver`.
-    since: Mutex<Instant>,
+    last_activity: Mutex<Instant>,
 }
 
 impl Progress {
     fn new() -> Self {
         Self {
             awaiting_receiver: AtomicBool::new(false),
-            has_all: AtomicBool::new(false),
-            since: Mutex::new(Instant::now()),
+            all_data_acked: AtomicBool::new(false),
+            last_activity: Mutex::new(Instant::now()),
         }
     }
 
@@ -98,11 +98,11 @@ impl Progress {
     }
 
     fn touch(&self) {
-        *self.since.lock() = Instant::now();
+        *self.last_activity.lock() = Instant::now();
     }
 
     fn idle_time(&self) -> Duration {
-        self.since.lock().elapsed()
+        self.last_activity.lock().elapsed()
     }
 }
 
@@ -197,7 +197,7 @@ async fn receive(
             return Ok(());
         }
         progress
-            .has_all
+            .all_data_acked
             .fetch_or(response.received >= length, Ordering::Relaxed);
         on_progress(response.received);
     }
@@ -210,11 +210,11 @@ async fn receive(
 async fn watch_for_stall(progress: &Progress, policy: &StallPolicy<'_>) -> RpcError {
     let mut waited = Duration::ZERO;
     loop {
-        sleep(TICK).await;
+        sleep(STALL_CHECK_INTERVAL).await;
         if !progress.awaiting_receiver() {
             continue;
         }
-        waited += TICK;
+        waited += STALL_CHECK_INTERVAL;
         let limit = policy.current_timeout(progress);
         if progress.idle_time() >= limit {
             return RpcError::new(ErrorCode::TimedOut, format!("no progress for {limit:?}"));

@@ -20,19 +20,19 @@ pub(super) fn destination(
     cluster_id: &[u8],
     node_id: u32,
 ) -> Result<(), RpcError> {
-    let ours = node.member()?;
-    if cluster_id != ours.cluster.as_bytes() {
+    let membership = node.member()?;
+    if cluster_id != membership.cluster.as_bytes() {
         return Err(rejected(
             ErrorCode::WrongCluster,
-            format!("{} belongs to cluster {}", node.name(), ours.cluster),
+            format!("{} belongs to cluster {}", node.name(), membership.cluster),
         ));
     }
-    if node_id != ours.node.0 {
+    if node_id != membership.node.0 {
         return Err(rejected(
             ErrorCode::WrongNode,
             format!(
                 "this is node {} ({}), but the request is for node {node_id}",
-                ours.node,
+                membership.node,
                 node.name()
             ),
         ));
@@ -87,18 +87,18 @@ pub(super) fn put_header(
 }
 
 /// Validates the forwarding targets of an upload and returns its write quorum.
-pub(super) fn forwards(this: NodeId, header: &PutChunkHeader) -> Result<usize, RpcError> {
-    let mut nodes = BTreeSet::from([this.0]);
+pub(super) fn forwards(local_node: NodeId, header: &PutChunkHeader) -> Result<usize, RpcError> {
+    let mut nodes = BTreeSet::from([local_node.0]);
     if header.forward.len() > FORWARD_MAX {
         return Err(rejected(
             ErrorCode::InvalidArgument,
             format!("more than {FORWARD_MAX} forwarding targets"),
         ));
     }
-    if let Some(twice) = header.forward.iter().find(|to| !nodes.insert(to.node_id)) {
+    if let Some(duplicate) = header.forward.iter().find(|to| !nodes.insert(to.node_id)) {
         return Err(rejected(
             ErrorCode::InvalidArgument,
-            format!("node {} is listed twice", twice.node_id),
+            format!("node {} is listed twice", duplicate.node_id),
         ));
     }
     let quorum = header.write_quorum as usize;

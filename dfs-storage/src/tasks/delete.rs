@@ -20,12 +20,12 @@ use tokio_util::sync::CancellationToken;
 use crate::{engine::ChunkEngine, node::StorageNode};
 
 /// Maximum queue length.
-const QUEUE: usize = 65_536;
+const QUEUE_CAPACITY: usize = 65_536;
 /// Chunks deleted per I/O job, so that deletions share the I/O pool with other work.
-const BATCH: usize = 64;
+const BATCH_CHUNKS: usize = 64;
 
-/// How long a command is valid. The leader counts a replica again no earlier than one minute after
-/// the command.
+/// How long a command is valid. After issuing a command, the leader does not rely on the replica
+/// for at least one minute.
 const COMMAND_TTL: Duration = Duration::from_secs(30);
 
 /// Delay before a failed deletion is retried.
@@ -38,7 +38,7 @@ type Term = (u64, u64);
 struct DeleteCommand {
     id: ChunkId,
     term: Term,
-    at: Instant,
+    received_at: Instant,
 }
 
 /// The queue of chunks to delete.
@@ -59,7 +59,7 @@ struct QueueState {
 
 impl QueueState {
     fn is_valid(&self, command: &DeleteCommand, now: Instant) -> bool {
-        command.term == self.term && now.saturating_duration_since(command.at) < COMMAND_TTL
+        command.term == self.term && now.saturating_duration_since(command.received_at) < COMMAND_TTL
     }
 }
 
@@ -67,13 +67,13 @@ impl DeleteQueue {
     /// Spawns the deletion task, which runs until the node stops.
     #[must_use]
     pub fn start(node: &Arc<StorageNode>) -> Self {
-        let (queue, waiting) = mpsc::channel(QUEUE);
+        let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let deletes = Self {
             queue,
             queued: Arc::default(),
         };
         node.tasks()
-            .spawn_until_stop(deletes.clone().run(waiting, node.clone()));
+            .spawn_until_stop(deletes.clone().run(receiver, node.clone()));
         deletes
     }
 
@@ -91,7 +91,7 @@ impl DeleteQueue {
             if queued.retry_after.contains_key(&id) {
                 continue;
             }
-            if queued.ids.insert(id) && self.queue.try_send(DeleteCommand { id, term, at }).is_err()
+            if queued.ids.insert(id) && self.queue.try_send(DeleteCommand { id, term, received_at: at }).is_err()
             {
                 queued.ids.remove(&id);
                 return;
@@ -99,9 +99,9 @@ impl DeleteQueue {
         }
     }
 
-    async fn run(self, mut waiting: mpsc::Receiver<DeleteCommand>, node: Arc<StorageNode>) {
-        let mut commands = Vec::with_capacity(BATCH);
-        while waiting.recv_many(&mut commands, BATCH).await > 0 {
+    async fn run(self, mut receiver: mpsc::Receiver<DeleteCommand>, node: Arc<StorageNode>) {
+        let mut commands = Vec::with_capacity(BATCH_CHUNKS);
+        while receiver.recv_many(&mut commands, BATCH_CHUNKS).await > 0 {
             let batch: Vec<ChunkId> = commands.iter().map(|command| command.id).collect();
             let deletes = self.clone();
             let pending = std::mem::take(&mut commands);
@@ -111,9 +111,9 @@ impl DeleteQueue {
                 .with_engine(move |engine| Ok(delete_all(engine, &pending, &deletes, &stop)))
                 .await
             {
-                Ok((done, failed)) => {
+                Ok((deleted, failed)) => {
                     failpoint::hit(Failpoint::ChunksDeleted);
-                    node.changes().record_deleted(&done);
+                    node.changes().record_deleted(&deleted);
                     let until = Instant::now() + RETRY_DELAY;
                     self.queued()
                         .retry_after
@@ -138,7 +138,7 @@ fn delete_all(
     queue: &DeleteQueue,
     stop: &CancellationToken,
 ) -> (Vec<ChunkId>, Vec<ChunkId>) {
-    let mut done = Vec::with_capacity(commands.len());
+    let mut deleted = Vec::with_capacity(commands.len());
     let mut failed = Vec::new();
     // Check each command just before executing it, because a deletion can be slow.
     for DeleteCommand { id, .. } in commands
@@ -147,7 +147,7 @@ fn delete_all(
         .copied()
     {
         match engine.delete(id) {
-            Ok(_) => done.push(id),
+            Ok(_) => deleted.push(id),
             // Shutdown takes the volumes offline. The leader repeats the command after the restart.
             Err(error) if stop.is_cancelled() => {
                 tracing::debug!(chunk = %id, %error, "chunk deletion was interrupted by shutdown");
@@ -158,7 +158,7 @@ fn delete_all(
             }
         }
     }
-    (done, failed)
+    (deleted, failed)
 }
 
 #[cfg(test)]
@@ -171,7 +171,7 @@ mod tests {
         let command = DeleteCommand {
             id: ChunkId([1; 32]),
             term: (0, 7),
-            at,
+            received_at: at,
         };
         let mut queued = QueueState {
             term: (0, 7),

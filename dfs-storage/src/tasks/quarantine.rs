@@ -36,15 +36,15 @@ use crate::{
 /// Interval between maintenance rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum number of replicas purged per round. Each requires a full read of another replica.
-const ROUND_MAX: usize = 128;
+const PURGE_BATCH_MAX: usize = 128;
 /// Maximum number of chunks per location request.
 const LOCATE_MAX: usize = 4096;
 /// Time budget per round for failed re-reads. A bad sector can block its disk for seconds.
 const FAILED_READ_BUDGET: Duration = Duration::from_secs(10);
-/// After a slow failed read, the retry delay is this multiple of its duration.
+/// Retry delay after a slow failed read, as a multiple of the duration of that read.
 const BACKOFF_FACTOR: u32 = 20;
 /// Maximum expected time to read a replica from a healthy disk.
-const READ_USUAL: Duration = Duration::from_secs(1);
+const NORMAL_READ_TIME: Duration = Duration::from_secs(1);
 /// Timeout of requests to the leader and to other storage nodes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -67,14 +67,14 @@ async fn run(node: Arc<StorageNode>, meta: Arc<LeaderClient>, limits: Quarantine
     // Replicas that had to be retained when last checked. Later rounds skip them, so that they
     // cannot starve the others.
     let mut retained = HashSet::new();
-    let mut tried = HashMap::new();
+    let mut failed_reads = HashMap::new();
     loop {
         for volume in node
             .volumes()
             .iter()
             .filter(|volume| volume.offline_reason().is_none())
         {
-            if let Err(error) = restore(&node, &meta, volume, &mut tried).await {
+            if let Err(error) = restore(&node, &meta, volume, &mut failed_reads).await {
                 tracing::info!(disk = %volume.path().display(), %error, "cannot check the quarantine for restorable replicas");
             }
             if let Err(error) = purge(&node, &meta, volume, limits, &mut retained).await {
@@ -105,18 +105,18 @@ async fn with_engine<T: Send + 'static>(
         .await?)
 }
 
-/// Verifies the quarantined replicas of chunks that no live node has, and restores the intact ones.
-/// If the node crashes before reporting one, the next full chunk report includes it. `tried` holds
-/// the time and duration of each last failed read.
+/// Verifies the quarantined replicas of chunks that no live node has, and restores the intact
+/// replicas. If the node crashes before reporting a restored replica, the next full chunk report
+/// includes it. `failed_reads` holds the time and duration of the last failed read of each chunk.
 async fn restore(
     node: &StorageNode,
     meta: &LeaderClient,
     volume: &Arc<Volume>,
-    tried: &mut HashMap<ChunkId, (Instant, Duration)>,
+    failed_reads: &mut HashMap<ChunkId, (Instant, Duration)>,
 ) -> Result<(), RpcError> {
     let mut candidates = Vec::new();
-    for kept in list(node, volume).await?.chunks(LOCATE_MAX) {
-        let located = locate(meta, kept.iter().map(|replica| replica.id)).await?;
+    for replicas in list(node, volume).await?.chunks(LOCATE_MAX) {
+        let located = locate(meta, replicas.iter().map(|replica| replica.id)).await?;
         let lost = located
             .chunks
             .iter()
@@ -125,35 +125,35 @@ async fn restore(
             .map(|chunk| convert::chunk_id(&chunk.chunk_id))
             .collect::<Result<HashSet<_>, _>>()?;
         candidates.extend(
-            kept.iter()
+            replicas.iter()
                 .filter(|replica| lost.contains(&replica.id))
                 .cloned(),
         );
     }
 
     candidates.retain(|replica| {
-        tried
+        failed_reads
             .get(&replica.id)
-            .is_none_or(|(at, took)| *took < READ_USUAL || at.elapsed() >= *took * BACKOFF_FACTOR)
+            .is_none_or(|(at, duration)| *duration < NORMAL_READ_TIME || at.elapsed() >= *duration * BACKOFF_FACTOR)
     });
-    candidates.sort_by_key(|replica| tried.get(&replica.id).copied());
-    let mut wasted = Duration::ZERO;
+    candidates.sort_by_key(|replica| failed_reads.get(&replica.id).copied());
+    let mut failed_read_time = Duration::ZERO;
     for replica in candidates {
-        if wasted >= FAILED_READ_BUDGET {
+        if failed_read_time >= FAILED_READ_BUDGET {
             break;
         }
         let id = replica.id;
         let started = Instant::now();
         let Some(info) = with_engine(node, volume, move |engine| engine.restore(&replica)).await?
         else {
-            let took = started.elapsed();
-            tried.insert(id, (Instant::now(), took));
-            wasted += took;
+            let duration = started.elapsed();
+            failed_reads.insert(id, (Instant::now(), duration));
+            failed_read_time += duration;
             continue;
         };
         failpoint::hit(Failpoint::ReplicaReinstated);
         tracing::warn!(chunk = %id, "restored an intact replica from quarantine");
-        tried.remove(&id);
+        failed_reads.remove(&id);
         node.changes().record_added(ChunkEntry {
             id,
             file_id: info.file_id,
@@ -171,8 +171,8 @@ async fn purge(
     limits: QuarantineLimits,
     retained: &mut HashSet<ChunkId>,
 ) -> Result<(), RpcError> {
-    let excess = next_round(
-        over_limit(list(node, volume).await?, limits, SystemTime::now()),
+    let excess = select_purge_batch(
+        select_over_limit(list(node, volume).await?, limits, SystemTime::now()),
         retained,
     );
     if excess.is_empty() {
@@ -198,9 +198,9 @@ async fn purge(
     Ok(())
 }
 
-/// Selects the oldest replicas of `excess` that are not in `retained`. Starts over once all of them
-/// are.
-fn next_round(
+/// Selects the oldest replicas of `excess` that are not in `retained`. If all replicas are in
+/// `retained`, removes them from that set and starts over.
+fn select_purge_batch(
     mut excess: Vec<QuarantinedFile>,
     retained: &mut HashSet<ChunkId>,
 ) -> Vec<QuarantinedFile> {
@@ -208,24 +208,24 @@ fn next_round(
         retained.retain(|id| excess.iter().all(|replica| replica.id != *id));
     }
     excess.retain(|replica| !retained.contains(&replica.id));
-    excess.truncate(ROUND_MAX);
+    excess.truncate(PURGE_BATCH_MAX);
     excess
 }
 
-/// Returns the expired replicas and the oldest ones above the size limit. `kept` must be sorted
+/// Returns the expired replicas and the oldest ones above the size limit. `replicas` must be sorted
 /// oldest first.
-fn over_limit(
-    kept: Vec<QuarantinedFile>,
+fn select_over_limit(
+    replicas: Vec<QuarantinedFile>,
     limits: QuarantineLimits,
     now: SystemTime,
 ) -> Vec<QuarantinedFile> {
-    let mut bytes: u64 = kept.iter().map(|replica| replica.bytes).sum();
+    let mut bytes: u64 = replicas.iter().map(|replica| replica.bytes).sum();
     let mut excess = Vec::new();
-    for replica in kept {
-        let is_old = now
-            .duration_since(replica.at)
+    for replica in replicas {
+        let is_expired = now
+            .duration_since(replica.quarantined_at)
             .is_ok_and(|age| age >= limits.retention);
-        if is_old || bytes > limits.bytes {
+        if is_expired || bytes > limits.bytes {
             bytes -= replica.bytes;
             excess.push(replica);
         }
@@ -276,9 +276,8 @@ async fn locate(
     })
 }
 
-/// Returns the referenced chunks that have no intact replica. The leader's replica list is not
-/// proof, because those replicas may have undetected corruption, so each is verified until an
-/// intact one is found.
+/// Returns the referenced chunks that have no intact replica. The replicas that the leader lists
+/// may have undetected corruption, so they are verified in turn until one is found intact.
 async fn needed(
     node: &StorageNode,
     meta: &LeaderClient,

@@ -51,12 +51,12 @@ const STREAM_PARTS: u32 = 16;
 /// Bytes per part.
 const PART_BYTES: u32 = 256 << 10;
 /// Running jobs per stream: one is sending, and the others wait for target syncs that take longer
-/// than [`SYNC_USUAL`].
+/// than [`SYNC_OVERLAP_DELAY`].
 const JOBS_PER_STREAM: u32 = 3;
 /// How long a target may sync before the stream starts the next job. Without overlap, repair to
 /// slow disks would be limited by sync latency. On fast disks, overlap gains nothing and makes
 /// results burstier.
-const SYNC_USUAL: Duration = Duration::from_millis(30);
+const SYNC_OVERLAP_DELAY: Duration = Duration::from_millis(30);
 /// Number of pieces of read-ahead.
 const READ_AHEAD: usize = 2;
 /// Number of streams per priority until the leader sets it.
@@ -74,7 +74,7 @@ pub struct RepairRunner {
 /// Running and queued jobs. The arrays are indexed by priority: 0 is normal, 1 is urgent.
 #[derive(Debug, Default)]
 struct JobQueue {
-    known: HashSet<u64>,
+    job_ids: HashSet<u64>,
     waiting: [VecDeque<RepairTask>; 2],
     /// Stream parts used by jobs that are sending.
     sending: [u32; 2],
@@ -87,16 +87,16 @@ impl JobQueue {
     /// Adds a job unless it is a duplicate or the queue is full. Promotes a queued job that has
     /// become urgent.
     fn push(&mut self, job: RepairTask) {
-        if self.known.contains(&job.id) {
-            let waits = self.waiting[0]
+        if self.job_ids.contains(&job.id) {
+            let queued_index = self.waiting[0]
                 .iter()
                 .position(|other| other.id == job.id)
                 .filter(|_| job.urgent);
-            if waits.and_then(|at| self.waiting[0].remove(at)).is_some() {
+            if queued_index.and_then(|at| self.waiting[0].remove(at)).is_some() {
                 self.waiting[1].push_back(job);
             }
-        } else if self.known.len() < JOBS_MAX {
-            self.known.insert(job.id);
+        } else if self.job_ids.len() < JOBS_MAX {
+            self.job_ids.insert(job.id);
             self.waiting[usize::from(job.urgent)].push_back(job);
         }
     }
@@ -105,13 +105,13 @@ impl JobQueue {
     fn cancel_target(&mut self, target: NodeId) -> Vec<RepairTask> {
         let mut cancelled = Vec::new();
         for waiting in &mut self.waiting {
-            let (gone, others): (Vec<_>, Vec<_>) =
+            let (matching, remaining): (Vec<_>, Vec<_>) =
                 waiting.drain(..).partition(|job| job.target == target);
-            waiting.extend(others);
-            cancelled.extend(gone);
+            waiting.extend(remaining);
+            cancelled.extend(matching);
         }
         for job in &cancelled {
-            self.known.remove(&job.id);
+            self.job_ids.remove(&job.id);
         }
         cancelled
     }
@@ -122,35 +122,35 @@ impl JobQueue {
         let fits = |used: u32, job: &RepairTask, capacity: u32| {
             used == 0 || used + job.parts() <= capacity
         };
-        let kind = [1, 0].into_iter().find(|kind| {
-            let sending = self.sending[*kind];
-            let syncing = self.syncing[*kind];
-            let job = self.waiting[*kind].front();
+        let priority = [1, 0].into_iter().find(|priority| {
+            let sending = self.sending[*priority];
+            let syncing = self.syncing[*priority];
+            let job = self.waiting[*priority].front();
             job.is_some_and(|job| {
                 fits(sending, job, capacity)
                     && fits(sending + syncing, job, capacity * JOBS_PER_STREAM)
             })
         })?;
-        let job = self.waiting[kind].pop_front()?;
-        self.sending[kind] += job.parts();
+        let job = self.waiting[priority].pop_front()?;
+        self.sending[priority] += job.parts();
         Some(job)
     }
 
     /// Frees the stream of a job whose target has all data but is slow to sync.
-    fn overlap(&mut self, job: &RepairTask) {
-        let kind = usize::from(job.urgent);
-        self.sending[kind] -= job.parts();
-        self.syncing[kind] += job.parts();
+    fn mark_syncing(&mut self, job: &RepairTask) {
+        let priority = usize::from(job.urgent);
+        self.sending[priority] -= job.parts();
+        self.syncing[priority] += job.parts();
     }
 
-    fn done(&mut self, job: &RepairTask, is_syncing: bool) {
+    fn finish(&mut self, job: &RepairTask, is_syncing: bool) {
         let jobs = if is_syncing {
             &mut self.syncing
         } else {
             &mut self.sending
         };
         jobs[usize::from(job.urgent)] -= job.parts();
-        self.known.remove(&job.id);
+        self.job_ids.remove(&job.id);
     }
 }
 
@@ -196,10 +196,10 @@ struct RunningRepair {
 
 impl RunningRepair {
     /// Lets the next job send while the target of this one syncs.
-    fn overlap(&self) {
+    fn mark_syncing(&self) {
         self.is_syncing.store(true, Ordering::Relaxed);
-        self.repairs.queue().overlap(&self.job);
-        self.repairs.start_more();
+        self.repairs.queue().mark_syncing(&self.job);
+        self.repairs.start_ready_jobs();
     }
 }
 
@@ -207,9 +207,9 @@ impl Drop for RunningRepair {
     fn drop(&mut self) {
         self.repairs
             .queue()
-            .done(&self.job, self.is_syncing.load(Ordering::Relaxed));
+            .finish(&self.job, self.is_syncing.load(Ordering::Relaxed));
         if !self.repairs.node.tasks().is_stopping() {
-            self.repairs.start_more();
+            self.repairs.start_ready_jobs();
         }
     }
 }
@@ -250,10 +250,10 @@ impl RepairRunner {
             }
         }
         drop(queue);
-        self.start_more();
+        self.start_ready_jobs();
     }
 
-    fn start_more(&self) {
+    fn start_ready_jobs(&self) {
         loop {
             let Some(job) = self.queue().next() else {
                 return;
@@ -346,8 +346,8 @@ impl RepairRunner {
         });
         let overlap = async {
             complete.notified().await;
-            sleep(SYNC_USUAL).await;
-            running.overlap();
+            sleep(SYNC_OVERLAP_DELAY).await;
+            running.mark_syncing();
             pending::<Infallible>().await
         };
         let (read, sent) = tokio::select! {
@@ -369,30 +369,30 @@ impl RepairRunner {
         let mut offset = 0;
         let stream = Arc::new(());
         while offset < length {
-            let part = (length - offset).min(MESSAGE_BYTES as u32);
+            let read_bytes = (length - offset).min(MESSAGE_BYTES as u32);
             let mut buffer = self.node.buffers().acquire(
-                part as usize,
+                read_bytes as usize,
                 BufferGuard {
                     permit: None,
                     stream: stream.clone(),
                 },
             );
             let source = chunk.clone();
-            let filled = self.node.with_engine(move |_| {
+            let read_job = self.node.with_engine(move |_| {
                 source.read_at(buffer.as_mut_slice(), offset)?;
                 let info = source.info();
                 info.verify_blocks(offset, buffer.as_ref())
                     .map_err(|mismatch| EngineError::corrupt(info.id, mismatch))?;
                 Ok(buffer)
             });
-            let buffer = filled
+            let buffer = read_job
                 .await
                 .inspect_err(|error| self.node.on_read_error(chunk.info().id, error))?;
             if queue.send(vec![buffer.freeze()]).await.is_err() {
                 return Ok(()); // the target rejected the replica; its response says why
             }
-            self.node.stats().record_repair_read(part.into());
-            offset += part;
+            self.node.stats().record_repair_read(read_bytes.into());
+            offset += read_bytes;
         }
         Ok(())
     }
@@ -453,8 +453,8 @@ mod tests {
             queue.next().is_none(),
             "the third large job is next and does not fit"
         );
-        queue.done(&running.remove(1), false);
-        queue.done(&running.remove(1), false);
+        queue.finish(&running.remove(1), false);
+        queue.finish(&running.remove(1), false);
         assert_eq!(
             start_all(&mut queue).len(),
             1 + 16,
@@ -512,23 +512,23 @@ mod tests {
             ..JobQueue::default()
         };
         (0..12).for_each(|id| queue.push(job(id, 4 << 20, false)));
-        let mut arrived = Vec::new();
+        let mut syncing_jobs = Vec::new();
         for _ in 1..JOBS_PER_STREAM {
             let sending = start_all(&mut queue);
             assert_eq!(sending.len(), 2);
-            sending.iter().for_each(|job| queue.overlap(job));
-            arrived.extend(sending);
+            sending.iter().for_each(|job| queue.mark_syncing(job));
+            syncing_jobs.extend(sending);
         }
         let sending = start_all(&mut queue);
         assert_eq!(sending.len(), 2);
-        queue.overlap(&sending[0]);
+        queue.mark_syncing(&sending[0]);
         assert!(
             queue.next().is_none(),
             "too many jobs are waiting for syncs"
         );
-        queue.done(&arrived[0], true);
+        queue.finish(&syncing_jobs[0], true);
         assert_eq!(start_all(&mut queue).len(), 1);
-        queue.done(&sending[1], false);
+        queue.finish(&sending[1], false);
         assert_eq!(start_all(&mut queue).len(), 1);
     }
 
@@ -542,12 +542,12 @@ mod tests {
         let mut running = start_all(&mut queue);
         assert_eq!(running.len(), 4);
         queue.streams = 1;
-        queue.done(&running.remove(0), false);
+        queue.finish(&running.remove(0), false);
         assert!(queue.next().is_none());
-        running.drain(..).for_each(|job| queue.done(&job, false));
+        running.drain(..).for_each(|job| queue.finish(&job, false));
         assert_eq!(start_all(&mut queue).len(), 1);
         queue.streams = 3;
         assert_eq!(start_all(&mut queue).len(), 2);
-        assert_eq!(queue.known.len(), 4, "finished jobs are removed");
+        assert_eq!(queue.job_ids.len(), 4, "finished jobs are removed");
     }
 }

@@ -31,9 +31,9 @@ use crate::{node::StorageNode, volume::Volume};
 use checkpoint::{PassProgress, ScrubCheckpoint};
 use pace::ScrubPacer;
 
-/// Progress is saved after this many chunks (256 MiB, which takes seconds to reread).
+/// Number of chunks between two checkpoints (256 MiB, which takes seconds to reread).
 const SAVE_CHUNKS: u64 = 64;
-/// Progress is also saved after this time.
+/// Maximum time between two checkpoints while a pass makes progress.
 const SAVE_AFTER: Duration = Duration::from_secs(10);
 
 /// Scrub schedule and throttling.
@@ -63,7 +63,7 @@ struct ScrubberState {
     /// Whether the volume had no checkpoint when it last came online.
     is_new: bool,
     /// Sequence number of the last persisted command.
-    saved: u64,
+    saved_command: u64,
 }
 
 /// The next step of the scrubber.
@@ -90,7 +90,7 @@ impl Scrubber {
             pace,
             unsaved: true,
             is_new,
-            saved,
+            saved_command: saved,
         };
         Self {
             volume,
@@ -109,7 +109,7 @@ impl Scrubber {
             // The in-memory state includes all commands received while the volume was offline.
             let latest = std::mem::replace(&mut state.checkpoint, checkpoint);
             state.is_new = is_new;
-            state.saved = checkpoint.last_command;
+            state.saved_command = checkpoint.last_command;
             state.unsaved = true;
             state.catch_up(&latest);
         }
@@ -123,7 +123,7 @@ impl Scrubber {
 
     /// Returns whether `seq` is the last command persisted on this volume.
     pub(crate) fn has_saved(&self, seq: u64) -> bool {
-        self.state().saved == seq
+        self.state().saved_command == seq
     }
 
     fn state(&self) -> MutexGuard<'_, ScrubberState> {
@@ -142,7 +142,7 @@ impl Scrubber {
             let mut state = self.state();
             match action {
                 ScrubAction::Start => {
-                    state.begin(unix_now_ns());
+                    state.begin_pass(unix_now_ns());
                     state.checkpoint.last_start_command = seq;
                 }
                 ScrubAction::Pause => state.checkpoint.paused = true,
@@ -191,11 +191,11 @@ impl Scrubber {
             started_ns: pass.started_ns,
             chunks: pass.chunks,
             bytes: pass.bytes,
-            bad: pass.bad,
-            done: if running { pass.done() } else { 0.0 },
+            corrupt: pass.bad,
+            progress: if running { pass.done_fraction() } else { 0.0 },
             bytes_per_s: rate.map_or(0.0, |rate| rate.bytes_per_s),
             eta_ms: rate
-                .and_then(|rate| rate.eta(pass.done()))
+                .and_then(|rate| rate.eta(pass.done_fraction()))
                 .map(|eta| u64::try_from(eta.as_millis()).unwrap_or(u64::MAX)),
             next_ns: if self.settings.interval.is_some() && !running {
                 *next_ns
@@ -211,16 +211,16 @@ impl Scrubber {
     #[must_use]
     pub fn verified_ns(&self, id: ChunkId) -> i64 {
         let state = self.state();
-        let now = state
+        let current_pass = state
             .checkpoint
             .pass
             .filter(|pass| pass.cursor.is_some_and(|cursor| id <= cursor));
-        now.map(|pass| pass.started_ns)
+        current_pass.map(|pass| pass.started_ns)
             .or(state.checkpoint.last.map(|pass| pass.started_ns))
             .unwrap_or(0)
     }
 
-    fn next(&self, now_ns: i64) -> ScrubStep {
+    fn next_step(&self, now_ns: i64) -> ScrubStep {
         let mut state = self.state();
         if state.checkpoint.paused || self.volume.offline_reason().is_some() {
             return ScrubStep::Sleep(SLEEP_MAX);
@@ -238,11 +238,11 @@ impl Scrubber {
             .next_ns
             .min(now_ns.saturating_add(nanos(interval)));
         state.checkpoint.next_ns = next_ns;
-        let wait = next_ns.saturating_sub(now_ns);
-        if wait > 0 {
-            return ScrubStep::Sleep(Duration::from_nanos(wait.unsigned_abs()).min(SLEEP_MAX));
+        let wait_ns = next_ns.saturating_sub(now_ns);
+        if wait_ns > 0 {
+            return ScrubStep::Sleep(Duration::from_nanos(wait_ns.unsigned_abs()).min(SLEEP_MAX));
         }
-        state.begin(now_ns);
+        state.begin_pass(now_ns);
         ScrubStep::Read(None)
     }
 
@@ -275,7 +275,7 @@ pub(crate) fn catch_up(scrubbers: &[Arc<Scrubber>]) {
     let latest = scrubbers
         .iter()
         .map(|scrubber| scrubber.state().checkpoint)
-        .max_by_key(|known| known.last_command);
+        .max_by_key(|applied| applied.last_command);
     let latest = latest.unwrap_or_default();
     for scrubber in scrubbers {
         scrubber.state().catch_up(&latest);
@@ -297,9 +297,9 @@ fn load(volume: &Volume, settings: ScrubSettings) -> (ScrubCheckpoint, bool) {
     }
     // Replicas on a new volume were verified when they were written. The first pass is staggered by
     // volume id, so that nodes started together do not scrub at the same time.
-    let half = settings.interval.unwrap_or_default() / 2;
-    let spread = f64::from(volume.id().as_bytes()[0]) / 256.0;
-    let next_ns = now_ns.saturating_add(nanos(half + half.mul_f64(spread)));
+    let half_interval = settings.interval.unwrap_or_default() / 2;
+    let stagger_fraction = f64::from(volume.id().as_bytes()[0]) / 256.0;
+    let next_ns = now_ns.saturating_add(nanos(half_interval + half_interval.mul_f64(stagger_fraction)));
     (
         ScrubCheckpoint {
             next_ns,
@@ -312,12 +312,12 @@ fn load(volume: &Volume, settings: ScrubSettings) -> (ScrubCheckpoint, bool) {
 impl ScrubberState {
     /// Applies the commands in `latest` that this volume missed. A new volume needs no pass.
     fn catch_up(&mut self, latest: &ScrubCheckpoint) {
-        let known = self.checkpoint.last_command;
-        if latest.last_command <= known {
+        let applied = self.checkpoint.last_command;
+        if latest.last_command <= applied {
             return;
         }
-        if latest.last_start_command > known && !self.is_new {
-            self.begin(unix_now_ns());
+        if latest.last_start_command > applied && !self.is_new {
+            self.begin_pass(unix_now_ns());
         }
         self.checkpoint.paused = latest.paused;
         self.checkpoint.last_command = latest.last_command;
@@ -325,7 +325,7 @@ impl ScrubberState {
         self.unsaved = true;
     }
 
-    fn begin(&mut self, now_ns: i64) {
+    fn begin_pass(&mut self, now_ns: i64) {
         self.checkpoint.pass = Some(PassProgress {
             started_ns: now_ns,
             ..PassProgress::default()
@@ -353,7 +353,7 @@ mod tests {
         let dirs = NodeDirs::open(&[dir.path().to_owned()], "storage-1")
             .expect("opens")
             .dirs;
-        let (path, dir) = dirs.into_iter().next().expect("one");
+        let (path, dir) = dirs.into_iter().next().expect("there is one entry");
         let volume = Arc::new(Volume::open(
             path,
             dir,
@@ -371,11 +371,11 @@ mod tests {
         );
         let now_ns = unix_now_ns();
         scrubber.state().checkpoint.next_ns = now_ns + nanos(DAY * 365);
-        assert_eq!(scrubber.next(now_ns), ScrubStep::Sleep(SLEEP_MAX));
+        assert_eq!(scrubber.next_step(now_ns), ScrubStep::Sleep(SLEEP_MAX));
         assert_eq!(
-            scrubber.next(now_ns + nanos(DAY) - 1),
+            scrubber.next_step(now_ns + nanos(DAY) - 1),
             ScrubStep::Sleep(Duration::from_nanos(1))
         );
-        assert_eq!(scrubber.next(now_ns + nanos(DAY)), ScrubStep::Read(None));
+        assert_eq!(scrubber.next_step(now_ns + nanos(DAY)), ScrubStep::Read(None));
     }
 }

@@ -37,8 +37,8 @@ use crate::{
 
 /// Maximum queue length. The leader requests 64 replicas at a time.
 const QUEUE_MAX: usize = 4096;
-/// Confirmations are reported in batches of this size, or after `BATCH_TIME`.
-const BATCH: usize = 16;
+/// Maximum number of confirmations per batch. A smaller batch is reported after `BATCH_TIME`.
+const CONFIRM_BATCH_MAX: usize = 16;
 const BATCH_TIME: Duration = Duration::from_secs(1);
 /// Initial retry delay after an I/O error; doubles each time.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -84,8 +84,9 @@ impl QueueState {
         true
     }
 
-    /// Replaces the leader's requests. The leader repeats them in each heartbeat, so those that it
-    /// no longer sends are dropped; on a slow disk they would delay the others.
+    /// Replaces the leader's requests. The leader repeats its requests in each heartbeat response.
+    /// A request that is no longer repeated is dropped, because it would delay newer requests on a
+    /// slow disk.
     fn set_requested(&mut self, ids: Vec<ChunkId>) {
         let requested: HashSet<ChunkId> = ids.iter().copied().collect();
         let Self { tasks, ready, .. } = self;
@@ -104,8 +105,8 @@ impl QueueState {
 
     /// Returns the next replica to verify, or else the time of the next retry, if any.
     fn next(&mut self, now: Instant) -> Result<(ChunkId, VerifyTask), Option<Instant>> {
-        let due = self.delayed.iter().position(|(at, _)| *at <= now);
-        let id = due
+        let due_index = self.delayed.iter().position(|(at, _)| *at <= now);
+        let id = due_index
             .map(|at| self.delayed.swap_remove(at).1)
             .or_else(|| self.ready.pop_front());
         match id {
@@ -144,7 +145,7 @@ impl VerifyQueue {
     pub fn submit(&self, ids: impl IntoIterator<Item = ChunkId>) {
         let ids: Vec<ChunkId> = ids.into_iter().collect();
         if ids.is_empty() {
-            return; // earlier requests delay nothing
+            return; // There are no new requests that the queued requests could delay.
         }
         self.queue().set_requested(ids);
         self.pushed.notify_one();
@@ -165,10 +166,10 @@ impl VerifyQueue {
 
     async fn run(self, node: Arc<StorageNode>) {
         let mut intact = Vec::new();
-        let mut since = Instant::now();
+        let mut batch_started_at = Instant::now();
         loop {
             let next = self.queue().next(Instant::now());
-            if next.is_err() || intact.len() >= BATCH || since.elapsed() >= BATCH_TIME {
+            if next.is_err() || intact.len() >= CONFIRM_BATCH_MAX || batch_started_at.elapsed() >= BATCH_TIME {
                 let batch = std::mem::take(&mut intact);
                 if !batch.is_empty() {
                     node.changes().record_confirmed(batch);
@@ -178,7 +179,7 @@ impl VerifyQueue {
                 Ok((id, task)) => {
                     if self.verify(&node, id, task).await {
                         if intact.is_empty() {
-                            since = Instant::now();
+                            batch_started_at = Instant::now();
                         }
                         intact.push(id);
                     }
@@ -326,7 +327,7 @@ mod tests {
         let mut attempts = 1;
         loop {
             queue.schedule_retry(id, true, now);
-            let at = queue.next(now).expect_err("not yet").expect("later");
+            let at = queue.next(now).expect_err("the retry is not due yet").expect("a retry is scheduled");
             assert_eq!(
                 queue.next(at),
                 Ok((
@@ -354,12 +355,12 @@ mod tests {
         let mut now = Instant::now();
         queue.push(id, true);
         assert!(queue.next(now).is_ok());
-        for own in [true, true, false, false, false, false, false, false, false] {
-            queue.schedule_retry(id, own, now);
-            now = queue.next(now).expect_err("not yet").expect("later");
+        for is_file_error in [true, true, false, false, false, false, false, false, false] {
+            queue.schedule_retry(id, is_file_error, now);
+            now = queue.next(now).expect_err("the retry is not due yet").expect("a retry is scheduled");
             assert_eq!(
                 queue.next(now).expect("due").1.failures > 0,
-                own,
+                is_file_error,
                 "an unrelated error resets the failure count"
             );
         }

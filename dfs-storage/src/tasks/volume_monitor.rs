@@ -28,11 +28,11 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const WRITE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// Probe interval of an unhealthy volume.
 const UNHEALTHY_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A probe that takes longer counts as failed, but is not abandoned.
+/// Time after which a probe is considered failed. The probe keeps running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Number of ids per listing, across all volumes.
-const IDS: usize = 4096;
+const IDS_PER_LISTING: usize = 4096;
 
 /// Spawns a monitor for each volume. `uuid` is the uuid of the node.
 pub fn start(node: &Arc<StorageNode>, uuid: Uuid) {
@@ -50,30 +50,30 @@ async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid) {
     let volume = scrubber.volume().clone();
     let mut in_flight: Option<ProbeHandle> = None;
     let mut pause = PROBE_INTERVAL;
-    let mut since_written = Duration::ZERO;
+    let mut since_write_probe = Duration::ZERO;
     loop {
         let is_suspect = tokio::select! {
             () = sleep(pause) => pause == UNHEALTHY_PROBE_INTERVAL,
             () = volume.wait_for_io_error(), if pause == PROBE_INTERVAL => true,
         };
-        since_written += pause;
-        let kind = if is_suspect || since_written >= WRITE_PROBE_INTERVAL {
-            since_written = Duration::ZERO;
+        since_write_probe += pause;
+        let kind = if is_suspect || since_write_probe >= WRITE_PROBE_INTERVAL {
+            since_write_probe = Duration::ZERO;
             ProbeKind::Write
         } else {
             ProbeKind::Read
         };
-        let probing = in_flight
+        let probe_task = in_flight
             .take()
             .unwrap_or_else(|| probe(&volume, uuid, kind));
-        let probed = await_probe(probing, &mut in_flight).await;
-        let is_healthy = !probed.as_ref().is_err_and(ProbeError::is_disk_failure);
+        let probe_result = await_probe(probe_task, &mut in_flight).await;
+        let is_healthy = !probe_result.as_ref().is_err_and(ProbeError::is_disk_failure);
         pause = if is_healthy && volume.offline_reason().is_none() {
             PROBE_INTERVAL
         } else {
             UNHEALTHY_PROBE_INTERVAL
         };
-        match volume.evaluate_probe(probed) {
+        match volume.evaluate_probe(probe_result) {
             Some(HealthAction::TakeOffline(reason)) => take_offline(&node, &volume, &reason),
             Some(HealthAction::BringOnline) => bring_online(&node, &scrubber, uuid).await,
             None => {}
@@ -94,14 +94,14 @@ fn probe(volume: &Arc<Volume>, uuid: Uuid, kind: ProbeKind) -> ProbeHandle {
 /// Waits for a probe. On timeout the probe is kept for the next round, because a new one would hang
 /// too.
 async fn await_probe(
-    mut probing: ProbeHandle,
+    mut probe_task: ProbeHandle,
     in_flight: &mut Option<ProbeHandle>,
 ) -> Result<(), ProbeError> {
-    match timeout(PROBE_TIMEOUT, &mut probing).await {
-        Ok(Ok(probed)) => probed,
+    match timeout(PROBE_TIMEOUT, &mut probe_task).await {
+        Ok(Ok(probe_result)) => probe_result,
         Ok(Err(error)) => Err(ProbeError::Io(error.into())),
         Err(_) => {
-            *in_flight = Some(probing);
+            *in_flight = Some(probe_task);
             Err(ProbeError::TimedOut(PROBE_TIMEOUT))
         }
     }
@@ -175,14 +175,14 @@ async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: U
                 "a disk is back online; its chunks are available again"
             );
             catch_up(node.scrubbers());
-            // This event makes the leader forget which replicas the node has lost. Drop stale loss
-            // reports, so that none follows the event, and report the chunks that are still missing
-            // again.
+            // The event below makes the leader forget which replicas the node has lost. Drop stale
+            // loss reports, so that none is sent after the event. Chunks that are still missing are
+            // then reported again.
             node.changes().discard_unsent_losses();
             node.changes().record_event(DiskEvent {
                 id: volume.id(),
                 path,
-                kind: DiskEventKind::Returned,
+                kind: DiskEventKind::Recovered,
             });
             node.changes().request_full_report();
             report_missing(node, node.changes().recently_lost());
@@ -198,19 +198,18 @@ async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: U
 
 /// Starts deleting duplicate replicas. Runs in the background, because it can take hours and
 /// monitoring must continue.
-fn start_dedup(node: &Arc<StorageNode>, returned: Option<Uuid>) {
+fn start_dedup(node: &Arc<StorageNode>, recovered_volume: Option<Uuid>) {
     if node.volumes().iter().nth(1).is_some() {
         node.tasks()
-            .spawn_until_stop(delete_duplicates(node.clone(), returned));
+            .spawn_until_stop(delete_duplicates(node.clone(), recovered_volume));
     }
 }
 
 /// Deletes all but one replica of each chunk that is on several local volumes.
 ///
 /// Duplicates arise when repair recreates the chunks of an offline volume on the same node. The
-/// replica to keep is verified first. It is the one that is not on the `returned` volume or, if
-/// that is unknown, the newest one.
-async fn delete_duplicates(node: Arc<StorageNode>, returned: Option<Uuid>) {
+/// newest replica that is not on `recovered_volume` is verified and kept.
+async fn delete_duplicates(node: Arc<StorageNode>, recovered_volume: Option<Uuid>) {
     let _guard = node.volumes().lock_dedup().await;
     let mut cursor = None;
     let mut dropped = 0_u64;
@@ -218,7 +217,7 @@ async fn delete_duplicates(node: Arc<StorageNode>, returned: Option<Uuid>) {
     while !last {
         let volumes = node.volumes().clone();
         let after = cursor;
-        let ids = match node.pool().run(move || volumes.ids(after, IDS)).await {
+        let ids = match node.pool().run(move || volumes.ids(after, IDS_PER_LISTING)).await {
             Ok(Ok((ids, is_last))) => {
                 last = is_last;
                 ids
@@ -240,7 +239,7 @@ async fn delete_duplicates(node: Arc<StorageNode>, returned: Option<Uuid>) {
             let volumes = node.volumes().clone();
             match node
                 .pool()
-                .run(move || delete_duplicate(&volumes, returned, id))
+                .run(move || delete_duplicate(&volumes, recovered_volume, id))
                 .await
             {
                 Ok(Ok(true)) => dropped += 1,
@@ -261,7 +260,7 @@ async fn delete_duplicates(node: Arc<StorageNode>, returned: Option<Uuid>) {
 
 fn delete_duplicate(
     volumes: &VolumeSet,
-    returned: Option<Uuid>,
+    recovered_volume: Option<Uuid>,
     id: ChunkId,
 ) -> Result<bool, EngineError> {
     let mut replicas = Vec::new();
@@ -276,14 +275,14 @@ fn delete_duplicate(
     replicas.sort_by_cached_key(|volume| {
         let stored_ns = volume.with_engine(|engine| engine.stored_ns(id));
         (
-            Some(volume.id()) == returned,
+            Some(volume.id()) == recovered_volume,
             Reverse(stored_ns.ok().flatten()),
         )
     });
-    let Some((kept, others @ [_, ..])) = replicas.split_first() else {
+    let Some((kept_volume, others @ [_, ..])) = replicas.split_first() else {
         return Ok(false);
     };
-    kept.with_engine(|engine| engine.verify(id))?;
+    kept_volume.with_engine(|engine| engine.verify(id))?;
     for other in others {
         other.with_engine(|engine| engine.delete(id))?;
     }

@@ -471,7 +471,7 @@ mod tests {
         assert_eq!(dir.membership(), None);
         dir.save_membership(MEMBER).expect("first");
         drop(dir);
-        let mut dir = VolumeDir::open(&path, "renamed").expect("again");
+        let mut dir = VolumeDir::open(&path, "renamed").expect("reopens");
         assert_eq!((dir.uuid(), dir.membership()), (uuid, Some(MEMBER)));
         let other = NodeMembership {
             cluster: ClusterId([2; 16]),
@@ -507,7 +507,7 @@ mod tests {
         save_meta_addresses(&path, &["h:1".into(), "nonsense".into(), "h:2".into()])
             .expect("written");
         drop(dir);
-        let dir = VolumeDir::open(&path, "again").expect("again");
+        let dir = VolumeDir::open(&path, "again").expect("reopens");
         assert_eq!(
             (dir.membership(), load_meta_addresses(&path)),
             (Some(restored), vec!["h:1".to_owned(), "h:2".to_owned()])

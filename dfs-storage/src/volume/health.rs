@@ -26,15 +26,15 @@ const TOLERANCE: Duration = Duration::from_secs(10);
 const FAILED_PROBES: u32 = 5;
 /// Errors are counted in windows of this length.
 const WINDOW: Duration = Duration::from_secs(10);
-/// A volume with errors in this many of the last `WINDOWS` windows (half of five minutes) goes
-/// offline even if its probes succeed.
+/// Number of windows with errors, among the last `WINDOWS` windows, at which a volume goes offline
+/// even if its probes succeed.
 const BAD_WINDOWS: usize = 15;
 const WINDOWS: u32 = 30;
 /// How long probes must succeed before a volume comes back online.
 const STEADY: Duration = Duration::from_secs(5);
 /// Minimum and maximum hold-down time of an offline volume. It doubles with each failure.
 const HOLD_DOWN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
-/// The hold-down time is reset after the volume has been online for this long.
+/// Time online after which the hold-down time is reset.
 const HOLD_DOWN_RESET: Duration = Duration::from_secs(24 * 3600);
 
 /// A state change that the caller must apply to a volume.
@@ -50,45 +50,45 @@ pub enum HealthAction {
 #[derive(Debug)]
 pub(super) struct VolumeHealth {
     online: bool,
-    since: Instant,
+    state_changed_at: Instant,
     hold_down: Duration,
     /// Start of the current run of successful probes.
     healthy_since: Option<Instant>,
     failing_since: Option<Instant>,
     failed_probes: u32,
     permanent_probes: u32,
-    windows: VecDeque<Instant>,
+    error_windows: VecDeque<Instant>,
 }
 
 impl VolumeHealth {
     pub(super) fn new(online: bool, now: Instant) -> Self {
         Self {
             online,
-            since: now,
+            state_changed_at: now,
             hold_down: HOLD_DOWN.0,
             healthy_since: None,
             failing_since: None,
             failed_probes: 0,
             permanent_probes: 0,
-            windows: VecDeque::new(),
+            error_windows: VecDeque::new(),
         }
     }
 
     /// Records an I/O error outside of a probe.
     pub(super) fn record_error(&mut self, now: Instant) {
         if self
-            .windows
+            .error_windows
             .back()
             .is_none_or(|start| now.saturating_duration_since(*start) >= WINDOW)
         {
-            self.windows.push_back(now);
+            self.error_windows.push_back(now);
         }
         while self
-            .windows
+            .error_windows
             .front()
             .is_some_and(|start| now.saturating_duration_since(*start) > WINDOW * WINDOWS)
         {
-            self.windows.pop_front();
+            self.error_windows.pop_front();
         }
     }
 
@@ -96,10 +96,10 @@ impl VolumeHealth {
     /// before the next probe.
     pub(super) fn evaluate_probe(
         &mut self,
-        probed: Result<(), ProbeError>,
+        probe_result: Result<(), ProbeError>,
         now: Instant,
     ) -> Option<HealthAction> {
-        let Err(error) = probed else {
+        let Err(error) = probe_result else {
             return self.on_success(now);
         };
         match error.severity() {
@@ -117,17 +117,17 @@ impl VolumeHealth {
         self.permanent_probes = 0;
         let healthy_since = *self.healthy_since.get_or_insert(now);
         if self.online {
-            if now.saturating_duration_since(self.since) >= HOLD_DOWN_RESET {
+            if now.saturating_duration_since(self.state_changed_at) >= HOLD_DOWN_RESET {
                 self.hold_down = HOLD_DOWN.0;
             }
-            let too_many = self.windows.len() >= BAD_WINDOWS;
-            return too_many.then(|| self.go_offline(now, "it keeps returning I/O errors".into()));
+            let too_many_errors = self.error_windows.len() >= BAD_WINDOWS;
+            return too_many_errors.then(|| self.go_offline(now, "it keeps returning I/O errors".into()));
         }
         let is_steady = now.saturating_duration_since(healthy_since) >= STEADY;
-        let is_held = now.saturating_duration_since(self.since) < self.hold_down;
-        (is_steady && !is_held).then(|| {
+        let in_hold_down = now.saturating_duration_since(self.state_changed_at) < self.hold_down;
+        (is_steady && !in_hold_down).then(|| {
             self.online = true;
-            self.since = now;
+            self.state_changed_at = now;
             self.hold_down = (self.hold_down * 2).min(HOLD_DOWN.1);
             HealthAction::BringOnline
         })
@@ -140,23 +140,23 @@ impl VolumeHealth {
         if !self.online {
             return None;
         }
-        let lasted = now.saturating_duration_since(failing_since) >= TOLERANCE
+        let is_persistent = now.saturating_duration_since(failing_since) >= TOLERANCE
             && self.failed_probes >= FAILED_PROBES;
-        (self.permanent_probes >= PERMANENT_PROBES || lasted).then(|| self.go_offline(now, reason))
+        (self.permanent_probes >= PERMANENT_PROBES || is_persistent).then(|| self.go_offline(now, reason))
     }
 
     fn go_offline(&mut self, now: Instant, reason: String) -> HealthAction {
         self.online = false;
-        self.since = now;
+        self.state_changed_at = now;
         self.healthy_since = None;
-        self.windows.clear();
+        self.error_windows.clear();
         HealthAction::TakeOffline(reason)
     }
 
     /// Records a failed attempt to bring the volume online.
     pub(super) fn record_failed_recovery(&mut self, now: Instant) {
         self.online = false;
-        self.since = now;
+        self.state_changed_at = now;
         self.healthy_since = None;
     }
 }
@@ -249,7 +249,7 @@ mod tests {
         let start = Instant::now();
         let mut health = VolumeHealth::new(true, start);
         let mut now = start;
-        let mut outs = Vec::new();
+        let mut offline_seconds = Vec::new();
         for _ in 0..3 {
             assert_eq!(health.evaluate_probe(permanent(), now), None);
             now += SECOND;
@@ -257,32 +257,32 @@ mod tests {
                 health.evaluate_probe(permanent(), now),
                 Some(HealthAction::TakeOffline(_))
             ));
-            let out = now;
+            let offline_at = now;
             while health.evaluate_probe(Ok(()), now) != Some(HealthAction::BringOnline) {
                 now += SECOND;
             }
-            outs.push((now - out).as_secs());
+            offline_seconds.push((now - offline_at).as_secs());
             now += SECOND;
         }
-        assert_eq!(outs, [5, 10, 20]);
+        assert_eq!(offline_seconds, [5, 10, 20]);
     }
 
     #[test]
     fn frequent_errors_take_volume_offline_despite_good_probes() {
         let start = Instant::now();
         let mut health = VolumeHealth::new(true, start);
-        let mut out = None;
+        let mut offline_second = None;
         for second in 0..400_u32 {
             let now = start + SECOND * second;
             if second % 10 == 0 {
                 health.record_error(now);
             }
             if health.evaluate_probe(Ok(()), now).is_some() {
-                out = Some(second);
+                offline_second = Some(second);
                 break;
             }
         }
-        assert_eq!(out, Some(140));
+        assert_eq!(offline_second, Some(140));
         // Occasional errors are tolerated.
         let mut health = VolumeHealth::new(true, start);
         for minute in 0..300_u32 {

@@ -103,11 +103,11 @@ impl NodeDirs {
         let Some((uuid, membership)) = common_identity(&locked_dirs)? else {
             return Self::new_node(locked_dirs, name);
         };
-        let owner = name.to_owned();
+        let node_name = name.to_owned();
 
         let identified = parallel::map_with_timeout(
             locked_dirs,
-            move |(_, locked)| locked?.into_dir(uuid, &owner, membership),
+            move |(_, locked)| locked?.into_dir(uuid, &node_name, membership),
             Result::is_ok,
             || 0,
         );
@@ -178,19 +178,19 @@ impl SystemMounts {
         }
     }
 
-    /// Returns the configured mount point above `path` that is not mounted. `now` is the mount
-    /// point of the file system that currently contains `path`.
-    fn missing_above(&self, path: &Path, canonical: &Path, now: Option<&Path>) -> Option<&PathBuf> {
+    /// Returns the configured mount point above `path` that is not mounted. `current_mount` is the
+    /// mount point of the file system that currently contains `path`.
+    fn find_unmounted_ancestor(&self, path: &Path, canonical: &Path, current_mount: Option<&Path>) -> Option<&PathBuf> {
         let has_mount = |mount: &Path| self.mounted.iter().any(|mounted| mounted == mount);
         self.configured
             .iter()
             .filter(|mount| mount.parent().is_some())
             .find(|mount| {
                 let is_above = path.starts_with(mount) || canonical.starts_with(mount);
-                let at = fs::canonicalize(mount).unwrap_or_else(|_| mount.to_path_buf());
-                // A file system mounted at or below `place` does not depend on one above it.
-                let is_needed = now.is_none_or(|now| at != now && at.starts_with(now));
-                is_above && is_needed && !has_mount(mount) && !has_mount(&at)
+                let canonical_mount = fs::canonicalize(mount).unwrap_or_else(|_| mount.to_path_buf());
+                // A file system that is mounted at or below this mount point does not depend on it.
+                let is_needed = current_mount.is_none_or(|current_mount| canonical_mount != current_mount && canonical_mount.starts_with(current_mount));
+                is_above && is_needed && !has_mount(mount) && !has_mount(&canonical_mount)
             })
     }
 }
@@ -236,11 +236,11 @@ pub(crate) fn hung_error(path: &Path) -> VolumeDirError {
 fn mount_point(path: &Path) -> io::Result<PathBuf> {
     let device = fs::metadata(path)?.dev();
     let mut top = path;
-    while let Some(above) = top.parent() {
-        if fs::metadata(above)?.dev() != device {
+    while let Some(parent_dir) = top.parent() {
+        if fs::metadata(parent_dir)?.dev() != device {
             break;
         }
-        top = above;
+        top = parent_dir;
     }
     Ok(top.into())
 }
@@ -251,13 +251,13 @@ fn check_mount_points(system: &SystemMounts, states: &mut [(PathBuf, DirState)])
     let identities = states
         .iter()
         .filter_map(|(_, state)| state.locked.as_ref().ok()?.identity());
-    let known: MountPoints = identities
+    let recorded_mounts: MountPoints = identities
         .flat_map(|identity| identity.mounts().clone())
         .collect();
     let mut mounts = MountPoints::new();
     for (path, state) in states {
         let key = path.to_string_lossy().into_owned();
-        let recorded = known.get(&key).map(PathBuf::from);
+        let recorded = recorded_mounts.get(&key).map(PathBuf::from);
         // Mount points are often owned by root, so they are unwritable while nothing is mounted.
         state.locked = std::mem::replace(&mut state.locked, Err(hung_error(path))).map_err(
             |error| match error {
@@ -276,15 +276,15 @@ fn check_mount_points(system: &SystemMounts, states: &mut [(PathBuf, DirState)])
             Ok(locked) => locked.identity().is_none(),
             Err(error) => matches!(error, VolumeDirError::PermissionDenied { .. }),
         };
-        let now = state.mount.as_deref();
+        let current_mount = state.mount.as_deref();
         let missing = match &recorded {
             _ if !is_new => None,
             Some(recorded)
-                if now.is_some_and(|now| now != recorded && recorded.starts_with(now)) =>
+                if current_mount.is_some_and(|current_mount| current_mount != recorded && recorded.starts_with(current_mount)) =>
             {
                 Some(recorded)
             }
-            _ => system.missing_above(path, &state.canonical, now),
+            _ => system.find_unmounted_ancestor(path, &state.canonical, current_mount),
         };
         let mount = match missing.cloned() {
             Some(missing) => {
@@ -393,13 +393,13 @@ mod tests {
         NodeDirs::open(paths, "storage-1")
     }
 
-    fn joined(paths: &[PathBuf], membership: NodeMembership) -> NodeDirs {
+    fn open_registered(paths: &[PathBuf], membership: NodeMembership) -> NodeDirs {
         let mut dirs = open(paths).expect("opens");
         for (_, dir) in &mut dirs.dirs {
             dir.as_mut()
                 .expect("usable")
                 .save_membership(membership)
-                .expect("joins");
+                .expect("saved");
         }
         dirs
     }
@@ -408,7 +408,7 @@ mod tests {
     fn added_directory_inherits_node_identity() {
         let tmp = tempfile::tempdir().expect("tmp");
         let [a, b, c] = ["a", "b", "c"].map(|name| tmp.path().join(name));
-        let dirs = joined(&[a.clone(), b.clone()], MEMBER);
+        let dirs = open_registered(&[a.clone(), b.clone()], MEMBER);
         let ids: Vec<Uuid> = dirs
             .dirs
             .iter()
@@ -437,7 +437,7 @@ mod tests {
     fn empty_mount_point_is_not_a_new_disk() {
         let tmp = tempfile::tempdir().expect("tmp");
         let [a, b] = ["a", "b"].map(|name| tmp.path().join(name));
-        drop(joined(&[a.clone(), b.clone()], MEMBER));
+        drop(open_registered(&[a.clone(), b.clone()], MEMBER));
         // Pretend that the second directory was on a disk mounted at its path.
         let identity = a.join("IDENTITY");
         let text = fs::read_to_string(&identity).expect("read");
@@ -464,10 +464,10 @@ mod tests {
     fn no_new_identity_when_all_disks_are_unmounted() {
         let tmp = tempfile::tempdir().expect("tmp");
         let paths = ["a", "b"].map(|name| tmp.path().join(name).join("dfs"));
-        let planned: Vec<PathBuf> = ["/".into(), tmp.path().join("a"), tmp.path().join("b")].into();
+        let fstab_mounts: Vec<PathBuf> = ["/".into(), tmp.path().join("a"), tmp.path().join("b")].into();
         let start = |mounted: &[PathBuf]| {
             let system = SystemMounts {
-                configured: planned.clone(),
+                configured: fstab_mounts.clone(),
                 mounted: mounted.to_vec(),
             };
             NodeDirs::open_on(&system, &paths, "storage-1")
@@ -481,9 +481,9 @@ mod tests {
             paths.iter().all(|path| !path.join("IDENTITY").exists()),
             "no identity file is written"
         );
-        let uuid = start(&planned).expect("opens").uuid;
+        let uuid = start(&fstab_mounts).expect("opens").uuid;
         fs::remove_file(paths[1].join("IDENTITY")).expect("remove");
-        let dirs = start(&planned[..2]).expect("opens");
+        let dirs = start(&fstab_mounts[..2]).expect("opens");
         assert!(dirs.uuid == uuid && dirs.dirs[0].1.is_ok());
         assert!(
             matches!(dirs.dirs[1].1, Err(VolumeDirError::NotMounted { .. })),
@@ -497,7 +497,7 @@ mod tests {
         let missing = |now: &str| {
             let path = Path::new("/media/all/disk/dfs");
             system
-                .missing_above(path, path, Some(Path::new(now)))
+                .find_unmounted_ancestor(path, path, Some(Path::new(now)))
                 .is_some()
         };
         assert!(missing("/") && missing("/media"));
@@ -552,8 +552,8 @@ mod tests {
     fn conflicting_directories_are_rejected() {
         let tmp = tempfile::tempdir().expect("tmp");
         let [a, b, c, copy] = ["a", "b", "c", "copy"].map(|name| tmp.path().join(name));
-        drop(joined(std::slice::from_ref(&a), MEMBER));
-        drop(joined(std::slice::from_ref(&b), MEMBER));
+        drop(open_registered(std::slice::from_ref(&a), MEMBER));
+        drop(open_registered(std::slice::from_ref(&b), MEMBER));
         assert!(
             matches!(
                 open(&[a.clone(), b]),
@@ -597,7 +597,7 @@ mod tests {
         let a = tmp.path().join("a");
         let new = tmp.path().join("new");
         let file = tmp.path().join("file");
-        let uuid = joined(std::slice::from_ref(&a), MEMBER).uuid;
+        let uuid = open_registered(std::slice::from_ref(&a), MEMBER).uuid;
         fs::write(&file, b"no directory").expect("write");
         let broken = file.join("below");
         let dirs = open(&[broken.clone(), a.clone()]).expect("opens");

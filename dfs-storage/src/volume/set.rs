@@ -78,8 +78,8 @@ impl VolumeSet {
         })
     }
 
-    /// Returns the first `Some` result of any online volume. Fails only if there is none and a
-    /// volume failed.
+    /// Returns the first `Some` result of any online volume. Fails only if no volume returns `Some`
+    /// and at least one volume failed.
     fn find_map<'a, T>(
         &'a self,
         operation: impl Fn(&'a Arc<Volume>) -> Result<Option<T>, EngineError>,
@@ -156,11 +156,11 @@ impl VolumeSet {
         after: Option<ChunkId>,
         limit: usize,
     ) -> Result<(Vec<ChunkId>, bool), EngineError> {
-        let each = self.page_share(limit);
-        let lists = self.run_on_all(|engine| engine.ids(after, each))?;
+        let limit_per_volume = self.page_share(limit);
+        let lists = self.run_on_all(|engine| engine.ids(after, limit_per_volume))?;
         let end = lists
             .iter()
-            .filter(|ids| ids.len() >= each)
+            .filter(|ids| ids.len() >= limit_per_volume)
             .filter_map(|ids| ids.last())
             .min()
             .copied();
@@ -286,9 +286,9 @@ impl ChunkEngine for VolumeSet {
 
     fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
         // If all volumes are offline, return an empty list, so that the leader learns of the loss.
-        let each = self.page_share(limit);
+        let limit_per_volume = self.page_share(limit);
         Ok(merge(
-            self.run_on_all(|engine| engine.list(after, each))?,
+            self.run_on_all(|engine| engine.list(after, limit_per_volume))?,
             limit,
         ))
     }
@@ -412,8 +412,8 @@ mod tests {
         let info = ChunkInfo::of(ChunkId([7; 32]), b"x");
         for (bad, good) in [(0, 1), (1, 0)] {
             let volumes: Vec<_> = volumes.iter().collect();
-            let slot = volumes[bad].path().join("chunks/07");
-            std::fs::write(&slot, "not a directory").expect("writes");
+            let obstacle = volumes[bad].path().join("chunks/07");
+            std::fs::write(&obstacle, "not a directory").expect("writes");
             let mut writer = volumes[good].begin(info.clone()).expect("begins");
             writer
                 .append(&[bytes::Bytes::from_static(b"x")])
@@ -423,7 +423,7 @@ mod tests {
             assert!(both.delete(info.id).expect("deleted"));
             both.delete(info.id)
                 .expect_err("the unreadable directory may contain another replica");
-            std::fs::remove_file(&slot).expect("removes");
+            std::fs::remove_file(&obstacle).expect("removes");
             std::fs::remove_dir_all(both.iter().nth(good).expect("two").path().join("chunks/07"))
                 .expect("removes");
         }
@@ -435,7 +435,7 @@ mod tests {
         let volumes = two_volumes(dir.path());
         let started = Mutex::new(0);
         let all = Condvar::new();
-        let together = volumes.run_on_all(|_| {
+        let overlapped = volumes.run_on_all(|_| {
             let mut started = started.lock();
             *started += 1;
             all.notify_all();
@@ -446,6 +446,6 @@ mod tests {
             );
             Ok(!waited.timed_out())
         });
-        assert_eq!(together.expect("both volumes are online"), [true, true]);
+        assert_eq!(overlapped.expect("both volumes are online"), [true, true]);
     }
 }

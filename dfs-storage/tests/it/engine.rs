@@ -118,7 +118,7 @@ fn corrupt_data_never_becomes_visible() {
             .expect_err("length");
         assert_eq!(error.code(), ErrorCode::InvalidArgument);
     }
-    assert!(!engine.contains(id).expect("asks"));
+    assert!(!engine.contains(id).expect("stat succeeds"));
     assert_eq!(tmp_files(tmp.path()), 0);
     assert_eq!(engine.usage().expect("usage").used_bytes, 0);
 }
@@ -180,7 +180,7 @@ fn recovery_removes_temporary_files_and_counts_chunks() {
     assert_eq!(tmp_files(tmp.path()), 0);
     let again = engine.usage().expect("usage");
     assert_eq!((again.chunks, again.used_bytes), (20, usage.used_bytes));
-    assert!(!engine.contains(chunk_id(99)).expect("asks"));
+    assert!(!engine.contains(chunk_id(99)).expect("stat succeeds"));
     assert_eq!(engine.list(None, 100).expect("lists").chunks.len(), 20);
     assert!(leaf.with_file_name("notes.txt").exists());
 }
@@ -225,7 +225,7 @@ fn a_chunk_under_another_name_is_corrupt() {
     let engine = open(tmp.path());
     store(&engine, chunk_id(1), &content(100, 1)).expect("stores");
     let target = chunk_file(tmp.path(), chunk_id(2));
-    fs::create_dir_all(target.parent().expect("has one")).expect("mkdir");
+    fs::create_dir_all(target.parent().expect("a chunk file has a parent directory")).expect("mkdir");
     fs::rename(chunk_file(tmp.path(), chunk_id(1)), target).expect("rename");
     assert!(matches!(
         engine.open(chunk_id(2)),
@@ -348,7 +348,7 @@ fn corrupt_replicas_are_quarantined_and_replaceable() {
     assert_eq!(
         engine
             .verify_or_quarantine(chunk_id(9), OnUnreadable::Fail)
-            .expect("looks"),
+            .expect("the lookup succeeds"),
         VerifyOutcome::Missing
     );
     let opened = engine.open(chunk_id(2)).expect("opens");
@@ -372,7 +372,7 @@ fn corrupt_replicas_are_quarantined_and_replaceable() {
         .open(chunk_file(tmp.path(), chunk_id(3)))
         .expect("open")
         .set_len(1000)
-        .expect("cut");
+        .expect("truncated");
     assert_eq!(
         store(&engine, chunk_id(3), &data).expect("stores"),
         WriteOutcome::Created
@@ -420,7 +420,7 @@ fn corrupt_replicas_are_quarantined_and_replaceable() {
         .read_dir()
         .expect("exists")
         .next()
-        .expect("one")
+        .expect("there is one entry")
         .expect("reads");
     fs::rename(kept.path(), elsewhere.join(kept.file_name())).expect("rename");
     fs::remove_dir(&quarantine).expect("remove");

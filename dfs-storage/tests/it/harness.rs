@@ -74,7 +74,7 @@ pub(crate) fn info(id: ChunkId, data: &[u8]) -> ChunkInfo {
     }
 }
 
-pub(crate) fn config(dir: &Path, id: u32, meta: &str, more: &[&str]) -> Config {
+pub(crate) fn config(dir: &Path, id: u32, meta: &str, extra_args: &[&str]) -> Config {
     let dir = dir.to_str().expect("UTF-8");
     let name = format!("storage-{id}");
     let base = [
@@ -89,13 +89,13 @@ pub(crate) fn config(dir: &Path, id: u32, meta: &str, more: &[&str]) -> Config {
         "127.0.0.1:0",
     ];
     let matches = dfs_storage::config::command()
-        .get_matches_from(base.iter().copied().chain(more.iter().copied()));
+        .get_matches_from(base.iter().copied().chain(extra_args.iter().copied()));
     Config::from_arg_matches(&matches).expect("valid options")
 }
 
 impl TestNode {
     /// Starts a node with an existing membership, so that it serves without a metadata server.
-    pub(crate) async fn start(id: u32, more: &[&str]) -> Self {
+    pub(crate) async fn start(id: u32, extra_args: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("tmp");
         let mut data_dir = VolumeDir::open(dir.path(), "x").expect("fresh");
         data_dir
@@ -106,7 +106,7 @@ impl TestNode {
             })
             .expect("saved");
         drop(data_dir);
-        let server = StorageServer::start(&config(dir.path(), id, NOWHERE, more))
+        let server = StorageServer::start(&config(dir.path(), id, NOWHERE, extra_args))
             .await
             .expect("starts");
         Self { id, server, dir }
@@ -252,9 +252,9 @@ pub(crate) async fn get_raw(
 
 /// Polls until `condition` holds.
 pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(120);
+    let deadline = Instant::now() + Duration::from_secs(120);
     while !condition() {
-        assert!(Instant::now() < end, "not within 120 s: {what}");
+        assert!(Instant::now() < deadline, "not within 120 s: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -270,9 +270,9 @@ pub(crate) async fn stuck_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHan
         while let Ok((stream, _)) = listener.accept().await {
             connections.spawn(async move {
                 let mut connection = h2::server::handshake(stream).await.expect("HTTP/2");
-                let mut kept = vec![];
+                let mut requests = vec![];
                 while let Some(Ok(request)) = connection.accept().await {
-                    kept.push(request);
+                    requests.push(request);
                 }
             });
         }
@@ -287,9 +287,9 @@ pub(crate) async fn hung_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHand
         .expect("bind");
     let address = listener.local_addr().expect("address").to_string();
     let task = tokio::spawn(async move {
-        let mut kept = vec![];
+        let mut streams = vec![];
         while let Ok((stream, _)) = listener.accept().await {
-            kept.push(stream);
+            streams.push(stream);
         }
     });
     (ForwardTo { node_id, address }, task)

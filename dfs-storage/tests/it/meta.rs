@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Starts a node that registers with `meta` as node 1.
-async fn registered(meta: &FakeMeta, address: std::net::SocketAddr) -> TestNode {
+async fn start_registered_node(meta: &FakeMeta, address: std::net::SocketAddr) -> TestNode {
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
     let server = StorageServer::start(&config(
@@ -64,7 +64,7 @@ fn job(id: u64, chunk: u64, data: &[u8], target: &TestNode) -> RepairJob {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_node_registers_and_keeps_identity_after_restart() {
     let (meta, address) = FakeMeta::start().await;
-    let node = registered(&meta, address).await;
+    let node = start_registered_node(&meta, address).await;
     let first = meta.with(|state| state.registrations[0].clone());
     assert_eq!(
         (
@@ -88,13 +88,13 @@ async fn new_node_registers_and_keeps_identity_after_restart() {
         "{error}"
     );
     server.stop().await;
-    let goodbye = meta.with(|state| state.deregistrations[0]);
+    let deregistration = meta.with(|state| state.deregistrations[0]);
     assert_eq!(
-        (goodbye.node_id, goodbye.incarnation),
+        (deregistration.node_id, deregistration.incarnation),
         (1, first.incarnation)
     );
-    drop(server_again(&meta, address, dir.path()).await);
-    let again = meta.with(|state| state.registrations.last().cloned().expect("there"));
+    drop(restart_server(&meta, address, dir.path()).await);
+    let again = meta.with(|state| state.registrations.last().cloned().expect("the value is present"));
     assert_eq!(again.node_uuid, first.node_uuid);
     assert_ne!(again.incarnation, first.incarnation);
     assert!(!again.cluster_id.is_empty());
@@ -111,7 +111,7 @@ async fn registered_node_pings_during_startup_scan() {
         &[address.to_string()],
         LeaderOptions::new(Duration::from_secs(5), policy),
     )
-    .expect("an address");
+    .expect("the address is valid");
     let uuid = Uuid::random();
     let is_reported = || {
         meta.with(|state| {
@@ -136,7 +136,7 @@ async fn registered_node_pings_during_startup_scan() {
     );
 }
 
-async fn server_again(
+async fn restart_server(
     meta: &FakeMeta,
     address: std::net::SocketAddr,
     dir: &std::path::Path,
@@ -155,7 +155,7 @@ async fn server_again(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_cluster_stops_the_node() {
     let (meta, address) = FakeMeta::start().await;
-    let node = registered(&meta, address).await;
+    let node = start_registered_node(&meta, address).await;
     let TestNode { server, dir, .. } = node;
     server.stop().await;
     meta.with(|state| state.cluster = Some([66; 16]));
@@ -164,7 +164,7 @@ async fn wrong_cluster_stops_the_node() {
         .expect("starts");
     let error = tokio::time::timeout(Duration::from_secs(10), server.failed())
         .await
-        .expect("in time");
+        .expect("the node fails before the timeout");
     assert!(error.to_string().contains("another cluster"), "{error}");
     server.stop().await;
 }
@@ -172,7 +172,7 @@ async fn wrong_cluster_stops_the_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incremental_reports_are_resent_until_acknowledged() {
     let (meta, address) = FakeMeta::start().await;
-    let node = registered(&meta, address).await;
+    let node = start_registered_node(&meta, address).await;
     meta.with(|state| (state.fail, state.heartbeats) = (3, vec![]));
     node.put_local(1, &content(5000, 1)).await;
     let expected = vec![id_bytes(chunk_id(1).as_bytes())];
@@ -227,7 +227,7 @@ async fn incremental_reports_are_resent_until_acknowledged() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletions_are_executed_and_confirmed() {
     let (meta, address) = FakeMeta::start().await;
-    let node = registered(&meta, address).await;
+    let node = start_registered_node(&meta, address).await;
     meta.with(|state| state.heartbeat_ms = 50);
     node.put_local(1, &content(5000, 1)).await;
     let ids = vec![
@@ -264,7 +264,7 @@ async fn deletions_are_executed_and_confirmed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_of_deposed_leader_are_ignored() {
     let (meta, address) = FakeMeta::start().await;
-    let node = registered(&meta, address).await;
+    let node = start_registered_node(&meta, address).await;
     node.put_local(1, &content(5000, 1)).await;
     response(
         &meta,
@@ -273,7 +273,7 @@ async fn commands_of_deposed_leader_are_ignored() {
             ..Default::default()
         },
     );
-    eventually("term seen", || {
+    eventually("the node has seen the term", || {
         meta.with(|state| state.responses.is_empty())
     })
     .await;
@@ -307,13 +307,13 @@ async fn page_sent(meta: &FakeMeta, request: ChunkReportRequest) -> ChunkReportP
         page.is_some()
     })
     .await;
-    page.expect("waited for")
+    page.expect("the awaited value is present")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_chunk_report_is_paged() {
     let (meta, address) = FakeMeta::start().await;
-    let node = registered(&meta, address).await;
+    let node = start_registered_node(&meta, address).await;
     let mut ids: Vec<_> = (0..25).map(|n| id_bytes(chunk_id(n).as_bytes())).collect();
     for n in 0..25 {
         node.put_local(n, &content(100, n)).await;
@@ -331,7 +331,7 @@ async fn full_chunk_report_is_paged() {
         let page = page_sent(&meta, request).await;
         assert_eq!((page.report_id, &page.after), (3, &after));
         found.extend(page.chunks.into_iter().map(|entry| entry.chunk_id));
-        after = found.last().cloned().expect("not empty");
+        after = found.last().cloned().expect("the page is not empty");
         if page.last {
             break;
         }
@@ -342,7 +342,7 @@ async fn full_chunk_report_is_paged() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ids_are_listed_without_opening_files() {
     let (meta, address) = FakeMeta::start().await;
-    let node = registered(&meta, address).await;
+    let node = start_registered_node(&meta, address).await;
     for n in 0..3 {
         node.put_local(n, &content(100, n)).await;
     }
@@ -360,7 +360,7 @@ async fn ids_are_listed_without_opening_files() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repairs_send_replicas_and_report_results() {
     let (meta, address) = FakeMeta::start().await;
-    let node = registered(&meta, address).await;
+    let node = start_registered_node(&meta, address).await;
     let target = TestNode::start(2, &[]).await;
     let data = content(3_000_000, 1);
     for n in 1..=3 {
@@ -398,7 +398,7 @@ async fn repairs_send_replicas_and_report_results() {
         eventually("reported", || meta.with(|state| done(state, id).is_some())).await;
     }
     for id in [11, 12] {
-        let report = meta.with(|state| done(state, id)).expect("waited for");
+        let report = meta.with(|state| done(state, id)).expect("the awaited value is present");
         assert!(report.code == 0 && report.target == 2, "{report:?}");
     }
     for (id, code) in [
@@ -406,7 +406,7 @@ async fn repairs_send_replicas_and_report_results() {
         (14, ErrorCode::Indeterminate),
         (15, ErrorCode::ChunkMissing),
     ] {
-        let report = meta.with(|state| done(state, id)).expect("waited for");
+        let report = meta.with(|state| done(state, id)).expect("the awaited value is present");
         assert!(report.code == code as u32, "{report:?}");
     }
     assert!(target.get(chunk_id(1), 0, 0).await.expect("copied").1 == data);
@@ -433,7 +433,7 @@ async fn repairs_send_replicas_and_report_results() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_intact_replicas_are_confirmed() {
     let (meta, address) = FakeMeta::start().await;
-    let node = registered(&meta, address).await;
+    let node = start_registered_node(&meta, address).await;
     let data = content(3_000_000, 1);
     for n in 1..=3 {
         node.put_local(n, &data).await;
@@ -462,7 +462,7 @@ async fn only_intact_replicas_are_confirmed() {
         meta.with(|state| reported(state, &wire(1)) == 1 && reported(state, &wire(3)) == 1)
     })
     .await;
-    eventually("the others are reported", || {
+    eventually("the corrupt and the missing replica are reported", || {
         meta.with(|state| {
             state.has_quarantine_report(&chunk_id(2).0)
                 && state
@@ -481,7 +481,7 @@ async fn only_intact_replicas_are_confirmed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_replicas_are_reported_by_the_primary() {
     let (meta, address) = FakeMeta::start().await;
-    let node = registered(&meta, address).await;
+    let node = start_registered_node(&meta, address).await;
     let replica = TestNode::start(2, &[]).await;
     // With a quorum of 1, the other replica may complete after the response, depending on timing.
     let mut late = 0;
@@ -493,7 +493,7 @@ async fn late_replicas_are_reported_by_the_primary() {
             .expect("stored");
         late += response.pending.len();
     }
-    eventually("replica acks", || {
+    eventually("all late replicas are acknowledged", || {
         meta.with(|state| state.acks.len() == late)
     })
     .await;

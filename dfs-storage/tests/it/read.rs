@@ -79,8 +79,8 @@ async fn missing_and_corrupt_chunks_have_distinct_errors() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corruption_is_detected_by_client_or_with_verify_reads() {
-    for (more, found_by_node) in [(&[][..], false), (&["--verify-reads"], true)] {
-        let node = TestNode::start(1, more).await;
+    for (extra_args, found_by_node) in [(&[][..], false), (&["--verify-reads"], true)] {
+        let node = TestNode::start(1, extra_args).await;
         let id = chunk_id(1);
         let data = content(4 << 20, 1);
         node.put(id, &data, &[], 1).await.expect("stored");
@@ -168,14 +168,14 @@ async fn stalled_readers_do_not_block_others() {
         cluster_id: id_bytes(CLUSTER.as_bytes()),
         ..GetChunkRequest::default()
     };
-    let mut standing = vec![];
+    let mut stalled_readers = vec![];
     for _ in 0..8 {
         let mut channel = node.channel();
         let call = stream::request(
             "/dfs.v1.StorageService/GetChunk",
             stream::message_body(&request),
         );
-        standing.push((
+        stalled_readers.push((
             stream::call(&mut channel, call).await.expect("responds"),
             channel,
         ));
@@ -183,9 +183,9 @@ async fn stalled_readers_do_not_block_others() {
     tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     let read = tokio::time::timeout(std::time::Duration::from_secs(30), node.get(id, 0, 0))
         .await
-        .expect("in time");
+        .expect("the read completes before the timeout");
     assert!(read.expect("reads").1 == data);
-    drop(standing);
+    drop(stalled_readers);
     eventually("streams end", || {
         node.server.node().stats().active_streams() == 0
     })

@@ -14,10 +14,10 @@ use crate::{
 const CHUNKS: u64 = 40;
 
 /// Starts a node with chunks, registered with `meta`.
-async fn filled(meta: &FakeMeta, address: std::net::SocketAddr, more: &[&str]) -> TestNode {
+async fn start_with_chunks(meta: &FakeMeta, address: std::net::SocketAddr, extra_args: &[&str]) -> TestNode {
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
-    let server = StorageServer::start(&config(dir.path(), 1, &address.to_string(), more))
+    let server = StorageServer::start(&config(dir.path(), 1, &address.to_string(), extra_args))
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
@@ -44,13 +44,13 @@ fn flip(path: &Path, n: u64) {
 }
 
 fn send_command(meta: &FakeMeta, seq: u64, action: v1::ScrubAction) {
-    let scrubber = Some(v1::ScrubCommand {
+    let command = Some(v1::ScrubCommand {
         seq,
         action: action.into(),
     });
     meta.with(|state| {
         state.responses.push_back(v1::HeartbeatResponse {
-            scrub: scrubber,
+            scrub: command,
             ..Default::default()
         })
     });
@@ -72,7 +72,7 @@ fn passes(state: &crate::fake_meta::MetaState) -> Vec<v1::ScrubPass> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requested_pass_reports_every_corrupt_replica() {
     let (meta, address) = FakeMeta::start().await;
-    let node = filled(&meta, address, &["--scrub-tranquility", "0"]).await;
+    let node = start_with_chunks(&meta, address, &["--scrub-tranquility", "0"]).await;
     let bad: BTreeSet<u64> = (0..CHUNKS).filter(|n| n % 5 == 3).collect();
     bad.iter().for_each(|n| corrupt(&node, *n));
     fs::OpenOptions::new()
@@ -80,7 +80,7 @@ async fn requested_pass_reports_every_corrupt_replica() {
         .open(node.file(chunk_id(0)))
         .expect("open")
         .set_len(500)
-        .expect("cut");
+        .expect("truncated");
     send_command(&meta, 7, v1::ScrubAction::Start);
     // Sent twice: a command is applied only once.
     send_command(&meta, 7, v1::ScrubAction::Start);
@@ -120,8 +120,8 @@ async fn requested_pass_reports_every_corrupt_replica() {
             .len()),
         1
     );
-    // An intact replica can replace a corrupt one immediately. Unlike the others, no pass has
-    // verified it yet.
+    // An intact replica can replace a corrupt replica immediately. No pass has verified the new
+    // replica yet.
     node.put_local(3, &content(70_000, 3)).await;
     let ids = [1, 3, 8].map(|n| id_bytes(chunk_id(n).as_bytes())).to_vec();
     let stat = node
@@ -140,9 +140,9 @@ async fn requested_pass_reports_every_corrupt_replica() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scheduled_pass_starts_and_pause_survives_restart() {
     let (meta, address) = FakeMeta::start().await;
-    let more = ["--scrub-interval", "1s", "--scrub-tranquility", "0"];
-    let node = filled(&meta, address, &more).await;
-    eventually("two passes", || meta.with(|state| passes(state).len() >= 2)).await;
+    let extra_args = ["--scrub-interval", "1s", "--scrub-tranquility", "0"];
+    let node = start_with_chunks(&meta, address, &extra_args).await;
+    eventually("two passes are reported", || meta.with(|state| passes(state).len() >= 2)).await;
     send_command(&meta, 1, v1::ScrubAction::Pause);
     eventually("the pause is persisted", || {
         ScrubCheckpoint::load(node.dir.path()).is_some_and(|checkpoint| checkpoint.paused)
@@ -150,7 +150,7 @@ async fn scheduled_pass_starts_and_pause_survives_restart() {
     .await;
     let TestNode { server, dir, .. } = node;
     server.stop().await;
-    let server = StorageServer::start(&config(dir.path(), 1, &address.to_string(), &more))
+    let server = StorageServer::start(&config(dir.path(), 1, &address.to_string(), &extra_args))
         .await
         .expect("starts");
     let scrubber = server.node().scrubbers()[0].clone();
@@ -168,7 +168,7 @@ async fn scheduled_pass_starts_and_pause_survives_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pass_resumes_from_reloaded_checkpoint() {
     let (meta, address) = FakeMeta::start().await;
-    let node = filled(&meta, address, &["--scrub-tranquility", "1000"]).await;
+    let node = start_with_chunks(&meta, address, &["--scrub-tranquility", "1000"]).await;
     let mut order: Vec<u64> = (0..CHUNKS).collect();
     order.sort_by_key(|n| chunk_id(*n));
     let scrubber = node.server.node().scrubbers()[0].clone();
@@ -185,7 +185,7 @@ async fn pass_resumes_from_reloaded_checkpoint() {
     })
     .await;
     // Simulate a volume that came back with the checkpoint from after the first chunk.
-    let mut checkpoint = ScrubCheckpoint::load(node.dir.path()).expect("there");
+    let mut checkpoint = ScrubCheckpoint::load(node.dir.path()).expect("the value is present");
     checkpoint
         .pass
         .as_mut()
@@ -204,8 +204,8 @@ async fn pass_resumes_from_reloaded_checkpoint() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quarantine_retains_chunks_without_intact_replica() {
     let (meta, address) = FakeMeta::start().await;
-    let more = ["--quarantine-retention", "0s", "--scrub-interval", "0"];
-    let node = filled(&meta, address, &more).await;
+    let extra_args = ["--quarantine-retention", "0s", "--scrub-interval", "0"];
+    let node = start_with_chunks(&meta, address, &extra_args).await;
     let lost = id_bytes(chunk_id(1).as_bytes());
     meta.with(|state| state.lost = vec![lost.clone()]);
     (1..4).for_each(|n| corrupt(&node, n));
@@ -224,13 +224,13 @@ async fn quarantine_retains_chunks_without_intact_replica() {
         node.quarantined() == 1
     })
     .await;
-    let kept = fs::read_dir(node.dir.path().join("quarantine"))
+    let quarantined_file = fs::read_dir(node.dir.path().join("quarantine"))
         .expect("list")
         .next()
-        .expect("one")
+        .expect("there is one entry")
         .expect("entry");
     assert!(
-        kept.file_name()
+        quarantined_file.file_name()
             .to_string_lossy()
             .starts_with(&chunk_id(1).to_string())
     );
@@ -243,7 +243,7 @@ async fn quarantine_retains_chunks_without_intact_replica() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn last_replica_is_restored_when_readable_again() {
     let (meta, address) = FakeMeta::start().await;
-    let node = filled(&meta, address, &["--scrub-interval", "0"]).await;
+    let node = start_with_chunks(&meta, address, &["--scrub-interval", "0"]).await;
     let [lost, other] = [1, 2].map(|n| id_bytes(chunk_id(n).as_bytes()));
     meta.with(|state| state.lost = vec![lost.clone()]);
     let confirm = |id| {
@@ -260,12 +260,12 @@ async fn last_replica_is_restored_when_readable_again() {
     })
     .await;
     assert!(!node.file(chunk_id(1)).exists());
-    let kept = fs::read_dir(node.dir.path().join("quarantine"))
+    let quarantined_file = fs::read_dir(node.dir.path().join("quarantine"))
         .expect("list")
         .next()
-        .expect("one")
+        .expect("there is one entry")
         .expect("entry");
-    flip(&kept.path(), 1);
+    flip(&quarantined_file.path(), 1);
     // Quarantining another replica triggers a maintenance round.
     corrupt(&node, 2);
     confirm(other);
@@ -275,11 +275,11 @@ async fn last_replica_is_restored_when_readable_again() {
                 .heartbeats
                 .iter()
                 .position(|heartbeat| !heartbeat.quarantined.is_empty());
-            let back = state
+            let added_index = state
                 .heartbeats
                 .iter()
                 .rposition(|heartbeat| heartbeat.added.iter().any(|entry| entry.chunk_id == lost));
-            quarantined.is_some() && back > quarantined
+            quarantined.is_some() && added_index > quarantined
         })
     })
     .await;

@@ -26,7 +26,7 @@ use crate::harness::{
     stuck_peer,
 };
 
-async fn three() -> [TestNode; 3] {
+async fn start_three_nodes() -> [TestNode; 3] {
     [
         TestNode::start(1, &[]).await,
         TestNode::start(2, &[]).await,
@@ -36,7 +36,7 @@ async fn three() -> [TestNode; 3] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_replicas_are_stored_and_verified() {
-    let [a, b, c] = three().await;
+    let [a, b, c] = start_three_nodes().await;
     let forward = [b.forward(), c.forward()];
     for (n, length) in [
         1,
@@ -70,7 +70,7 @@ async fn three_replicas_are_stored_and_verified() {
                 .control()
                 .verify_chunk(request)
                 .await
-                .expect("good")
+                .expect("the input is valid")
                 .into_inner();
             assert_eq!(
                 (verified.length as usize, &verified.sha256[..]),
@@ -88,7 +88,7 @@ async fn three_replicas_are_stored_and_verified() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quorum_tolerates_a_dead_replica() {
-    let [a, b, c] = three().await;
+    let [a, b, c] = start_three_nodes().await;
     let dead = ForwardTo {
         node_id: 3,
         address: NOWHERE.into(),
@@ -98,7 +98,7 @@ async fn quorum_tolerates_a_dead_replica() {
     let response = a
         .put(id, &data, &[b.forward(), dead.clone()], 2)
         .await
-        .expect("two of three");
+        .expect("two of three replicas form a quorum");
     assert_eq!(response.stored.len(), 2);
     eventually("reported as unreachable", || {
         a.server.node().changes().take_unreachable() == [dfs_common::NodeId(3)]
@@ -167,7 +167,7 @@ async fn hung_replica_does_not_block_uploads() {
                 2,
             )
             .await
-            .expect("two of three");
+            .expect("two of three replicas form a quorum");
         assert_eq!(
             (response.stored.len(), &response.pending[..]),
             (2, &[3][..])
@@ -178,8 +178,9 @@ async fn hung_replica_does_not_block_uploads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_replicas_release_contended_memory() {
-    // The budget fits two chunks, so the third upload waits for the first one's hung replica to
-    // time out. Only the shorter timeout under contention expires before the wait for memory does.
+    // The budget fits two chunks, so the third upload waits until the hung replica of the first
+    // upload times out. The normal stall timeout exceeds the wait for memory, so the test passes
+    // only if the shorter timeout applies.
     let a = TestNode::start(1, &["--memory", "24M", "--stall-timeout", "15s"]).await;
     let b = TestNode::start(2, &[]).await;
     let (hung, task) = stuck_peer(3).await;
@@ -188,7 +189,7 @@ async fn hung_replicas_release_contended_memory() {
         let response = a
             .put(chunk_id(n), &data, &[b.forward(), hung.clone()], 2)
             .await
-            .expect("two of three");
+            .expect("two of three replicas form a quorum");
         assert_eq!(response.stored.len(), 2);
     }
     task.abort();
@@ -223,7 +224,7 @@ async fn put_slowly(
             .expect("open");
     }
     sender.end();
-    let mut response = MessageReader::new(call.await.expect("joins")?);
+    let mut response = MessageReader::new(call.await.expect("the task does not panic")?);
     Ok(stream::read_message(&mut response)
         .await?
         .expect("a response"))
@@ -242,14 +243,15 @@ async fn slow_senders_release_replica_memory() {
 /// `memory` is the budget of the primary.
 async fn slow_senders_release_memory(memory: &str) {
     // The second node has memory for six replicas, which six slow clients occupy for half a minute.
-    // The memory that they release fits all other uploads at once, so none waits for a disk.
+    // The memory that these clients release is enough for all other uploads at once, so no upload
+    // waits for a disk.
     let a = TestNode::start(1, &["--memory", memory, "--stall-timeout", "60s"]).await;
     let b = TestNode::start(2, &["--memory", "64M"]).await;
-    let served = CancellationToken::new();
+    let fast_uploads_done = CancellationToken::new();
     let slow = [0, 1, 2, 3, 4, 5].map(|n| {
         let data = content(4 << 20, n);
         let header = a.header(chunk_id(n), &data, &[b.forward()], 2);
-        tokio::spawn(put_slowly(a.channel(), header, data, served.clone()))
+        tokio::spawn(put_slowly(a.channel(), header, data, fast_uploads_done.clone()))
     });
     eventually("all slow uploads have started", || {
         a.tmp_files() == 6 && b.tmp_files() == 6
@@ -265,16 +267,17 @@ async fn slow_senders_release_memory(memory: &str) {
     for response in futures::future::join_all(fast).await {
         assert_eq!(response.expect("memory is available").stored.len(), 2);
     }
-    served.cancel();
+    fast_uploads_done.cancel();
     for upload in slow {
         assert_eq!(
-            upload.await.expect("joins").expect("stored").stored.len(),
+            upload.await.expect("the task does not panic").expect("stored").stored.len(),
             2
         );
     }
 }
 
-/// This includes small pieces: the stall timeout runs whenever the connection applies backpressure.
+/// The stall timeout also applies to small pieces, because it runs whenever the connection applies
+/// backpressure.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_replica_times_out_sooner_under_memory_contention() {
     let a = TestNode::start(1, &[]).await;
@@ -282,7 +285,7 @@ async fn hung_replica_times_out_sooner_under_memory_contention() {
     for piece in [8 << 10, 64 << 10, 1 << 20] {
         let (hung, task) = hung_peer(3).await;
         let budget = MemoryBudget::new(1);
-        let entry = budget.acquire(1).await;
+        let permit = budget.acquire(1).await;
         let waiting = tokio::spawn({
             let budget = budget.clone();
             async move { budget.acquire(1).await }
@@ -304,11 +307,11 @@ async fn hung_replica_times_out_sooner_under_memory_contention() {
             .peers()
             .get(&hung.address)
             .expect("an address");
-        let rule = StallPolicy {
+        let policy = StallPolicy {
             timeout: Duration::from_secs(3600),
             contended: Some((&budget, Duration::from_millis(100))),
         };
-        let error = replicate::send(channel, header, batches, rule, |_| ())
+        let error = replicate::send(channel, header, batches, policy, |_| ())
             .await
             .expect_err("the peer never responds");
         assert_eq!(
@@ -316,8 +319,8 @@ async fn hung_replica_times_out_sooner_under_memory_contention() {
             ErrorCode::TimedOut,
             "pieces of {piece}: {error}"
         );
-        drop(entry);
-        waiting.await.expect("joins");
+        drop(permit);
+        waiting.await.expect("the task does not panic");
         task.abort();
     }
 }
@@ -356,7 +359,7 @@ async fn primary_with_full_disk_still_forwards() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn aborted_upload_leaves_no_files() {
-    let [a, b, c] = three().await;
+    let [a, b, c] = start_three_nodes().await;
     let id = chunk_id(1);
     let data = content(4 << 20, 1);
     let header = a.header(id, &data, &[b.forward(), c.forward()], 2);
@@ -384,14 +387,14 @@ async fn aborted_upload_leaves_no_files() {
         .await;
         if end {
             sender.end();
-            let error = call.await.expect("joins").expect_err("bytes are missing");
+            let error = call.await.expect("the task does not panic").expect_err("bytes are missing");
             assert_eq!(error.code, ErrorCode::InvalidArgument);
         } else {
             drop(sender);
             call.abort();
         }
         for node in [&a, &b, &c] {
-            eventually("tmp removed", || node.tmp_files() == 0).await;
+            eventually("the temporary file is removed", || node.tmp_files() == 0).await;
             assert!(!node.file(id).exists());
         }
     }
@@ -403,7 +406,7 @@ async fn aborted_upload_leaves_no_files() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn misdirected_and_invalid_uploads_are_rejected() {
-    let [a, b, _] = three().await;
+    let [a, b, _] = start_three_nodes().await;
     let id = chunk_id(1);
     let data = content(4 << 20, 1);
     let good = a.header(id, &data, &[], 1);
@@ -444,12 +447,12 @@ async fn misdirected_and_invalid_uploads_are_rejected() {
         ErrorCode::InvalidArgument
     );
     // A different node at a reused address rejects the replica, and the others continue.
-    let mistaken = ForwardTo {
+    let wrong_node = ForwardTo {
         node_id: 5,
         ..b.forward()
     };
     let response = a
-        .put(id, &data, &[mistaken], 1)
+        .put(id, &data, &[wrong_node], 1)
         .await
         .expect("local replica");
     eventually("rejected", || !b.file(id).exists()).await;
@@ -459,7 +462,7 @@ async fn misdirected_and_invalid_uploads_are_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upload_is_idempotent_and_different_content_is_rejected() {
-    let [a, b, c] = three().await;
+    let [a, b, c] = start_three_nodes().await;
     let forward = [b.forward(), c.forward()];
     let id = chunk_id(1);
     let data = content(300_000, 1);
@@ -492,10 +495,10 @@ async fn upload_is_idempotent_and_different_content_is_rejected() {
         "no quorum"
     );
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(a.get(id, 0, 0).await.expect("still there").1 == data);
+    assert!(a.get(id, 0, 0).await.expect("the replica is still readable").1 == data);
 }
 
-/// It may be the only replica left, because the sending node has failed.
+/// The replica may be the only one left, because the sending node has failed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn complete_replica_is_kept_when_sender_dies() {
     let a = TestNode::start(1, &[]).await;

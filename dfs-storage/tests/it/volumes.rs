@@ -30,7 +30,7 @@ use crate::{
 
 const CHUNKS: u64 = 12;
 
-fn entry(dir: &Path) -> BTreeSet<u64> {
+fn stored_chunks(dir: &Path) -> BTreeSet<u64> {
     (0..CHUNKS)
         .filter(|n| crate::harness::chunk_file(dir, chunk_id(*n)).exists())
         .collect()
@@ -47,12 +47,12 @@ fn move_contents(from: &Path, to: &Path) {
 
 /// Starts a node with chunks on two volumes. Returns it with its configuration and the volume
 /// paths.
-async fn with_two_disks() -> (TestNode, Config, [PathBuf; 2]) {
+async fn start_with_two_volumes() -> (TestNode, Config, [PathBuf; 2]) {
     let (meta, address) = FakeMeta::start().await;
     let dir = tempfile::tempdir().expect("tmp");
     let [one, two] = ["one", "two"].map(|name| dir.path().join(name));
-    let more = ["--data-dir", two.to_str().expect("UTF-8")];
-    let config = config(&one, 1, &address.to_string(), &more);
+    let extra_args = ["--data-dir", two.to_str().expect("UTF-8")];
+    let config = config(&one, 1, &address.to_string(), &extra_args);
     let server = StorageServer::start(&config).await.expect("starts");
     let node = TestNode { id: 1, server, dir };
     eventually("a heartbeat arrives", || {
@@ -78,7 +78,7 @@ fn failures(state: &MetaState) -> Vec<v1::DiskFailure> {
         .collect()
 }
 
-fn has_returned(state: &MetaState) -> bool {
+fn volume_recovered(state: &MetaState) -> bool {
     let mut events = state
         .heartbeats
         .iter()
@@ -87,19 +87,19 @@ fn has_returned(state: &MetaState) -> bool {
 }
 
 /// Starts a node with a short heartbeat interval and [`CHUNKS`] chunks on two volumes. The third
-/// path is unused.
-async fn registered_with_two_disks() -> (FakeMeta, TestNode, [PathBuf; 3]) {
+/// path does not exist yet; tests move a volume there to simulate its failure.
+async fn start_with_fast_heartbeat() -> (FakeMeta, TestNode, [PathBuf; 3]) {
     let (meta, address) = FakeMeta::start().await;
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
     let [one, two, away] = ["one", "two", "away"].map(|name| dir.path().join(name));
-    let more = [
+    let extra_args = [
         "--data-dir",
         two.to_str().expect("UTF-8"),
         "--capacity",
         "100M",
     ];
-    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &more))
+    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &extra_args))
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
@@ -115,9 +115,9 @@ async fn registered_with_two_disks() -> (FakeMeta, TestNode, [PathBuf; 3]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
-    let (meta, node, [one, two, away]) = registered_with_two_disks().await;
-    let first = entry(&one);
-    let second = entry(&two);
+    let (meta, node, [one, two, away]) = start_with_fast_heartbeat().await;
+    let first = stored_chunks(&one);
+    let second = stored_chunks(&two);
     assert!(first.is_disjoint(&second) && first.len() + second.len() == CHUNKS as usize);
     assert_eq!(
         (first.len(), second.len()),
@@ -160,40 +160,40 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
         }
     }
     // One of the lost chunks is repaired onto the remaining volume.
-    let copied = *second.first().expect("six");
+    let copied = *second.first().expect("the volume has six chunks");
     node.put_local(copied, &content(1_000_000, copied)).await;
-    assert!(entry(&one).contains(&copied));
+    assert!(stored_chunks(&one).contains(&copied));
     move_contents(&away, &two);
     eventually("the volume is back online", || {
-        meta.with(|state| has_returned(state))
+        meta.with(|state| volume_recovered(state))
     })
     .await;
     for n in 0..CHUNKS {
         assert!(node.get(chunk_id(n), 0, 0).await.expect("reads").1 == content(1_000_000, n));
     }
     eventually("the duplicate replica is deleted", || {
-        entry(&one).is_disjoint(&entry(&two))
+        stored_chunks(&one).is_disjoint(&stored_chunks(&two))
     })
     .await;
-    assert_eq!(entry(&one).len() + entry(&two).len(), CHUNKS as usize);
+    assert_eq!(stored_chunks(&one).len() + stored_chunks(&two).len(), CHUNKS as usize);
     eventually("the heartbeat reports both volumes", || {
-        let is_right = |heartbeat: &v1::HeartbeatRequest| {
+        let reports_both_volumes = |heartbeat: &v1::HeartbeatRequest| {
             heartbeat.disks.len() == 2 && heartbeat.chunk_count == CHUNKS
         };
-        meta.with(|state| state.heartbeats.last().is_some_and(is_right))
+        meta.with(|state| state.heartbeats.last().is_some_and(reports_both_volumes))
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writes_of_a_chunk_leave_one_replica() {
-    let (_meta, node, [one, two, _]) = registered_with_two_disks().await;
+    let (_meta, node, [one, two, _]) = start_with_fast_heartbeat().await;
     let id = chunk_id(CHUNKS);
     let data = content(4 << 20, 1);
     let (mut sender, body) = stream::body(8);
     let mut channel = node.channel();
     let request = stream::request("/dfs.v1.ReplicationService/ReplicateChunk", body);
-    let replica = tokio::spawn(async move { stream::call(&mut channel, request).await });
+    let replicate_task = tokio::spawn(async move { stream::call(&mut channel, request).await });
     sender
         .send(Some(&node.header(id, &data, &[], 1)), data.slice(..3 << 20))
         .await
@@ -210,11 +210,11 @@ async fn concurrent_writes_of_a_chunk_leave_one_replica() {
         .await
         .expect("open");
     sender.end();
-    let mut responses = MessageReader::new(replica.await.expect("joins").expect("responds"));
+    let mut responses = MessageReader::new(replicate_task.await.expect("the task does not panic").expect("responds"));
     while !stream::read_message::<v1::ReplicateChunkResponse>(&mut responses)
         .await
-        .expect("fine")
-        .expect("more")
+        .expect("valid response")
+        .expect("stream is not finished")
         .done
     {}
     assert!(
@@ -225,11 +225,11 @@ async fn concurrent_writes_of_a_chunk_leave_one_replica() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn startup_keeps_only_the_newer_duplicate() {
-    let (node, config, [one, two]) = with_two_disks().await;
+    let (node, config, [one, two]) = start_with_two_volumes().await;
     let TestNode { server, dir, .. } = node;
     server.stop().await;
     // Simulate a first volume that recovered after all its chunks were repaired onto the second.
-    let first = entry(&one);
+    let first = stored_chunks(&one);
     assert!(!first.is_empty());
     for n in &first {
         let [replica, source] =
@@ -239,10 +239,10 @@ async fn startup_keeps_only_the_newer_duplicate() {
     }
     let server = StorageServer::start(&config).await.expect("starts");
     eventually("one replica of each chunk is left", || {
-        entry(&one).is_empty()
+        stored_chunks(&one).is_empty()
     })
     .await;
-    assert_eq!(entry(&two).len(), CHUNKS as usize);
+    assert_eq!(stored_chunks(&two).len(), CHUNKS as usize);
     server.stop().await;
     drop(dir);
 }
@@ -269,7 +269,7 @@ async fn node_with_all_volumes_offline_is_unavailable_and_reports_no_chunks() {
     })
     .await;
     assert_eq!(
-        node.get(chunk_id(1), 0, 0).await.expect_err("no disk").code,
+        node.get(chunk_id(1), 0, 0).await.expect_err("no volume is online").code,
         ErrorCode::Unavailable
     );
     let put = node
@@ -328,7 +328,7 @@ async fn scrub_paused_while_volume_is_offline_stays_paused() {
     apply_scrub_action(&scrubber, ScrubAction::Pause);
     move_contents(&away, &one);
     eventually("the volume is back online", || {
-        meta.with(|state| has_returned(state))
+        meta.with(|state| volume_recovered(state))
     })
     .await;
     assert_eq!(scrubber.report().state, ScrubState::Paused);
@@ -341,7 +341,7 @@ async fn scrub_paused_while_volume_is_offline_stays_paused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn volume_catches_up_on_scrub_commands_after_restart() {
-    let (meta, node, [one, two, away]) = registered_with_two_disks().await;
+    let (meta, node, [one, two, away]) = start_with_fast_heartbeat().await;
     let TestNode { server, dir, .. } = node;
     eventually("the initial checkpoints are saved", || {
         [&one, &two]
@@ -355,13 +355,13 @@ async fn volume_catches_up_on_scrub_commands_after_restart() {
     })
     .await;
     for (seq, action) in [(7, v1::ScrubAction::Start), (8, v1::ScrubAction::Pause)] {
-        let scrubber = Some(v1::ScrubCommand {
+        let command = Some(v1::ScrubCommand {
             seq,
             action: action.into(),
         });
         meta.with(|state| {
             state.responses.push_back(v1::HeartbeatResponse {
-                scrub: scrubber,
+                scrub: command,
                 ..Default::default()
             })
         });
@@ -375,7 +375,7 @@ async fn volume_catches_up_on_scrub_commands_after_restart() {
         })
     };
     eventually("the commands are acknowledged", is_reported).await;
-    let reported = ScrubCheckpoint::load(&two).map(|checkpoint| {
+    let persisted = ScrubCheckpoint::load(&two).map(|checkpoint| {
         (
             checkpoint.paused,
             checkpoint.last_start_command,
@@ -383,7 +383,7 @@ async fn volume_catches_up_on_scrub_commands_after_restart() {
         )
     });
     assert_eq!(
-        reported,
+        persisted,
         Some((true, 7, 8)),
         "acknowledged commands are persisted"
     );
@@ -399,13 +399,13 @@ async fn volume_catches_up_on_scrub_commands_after_restart() {
     server.stop().await;
     move_contents(&away, &one);
     let third = dir.path().join("three");
-    let more = [
+    let extra_args = [
         "--data-dir",
         two.to_str().expect("UTF-8"),
         "--data-dir",
         third.to_str().expect("UTF-8"),
     ];
-    let server = StorageServer::start(&config(&one, 1, crate::harness::NOWHERE, &more))
+    let server = StorageServer::start(&config(&one, 1, crate::harness::NOWHERE, &extra_args))
         .await
         .expect("starts");
     eventually("the commands are persisted on each volume", || {
@@ -435,13 +435,13 @@ async fn intact_duplicate_is_reported_after_quarantine() {
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
     let [one, two] = ["one", "two"].map(|name| dir.path().join(name));
-    let more = [
+    let extra_args = [
         "--data-dir",
         two.to_str().expect("UTF-8"),
         "--scrub-tranquility",
         "0",
     ];
-    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &more))
+    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &extra_args))
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
@@ -462,13 +462,13 @@ async fn intact_duplicate_is_reported_after_quarantine() {
     let mut bytes = fs::read(&from).expect("read");
     bytes[1000] ^= 1;
     fs::write(&from, bytes).expect("write");
-    let scrubber = Some(v1::ScrubCommand {
+    let command = Some(v1::ScrubCommand {
         seq: 1,
         action: v1::ScrubAction::Start.into(),
     });
     meta.with(|state| {
         state.responses.push_back(v1::HeartbeatResponse {
-            scrub: scrubber,
+            scrub: command,
             ..Default::default()
         })
     });
@@ -497,23 +497,23 @@ async fn intact_duplicate_is_reported_after_quarantine() {
 /// A thread blocked on a hung disk outlives its process and keeps its files open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_hung_disk_can_restart() {
-    let (node, config, [one, two]) = with_two_disks().await;
-    let [good, hangs] = [&one, &two].map(|dir| entry(dir).pop_first().expect("a chunk"));
+    let (node, config, [one, two]) = start_with_two_volumes().await;
+    let [readable_chunk, blocked_chunk] = [&one, &two].map(|dir| stored_chunks(dir).pop_first().expect("a chunk"));
     // Opening a FIFO for reading blocks until a writer opens it.
-    let pipe = crate::harness::chunk_file(&two, chunk_id(hangs));
+    let pipe = crate::harness::chunk_file(&two, chunk_id(blocked_chunk));
     fs::remove_file(&pipe).expect("remove");
     assert!(
         Command::new("mkfifo")
             .arg(&pipe)
             .status()
-            .expect("runs")
+            .expect("mkfifo runs")
             .success()
     );
-    let read = tokio::time::timeout(Duration::from_secs(1), node.get(chunk_id(hangs), 0, 0)).await;
-    let second = StorageServer::start(&config).await;
+    let read = tokio::time::timeout(Duration::from_secs(1), node.get(chunk_id(blocked_chunk), 0, 0)).await;
+    let start_while_running = StorageServer::start(&config).await;
     let TestNode { server, dir, .. } = node;
     server.stop().await;
-    let again = StorageServer::start(&config).await;
+    let restart = StorageServer::start(&config).await;
     // Unblock the hung call. Nothing may panic before this, because the test would wait for its
     // thread.
     let released = fs::OpenOptions::new()
@@ -524,35 +524,35 @@ async fn node_with_hung_disk_can_restart() {
         read.is_err() && released.is_ok(),
         "the read stayed blocked: {released:?}"
     );
-    let second = second.expect_err("the directories are in use");
+    let start_while_running = start_while_running.expect_err("the directories are in use");
     assert!(
         matches!(
-            second,
+            start_while_running,
             ServerError::DataDir(VolumeDirError::Dir(DataDirError::Locked { .. }))
         ),
-        "{second}"
+        "{start_while_running}"
     );
     let node = TestNode {
         id: 1,
-        server: again.expect("starts"),
+        server: restart.expect("starts"),
         dir,
     };
-    assert!(node.get(chunk_id(good), 0, 0).await.expect("reads").1 == content(70_000, good));
+    assert!(node.get(chunk_id(readable_chunk), 0, 0).await.expect("reads").1 == content(70_000, readable_chunk));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recent_losses_are_reported_to_each_leader() {
-    let (meta, _node, [one, two, away]) = registered_with_two_disks().await;
+    let (meta, _node, [one, two, away]) = start_with_fast_heartbeat().await;
     let ids = |chunks: &BTreeSet<u64>| {
         chunks
             .iter()
             .map(|n| id_bytes(chunk_id(*n).as_bytes()))
             .collect::<BTreeSet<_>>()
     };
-    let left = ids(&entry(&one));
-    let lost = ids(&entry(&two));
+    let left = ids(&stored_chunks(&one));
+    let lost = ids(&stored_chunks(&two));
     assert!(!left.is_empty() && !lost.is_empty());
-    let named = |state: &MetaState| {
+    let reported_removed = |state: &MetaState| {
         state
             .heartbeats
             .iter()
@@ -561,13 +561,13 @@ async fn recent_losses_are_reported_to_each_leader() {
     };
     move_contents(&two, &away);
     eventually("the lost chunks are reported", || {
-        meta.with(|state| named(state) == lost)
+        meta.with(|state| reported_removed(state) == lost)
     })
     .await;
 
-    // A new leader does not know these reports, nor does the same leader after a restart within its
-    // term.
-    for (leader_term, leadership) in [(7, 1), (7, 2)] {
+    // Loss reports are kept only in the leader's memory, so the node resends them when the leader's
+    // term or incarnation changes.
+    for (leader_term, leader_incarnation) in [(7, 1), (7, 2)] {
         eventually("the report is acknowledged", || {
             meta.with(|state| {
                 state
@@ -579,17 +579,17 @@ async fn recent_losses_are_reported_to_each_leader() {
         .await;
         meta.with(|state| {
             state.heartbeats.clear();
-            // Answer all remaining heartbeats as this leader, which must acknowledge a partial
-            // report to receive the rest.
+            // Respond to all further heartbeats as the new leader. The node sends the next part of
+            // a report only after the previous part is acknowledged.
             let response = v1::HeartbeatResponse {
                 leader_term,
-                leader_incarnation: leadership,
+                leader_incarnation: leader_incarnation,
                 ..Default::default()
             };
             state.responses = vec![response; 1000].into();
         });
         eventually("the lost chunks are reported again", || {
-            meta.with(|state| named(state) == lost)
+            meta.with(|state| reported_removed(state) == lost)
         })
         .await;
     }

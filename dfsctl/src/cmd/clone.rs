@@ -12,7 +12,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget};
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::{bytes, counted, escape},
+    format::{bytes, pluralize, escape},
     path::{cluster_path, join_path, parent_and_name},
 };
 
@@ -33,7 +33,7 @@ pub struct CloneArgs {
 pub(super) fn clone(context: &Context, args: &CloneArgs) -> Result<(), CliError> {
     let source = cluster_path(&args.source)?;
     let to = cluster_path(&args.destination)?;
-    let slash = args.destination.as_bytes().ends_with(b"/");
+    let has_trailing_slash = args.destination.as_bytes().ends_with(b"/");
     let bar = match context.out.shows_progress() {
         true => ProgressBar::new_spinner(),
         false => ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden()),
@@ -54,8 +54,8 @@ pub(super) fn clone(context: &Context, args: &CloneArgs) -> Result<(), CliError>
                 let to = join_path(&to, &name);
                 (directory, name, to)
             }
-            Ok(_) => return Err(exists(&to)),
-            Err(error) if error.code() != ErrorCode::NotFound || slash => {
+            Ok(_) => return Err(already_exists_error(&to)),
+            Err(error) if error.code() != ErrorCode::NotFound || has_trailing_slash => {
                 return Err(error).context("cannot clone into", &to);
             }
             Err(_) => {
@@ -67,39 +67,39 @@ pub(super) fn clone(context: &Context, args: &CloneArgs) -> Result<(), CliError>
                 )
             }
         };
-        let progress = |sum: CloneStats| bar.set_message(summary(sum));
+        let progress = |stats: CloneStats| bar.set_message(summary(stats));
         match clone_tree(dfs, &attr, parent.ino, &name, progress).await {
-            Err(error) if error.code() == ErrorCode::AlreadyExists => Err(exists(&to)),
+            Err(error) if error.code() == ErrorCode::AlreadyExists => Err(already_exists_error(&to)),
             outcome => outcome.context("cannot clone to", &to),
         }
     });
     bar.finish_and_clear();
-    let sum = cloned?;
+    let stats = cloned?;
     if context.out.json {
-        return context.out.print_json(&sum);
+        return context.out.print_json(&stats);
     }
-    context.out.note(format!("cloned {}", summary(sum)));
+    context.out.note(format!("cloned {}", summary(stats)));
     Ok(())
 }
 
-fn exists(path: &[u8]) -> CliError {
+fn already_exists_error(path: &[u8]) -> CliError {
     let message = format!("cannot clone to /{}: it already exists", escape(path));
     CliError::from_code(ErrorCode::AlreadyExists, message)
         .hint("remove it first, or choose another name")
 }
 
-fn summary(sum: CloneStats) -> String {
+fn summary(stats: CloneStats) -> String {
     let mut text = format!(
         "{} and {}",
-        counted(sum.files, "file"),
-        counted(sum.directories, "directory")
+        pluralize(stats.files, "file"),
+        pluralize(stats.directories, "directory")
     );
-    if sum.others > 0 {
-        text.push_str(&format!(", plus {}", counted(sum.others, "special file")));
+    if stats.others > 0 {
+        text.push_str(&format!(", plus {}", pluralize(stats.others, "special file")));
     }
-    text.push_str(&format!("; {} shared", bytes(sum.shared_bytes)));
-    if sum.copied_bytes > 0 {
-        text.push_str(&format!(", {} copied", bytes(sum.copied_bytes)));
+    text.push_str(&format!("; {} shared", bytes(stats.shared_bytes)));
+    if stats.copied_bytes > 0 {
+        text.push_str(&format!(", {} copied", bytes(stats.copied_bytes)));
     }
     text
 }

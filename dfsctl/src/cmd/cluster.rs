@@ -18,7 +18,7 @@ use crate::{
     context::Context,
     error::CliError,
     exit::ExitStatus,
-    format::seconds,
+    format::format_duration_ms,
     format::{Align, Table, bytes, escape, percent},
     status::{ClusterStatus, MetaNodeStatus, StorageNodeStatus},
 };
@@ -44,17 +44,17 @@ pub(super) fn status(context: &Context) -> Result<(), CliError> {
         Ok(mut status) => {
             let members = status.meta.members.iter().filter(|member| member.reachable);
             let addresses: Vec<String> = members.map(|member| member.address.clone()).collect();
-            let asked = addresses
+            let requests = addresses
                 .iter()
                 .map(|address| timeout(DISKS_TIMEOUT, dfs.admin().meta_status(address)));
-            // A node that does not respond only lacks disk stats.
-            let answers: Vec<_> = join_all(asked)
+            // If a node does not respond, its disk usage is left unknown.
+            let responses: Vec<_> = join_all(requests)
                 .await
                 .into_iter()
                 .flatten()
                 .flatten()
                 .collect();
-            status.record_member_status(&answers);
+            status.record_member_status(&responses);
             Ok((status, None))
         }
         Err(error) if error.exit == ExitStatus::Unreachable => Ok((
@@ -81,7 +81,7 @@ pub(super) fn status(context: &Context) -> Result<(), CliError> {
 /// The leader's status, or an error after [`LEADER_TIMEOUT`].
 async fn query_leader(dfs: &Client) -> Result<ClusterStatus, CliError> {
     match timeout(LEADER_TIMEOUT, dfs.admin().cluster_status()).await {
-        Ok(answer) => Ok(ClusterStatus::new(answer?)),
+        Ok(response) => Ok(ClusterStatus::new(response?)),
         Err(_) => Err(CliError::unreachable(format!(
             "no metadata leader responded within {} s",
             LEADER_TIMEOUT.as_secs()
@@ -91,49 +91,49 @@ async fn query_leader(dfs: &Client) -> Result<ClusterStatus, CliError> {
 
 /// Queries each metadata node directly. Used when there is no leader.
 async fn query_members(dfs: &Client, addresses: &[String]) -> Vec<MetaNodeStatus> {
-    let answers = probe_all(dfs, addresses).await.into_iter();
-    let member = |answer: MetaProbe| {
-        let address = answer.address;
-        let answer = answer.result.ok();
-        let reachable = answer.is_some();
-        let answer = answer.unwrap_or_else(|| MetaStatusResponse {
+    let responses = probe_all(dfs, addresses).await.into_iter();
+    let member = |response: MetaProbe| {
+        let address = response.address;
+        let response = response.result.ok();
+        let reachable = response.is_some();
+        let response = response.unwrap_or_else(|| MetaStatusResponse {
             name: "?".into(),
             role: "unknown".into(),
             ..MetaStatusResponse::default()
         });
         // A former leader that has not yet noticed the loss of its quorum or the election of a
         // successor.
-        let role = if answer.role == "leader" {
+        let role = if response.role == "leader" {
             "isolated".into()
         } else {
-            answer.role.clone()
+            response.role.clone()
         };
         let mut member = MetaNodeStatus {
             reachable,
             role,
-            raft_id: answer.raft_id,
-            matched_index: answer.last_log_index,
+            raft_id: response.raft_id,
+            matched_index: response.last_log_index,
             lag: 0,
-            name: answer.name.clone(),
+            name: response.name.clone(),
             address,
             disk_free_bytes: None,
             disk_bytes: None,
         };
-        member.record_disk_usage(&answer);
+        member.record_disk_usage(&response);
         member
     };
-    answers.map(member).collect()
+    responses.map(member).collect()
 }
 
 fn status_lines(status: &ClusterStatus) -> Vec<String> {
     let mut lines = status.summary();
     lines.push(String::new());
-    let mut facts = Table::bare(&[Align::Left, Align::Left]);
+    let mut details_table = Table::bare(&[Align::Left, Align::Left]);
     status
         .details()
         .into_iter()
-        .for_each(|(subject, words)| facts.row(vec![subject.into(), words]));
-    lines.extend(facts.lines());
+        .for_each(|(subject, description)| details_table.row(vec![subject.into(), description]));
+    lines.extend(details_table.lines());
     lines.push(String::new());
     let mut members = Table::new(&[
         ("METADATA", Align::Left),
@@ -182,7 +182,7 @@ fn node_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
             bytes(node.capacity_bytes),
             percent(node.used_bytes, node.capacity_bytes).to_string(),
             node.chunk_count.to_string(),
-            seconds(node.last_seen_ms),
+            format_duration_ms(node.last_seen_ms),
             node.describe_failure_impact(),
         ]);
     }
@@ -196,7 +196,8 @@ pub(super) fn nodes(context: &Context) -> Result<(), CliError> {
         return context.out.print_json(&status.nodes);
     }
     let mut lines = node_lines(&status.nodes);
-    // A single working disk would only repeat the line of its node.
+    // Omit the disk table if every node has a single working disk, because it would repeat the node
+    // table.
     if status
         .nodes
         .iter()

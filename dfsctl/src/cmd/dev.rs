@@ -156,10 +156,10 @@ pub(super) fn run(context: &Context, args: DevArgs) -> Result<(), CliError> {
         DevCommand::Up(args) => up::run(context, &args),
         DevCommand::Status(cluster) => status::run(context, &cluster),
         DevCommand::Down(cluster) => down::run(context, &cluster),
-        DevCommand::Start(one) => process_cmd::start(context, &one),
-        DevCommand::Stop(one) => process_cmd::stop(context, &one),
-        DevCommand::Kill(one) => process_cmd::kill(context, &one),
-        DevCommand::Pause(one) => process_cmd::pause(context, &one),
-        DevCommand::Resume(one) => process_cmd::resume(context, &one),
+        DevCommand::Start(process_args) => process_cmd::start(context, &process_args),
+        DevCommand::Stop(process_args) => process_cmd::stop(context, &process_args),
+        DevCommand::Kill(process_args) => process_cmd::kill(context, &process_args),
+        DevCommand::Pause(process_args) => process_cmd::pause(context, &process_args),
+        DevCommand::Resume(process_args) => process_cmd::resume(context, &process_args),
     }
 }

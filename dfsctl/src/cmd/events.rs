@@ -112,7 +112,7 @@ pub(super) fn run(context: &Context, args: &EventsArgs) -> Result<(), CliError> 
             events = page.events;
             next = page.next;
         }
-        print(context, args.follow, &events)?;
+        print_events(context, args.follow, &events)?;
         if args.follow {
             follow(context, dfs, request(next, false, PAGE)).await
         } else {
@@ -150,7 +150,7 @@ async fn follow(
                     ));
                 }
                 request.after = page.next;
-                print(context, true, &page.events)?;
+                print_events(context, true, &page.events)?;
             }
             // Keep retrying: events matter most during an outage.
             Err(error) if error.exit == ExitStatus::Unreachable => {
@@ -165,11 +165,11 @@ async fn follow(
     }
 }
 
-fn print(context: &Context, is_stream: bool, events: &[Event]) -> Result<(), CliError> {
+fn print_events(context: &Context, is_stream: bool, events: &[Event]) -> Result<(), CliError> {
     if !context.out.json {
         return context
             .out
-            .lines(&events.iter().map(line).collect::<Vec<_>>());
+            .lines(&events.iter().map(format_event).collect::<Vec<_>>());
     }
     if is_stream {
         return events
@@ -189,7 +189,7 @@ fn severity(event: &Event) -> &'static str {
     }
 }
 
-fn line(event: &Event) -> String {
+fn format_event(event: &Event) -> String {
     let marker = match event.severity() {
         Severity::Info | Severity::Unspecified => ' ',
         Severity::Warning => '-',

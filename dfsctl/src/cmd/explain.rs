@@ -30,14 +30,14 @@ use super::{
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::seconds,
-    format::{Align, Table, bytes, counted, counted_is, escape, format_utc, hex},
+    format::format_duration_ms,
+    format::{Align, Table, bytes, pluralize, pluralize_with_verb, escape, format_utc, hex},
     json::NameField,
     path::cluster_path,
     status::{ClusterStatus, StorageNodeStatus, state_name},
 };
 
-/// A node that takes longer to list its replicas or to send a block is reported as slow.
+/// Latency above which a node is reported as slow, for listing its replicas or for sending a block.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(250);
 /// Maximum number of earlier versions to examine, newest first.
 const EARLIER_MAX: usize = 100;
@@ -84,7 +84,7 @@ struct FileDiagnosis {
     /// Readers of the current and of earlier versions.
     readers: Vec<FileReader>,
     /// Versions of this path and of this file in the trash, newest first.
-    earlier: Vec<TrashEntry>,
+    earlier_versions: Vec<TrashEntry>,
     nodes: Vec<ReplicaNode>,
     total: FsckTotals,
     verdict: Verdict,
@@ -105,7 +105,7 @@ struct ReplicaNode {
 
 impl ReplicaNode {
     /// For a slow node: which operation was slow, and the probable cause.
-    fn slowness(&self) -> String {
+    fn describe_slowness(&self) -> String {
         let name = &self.node.name;
         match (self.response_time, self.read_time) {
             (Some(response_time), _) if response_time > SLOW_THRESHOLD => {
@@ -133,14 +133,14 @@ pub(super) fn run(context: &Context, args: &ExplainArgs) -> Result<(), CliError>
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
         let attr = dfs.resolve(&path).await.context("cannot explain", &path)?;
-        let check = Fsck::new(dfs, args.verify).await?;
-        let diagnosis = FileDiagnosis::gather(dfs, path.clone(), attr, &check).await?;
+        let fsck = Fsck::new(dfs, args.verify).await?;
+        let diagnosis = FileDiagnosis::gather(dfs, path.clone(), attr, &fsck).await?;
         if context.out.json {
-            let mut json = diagnosis.json(&check);
+            let mut json = diagnosis.json(&fsck);
             json.layout = args.chunks.then(|| diagnosis.layout_json());
             context.out.print_json(&json)?;
         } else {
-            context.out.lines(&diagnosis.lines(&check))?;
+            context.out.lines(&diagnosis.lines(&fsck))?;
             if args.chunks {
                 context.out.lines(&diagnosis.chunk_lines())?;
             }
@@ -149,7 +149,7 @@ pub(super) fn run(context: &Context, args: &ExplainArgs) -> Result<(), CliError>
             .reasons
             .first()
             .filter(|_| matches!(diagnosis.verdict, Verdict::AtRisk | Verdict::Slow));
-        diagnosis.total.verdict(&check)?;
+        diagnosis.total.verdict(&fsck)?;
         match problem {
             Some(reason) => Err(CliError::unhealthy(reason)),
             None => Ok(()),
@@ -182,7 +182,7 @@ fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), CliError> {
             "run `dfsctl explain {path}` for details about the file"
         ));
     } else if found.paths_incomplete {
-        context.out.note(repair::MORE_PATHS);
+        context.out.note(repair::PATHS_INCOMPLETE_NOTE);
     }
     Ok(())
 }
@@ -242,7 +242,7 @@ impl FileDiagnosis {
         dfs: &Client,
         path: Vec<u8>,
         attr: Attr,
-        check: &Fsck,
+        fsck: &Fsck,
     ) -> Result<Self, CliError> {
         let status = ClusterStatus::new(dfs.admin().cluster_status().await?);
         let mut diagnosis = Self {
@@ -250,7 +250,7 @@ impl FileDiagnosis {
             layout: None,
             writers: vec![],
             readers: vec![],
-            earlier: vec![],
+            earlier_versions: vec![],
             nodes: vec![],
             total: FsckTotals::default(),
             verdict: Verdict::NotAFile,
@@ -266,25 +266,25 @@ impl FileDiagnosis {
         }
         let absolute = [b"/", &diagnosis.path[..]].concat();
         // Only the content of a file with several names may be listed under another path.
-        let linked = Some(diagnosis.attr.ino).filter(|_| diagnosis.attr.nlink > 1);
-        diagnosis.earlier = trash::earlier_versions(dfs, &absolute, linked, EARLIER_MAX).await?;
+        let hard_linked_ino = Some(diagnosis.attr.ino).filter(|_| diagnosis.attr.nlink > 1);
+        diagnosis.earlier_versions = trash::earlier_versions(dfs, &absolute, hard_linked_ino, EARLIER_MAX).await?;
         let earlier = diagnosis
-            .earlier
+            .earlier_versions
             .iter()
             .filter_map(|entry| FileId::from_slice(&entry.file_id));
         let versions: Vec<FileId> = diagnosis.attr.file_id.into_iter().chain(earlier).collect();
         let users = dfs
             .admin()
-            .file_users(diagnosis.attr.ino, &versions)
+            .list_open_clients(diagnosis.attr.ino, &versions)
             .await?;
         diagnosis.writers = users.writers;
         diagnosis.readers = users.readers;
         if diagnosis.attr.file_id.is_some() {
-            diagnosis.check_chunks(dfs, check, &status).await?;
+            diagnosis.check_chunks(dfs, fsck, &status).await?;
         }
         diagnosis.verdict = diagnosis.verdict();
-        diagnosis.reasons = diagnosis.reasons(check, &status);
-        diagnosis.advice = diagnosis.advice(check);
+        diagnosis.reasons = diagnosis.reasons(fsck, &status);
+        diagnosis.advice = diagnosis.advice(fsck);
         Ok(diagnosis)
     }
 
@@ -292,7 +292,7 @@ impl FileDiagnosis {
     async fn check_chunks(
         &mut self,
         dfs: &Client,
-        check: &Fsck,
+        fsck: &Fsck,
         status: &ClusterStatus,
     ) -> Result<(), CliError> {
         let (_, layout, _) = dfs
@@ -310,16 +310,16 @@ impl FileDiagnosis {
             ino: self.attr.ino,
         };
         let total = &mut self.total;
-        let found = check
+        let found = fsck
             .check(&[target], |stats| total.add_stats(stats))
             .await?;
         found.into_iter().for_each(|file| total.add_findings(file));
         let response_times: BTreeMap<NodeId, Duration> =
-            check.stat_latencies().into_iter().collect();
+            fsck.stat_latencies().into_iter().collect();
         let read_times: BTreeMap<NodeId, Duration> =
-            check.read_latencies(&layout).await?.into_iter().collect();
+            fsck.read_latencies(&layout).await?.into_iter().collect();
         self.layout = Some(layout);
-        let verified: BTreeMap<NodeId, i64> = check.verified().into_iter().collect();
+        let verified: BTreeMap<NodeId, i64> = fsck.oldest_verification_times().into_iter().collect();
         for node in &status.nodes {
             let id = NodeId(node.id);
             if let Some(replicas) = replica_counts.get(&id) {
@@ -361,12 +361,12 @@ impl FileDiagnosis {
             })
     }
 
-    fn slow(&self) -> impl Iterator<Item = &ReplicaNode> {
+    fn slow_nodes(&self) -> impl Iterator<Item = &ReplicaNode> {
         self.nodes.iter().filter(|entry| {
             entry
                 .response_time
                 .max(entry.read_time)
-                .is_some_and(|took| took > SLOW_THRESHOLD)
+                .is_some_and(|latency| latency > SLOW_THRESHOLD)
         })
     }
 
@@ -388,7 +388,7 @@ impl FileDiagnosis {
             Verdict::AtRisk
         } else if unconfirmed > 0
             || self.unavailable_nodes().next().is_some()
-            || self.slow().next().is_some()
+            || self.slow_nodes().next().is_some()
         {
             Verdict::Slow
         } else {
@@ -397,10 +397,10 @@ impl FileDiagnosis {
     }
 
     /// The problems of the file or, if there are none, its chunk and replica counts.
-    fn reasons(&self, check: &Fsck, status: &ClusterStatus) -> Vec<String> {
-        let mut reasons = self.chunk_reasons(check);
+    fn reasons(&self, fsck: &Fsck, status: &ClusterStatus) -> Vec<String> {
+        let mut reasons = self.chunk_reasons(fsck);
         for ReplicaNode { node, replicas, .. } in self.unavailable_nodes() {
-            let replicas = counted(*replicas, "replica");
+            let replicas = pluralize(*replicas, "replica");
             let why = node.describe_liveness(status.settings.suspect_ms);
             reasons.push(format!(
                 "{} stores {replicas} and is {}: {why}",
@@ -408,7 +408,7 @@ impl FileDiagnosis {
                 state_name(node.state)
             ));
         }
-        reasons.extend(self.slow().map(ReplicaNode::slowness));
+        reasons.extend(self.slow_nodes().map(ReplicaNode::describe_slowness));
         if !status.meta.quorum {
             reasons.push(
                 "the metadata leader cannot reach a majority of the metadata nodes".to_owned(),
@@ -419,8 +419,8 @@ impl FileDiagnosis {
                 0 => "the file has no chunks".to_owned(),
                 n => format!(
                     "the file has {} with {} each",
-                    counted(n, "chunk"),
-                    describe_replicas(check, check.replication() as u64)
+                    pluralize(n, "chunk"),
+                    describe_replicas(fsck, fsck.replication() as u64)
                 ),
             });
         }
@@ -428,7 +428,7 @@ impl FileDiagnosis {
     }
 
     /// The problems of the chunks and their replicas.
-    fn chunk_reasons(&self, check: &Fsck) -> Vec<String> {
+    fn chunk_reasons(&self, fsck: &Fsck) -> Vec<String> {
         let FsckTotals {
             lost,
             unknown,
@@ -447,12 +447,12 @@ impl FileDiagnosis {
         if lost > 0 {
             reasons.push(format!(
                 "{} lost (no good replica), so reads of that data fail with EIO",
-                counted_is(lost, "chunk")
+                pluralize_with_verb(lost, "chunk")
             ));
         }
         if unknown > 0 {
-            let unknown = counted_is(unknown, "chunk");
-            reasons.push(match check.unreachable().is_empty() {
+            let unknown = pluralize_with_verb(unknown, "chunk");
+            reasons.push(match fsck.unreachable().is_empty() {
                 true => {
                     format!("{unknown} stored only in replicas that the metadata does not list")
                 }
@@ -460,7 +460,7 @@ impl FileDiagnosis {
             });
         }
         if unconfirmed > 0 {
-            let unconfirmed = counted(unconfirmed, "chunk");
+            let unconfirmed = pluralize(unconfirmed, "chunk");
             reasons.push(format!(
                 "{unconfirmed} may be under-replicated: some nodes are unreachable"
             ));
@@ -468,21 +468,21 @@ impl FileDiagnosis {
         if under_replicated > 0 {
             reasons.push(format!(
                 "{} under-replicated",
-                counted_is(under_replicated, "chunk")
+                pluralize_with_verb(under_replicated, "chunk")
             ));
         }
         if missing_replicas + corrupt_replicas > 0 {
             reasons.push(format!(
                 "{} missing and {} corrupt",
-                counted_is(missing_replicas, "replica"),
-                counted_is(corrupt_replicas, "replica")
+                pluralize_with_verb(missing_replicas, "replica"),
+                pluralize_with_verb(corrupt_replicas, "replica")
             ));
         }
         reasons
     }
 
-    /// What the user can do about it.
-    fn advice(&self, check: &Fsck) -> Vec<String> {
+    /// Suggested actions for the problems of the file.
+    fn advice(&self, fsck: &Fsck) -> Vec<String> {
         let FsckTotals {
             lost,
             unknown,
@@ -504,7 +504,7 @@ impl FileDiagnosis {
                     .into(),
             );
         }
-        if unknown > 0 && check.unreachable().is_empty() {
+        if unknown > 0 && fsck.unreachable().is_empty() {
             advice.push("use `--verify` to check whether these replicas are intact".into());
         }
 
@@ -515,23 +515,23 @@ impl FileDiagnosis {
                 .iter()
                 .any(|(_, finding)| is_repairable(finding));
         if missing_replicas + corrupt_replicas > 0 && is_repaired {
-            let these = if lost > 0 {
+            let subject = if lost > 0 {
                 "the bad replicas of chunks that still have a good one"
             } else {
                 "the bad replicas"
             };
             advice.push(format!(
-                "{these} were reported and are being replaced; see `dfsctl repair status`"
+                "{subject} were reported and are being replaced; see `dfsctl repair status`"
             ));
         }
-        let or = if lost > 0 {
+        let alternative = if lost > 0 {
             ""
         } else {
             ", or let repair replace its replicas"
         };
         advice.extend(
             self.unavailable_nodes()
-                .map(|entry| format!("restart {}{or}", entry.node.name)),
+                .map(|entry| format!("restart {}{alternative}", entry.node.name)),
         );
         advice
     }
@@ -542,7 +542,7 @@ impl FileDiagnosis {
             .filter(move |reader| reader.file_id == version)
     }
 
-    fn lines(&self, check: &Fsck) -> Vec<String> {
+    fn lines(&self, fsck: &Fsck) -> Vec<String> {
         let mut lines = vec![format!("/{}: {}", escape(&self.path), self.verdict)];
         lines.extend(
             self.reasons
@@ -562,7 +562,7 @@ impl FileDiagnosis {
             format!(
                 "{}, {}",
                 self.attr.ino,
-                counted(u64::from(self.attr.nlink), "link")
+                pluralize(u64::from(self.attr.nlink), "link")
             ),
         );
         row(
@@ -584,7 +584,7 @@ impl FileDiagnosis {
                 "version",
                 format!(
                     "{id}, {} of {}",
-                    counted(chunks.len() as u64, "chunk"),
+                    pluralize(chunks.len() as u64, "chunk"),
                     bytes(u64::from(*chunk_size))
                 ),
             );
@@ -607,20 +607,20 @@ impl FileDiagnosis {
                 ),
             );
         }
-        for entry in self.earlier.iter().take(EARLIER_SHOWN) {
+        for entry in self.earlier_versions.iter().take(EARLIER_SHOWN) {
             let size = bytes(entry.size);
             let reason = trash::reason(entry);
             let at = format_utc(entry.at_ns);
             let open = match self.readers_of(&entry.file_id).count() {
                 0 => String::new(),
-                n => format!(", open in {}", counted(n as u64, "client")),
+                n => format!(", open in {}", pluralize(n as u64, "client")),
             };
             row(
                 "earlier",
                 format!("{}, {size}, {reason} {at} UTC{open}", hex(&entry.file_id)),
             );
         }
-        if let Some(more @ 1..) = self.earlier.len().checked_sub(EARLIER_SHOWN) {
+        if let Some(more @ 1..) = self.earlier_versions.len().checked_sub(EARLIER_SHOWN) {
             row(
                 "",
                 format!(
@@ -634,20 +634,20 @@ impl FileDiagnosis {
             lines.push(String::new());
             lines.extend(self.node_lines());
         }
-        let shown = self
+        let listed_findings = self
             .total
             .findings
             .iter()
             .filter(|(_, f)| f.is_fault() || f.health != ChunkHealth::Full);
-        for (_, finding) in shown {
+        for (_, finding) in listed_findings {
             lines.push(format!(
                 "chunk {} ({}): {}",
                 finding.index,
                 finding.chunk,
-                describe_finding(check, finding)
+                describe_finding(fsck, finding)
             ));
         }
-        for (name, state, error) in check.unreachable() {
+        for (name, state, error) in fsck.unreachable() {
             lines.push(format!(
                 "cannot reach {} ({state}): {}",
                 escape(name.as_bytes()),
@@ -667,8 +667,8 @@ impl FileDiagnosis {
             ("BLOCK READ TIME", Align::Right),
             ("LAST VERIFIED (UTC)", Align::Left),
         ]);
-        let time = |took: &Option<Duration>| {
-            took.map_or_else(|| "-".into(), |took| format!("{:.1} ms", millis(took)))
+        let time = |latency: &Option<Duration>| {
+            latency.map_or_else(|| "-".into(), |latency| format!("{:.1} ms", millis(latency)))
         };
         for ReplicaNode {
             node,
@@ -685,7 +685,7 @@ impl FileDiagnosis {
                 } else {
                     state_name(node.state).to_uppercase()
                 },
-                seconds(node.last_seen_ms),
+                format_duration_ms(node.last_seen_ms),
                 replicas.to_string(),
                 time(response_time),
                 time(read_time),
@@ -695,7 +695,7 @@ impl FileDiagnosis {
         table.lines()
     }
 
-    fn json(&self, check: &Fsck) -> DiagnosisJson<'_> {
+    fn json(&self, fsck: &Fsck) -> DiagnosisJson<'_> {
         let holes = match &self.layout {
             Some(Layout::Replicated { chunks, .. }) => {
                 chunks.iter().filter(|chunk| chunk.is_hole()).count()
@@ -707,7 +707,7 @@ impl FileDiagnosis {
             .file_id
             .as_ref()
             .map_or(&[][..], |id| id.as_bytes());
-        let earlier = self.earlier.iter().map(|entry| EarlierVersionJson {
+        let earlier = self.earlier_versions.iter().map(|entry| EarlierVersionJson {
             file_id: hex(&entry.file_id),
             size: entry.size,
             reason: trash::reason(entry),
@@ -740,8 +740,8 @@ impl FileDiagnosis {
             readers: self.readers_of(current).collect(),
             earlier: earlier.collect(),
             nodes: nodes.collect(),
-            unreachable: UnreachableJson::list(check),
-            findings: FindingJson::list(check, &self.total),
+            unreachable: UnreachableJson::list(fsck),
+            findings: FindingJson::list(fsck, &self.total),
             layout: None,
         }
     }

@@ -71,33 +71,33 @@ pub(super) fn mkdir(context: &Context, args: &MkdirArgs) -> Result<(), CliError>
                 let (parent, name) = parent_and_name(path)?;
                 let parent = dfs.resolve(&parent).await.context("cannot find", &parent)?;
                 let (uid, gid) = owner();
-                let made = dfs.mkdir(parent.ino, &name, mode, uid, gid).await;
-                made.context("cannot create", &cluster_path(path)?)?;
+                let result = dfs.mkdir(parent.ino, &name, mode, uid, gid).await;
+                result.context("cannot create", &cluster_path(path)?)?;
             }
         }
         Ok(())
     })
 }
 
-/// Creates a directory and its missing parents. `access` returns the mode, user and group for the
-/// path of each of them. It is not an error if another client creates one of them at the same time.
+/// Creates a directory and its missing parents. `access` maps the path of each directory to its
+/// mode, user and group. Concurrent creation by another client is not an error.
 pub(super) async fn create_dir_all(
     dfs: &Client,
     path: &OsStr,
     access: impl Fn(&[u8]) -> (u32, (u32, u32)),
 ) -> Result<(), CliError> {
     let path = cluster_path(path)?;
-    let mut at = InodeId::ROOT;
-    let mut so_far = Vec::new();
+    let mut parent_ino = InodeId::ROOT;
+    let mut prefix = Vec::new();
     for name in path.split(|b| *b == b'/').filter(|name| !name.is_empty()) {
-        if !so_far.is_empty() {
-            so_far.push(b'/');
+        if !prefix.is_empty() {
+            prefix.push(b'/');
         }
-        so_far.extend_from_slice(name);
-        let (mode, (uid, gid)) = access(&so_far);
-        let found = match dfs.mkdir(at, name, mode, uid, gid).await {
-            Err(error) if error.code() == ErrorCode::AlreadyExists => dfs.lookup(at, name).await,
-            made => made,
+        prefix.extend_from_slice(name);
+        let (mode, (uid, gid)) = access(&prefix);
+        let found = match dfs.mkdir(parent_ino, name, mode, uid, gid).await {
+            Err(error) if error.code() == ErrorCode::AlreadyExists => dfs.lookup(parent_ino, name).await,
+            result => result,
         };
         let found = found.context("cannot create", &path)?;
         if found.kind != FileKind::Directory {
@@ -108,7 +108,7 @@ pub(super) async fn create_dir_all(
             );
             return Err(CliError::from_code(ErrorCode::NotDirectory, message));
         }
-        at = found.ino;
+        parent_ino = found.ino;
     }
     Ok(())
 }
@@ -144,8 +144,8 @@ pub(super) fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError> {
 /// A directory that is being emptied.
 struct RemovalFrame {
     ino: InodeId,
-    /// Parent and name, used to remove the directory once it is empty. `None` for the first one,
-    /// which the caller removes.
+    /// Parent and name, used to remove the directory once it is empty. `None` for the top
+    /// directory, which the caller removes.
     name: Option<(InodeId, Vec<u8>)>,
     after: Vec<u8>,
     end: bool,
@@ -246,7 +246,7 @@ pub(super) fn mv(context: &Context, args: &MvArgs) -> Result<(), CliError> {
     let source = cluster_path(&args.source)?;
     let to = cluster_path(&args.destination)?;
     // `mv f dir/` moves into the directory, which must exist.
-    let slash = args.destination.as_bytes().ends_with(b"/") && !args.no_target_directory;
+    let has_trailing_slash = args.destination.as_bytes().ends_with(b"/") && !args.no_target_directory;
     context.with_client(async |dfs| {
         let from = dfs
             .resolve(&from_parent)
@@ -256,16 +256,16 @@ pub(super) fn mv(context: &Context, args: &MvArgs) -> Result<(), CliError> {
             Ok(attr) if attr.kind == FileKind::Directory && !args.no_target_directory => {
                 (attr, from_name.clone(), join_path(&to, &from_name))
             }
-            Err(error) if error.code() != ErrorCode::NotFound || slash => {
+            Err(error) if error.code() != ErrorCode::NotFound || has_trailing_slash => {
                 return Err(error).context("cannot move into", &to);
             }
-            Ok(attr) if slash || attr.kind == FileKind::Symlink && !args.no_target_directory => {
-                let what = if attr.kind == FileKind::Symlink {
+            Ok(attr) if has_trailing_slash || attr.kind == FileKind::Symlink && !args.no_target_directory => {
+                let description = if attr.kind == FileKind::Symlink {
                     "a symbolic link, which is not followed (-T replaces it)"
                 } else {
                     "not a directory"
                 };
-                let message = format!("cannot move into /{}: it is {what}", escape(&to));
+                let message = format!("cannot move into /{}: it is {description}", escape(&to));
                 return Err(CliError::from_code(ErrorCode::NotDirectory, message));
             }
             Ok(_) | Err(_) => {
@@ -284,12 +284,12 @@ pub(super) fn mv(context: &Context, args: &MvArgs) -> Result<(), CliError> {
         let renamed = dfs
             .rename(from.ino, &from_name, new_parent.ino, &new_name, flags)
             .await;
-        let is_full = renamed
+        let is_not_empty = renamed
             .as_ref()
             .is_err_and(|error| error.code() == ErrorCode::NotEmpty);
         let outcome = renamed.context(&format!("cannot rename /{} to", escape(&source)), &to);
         // The default hint suggests `rm -r`, which would delete the destination.
-        outcome.map_err(|error| match is_full {
+        outcome.map_err(|error| match is_not_empty {
             true => {
                 error.hint("a directory can replace only an empty directory; choose another name")
             }

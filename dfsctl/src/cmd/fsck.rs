@@ -20,7 +20,7 @@ use serde::Serialize;
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::{bytes, counted, counted_is, escape},
+    format::{bytes, pluralize, pluralize_with_verb, escape},
     json::NameField,
     path::cluster_path,
 };
@@ -91,11 +91,11 @@ impl FsckTotals {
     }
 
     /// Determines the exit code from the results.
-    pub(super) fn verdict(&self, check: &Fsck) -> Result<(), CliError> {
-        let unreachable = check.unreachable();
+    pub(super) fn verdict(&self, fsck: &Fsck) -> Result<(), CliError> {
+        let unreachable = fsck.unreachable();
         let names: Vec<_> = unreachable.iter().map(|(name, ..)| name.as_str()).collect();
         if self.lost > 0 {
-            let message = format!("{} lost (no good replica)", counted_is(self.lost, "chunk"));
+            let message = format!("{} lost (no good replica)", pluralize_with_verb(self.lost, "chunk"));
             return Err(CliError::damaged(message).hint(
                 "bring the failed storage nodes or disks back online, or restore these files \
                  from a backup",
@@ -105,13 +105,13 @@ impl FsckTotals {
         if self.unknown > 0 && names.is_empty() {
             let message = format!(
                 "{} stored only in replicas that the metadata does not list",
-                counted_is(self.unknown, "chunk")
+                pluralize_with_verb(self.unknown, "chunk")
             );
             return Err(CliError::incomplete(message)
                 .hint("use `--verify` to check whether these replicas are intact"));
         }
         if self.unknown > 0 {
-            let chunks = counted_is(self.unknown, "chunk");
+            let chunks = pluralize_with_verb(self.unknown, "chunk");
             let names = names.join(", ");
             return Err(CliError::incomplete(format!(
                 "{chunks} stored only on unreachable nodes: {names}"
@@ -127,7 +127,7 @@ impl FsckTotals {
             let unconfirmed = if self.unconfirmed > 0 {
                 format!(
                     ", so {} may be under-replicated",
-                    counted(self.unconfirmed, "chunk")
+                    pluralize(self.unconfirmed, "chunk")
                 )
             } else {
                 String::new()
@@ -144,9 +144,9 @@ impl FsckTotals {
         if faults > 0 {
             let message = format!(
                 "{} under-replicated; {} missing and {} corrupt",
-                counted_is(self.under_replicated, "chunk"),
-                counted_is(self.missing_replicas, "replica"),
-                counted_is(self.corrupt_replicas, "replica")
+                pluralize_with_verb(self.under_replicated, "chunk"),
+                pluralize_with_verb(self.missing_replicas, "replica"),
+                pluralize_with_verb(self.corrupt_replicas, "replica")
             );
             return Err(CliError::unhealthy(message)
                 .hint("repair has started; run `dfsctl wait healthy` to wait for it"));
@@ -159,26 +159,26 @@ pub(super) fn run(context: &Context, args: &FsckArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
         let bar = FsckProgress::new(context, dfs, path.is_empty()).await;
-        let check = Fsck::new(dfs, args.verify).await?;
+        let fsck = Fsck::new(dfs, args.verify).await?;
         let mut total = FsckTotals::default();
-        let done = walk(dfs, &path, &check, &mut total, &bar).await;
+        let result = walk(dfs, &path, &fsck, &mut total, &bar).await;
         bar.0.finish_and_clear();
-        done?;
+        result?;
         if context.out.json {
             context
                 .out
-                .print_json(&FsckJson::new(&path, &check, &total))?;
+                .print_json(&FsckJson::new(&path, &fsck, &total))?;
         } else {
-            context.out.lines(&lines(&check, &total))?;
+            context.out.lines(&lines(&fsck, &total))?;
         }
-        total.verdict(&check)
+        total.verdict(&fsck)
     })
 }
 
 async fn walk(
     dfs: &Client,
     path: &[u8],
-    check: &Fsck,
+    fsck: &Fsck,
     total: &mut FsckTotals,
     bar: &FsckProgress,
 ) -> Result<(), CliError> {
@@ -193,7 +193,7 @@ async fn walk(
         } else {
             vec![]
         };
-        return check_batch(&targets, check, total, bar).await;
+        return check_batch(&targets, fsck, total, bar).await;
     }
     let prefix = if path.is_empty() {
         vec![]
@@ -214,7 +214,7 @@ async fn walk(
                 ino: file.attr.ino,
             })
             .collect();
-        check_batch(&targets, check, total, bar).await?;
+        check_batch(&targets, fsck, total, bar).await?;
         match page.files.last() {
             Some(last) if !page.end => after.clone_from(&last.path),
             _ => return Ok(()),
@@ -224,15 +224,15 @@ async fn walk(
 
 async fn check_batch(
     targets: &[FsckTarget],
-    check: &Fsck,
+    fsck: &Fsck,
     total: &mut FsckTotals,
     bar: &FsckProgress,
 ) -> Result<(), CliError> {
-    let found = check
+    let found = fsck
         .check(targets, |stats| {
             total.add_stats(stats);
             bar.0.set_position(total.stats.chunks);
-            bar.0.set_message(counted(total.stats.files, "file"));
+            bar.0.set_message(pluralize(total.stats.files, "file"));
         })
         .await?;
     found.into_iter().for_each(|file| total.add_findings(file));
@@ -242,11 +242,11 @@ async fn check_batch(
 struct FsckProgress(ProgressBar);
 
 impl FsckProgress {
-    async fn new(context: &Context, dfs: &Client, is_whole: bool) -> Self {
+    async fn new(context: &Context, dfs: &Client, is_whole_cluster: bool) -> Self {
         if !context.out.shows_progress() {
             return Self(ProgressBar::hidden());
         }
-        let status = if is_whole {
+        let status = if is_whole_cluster {
             dfs.admin().cluster_status().await.ok()
         } else {
             None
@@ -267,8 +267,8 @@ impl FsckProgress {
     }
 }
 
-fn names(check: &Fsck, nodes: &[NodeId]) -> Vec<String> {
-    nodes.iter().map(|node| check.name(*node)).collect()
+fn names(fsck: &Fsck, nodes: &[NodeId]) -> Vec<String> {
+    nodes.iter().map(|node| fsck.name(*node)).collect()
 }
 
 pub(super) fn health_name(health: ChunkHealth) -> &'static str {
@@ -282,16 +282,16 @@ pub(super) fn health_name(health: ChunkHealth) -> &'static str {
 }
 
 /// Formats a replica count. Only replicas that were read are called good.
-pub(super) fn describe_replicas(check: &Fsck, count: u64) -> String {
-    if check.verifies() {
-        counted(count, "good replica")
+pub(super) fn describe_replicas(fsck: &Fsck, count: u64) -> String {
+    if fsck.verifies() {
+        pluralize(count, "good replica")
     } else {
-        format!("{} found", counted(count, "replica"))
+        format!("{} found", pluralize(count, "replica"))
     }
 }
 
 /// Describes a finding.
-pub(super) fn describe_finding(check: &Fsck, finding: &ChunkFinding) -> String {
+pub(super) fn describe_finding(fsck: &Fsck, finding: &ChunkFinding) -> String {
     let mut parts = vec![match finding.health {
         ChunkHealth::Lost => "NO GOOD REPLICA".to_owned(),
         ChunkHealth::Unknown if finding.unreachable.is_empty() => {
@@ -302,10 +302,10 @@ pub(super) fn describe_finding(check: &Fsck, finding: &ChunkFinding) -> String {
             format!(
                 "{} of {}",
                 finding.good.len(),
-                describe_replicas(check, check.replication() as u64)
+                describe_replicas(fsck, fsck.replication() as u64)
             )
         }
-        ChunkHealth::Full => describe_replicas(check, finding.good.len() as u64),
+        ChunkHealth::Full => describe_replicas(fsck, finding.good.len() as u64),
     }];
     let lists = [
         ("missing on", &finding.missing),
@@ -313,22 +313,22 @@ pub(super) fn describe_finding(check: &Fsck, finding: &ChunkFinding) -> String {
         ("cannot reach", &finding.unreachable),
         ("not recorded on", &finding.unrecorded),
     ];
-    for (what, nodes) in lists.into_iter().filter(|(_, nodes)| !nodes.is_empty()) {
-        parts.push(format!("{what} {}", names(check, nodes).join(", ")));
+    for (label, nodes) in lists.into_iter().filter(|(_, nodes)| !nodes.is_empty()) {
+        parts.push(format!("{label} {}", names(fsck, nodes).join(", ")));
     }
     parts.join("; ")
 }
 
-fn lines(check: &Fsck, total: &FsckTotals) -> Vec<String> {
+fn lines(fsck: &Fsck, total: &FsckTotals) -> Vec<String> {
     let mut lines = Vec::new();
     // Chunks whose only finding is an unrecorded replica are counted but not listed: the next full
     // chunk report records the replica.
-    let shown = total
+    let listed_findings = total
         .findings
         .iter()
         .filter(|(_, f)| f.is_fault() || f.health != ChunkHealth::Full);
-    for (path, finding) in shown {
-        let description = describe_finding(check, finding);
+    for (path, finding) in listed_findings {
+        let description = describe_finding(fsck, finding);
         lines.push(format!(
             "/{} chunk {} ({}): {description}",
             escape(path),
@@ -339,27 +339,27 @@ fn lines(check: &Fsck, total: &FsckTotals) -> Vec<String> {
     if total.omitted > 0 {
         lines.push(format!(
             "... and {}",
-            counted(total.omitted, "more finding")
+            pluralize(total.omitted, "more finding")
         ));
     }
-    for (name, state, error) in check.unreachable() {
+    for (name, state, error) in fsck.unreachable() {
         lines.push(format!(
             "cannot reach {} ({state}): {}",
             escape(name.as_bytes()),
             escape(error.as_bytes())
         ));
     }
-    let how = if check.verifies() {
+    let check_method = if fsck.verifies() {
         "verified on the nodes"
     } else {
         "found on the nodes"
     };
     lines.push(format!(
-        "checked {} with {} ({}); {} {how}",
-        counted(total.stats.files, "file"),
-        counted(total.stats.chunks, "chunk"),
+        "checked {} with {} ({}); {} {check_method}",
+        pluralize(total.stats.files, "file"),
+        pluralize(total.stats.chunks, "chunk"),
         bytes(total.stats.bytes),
-        counted(total.stats.replicas, "replica"),
+        pluralize(total.stats.replicas, "replica"),
     ));
     lines.push(format!(
         "chunks:    {} lost, {} unknown, {} unconfirmed, {} under-replicated",
@@ -388,17 +388,17 @@ pub(super) struct FindingJson {
 }
 
 impl FindingJson {
-    pub(super) fn list(check: &Fsck, total: &FsckTotals) -> Vec<Self> {
+    pub(super) fn list(fsck: &Fsck, total: &FsckTotals) -> Vec<Self> {
         let findings = total.findings.iter().map(|(path, finding)| Self {
             path: NameField::path(path),
             index: finding.index,
             chunk: finding.chunk.to_string(),
             health: health_name(finding.health),
-            good: names(check, &finding.good),
-            missing: names(check, &finding.missing),
-            corrupt: names(check, &finding.corrupt),
-            unreachable: names(check, &finding.unreachable),
-            unrecorded: names(check, &finding.unrecorded),
+            good: names(fsck, &finding.good),
+            missing: names(fsck, &finding.missing),
+            corrupt: names(fsck, &finding.corrupt),
+            unreachable: names(fsck, &finding.unreachable),
+            unrecorded: names(fsck, &finding.unrecorded),
         });
         findings.collect()
     }
@@ -413,8 +413,8 @@ pub(super) struct UnreachableJson {
 }
 
 impl UnreachableJson {
-    pub(super) fn list(check: &Fsck) -> Vec<Self> {
-        let nodes = check.unreachable().into_iter();
+    pub(super) fn list(fsck: &Fsck) -> Vec<Self> {
+        let nodes = fsck.unreachable().into_iter();
         nodes
             .map(|(node, state, error)| Self {
                 node,
@@ -438,13 +438,13 @@ struct FsckJson<'a> {
 }
 
 impl<'a> FsckJson<'a> {
-    fn new(path: &[u8], check: &Fsck, total: &'a FsckTotals) -> Self {
+    fn new(path: &[u8], fsck: &Fsck, total: &'a FsckTotals) -> Self {
         Self {
             path: NameField::path(path),
-            verified: check.verifies(),
+            verified: fsck.verifies(),
             total,
-            unreachable: UnreachableJson::list(check),
-            findings: FindingJson::list(check, total),
+            unreachable: UnreachableJson::list(fsck),
+            findings: FindingJson::list(fsck, total),
         }
     }
 }

@@ -33,7 +33,7 @@ use serde_json::json;
 use crate::{
     context::Context,
     error::CliError,
-    format::{Align, Table, bytes, counted, escape, hex},
+    format::{Align, Table, bytes, pluralize, escape, hex},
     help::examples,
 };
 
@@ -324,10 +324,10 @@ impl<'a> NodeJson<'a> {
 /// Whether `node` is a leader that reaches a majority of the voters.
 fn leads_quorum(node: &MetaStatusResponse) -> bool {
     let voters = node.members.iter().filter(|member| member.voter);
-    let up = voters
+    let reachable_voters = voters
         .clone()
         .filter(|member| member.reachable || member.leader);
-    node.role == "leader" && up.count() * 2 > voters.count()
+    node.role == "leader" && reachable_voters.count() * 2 > voters.count()
 }
 
 /// Describes the membership as seen by the leader.
@@ -341,47 +341,47 @@ fn membership_lines(probes: &[MetaProbe]) -> Vec<String> {
         return vec!["there is no metadata leader".into()];
     };
     let voters = leader.members.iter().filter(|member| member.voter).count();
-    let up = leader
+    let reachable_voters = leader
         .members
         .iter()
         .filter(|member| member.voter && member.reachable)
         .count();
-    let spare = up.checked_sub(voters / 2 + 1);
-    let voters = counted(voters as u64, "voter");
-    let mut lines = vec![match spare {
-        Some(spare) => {
+    let tolerated_failures = reachable_voters.checked_sub(voters / 2 + 1);
+    let voters = pluralize(voters as u64, "voter");
+    let mut lines = vec![match tolerated_failures {
+        Some(tolerated_failures) => {
             format!(
-                "the leader reaches {up} of {voters}; {spare} more can fail without stopping \
+                "the leader reaches {reachable_voters} of {voters}; {tolerated_failures} more can fail without stopping \
                  the cluster"
             )
         }
         None => format!(
-            "the leader reaches only {up} of {voters}; the cluster is unavailable until a \
+            "the leader reaches only {reachable_voters} of {voters}; the cluster is unavailable until a \
              majority is back"
         ),
     }];
     for member in leader.members.iter().filter(|member| !member.voter) {
         let name = escape(member.name.as_bytes());
-        let lag = counted(member.lag, "log entry");
+        let lag = pluralize(member.lag, "log entry");
         lines.push(format!(
             "{name} is a learner and is {lag} behind; run `dfsctl meta add` again, or `dfsctl \
              meta remove`"
         ));
     }
     if let Some(restored) = &leader.restored {
-        let how = if restored.rescued {
+        let recovery_method = if restored.rescued {
             "rescued"
         } else {
             "restored from a backup"
         };
         lines.push(format!(
-            "the metadata was {how} and reflects the state of {} UTC",
+            "the metadata was {recovery_method} and reflects the state of {} UTC",
             format_utc(restored.as_of_ns)
         ));
         lines.push(format!(
             "garbage collection is suspended and keeps {}; run `dfsctl meta restore-finish` \
              to resume it",
-            counted(restored.orphan_chunks, "orphan replica")
+            pluralize(restored.orphan_chunks, "orphan replica")
         ));
     }
     lines

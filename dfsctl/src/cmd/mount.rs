@@ -32,7 +32,7 @@ use tokio::{
 use crate::{
     context::Context,
     error::CliError,
-    format::{Align, Table, bytes, counted, format_utc},
+    format::{Align, Table, bytes, pluralize, format_utc},
     help::examples,
 };
 
@@ -169,9 +169,9 @@ impl MountState {
         let path = path.display();
         match self {
             Self::Responding(report) if report.is_upgrading => Some(TAKEOVER_HINT.to_owned()),
-            Self::Responding(report) => report.unreachable.as_ref().map(|why| {
+            Self::Responding(report) => report.unreachable.as_ref().map(|reason| {
                 format!(
-                    "no metadata leader responds ({why}); see `dfsctl meta status`. The mount \
+                    "no metadata leader responds ({reason}); see `dfsctl meta status`. The mount \
                      recovers automatically, and `dfsctl mount abort {path}` fails the \
                      pending operations"
                 )
@@ -186,31 +186,31 @@ impl MountState {
             Self::Dead => Some(format!(
                 "the mount process has exited; run `umount -l {path}` and mount again"
             )),
-            Self::Unknown(why) => Some(why.clone()),
+            Self::Unknown(reason) => Some(reason.clone()),
         }
     }
 }
 
 /// Mounts in the order of the mount table. Bind mounts of the same file system are listed once.
-fn find(path: Option<&Path>) -> Result<Vec<MountEntry>, CliError> {
+fn find_mounts(path: Option<&Path>) -> Result<Vec<MountEntry>, CliError> {
     let mut all = mount_control::list_mounts()
         .map_err(|error| CliError::io("cannot read the mount table", &error))?;
     if let Some(path) = path {
         // Not with `canonicalize`, which would access the mount and could hang.
-        let full =
+        let absolute_path =
             std::path::absolute(path).map_err(|error| CliError::io(path.display(), &error))?;
-        all.retain(|mounted| mounted.path == full);
+        all.retain(|mount| mount.path == absolute_path);
         // If several file systems are mounted on a path, only the last one is visible.
         all.drain(..all.len().saturating_sub(1));
         if all.is_empty() {
             return Err(
-                CliError::not_found(format!("{} is not a dfs mount", full.display()))
+                CliError::not_found(format!("{} is not a dfs mount", absolute_path.display()))
                     .hint("use the path that `dfsctl mount list` shows"),
             );
         }
     }
     let mut seen = std::collections::BTreeSet::new();
-    all.retain(|mounted| seen.insert(mounted.device));
+    all.retain(|mount| seen.insert(mount.device));
     Ok(all)
 }
 
@@ -218,13 +218,13 @@ fn find(path: Option<&Path>) -> Result<Vec<MountEntry>, CliError> {
 /// successor.
 async fn send_request<T: DeserializeOwned>(
     dirs: &[PathBuf],
-    mounted: &MountEntry,
+    mount: &MountEntry,
     request: &str,
 ) -> Result<T, MountState> {
-    let end = Instant::now() + RESPONSE_TIMEOUT;
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
     loop {
-        match try_request(dirs, mounted, request).await {
-            Err(MountState::Dead) if Instant::now() < end => sleep(POLL_INTERVAL).await,
+        match try_request(dirs, mount, request).await {
+            Err(MountState::Dead) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
             response => return response,
         }
     }
@@ -232,12 +232,12 @@ async fn send_request<T: DeserializeOwned>(
 
 async fn try_request<T: DeserializeOwned>(
     dirs: &[PathBuf],
-    mounted: &MountEntry,
+    mount: &MountEntry,
     request: &str,
 ) -> Result<T, MountState> {
     let sockets = dirs
         .iter()
-        .map(|dir| mount_control::socket(dir, mounted.device));
+        .map(|dir| mount_control::socket(dir, mount.device));
     let mut last_state = MountState::Unknown(
         "cannot find the control socket of the mount; check --run-dir".to_owned(),
     );
@@ -280,8 +280,8 @@ async fn try_request<T: DeserializeOwned>(
     Err(last_state)
 }
 
-async fn state(dirs: &[PathBuf], mounted: &MountEntry) -> MountState {
-    send_request(dirs, mounted, STATUS_REQUEST)
+async fn state(dirs: &[PathBuf], mount: &MountEntry) -> MountState {
+    send_request(dirs, mount, STATUS_REQUEST)
         .await
         .map_or_else(
             |state| state,
@@ -296,9 +296,9 @@ fn states(
 ) -> Vec<(MountEntry, MountState)> {
     context.block_on(async {
         let mut states = Vec::with_capacity(found.len());
-        for mounted in found {
-            let state = state(dirs, &mounted).await;
-            states.push((mounted, state));
+        for mount in found {
+            let state = state(dirs, &mount).await;
+            states.push((mount, state));
         }
         states
     })
@@ -318,16 +318,16 @@ struct MountJson<'a> {
 }
 
 impl<'a> MountJson<'a> {
-    fn new(mounted: &'a MountEntry, state: &'a MountState) -> Self {
+    fn new(mount: &'a MountEntry, state: &'a MountState) -> Self {
         let (pid, report) = match state {
             MountState::Responding(report) => (Some(report.pid.into()), Some(&**report)),
             MountState::Unresponsive(pid) => (pid.map(i64::from), None),
             MountState::Dead | MountState::Unknown(_) => (None, None),
         };
         Self {
-            path: mounted.path.to_string_lossy().into_owned(),
-            source: &mounted.source,
-            device: mounted.device,
+            path: mount.path.to_string_lossy().into_owned(),
+            source: &mount.source,
+            device: mount.device,
             state: state.name(),
             pid,
             report,
@@ -336,12 +336,12 @@ impl<'a> MountJson<'a> {
 }
 
 fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), CliError> {
-    let states = states(context, dirs, find(None)?);
+    let states = states(context, dirs, find_mounts(None)?);
     if context.out.json {
         return context.out.print_json(
             &states
                 .iter()
-                .map(|(mounted, state)| MountJson::new(mounted, state))
+                .map(|(mount, state)| MountJson::new(mount, state))
                 .collect::<Vec<_>>(),
         );
     }
@@ -352,7 +352,7 @@ fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), CliError> {
         ("PID", Align::Right),
         ("WAITING", Align::Right),
     ]);
-    for (mounted, state) in &states {
+    for (mount, state) in &states {
         let (pid, waiting) = match state {
             MountState::Responding(report) => (
                 report.pid.to_string(),
@@ -363,10 +363,10 @@ fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), CliError> {
                 ("-".to_owned(), "-".to_owned())
             }
         };
-        let path = mounted.path.display().to_string();
+        let path = mount.path.display().to_string();
         table.row(vec![
             path,
-            mounted.source.clone(),
+            mount.source.clone(),
             state.name().to_owned(),
             pid,
             waiting,
@@ -376,28 +376,28 @@ fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), CliError> {
 }
 
 fn status(context: &Context, dirs: &[PathBuf], args: &StatusArgs) -> Result<(), CliError> {
-    let states = states(context, dirs, find(args.path.as_deref())?);
+    let states = states(context, dirs, find_mounts(args.path.as_deref())?);
     if context.out.json {
         context.out.print_json(
             &states
                 .iter()
-                .map(|(mounted, state)| MountJson::new(mounted, state))
+                .map(|(mount, state)| MountJson::new(mount, state))
                 .collect::<Vec<_>>(),
         )?;
     } else {
-        for (mounted, state) in &states {
-            context.out.lines(&lines(mounted, state))?;
+        for (mount, state) in &states {
+            context.out.lines(&lines(mount, state))?;
         }
     }
-    let bad: Vec<_> = states
+    let unhealthy_mounts: Vec<_> = states
         .iter()
         .filter(|(_, state)| state.name() != "serving")
         .collect();
-    match bad.as_slice() {
+    match unhealthy_mounts.as_slice() {
         [] => Ok(()),
-        [(mounted, state), ..] => {
-            let error = CliError::unhealthy(state.describe(&mounted.path));
-            Err(match state.advice(&mounted.path) {
+        [(mount, state), ..] => {
+            let error = CliError::unhealthy(state.describe(&mount.path));
+            Err(match state.advice(&mount.path) {
                 Some(advice) => error.hint(advice),
                 None => error,
             })
@@ -405,11 +405,11 @@ fn status(context: &Context, dirs: &[PathBuf], args: &StatusArgs) -> Result<(), 
     }
 }
 
-fn lines(mounted: &MountEntry, state: &MountState) -> Vec<String> {
+fn lines(mount: &MountEntry, state: &MountState) -> Vec<String> {
     let mut lines = vec![format!(
         "{}  {}  {}",
-        mounted.path.display(),
-        mounted.source,
+        mount.path.display(),
+        mount.source,
         state.name()
     )];
     let MountState::Responding(report) = state else {
@@ -423,8 +423,8 @@ fn lines(mounted: &MountEntry, state: &MountState) -> Vec<String> {
         humantime::format_duration(Duration::from_secs(report.uptime_s))
     ));
     lines.push(format!("  supervisor {}", describe_supervisor(report)));
-    if let Some(why) = &report.unreachable {
-        lines.push(format!("  cluster    unreachable: {why}"));
+    if let Some(reason) = &report.unreachable {
+        lines.push(format!("  cluster    unreachable: {reason}"));
     } else {
         lines.push("  cluster    reachable".to_owned());
     }
@@ -437,15 +437,15 @@ fn lines(mounted: &MountEntry, state: &MountState) -> Vec<String> {
     lines.push(format!("  cache      {}", describe_cache(report.cache)));
     lines.push(format!(
         "  total      {}, {} rejected, {} failed",
-        counted(report.requests, "operation"),
+        pluralize(report.requests, "operation"),
         report.rejected,
         report.failed
     ));
-    if let Some(why) = &report.upgrade_error {
-        lines.push(format!("  upgrade    {why}"));
+    if let Some(reason) = &report.upgrade_error {
+        lines.push(format!("  upgrade    {reason}"));
     }
-    if let Some(why) = &report.log_error {
-        lines.push(format!("  log        unavailable: {why}"));
+    if let Some(reason) = &report.log_error {
+        lines.push(format!("  log        unavailable: {reason}"));
     }
     if let Some(error) = &report.last_error {
         let at = format_utc(
@@ -460,7 +460,7 @@ fn lines(mounted: &MountEntry, state: &MountState) -> Vec<String> {
     }
     lines.push(format!(
         "  waiting    {}",
-        counted(report.operations_in_flight, "operation")
+        pluralize(report.operations_in_flight, "operation")
     ));
     for operation in report.operations.iter().take(OPERATIONS_SHOWN) {
         let age = HumanDuration(Duration::from_millis(operation.age_ms));
@@ -476,7 +476,7 @@ fn describe_supervisor(report: &MountStatus) -> String {
     match (report.is_supervised, report.predecessors) {
         (false, _) => "none; the mount fails if its process dies".to_owned(),
         (true, 0) => "running; a new process takes over if this one dies".to_owned(),
-        (true, count) => format!("running; {} so far", counted(count, "takeover")),
+        (true, count) => format!("running; {} so far", pluralize(count, "takeover")),
     }
 }
 
@@ -497,22 +497,22 @@ fn describe_cache(cache: CacheMode) -> String {
 }
 
 fn abort(context: &Context, dirs: &[PathBuf], args: &AbortArgs) -> Result<(), CliError> {
-    let mounted = find(Some(&args.path))?
+    let mount = find_mounts(Some(&args.path))?
         .pop()
         .expect("find fails if there is no such mount");
-    let response = context.block_on(send_request::<AbortResponse>(dirs, &mounted, ABORT_REQUEST));
+    let response = context.block_on(send_request::<AbortResponse>(dirs, &mount, ABORT_REQUEST));
     let operations = response.as_ref().map_or(0, |aborted| aborted.operations);
     if let Err(state) = &response
         && !args.detach
     {
-        let error = CliError::local(state.describe(&mounted.path));
-        return Err(error.hint(state.advice(&mounted.path).unwrap_or_default()));
+        let error = CliError::local(state.describe(&mount.path));
+        return Err(error.hint(state.advice(&mount.path).unwrap_or_default()));
     }
     if args.detach {
-        detach(&mounted.path)?;
+        detach(&mount.path)?;
     }
     if context.out.json {
-        let path = mounted.path.to_string_lossy();
+        let path = mount.path.to_string_lossy();
         return context.out.print_json(
             &json!({ "path": path, "operations": operations, "detached": args.detach }),
         );
@@ -524,27 +524,27 @@ fn abort(context: &Context, dirs: &[PathBuf], args: &AbortArgs) -> Result<(), Cl
     };
     context.out.line(format!(
         "aborted {} with EIO{detached}",
-        counted(operations, "operation")
+        pluralize(operations, "operation")
     ))
 }
 
 fn upgrade(context: &Context, dirs: &[PathBuf], args: &UpgradeArgs) -> Result<(), CliError> {
-    let mounted = find(Some(&args.path))?
+    let mount = find_mounts(Some(&args.path))?
         .pop()
         .expect("find fails if there is no such mount");
     let state_error = |state: &MountState| {
-        let error = CliError::local(state.describe(&mounted.path));
-        error.hint(state.advice(&mounted.path).unwrap_or_default())
+        let error = CliError::local(state.describe(&mount.path));
+        error.hint(state.advice(&mount.path).unwrap_or_default())
     };
     let (before, now) = context.block_on(async {
-        let before = send_request::<MountStatus>(dirs, &mounted, STATUS_REQUEST).await.map_err(|state| state_error(&state))?;
+        let before = send_request::<MountStatus>(dirs, &mount, STATUS_REQUEST).await.map_err(|state| state_error(&state))?;
         if before.is_upgrading {
             return Err(state_error(&MountState::Responding(Box::new(before))));
         }
-        let response = send_request::<UpgradeResponse>(dirs, &mounted, UPGRADE_REQUEST).await.map_err(|state| match state {
+        let response = send_request::<UpgradeResponse>(dirs, &mount, UPGRADE_REQUEST).await.map_err(|state| match state {
             // The process has just responded, so it is busy, not hung.
             MountState::Unresponsive(_) => {
-                let path = mounted.path.display();
+                let path = mount.path.display();
 let limit = HumanDuration(UPGRADE_TIMEOUT);
                 let error = CliError::local(format!("the upgrade of {path} is still in progress after {limit}"));
                 error.hint(format!("{TAKEOVER_HINT}. `dfsctl mount status {path}` shows a new pid when it is done; \
@@ -552,27 +552,27 @@ let limit = HumanDuration(UPGRADE_TIMEOUT);
             }
             state => state_error(&state),
         })?;
-        if let Some(why) = response.error {
+        if let Some(reason) = response.error {
             let error =
-                CliError::local(format!("cannot upgrade {} (process {}): {why}", mounted.path.display(), before.pid));
+                CliError::local(format!("cannot upgrade {} (process {}): {reason}", mount.path.display(), before.pid));
             return Err(error.hint("nothing was changed; try again, or unmount and mount again"));
         }
         let next = async {
             loop {
-                match send_request::<MountStatus>(dirs, &mounted, STATUS_REQUEST).await {
+                match send_request::<MountStatus>(dirs, &mount, STATUS_REQUEST).await {
                     Ok(now) if now.pid != before.pid => return now,
                     Ok(_) | Err(_) => sleep(POLL_INTERVAL).await,
                 }
             }
         };
         let now = timeout(UPGRADE_TIMEOUT, next).await.map_err(|_| {
-            let error = CliError::local(format!("no new process has taken over {} yet", mounted.path.display()));
+            let error = CliError::local(format!("no new process has taken over {} yet", mount.path.display()));
             error.hint("see `dfsctl mount status` and the log of the mount (-o log_file=FILE)")
         })?;
-        if let Some(why) = &now.upgrade_error {
-            let path = mounted.path.display();
+        if let Some(reason) = &now.upgrade_error {
+            let path = mount.path.display();
             let error =
-                CliError::local(format!("{path} is still served by the old version, process {}: {why}", now.pid));
+                CliError::local(format!("{path} is still served by the old version, process {}: {reason}", now.pid));
             return Err(
                 error.hint("open files and locks are unaffected; to change the version, unmount and \
                  mount again")
@@ -583,7 +583,7 @@ let limit = HumanDuration(UPGRADE_TIMEOUT);
     if context.out.json {
         let process =
             |report: &MountStatus| json!({ "pid": report.pid, "version": report.version });
-        let path = mounted.path.to_string_lossy();
+        let path = mount.path.to_string_lossy();
         return context.out.print_json(
             &json!({ "path": path, "before": process(&before), "now": process(&now) }),
         );
@@ -592,7 +592,7 @@ let limit = HumanDuration(UPGRADE_TIMEOUT);
         "process {} (version {}) has handed {} over to process {} (version {})",
         before.pid,
         before.version,
-        mounted.path.display(),
+        mount.path.display(),
         now.pid,
         now.version
     ))

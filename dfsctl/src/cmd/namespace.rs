@@ -20,7 +20,7 @@ use serde::Serialize;
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::{Align, Table, bytes, counted, escape},
+    format::{Align, Table, bytes, pluralize, escape},
     json::{ArrayWriter, NameField},
     output::Output,
     path::cluster_path,
@@ -109,7 +109,7 @@ impl DirPrinter {
 
     async fn print(&mut self, dfs: &Client, entries: &[DirEntry]) -> Result<(), CliError> {
         match self {
-            Self::Short(out) => out.lines(&entries.iter().map(short).collect::<Vec<_>>()),
+            Self::Short(out) => out.lines(&entries.iter().map(format_short_entry).collect::<Vec<_>>()),
             Self::Long(out) => out.lines(&long_lines(dfs, entries).await?),
             Self::Json(array) => {
                 let mut elements = Vec::with_capacity(entries.len());
@@ -164,7 +164,7 @@ async fn long_lines(dfs: &Client, entries: &[DirEntry]) -> Result<Vec<String>, C
     Ok(table.lines())
 }
 
-fn short(entry: &DirEntry) -> String {
+fn format_short_entry(entry: &DirEntry) -> String {
     let slash = if entry.kind == FileKind::Directory {
         "/"
     } else {
@@ -287,24 +287,24 @@ impl LayoutSummary {
         let replicas = self
             .replicas
             .iter()
-            .map(|(n, count)| format!("{count} with {}", counted(*n as u64, "replica")));
+            .map(|(n, count)| format!("{count} with {}", pluralize(*n as u64, "replica")));
         let mut parts: Vec<String> = replicas.collect();
         if self.holes > 0 {
-            parts.push(counted(self.holes, "hole"));
+            parts.push(pluralize(self.holes, "hole"));
         }
         let detail = if parts.is_empty() {
             String::new()
         } else {
             format!(": {}", parts.join(", "))
         };
-        let on: Vec<_> = self.nodes.iter().map(String::as_str).collect();
-        let on = if on.is_empty() {
+        let node_list: Vec<_> = self.nodes.iter().map(String::as_str).collect();
+        let node_list = if node_list.is_empty() {
             String::new()
         } else {
-            format!("; on {}", on.join(", "))
+            format!("; on {}", node_list.join(", "))
         };
         format!(
-            "{} of at most {}{detail}{on}",
+            "{} of at most {}{detail}{node_list}",
             self.chunks,
             bytes(self.chunk_size.into())
         )
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_as_ls_writes_them() {
+    fn mode_text_matches_ls_format() {
         for (kind, mode, text) in [
             (FileKind::File, 0o644, "-rw-r--r--"),
             (FileKind::Directory, 0o1777, "drwxrwxrwt"),

@@ -17,7 +17,7 @@ use serde::Serialize;
 use crate::{
     context::Context,
     error::CliError,
-    format::{bytes, counted, escape, format_utc},
+    format::{bytes, pluralize, escape, format_utc},
     help::examples,
     json::NameListField,
     status,
@@ -136,7 +136,7 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
         },
     };
     let response =
-        context.with_client(async |dfs| Ok(dfs.admin().change_node(request.clone()).await?))?;
+        context.with_client(async |dfs| Ok(dfs.admin().set_admin_state(request.clone()).await?))?;
     if context.out.json {
         context
             .out
@@ -150,13 +150,13 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
         return Ok(());
     }
     let name = name_of(&response);
-    let what = if request.dry_run {
+    let outcome = if request.dry_run {
         "would not be removed"
     } else {
         "was not removed"
     };
     let node = response.node.clone().unwrap_or_default();
-    let first = match (node.state(), node.admin()) {
+    let next_step = match (node.state(), node.admin()) {
         (v1::NodeState::Dead, _) => {
             "restart it or, if other replicas exist, wait until repair has replaced its \
              replicas"
@@ -170,22 +170,22 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
     // A replacement node may have the same name, so the hint repeats the user's argument.
     let argument = escape(request.node.as_bytes());
     let is_unresponsive = matches!(node.state(), v1::NodeState::Suspect | v1::NodeState::Dead);
-    let loses = response
+    let loses_data = response
         .impact
         .as_ref()
         .and_then(|impact| impact.lost)
         .is_some_and(|lost| lost.chunks > 0);
-    let when = if loses && !is_unresponsive {
+    let precondition = if loses_data && !is_unresponsive {
         "once it is stopped, "
     } else {
         ""
     };
     Err(CliError::from_code(
         ErrorCode::NotPermitted,
-        format!("{name} {what}: it {}", response.blockers.join("; it ")),
+        format!("{name} {outcome}: it {}", response.blockers.join("; it ")),
     )
     .hint(format!(
-        "{first}; {when}`dfsctl node remove {argument} --force` removes it anyway, even if data \
+        "{next_step}; {precondition}`dfsctl node remove {argument} --force` removes it anyway, even if data \
          is lost"
     )))
 }
@@ -281,13 +281,13 @@ fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> 
             response
                 .blockers
                 .iter()
-                .map(|why| format!("  ! the drain is blocked: {why}")),
+                .map(|reason| format!("  ! the drain is blocked: {reason}")),
         );
     }
-    lines.extend(response.warnings.iter().map(|what| format!("  ! {what}")));
+    lines.extend(response.warnings.iter().map(|warning| format!("  ! {warning}")));
     // With --force, the blockers describe what was lost.
     if request.action() == NodeAction::Remove && (request.dry_run || response.applied) {
-        let although = if response.applied {
+        let subject = if response.applied {
             "removed although it"
         } else {
             &name
@@ -296,7 +296,7 @@ fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> 
             response
                 .blockers
                 .iter()
-                .map(|why| format!("  ! {although} {why}")),
+                .map(|reason| format!("  ! {subject} {reason}")),
         );
     }
     if request.dry_run {
@@ -312,7 +312,7 @@ fn describe_totals(totals: Option<v1::ChunkTotals>) -> String {
     let totals = totals.unwrap_or_default();
     format!(
         "{} ({})",
-        counted(totals.chunks, "chunk"),
+        pluralize(totals.chunks, "chunk"),
         bytes(totals.bytes)
     )
 }
@@ -349,21 +349,21 @@ fn impact_lines(name: &str, impact: &v1::NodeImpact) -> Vec<String> {
             &impact.endangered_paths,
         ),
     ];
-    for (what, totals, _, paths) in kinds {
+    for (label, totals, _, paths) in kinds {
         if totals.unwrap_or_default().chunks > 0 {
             lines.extend(
                 paths
                     .iter()
-                    .map(|path| format!("    {what}: {}", escape(path))),
+                    .map(|path| format!("    {label}: {}", escape(path))),
             );
         }
     }
-    for (what, _, files, named) in kinds {
-        if let Some(more @ 1..) = files.checked_sub(named.len() as u64) {
+    for (label, _, files, listed_paths) in kinds {
+        if let Some(more @ 1..) = files.checked_sub(listed_paths.len() as u64) {
             lines.push(format!(
-                "    {what}: parts of {}{}",
+                "    {label}: parts of {}{}",
                 lower_bound_prefix(impact.files_incomplete),
-                counted(more, "more file")
+                pluralize(more, "more file")
             ));
         }
     }
@@ -390,8 +390,8 @@ fn lower_bound_prefix(is_partial: bool) -> &'static str {
 }
 
 /// Describes how much a drain has to copy, and whether there is enough space.
-fn copy_lines(impact: &v1::NodeImpact, is_future: bool) -> Vec<String> {
-    let action = if is_future {
+fn copy_lines(impact: &v1::NodeImpact, is_dry_run: bool) -> Vec<String> {
+    let action = if is_dry_run {
         "would be copied"
     } else {
         "will be copied"
@@ -400,7 +400,7 @@ fn copy_lines(impact: &v1::NodeImpact, is_future: bool) -> Vec<String> {
         "{}{} {action} to {} with {} free",
         lower_bound_prefix(impact.partial),
         describe_totals(impact.to_copy),
-        counted(impact.targets.into(), "other node"),
+        pluralize(impact.targets.into(), "other node"),
         bytes(impact.free_bytes)
     )]
 }

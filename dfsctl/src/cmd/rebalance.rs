@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::{
     context::Context,
     error::CliError,
-    format::{Align, Table, bytes, counted, escape, format_utc},
+    format::{Align, Table, bytes, pluralize, escape, format_utc},
     help::examples,
     status::MisplacedChunks,
 };
@@ -68,7 +68,7 @@ struct RebalanceJson<'a> {
 fn lines(response: &v1::RebalanceResponse) -> Vec<String> {
     let moved = format!(
         "{} ({}) moved",
-        counted(response.chunks, "chunk"),
+        pluralize(response.chunks, "chunk"),
         bytes(response.bytes)
     );
     let mut lines = vec![match (response.running, response.started_ns) {

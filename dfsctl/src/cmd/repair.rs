@@ -24,8 +24,8 @@ use serde_json::json;
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::seconds,
-    format::{Align, Table, bytes, counted, counted_is, escape, hex},
+    format::format_duration_ms,
+    format::{Align, Table, bytes, pluralize, pluralize_with_verb, escape, hex},
     help::examples,
     json::NameField,
     path::cluster_path,
@@ -34,7 +34,7 @@ use crate::{
 /// Maximum number of failures to print.
 const FAILURES_SHOWN: u32 = 20;
 /// Note printed when the path lookup for a chunk was cut short.
-pub(super) const MORE_PATHS: &str =
+pub(super) const PATHS_INCOMPLETE_NOTE: &str =
     "the search for paths was cut short, so a chunk without a path may still belong to a file";
 /// Chunk ids per request.
 const CHUNKS_PER_CALL: usize = 1024;
@@ -162,11 +162,11 @@ fn status_lines(status: &v1::RepairStatusResponse, names: &NodeNames) -> Vec<Str
     let mut lines = vec![headline(&progress), String::new()];
     let mut details = Table::bare(&[Align::Left, Align::Left]);
     let mut row = |label: &str, value: String| details.row(vec![label.into(), value]);
-    row("missing", counted(chunks.missing, "chunk"));
-    row("endangered", counted(chunks.endangered, "chunk"));
+    row("missing", pluralize(chunks.missing, "chunk"));
+    row("endangered", pluralize(chunks.endangered, "chunk"));
     row(
         "degraded",
-        counted(
+        pluralize(
             chunks.under_replicated - chunks.endangered.min(chunks.under_replicated),
             "chunk",
         ),
@@ -175,7 +175,7 @@ fn status_lines(status: &v1::RepairStatusResponse, names: &NodeNames) -> Vec<Str
         "running",
         format!(
             "{} ({} urgent), {}",
-            counted(progress.active_replicas, "replica"),
+            pluralize(progress.active_replicas, "replica"),
             progress.active_urgent,
             bytes(progress.active_bytes)
         ),
@@ -184,7 +184,7 @@ fn status_lines(status: &v1::RepairStatusResponse, names: &NodeNames) -> Vec<Str
         "over-replicated",
         format!(
             "{}, {} being trimmed",
-            counted(progress.over_replicated, "chunk"),
+            pluralize(progress.over_replicated, "chunk"),
             progress.trimming
         ),
     );
@@ -237,25 +237,25 @@ fn headline(progress: &v1::RepairProgress) -> String {
         }
         _ => {}
     }
-    let left = format!(
+    let missing_text = format!(
         "{} missing ({})",
-        counted_is(progress.missing_replicas, "replica"),
+        pluralize_with_verb(progress.missing_replicas, "replica"),
         bytes(progress.missing_bytes)
     );
     match progress.eta_ms {
         _ if progress.out_of_space => {
             format!(
-                "{left}, and no node has space for some of them; add storage nodes or delete \
+                "{missing_text}, and no node has space for some of them; add storage nodes or delete \
              files"
             )
         }
         Some(eta) => format!(
-            "{left}; repair runs at {}/s ({:.0} replicas/s) and will be done in {}",
+            "{missing_text}; repair runs at {}/s ({:.0} replicas/s) and will be done in {}",
             bytes(progress.bytes_per_s as u64),
             progress.chunks_per_s,
-            seconds(eta)
+            format_duration_ms(eta)
         ),
-        None => format!("{left}, but no repair is running; `dfsctl repair queue` shows why"),
+        None => format!("{missing_text}, but no repair is running; `dfsctl repair queue` shows why"),
     }
 }
 
@@ -272,7 +272,7 @@ impl NodeNames {
         ))
     }
 
-    fn of(&self, id: u32) -> String {
+    fn name_of(&self, id: u32) -> String {
         self.0
             .get(&id)
             .cloned()
@@ -301,12 +301,12 @@ fn queue(context: &Context, args: &QueueArgs) -> Result<(), CliError> {
     if !page.end {
         lines.push(format!(
             "and {} more",
-            counted(page.total.saturating_sub(shown), "chunk")
+            pluralize(page.total.saturating_sub(shown), "chunk")
         ));
     }
     context.out.lines(&lines)?;
     if page.paths_incomplete {
-        context.out.note(MORE_PATHS);
+        context.out.note(PATHS_INCOMPLETE_NOTE);
     }
     Ok(())
 }
@@ -314,23 +314,23 @@ fn queue(context: &Context, args: &QueueArgs) -> Result<(), CliError> {
 fn now(context: &Context, args: &NowArgs) -> Result<(), CliError> {
     let (mut response, names) = context.with_client(async |dfs| {
         let names = NodeNames::fetch(dfs).await?;
-        let Some(what) = &args.what else {
+        let Some(target) = &args.what else {
             return Ok((dfs.admin().repair_now(&[]).await?, names));
         };
-        let mut sum = v1::RepairNowResponse::default();
-        let selected_chunks = selected_chunks(dfs, what).await?;
-        for some in selected_chunks.chunks(CHUNKS_PER_CALL) {
-            let response = dfs.admin().repair_now(some).await?;
-            sum.backoffs_cleared += response.backoffs_cleared;
-            sum.chunks.extend(response.chunks);
-            sum.active_replicas = response.active_replicas;
-            sum.missing_replicas = response.missing_replicas;
+        let mut combined = v1::RepairNowResponse::default();
+        let selected_chunks = selected_chunks(dfs, target).await?;
+        for batch in selected_chunks.chunks(CHUNKS_PER_CALL) {
+            let response = dfs.admin().repair_now(batch).await?;
+            combined.backoffs_cleared += response.backoffs_cleared;
+            combined.chunks.extend(response.chunks);
+            combined.active_replicas = response.active_replicas;
+            combined.missing_replicas = response.missing_replicas;
         }
-        if !selected_chunks.is_empty() && sum.chunks.is_empty() {
+        if !selected_chunks.is_empty() && combined.chunks.is_empty() {
             return Err(CliError::not_found("no file has this chunk")
                 .hint("it may have been deleted with its file"));
         }
-        Ok((sum, names))
+        Ok((combined, names))
     })?;
     if context.out.json {
         return context.out.print_json(&json!({
@@ -340,7 +340,7 @@ fn now(context: &Context, args: &NowArgs) -> Result<(), CliError> {
     }
     let mut lines = vec![format!(
         "cleared {}; replicas being created: {} of {} missing",
-        counted(response.backoffs_cleared, "retry backoff"),
+        pluralize(response.backoffs_cleared, "retry backoff"),
         response.active_replicas,
         response.missing_replicas
     )];
@@ -356,11 +356,11 @@ fn now(context: &Context, args: &NowArgs) -> Result<(), CliError> {
 }
 
 /// The chunks of a file given by its path, or the chunk given by its id.
-async fn selected_chunks(dfs: &Client, what: &OsString) -> Result<Vec<ChunkId>, CliError> {
-    if let Some(id) = what.to_str().and_then(|text| text.parse().ok()) {
+async fn selected_chunks(dfs: &Client, target: &OsString) -> Result<Vec<ChunkId>, CliError> {
+    if let Some(id) = target.to_str().and_then(|text| text.parse().ok()) {
         return Ok(vec![id]);
     }
-    let path = cluster_path(what)?;
+    let path = cluster_path(target)?;
     let attr = dfs.resolve(&path).await.context("cannot repair", &path)?;
     if attr.file_id.is_none() {
         return Err(CliError::from_code(
@@ -403,7 +403,7 @@ fn describe_limits(limits: v1::RepairLimits) -> String {
     };
     format!(
         "{} per node, {} in total, {rate}",
-        counted(limits.streams_per_node.into(), "stream"),
+        pluralize(limits.streams_per_node.into(), "stream"),
         limits.streams_total
     )
 }
@@ -431,10 +431,10 @@ impl<'a> ChunkJson<'a> {
             length: chunk.length,
             live: chunk.live,
             replication: chunk.target_replication,
-            nodes: chunk.replicas.iter().map(|id| names.of(*id)).collect(),
+            nodes: chunk.replicas.iter().map(|id| names.name_of(*id)).collect(),
             state: wait_name(chunk.wait()),
-            source: (chunk.source != 0).then(|| names.of(chunk.source)),
-            target: (chunk.target != 0).then(|| names.of(chunk.target)),
+            source: (chunk.source != 0).then(|| names.name_of(chunk.source)),
+            target: (chunk.target != 0).then(|| names.name_of(chunk.target)),
             failure: chunk
                 .failure
                 .as_ref()
@@ -454,7 +454,7 @@ pub(super) fn chunk_lines(chunks: &[v1::QueuedChunk], names: &NodeNames) -> Vec<
         ("FILE", Align::Left),
     ]);
     for chunk in chunks {
-        let nodes: Vec<String> = chunk.replicas.iter().map(|id| names.of(*id)).collect();
+        let nodes: Vec<String> = chunk.replicas.iter().map(|id| names.name_of(*id)).collect();
         table.row(vec![
             hex(&chunk.chunk_id),
             bytes(chunk.length.into()),
@@ -468,14 +468,14 @@ pub(super) fn chunk_lines(chunks: &[v1::QueuedChunk], names: &NodeNames) -> Vec<
 }
 
 fn describe_wait(chunk: &v1::QueuedChunk, names: &NodeNames) -> String {
-    let why = match chunk.wait() {
+    let reason = match chunk.wait() {
         RepairWait::Unspecified => "unknown",
         RepairWait::Next => "next in the queue",
         RepairWait::Running => {
             return format!(
                 "copying from {} to {}",
-                names.of(chunk.source),
-                names.of(chunk.target)
+                names.name_of(chunk.source),
+                names.name_of(chunk.target)
             );
         }
         RepairWait::Grace => "new, probably still replicating",
@@ -487,8 +487,8 @@ fn describe_wait(chunk: &v1::QueuedChunk, names: &NodeNames) -> String {
         RepairWait::Satisfied => "fully replicated",
     };
     match &chunk.failure {
-        Some(failure) => format!("{why}; {}", describe_failure(failure, names)),
-        None => why.into(),
+        Some(failure) => format!("{reason}; {}", describe_failure(failure, names)),
+        None => reason.into(),
     }
 }
 
@@ -521,7 +521,7 @@ impl<'a> FailureJson<'a> {
     fn new(failure: &'a v1::RepairFailure, names: &NodeNames) -> Self {
         Self {
             chunk_id: hex(&failure.chunk_id),
-            node: names.of(failure.node_id),
+            node: names.name_of(failure.node_id),
             code: ErrorCode::from_wire(failure.code).map_or("unknown", crate::exit::code_name),
             details: failure,
         }
@@ -533,10 +533,10 @@ fn describe_failure(failure: &v1::RepairFailure, names: &NodeNames) -> String {
         "copying chunk {} {} {} failed {} ago ({}), next retry in {}: {}",
         &hex(&failure.chunk_id)[..12.min(failure.chunk_id.len() * 2)],
         if failure.is_source { "from" } else { "to" },
-        names.of(failure.node_id),
-        seconds(failure.ago_ms),
-        counted(failure.failures.into(), "time"),
-        seconds(failure.retry_in_ms),
+        names.name_of(failure.node_id),
+        format_duration_ms(failure.ago_ms),
+        pluralize(failure.failures.into(), "time"),
+        format_duration_ms(failure.retry_in_ms),
         escape(failure.message.as_bytes())
     )
 }

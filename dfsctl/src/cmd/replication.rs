@@ -11,7 +11,7 @@ use super::trash::confirm;
 use crate::{
     context::Context,
     error::CliError,
-    format::{bytes, counted},
+    format::{bytes, pluralize},
     help::examples,
     status::ClusterStatus,
 };
@@ -88,46 +88,46 @@ fn set(context: &Context, args: &SetArgs) -> Result<(), CliError> {
         write_quorum,
         dry_run,
     };
-    let (before, response) = context.with_client(async |dfs| {
+    let (old_replication, response) = context.with_client(async |dfs| {
         let preview = dfs.admin().set_replication(request(true)).await?;
-        let before = preview.replication;
+        let old_replication = preview.replication;
         if dry_run {
-            return Ok((before, preview));
+            return Ok((old_replication, preview));
         }
-        if replicas < before && !yes {
+        if replicas < old_replication && !yes {
             confirm(
                 context.out,
                 &format!(
                     "{} of each chunk",
-                    counted((before - replicas).into(), "replica")
+                    pluralize((old_replication - replicas).into(), "replica")
                 ),
             )
             .await?;
         }
-        Ok((before, dfs.admin().set_replication(request(false)).await?))
+        Ok((old_replication, dfs.admin().set_replication(request(false)).await?))
     })?;
     if context.out.json {
         return context.out.print_json(&response);
     }
     let mut lines = vec![describe(response.replication, response.write_quorum)];
-    if replicas > before {
+    if replicas > old_replication {
         lines.push(format!(
             "{} must be copied, and {} is free",
             bytes(response.copy_bytes),
             bytes(response.free_bytes)
         ));
     }
-    lines.extend(response.warnings.iter().map(|what| format!("  ! {what}")));
+    lines.extend(response.warnings.iter().map(|warning| format!("  ! {warning}")));
     if dry_run {
         lines.push("nothing was changed".to_owned());
-    } else if replicas > before {
+    } else if replicas > old_replication {
         lines.push("run `dfsctl wait healthy` to wait until all replicas are created".to_owned());
     }
     context.out.lines(&lines)
 }
 
 fn describe(replication: u32, write_quorum: u32) -> String {
-    let replicas = counted(replication.into(), "replica");
+    let replicas = pluralize(replication.into(), "replica");
     format!(
         "each chunk has {replicas}; a write is acknowledged when {} durable",
         match write_quorum {

@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep};
 use crate::{
     context::Context,
     error::CliError,
-    format::seconds,
-    format::{Align, Table, bytes, counted, counted_is, escape, format_utc},
+    format::format_duration_ms,
+    format::{Align, Table, bytes, pluralize, pluralize_with_verb, escape, format_utc},
     help::examples,
 };
 
@@ -179,7 +179,7 @@ fn lines(nodes: &[ScrubNode]) -> Vec<String> {
             ));
         }
         if node.reported > 0 {
-            let replicas = counted_is(node.reported, "replica");
+            let replicas = pluralize_with_verb(node.reported, "replica");
             lines.push(format!(
                 "{name}: {replicas} reported as corrupt and awaiting verification"
             ));
@@ -191,7 +191,7 @@ fn lines(nodes: &[ScrubNode]) -> Vec<String> {
 fn disk_row(node: &ScrubNode, disk: &DiskReport) -> Vec<String> {
     let scrub = &disk.scrub;
     let is_running = scrub.started_ns != 0;
-    let what = match scrub.state {
+    let state_text = match scrub.state {
         _ if disk.failure.is_some() => "DISK FAILED".to_owned(),
         ScrubState::Waiting => format!("next {}", format_utc(scrub.next_ns)),
         state => state_name(state).to_owned(),
@@ -202,7 +202,7 @@ fn disk_row(node: &ScrubNode, disk: &DiskReport) -> Vec<String> {
             format!(
                 "{}, {}, {} bad",
                 format_utc(pass.ended_ns),
-                counted(pass.chunks, "chunk"),
+                pluralize(pass.chunks, "chunk"),
                 pass.bad
             )
         },
@@ -211,11 +211,11 @@ fn disk_row(node: &ScrubNode, disk: &DiskReport) -> Vec<String> {
     vec![
         escape(node.name.as_bytes()),
         escape(disk.path.as_bytes()),
-        what,
-        when_running(format!("{:.1} %", scrub.done * 100.0)),
+        state_text,
+        when_running(format!("{:.1} %", scrub.progress * 100.0)),
         when_running(format!("{}/s", bytes(scrub.bytes_per_s as u64))),
-        scrub.eta_ms.map_or_else(|| "-".into(), seconds),
-        when_running(scrub.bad.to_string()),
+        scrub.eta_ms.map_or_else(|| "-".into(), format_duration_ms),
+        when_running(scrub.corrupt.to_string()),
         last,
         format!("{} ({})", disk.quarantined.0, bytes(disk.quarantined.1)),
     ]
@@ -282,8 +282,8 @@ impl<'a> DiskJson<'a> {
             started_ns: scrub.started_ns,
             chunks: scrub.chunks,
             bytes: scrub.bytes,
-            bad: scrub.bad,
-            done: scrub.done,
+            bad: scrub.corrupt,
+            done: scrub.progress,
             bytes_per_s: scrub.bytes_per_s as u64,
             eta_ms: scrub.eta_ms,
             next_ns: scrub.next_ns,
@@ -312,7 +312,7 @@ fn run_command(
             &json!({ "command_id": command_id, "accepted": names(&accepted), "not_accepted": names(&remaining) }),
         )?;
     } else {
-        let what = match action {
+        let action_text = match action {
             ScrubAction::Start => "started scrubbing",
             ScrubAction::Pause => "paused scrubbing",
             ScrubAction::Resume => "resumed scrubbing",
@@ -324,14 +324,14 @@ fn run_command(
         if !accepted_names.is_empty() {
             context
                 .out
-                .line(format!("{what} on {}", accepted_names.join(", ")))?;
+                .line(format!("{action_text} on {}", accepted_names.join(", ")))?;
         }
     }
     if remaining.is_empty() {
         return Ok(());
     }
     // Dead nodes were not waited for.
-    let within = if remaining.iter().all(|node| node.state == NodeState::Dead) {
+    let timeout_text = if remaining.iter().all(|node| node.state == NodeState::Dead) {
         String::new()
     } else {
         format!(" within {} s", COMMAND_TIMEOUT.as_secs())
@@ -341,7 +341,7 @@ fn run_command(
         .map(|n| format!("{} ({})", escape(n.name.as_bytes()), n.state))
         .collect();
     Err(CliError::incomplete(format!(
-        "the command was not accepted{within} by {}",
+        "the command was not accepted{timeout_text} by {}",
         remaining.join(", ")
     ))
     .hint(
@@ -372,7 +372,7 @@ async fn send_command(
         .hint("the selected nodes have been removed from the cluster"));
     }
     let command_id = dfs.admin().control_scrub(action, &ids).await?;
-    let mut pending = command_id;
+    let mut pending_command_id = command_id;
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     loop {
         let nodes: Vec<ScrubNode> = fetch_nodes(dfs, selection)
@@ -390,9 +390,9 @@ async fn send_command(
         }
         // A new leader does not know the command, so it is resent to the remaining nodes. A new
         // leader assigns larger ids.
-        if remaining.iter().all(|node| node.pending_command != pending) {
+        if remaining.iter().all(|node| node.pending_command != pending_command_id) {
             let waiting: Vec<u32> = remaining.iter().map(|node| node.id).collect();
-            pending = dfs.admin().control_scrub(action, &waiting).await?;
+            pending_command_id = dfs.admin().control_scrub(action, &waiting).await?;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -432,8 +432,8 @@ mod tests {
         let running = ScrubReport {
             state: ScrubState::Running,
             started_ns: 1,
-            done: 0.25,
-            bad: 2,
+            progress: 0.25,
+            corrupt: 2,
             eta_ms: Some(90_000),
             ..ScrubReport::default()
         };

@@ -118,13 +118,13 @@ pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliErro
         });
     }
     if args.resume && uploaded.reused_chunks > 0 {
-        let kept = bytes(uploaded.reused_bytes);
+        let reused = bytes(uploaded.reused_bytes);
         let sent = bytes(uploaded.sent_bytes);
         context
             .out
-            .note(format!("resumed the upload: reused {kept} and sent {sent}"));
+            .note(format!("resumed the upload: reused {reused} and sent {sent}"));
     }
-    transferred(context.out, "uploaded", &remote, &uploaded.attr)
+    print_transfer_result(context.out, "uploaded", &remote, &uploaded.attr)
 }
 
 /// Whether a failed upload stored chunks that `--resume` can reuse.
@@ -169,7 +169,7 @@ pub(super) fn download(context: &Context, args: &DownloadArgs) -> Result<(), Cli
         // Standard output must contain only the bytes of the file.
         return Ok(());
     }
-    transferred(context.out, "downloaded", &remote, &attr)
+    print_transfer_result(context.out, "downloaded", &remote, &attr)
 }
 
 /// The default directory for manifests. As they must survive a reboot, this is the state directory
@@ -192,14 +192,14 @@ fn manifest_dir(context: &Context) -> Result<PathBuf, CliError> {
         .ok_or_else(|| CliError::usage(message).hint("specify --manifest-dir DIR"))
 }
 
-fn transferred(out: Output, done: &str, path: &[u8], attr: &Attr) -> Result<(), CliError> {
+fn print_transfer_result(out: Output, verb: &str, path: &[u8], attr: &Attr) -> Result<(), CliError> {
     if out.json {
         return out.print_json(&FileJson::new(path, attr));
     }
     if out.quiet {
         return Ok(());
     }
-    out.line(format!("{done} /{} ({})", escape(path), bytes(attr.size)))
+    out.line(format!("{verb} /{} ({})", escape(path), bytes(attr.size)))
 }
 
 /// A file in the `--json` output.
@@ -243,7 +243,7 @@ pub(super) fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
     let out = context.out;
     context.with_client(async |dfs| {
         let mut array = out.json.then(|| ArrayWriter::new(out));
-        each_page(dfs, prefix, |files| {
+        for_each_page(dfs, prefix, |files| {
             // Links and special files are skipped: they have no content and no file id.
             let files = files.iter().filter(|file| file.attr.kind == FileKind::File);
             match &mut array {
@@ -272,16 +272,16 @@ fn file_line(file: &ListedFile) -> String {
     )
 }
 
-/// Fetches all pages and calls `each` with the files of each page.
-async fn each_page(
+/// Fetches all pages and calls `on_page` with the files of each page.
+async fn for_each_page(
     dfs: &Client,
     prefix: &[u8],
-    mut each: impl FnMut(&[ListedFile]) -> Result<(), CliError>,
+    mut on_page: impl FnMut(&[ListedFile]) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     let mut after = vec![];
     loop {
         let page = dfs.list_files(prefix, &after, PAGE).await?;
-        each(&page.files)?;
+        on_page(&page.files)?;
         match page.files.last() {
             Some(last) if !page.end => after.clone_from(&last.path),
             _ => return Ok(()),
@@ -338,7 +338,7 @@ pub(super) fn delete(context: &Context, args: &DeleteArgs) -> Result<(), CliErro
 /// all files.
 async fn names_of(dfs: &Client, id: FileId) -> Result<Vec<OsString>, CliError> {
     let mut found = vec![];
-    each_page(dfs, b"", |files| {
+    for_each_page(dfs, b"", |files| {
         let matching = files.iter().filter(|file| file.attr.file_id == Some(id));
         found.extend(matching.map(|file| OsStr::from_bytes(&file.path).to_owned()));
         Ok(())

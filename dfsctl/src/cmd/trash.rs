@@ -35,7 +35,7 @@ use crate::{
     context::{Context, PathContext, apply_umask, owner},
     error::CliError,
     exit::ExitStatus,
-    format::{bytes, counted, counted_is, escape, hex},
+    format::{bytes, pluralize, pluralize_with_verb, escape, hex},
     help::examples,
     json::{ArrayWriter, NameField},
     output::Output,
@@ -172,7 +172,7 @@ fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
         };
         if out.json {
             let mut array = ArrayWriter::new(out);
-            each_page(dfs, filter, |entries| {
+            for_each_page(dfs, filter, |entries| {
                 array.extend(entries.iter().map(EntryJson::new))
             })
             .await?;
@@ -180,7 +180,7 @@ fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
         }
         // Printed only after the first response, so that an error leaves no partial output.
         let mut heading = Some(HEADING.to_owned());
-        each_page(dfs, filter, |entries| {
+        for_each_page(dfs, filter, |entries| {
             let lines = heading
                 .take()
                 .into_iter()
@@ -211,7 +211,7 @@ pub(super) async fn earlier_versions(
     });
     let mut found = BTreeMap::new();
     for filter in [Some(at_path), of_file].into_iter().flatten() {
-        each_page(dfs, filter, |entries| {
+        for_each_page(dfs, filter, |entries| {
             for entry in entries
                 .into_iter()
                 .filter(|entry| entry.path == path || ino == Some(InodeId(entry.ino)))
@@ -290,16 +290,16 @@ struct SkippedJson<'a> {
     message: &'a str,
 }
 
-/// Fetches all pages and calls `each` with the entries of each page.
-async fn each_page(
+/// Fetches all pages and calls `on_page` with the entries of each page.
+async fn for_each_page(
     dfs: &Client,
     filter: TrashFilter,
-    mut each: impl FnMut(Vec<TrashEntry>) -> Result<(), CliError>,
+    mut on_page: impl FnMut(Vec<TrashEntry>) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     let mut after: Option<TrashCursor> = None;
     loop {
         let page = dfs.admin().list_trash(filter.clone(), after, PAGE).await?;
-        each(page.entries)?;
+        on_page(page.entries)?;
         match page.next {
             Some(next) => after = Some(next),
             None => return Ok(()),
@@ -308,7 +308,7 @@ async fn each_page(
 }
 
 fn restore(context: &Context, args: &RestoreArgs) -> Result<(), CliError> {
-    let (done, skipped) = context.with_client(async |dfs| {
+    let (restored_files, skipped) = context.with_client(async |dfs| {
         if args.recursive {
             return restore_below(context, dfs, args).await;
         }
@@ -321,8 +321,8 @@ fn restore(context: &Context, args: &RestoreArgs) -> Result<(), CliError> {
         restore_one(dfs, &entry, &to, args.parents.then_some(&ownership)).await?;
         Ok((vec![(entry, to)], vec![]))
     })?;
-    report_restored(context, args, &done, &skipped)?;
-    if (args.recursive || args.parents) && done.iter().any(|(entry, _)| !is_own(entry)) {
+    report_restored(context, args, &restored_files, &skipped)?;
+    if (args.recursive || args.parents) && restored_files.iter().any(|(entry, _)| !is_owned_by_caller(entry)) {
         context.out.note(
             "recreated directories are accessible only to the owner of their files; check \
              their permissions",
@@ -335,7 +335,7 @@ fn restore(context: &Context, args: &RestoreArgs) -> Result<(), CliError> {
     {
         0 => Ok(()),
         n => Err(
-            CliError::local(format!("cannot restore {}", counted(n, "file")))
+            CliError::local(format!("cannot restore {}", pluralize(n, "file")))
                 .hint("restore them one by one with --to PATH"),
         ),
     }
@@ -344,11 +344,11 @@ fn restore(context: &Context, args: &RestoreArgs) -> Result<(), CliError> {
 fn report_restored(
     context: &Context,
     args: &RestoreArgs,
-    done: &[(TrashEntry, OsString)],
+    restored_files: &[(TrashEntry, OsString)],
     skipped: &[(OsString, CliError)],
 ) -> Result<(), CliError> {
     if context.out.json {
-        let restored = done.iter().map(|(entry, to)| RestoredJson {
+        let restored = restored_files.iter().map(|(entry, to)| RestoredJson {
             id: hex(&entry.file_id),
             path: NameField::path(to.as_bytes()),
         });
@@ -368,9 +368,9 @@ fn report_restored(
     if args.recursive {
         return context
             .out
-            .line(format!("restored {}", counted(done.len() as u64, "file")));
+            .line(format!("restored {}", pluralize(restored_files.len() as u64, "file")));
     }
-    done.iter().try_for_each(|(entry, to)| {
+    restored_files.iter().try_for_each(|(entry, to)| {
         let at = format_utc(entry.at_ns);
         let to = escape(to.as_bytes());
         context.out.line(format!(
@@ -389,10 +389,10 @@ fn warn_skipped(context: &Context, skipped: &[(OsString, CliError)]) {
 }
 
 /// Finds an entry by id, or the newest one of the file at a path.
-async fn find(dfs: &Client, what: &OsStr) -> Result<TrashEntry, CliError> {
-    let missing =
-        || CliError::not_found(format!("{} is not in the trash", escape(what.as_bytes())));
-    if let Some(id) = what
+async fn find(dfs: &Client, path_or_id: &OsStr) -> Result<TrashEntry, CliError> {
+    let not_found_error =
+        || CliError::not_found(format!("{} is not in the trash", escape(path_or_id.as_bytes())));
+    if let Some(id) = path_or_id
         .to_str()
         .filter(|text| !text.starts_with('/'))
         .and_then(|text| text.parse::<FileId>().ok())
@@ -408,11 +408,11 @@ async fn find(dfs: &Client, what: &OsStr) -> Result<TrashEntry, CliError> {
             .entries
             .pop()
             .ok_or_else(|| {
-                missing()
+                not_found_error()
                     .hint("see `dfsctl trash list`; a file gets a new id each time it is written")
             });
     }
-    let path = cluster_path(what)?;
+    let path = cluster_path(path_or_id)?;
     let absolute = [b"/", &path[..]].concat();
     let file = match dfs.resolve(&path).await {
         // Only the content of a file with several names may be listed under another path.
@@ -426,18 +426,18 @@ async fn find(dfs: &Client, what: &OsStr) -> Result<TrashEntry, CliError> {
             ..entry
         });
     }
-    let mut below = 0;
+    let mut descendant_count = 0;
     let filter = TrashFilter {
         path: path.clone().into(),
         subtree: true,
         ..TrashFilter::default()
     };
-    each_page(dfs, filter, |entries| {
-        below += entries.len() as u64;
+    for_each_page(dfs, filter, |entries| {
+        descendant_count += entries.len() as u64;
         Ok(())
     })
     .await?;
-    Err(missing().hint(match below {
+    Err(not_found_error().hint(match descendant_count {
         0 => {
             "see `dfsctl trash list`; a file that is still open for writing enters the trash when \
               it is closed"
@@ -445,13 +445,13 @@ async fn find(dfs: &Client, what: &OsStr) -> Result<TrashEntry, CliError> {
         }
         n => format!(
             "run `dfsctl trash restore --recursive {1}` to restore {0} below it",
-            counted(n, "file"),
-            escape(what.as_bytes())
+            pluralize(n, "file"),
+            escape(path_or_id.as_bytes())
         ),
     }))
 }
 
-fn is_own(entry: &TrashEntry) -> bool {
+fn is_owned_by_caller(entry: &TrashEntry) -> bool {
     entry.uid == owner().0
 }
 
@@ -461,7 +461,7 @@ struct DirOwnership {
     /// For each directory, the common owner of the files below it and the group of the first file;
     /// `None` if the owners differ.
     owners: HashMap<Vec<u8>, Option<(u32, u32)>>,
-    own: (u32, u32),
+    caller: (u32, u32),
     mode: u32,
 }
 
@@ -481,13 +481,13 @@ impl DirOwnership {
         }
         Self {
             owners,
-            own: owner(),
+            caller: owner(),
             mode: apply_umask(0o777),
         }
     }
 
-    /// For a single file restored to `path`. Only its parent gets its owner, because higher
-    /// directories may be shared.
+    /// Creates the ownership for a single file restored to `path`. Only the parent directory gets
+    /// the file's owner, because higher directories may be shared.
     fn of_parent(path: &[u8], entry: &TrashEntry) -> Self {
         let parent = path
             .iter()
@@ -499,17 +499,17 @@ impl DirOwnership {
             .collect();
         Self {
             owners,
-            own: owner(),
+            caller: owner(),
             mode: apply_umask(0o777),
         }
     }
 
-    /// Returns the mode, user and group for `dir`. A directory with only another user's files is
-    /// private to that user; any other belongs to the caller.
-    fn of(&self, dir: &[u8]) -> (u32, (u32, u32)) {
+    /// Returns the mode, user and group for `dir`. A directory that contains only another user's
+    /// files is private to that user. All other directories belong to the caller.
+    fn mode_and_owner(&self, dir: &[u8]) -> (u32, (u32, u32)) {
         match self.owners.get(dir) {
-            Some(Some(owner)) if owner.0 != self.own.0 => (0o700, *owner),
-            _ => (self.mode, self.own),
+            Some(Some(owner)) if owner.0 != self.caller.0 => (0o700, *owner),
+            _ => (self.mode, self.caller),
         }
     }
 }
@@ -528,7 +528,7 @@ async fn restore_one(
             if error.code() == ErrorCode::NotFound
                 && let Some(ownership) = parents =>
         {
-            create_dir_all(dfs, OsStr::from_bytes(&parent), |dir| ownership.of(dir)).await?;
+            create_dir_all(dfs, OsStr::from_bytes(&parent), |dir| ownership.mode_and_owner(dir)).await?;
             dfs.resolve(&parent).await.context("cannot find", &parent)?
         }
         Err(error) if error.code() == ErrorCode::NotFound => {
@@ -542,7 +542,7 @@ async fn restore_one(
     };
     let id =
         convert::file_id(&entry.file_id).map_err(|error| CliError::from_code(error.code, error))?;
-    match dfs.admin().restore(id, dir.ino, &name).await {
+    match dfs.admin().restore_from_trash(id, dir.ino, &name).await {
         Err(error) if error.code() == ErrorCode::AlreadyExists => Err(CliError::from_code(
             ErrorCode::AlreadyExists,
             format!("cannot restore /{}: it already exists", escape(&path)),
@@ -558,15 +558,14 @@ async fn restore_one(
 }
 
 /// The restored files with their new paths, and those that stay in the trash with the reason.
-type RestoredBelow = (Vec<(TrashEntry, OsString)>, Vec<(OsString, CliError)>);
+type RestoreOutcome = (Vec<(TrashEntry, OsString)>, Vec<(OsString, CliError)>);
 
-/// Whether `all`, which is sorted by path, has entries below the path of `entry`, meaning that the
-/// path was a file at one time and a directory at another. The file takes precedence, so it is
-/// restored first.
-fn is_above(entry: &TrashEntry, all: &[TrashEntry]) -> bool {
+/// Whether `sorted_entries` has entries below the path of `entry`. If so, the path was a file at
+/// one time and a directory at another. The file takes precedence and is restored first.
+fn has_descendants(entry: &TrashEntry, sorted_entries: &[TrashEntry]) -> bool {
     let below = [&entry.path[..], b"/"].concat();
-    let next = all.partition_point(|other| other.path < below);
-    all.get(next)
+    let next = sorted_entries.partition_point(|other| other.path < below);
+    sorted_entries.get(next)
         .is_some_and(|other| other.path.starts_with(&below))
 }
 
@@ -577,7 +576,7 @@ async fn restore_below(
     context: &Context,
     dfs: &Client,
     args: &RestoreArgs,
-) -> Result<RestoredBelow, CliError> {
+) -> Result<RestoreOutcome, CliError> {
     let path = cluster_path(&args.what)?;
     let filter = TrashFilter {
         path: path.clone().into(),
@@ -586,7 +585,7 @@ async fn restore_below(
     };
     // The newest version of a path comes last, possibly on the next page.
     let mut newest: Vec<TrashEntry> = Vec::new();
-    each_page(dfs, filter, |entries| {
+    for_each_page(dfs, filter, |entries| {
         for entry in entries {
             match newest.last_mut() {
                 Some(last) if last.path == entry.path => *last = entry,
@@ -603,22 +602,22 @@ async fn restore_below(
         ));
         return Err(missing.hint("see `dfsctl trash list`"));
     }
-    let mut done = Vec::new();
+    let mut restored_files = Vec::new();
     let mut skipped = Vec::new();
     let bar = match context.out.shows_progress() {
         true => ProgressBar::new(newest.len() as u64).with_finish(ProgressFinish::AndClear),
         false => ProgressBar::hidden(),
     };
     let ownership = DirOwnership::new(&newest);
-    let is_above: Vec<bool> = newest
+    let has_descendants: Vec<bool> = newest
         .iter()
-        .map(|entry| is_above(entry, &newest))
+        .map(|entry| has_descendants(entry, &newest))
         .collect();
-    let (above, others): (Vec<_>, Vec<_>) = newest
+    let (ancestors, others): (Vec<_>, Vec<_>) = newest
         .into_iter()
-        .zip(is_above)
-        .partition(|(_, is_above)| *is_above);
-    for (entries, in_flight) in [(above, 1), (others, RESTORES_IN_FLIGHT_MAX)] {
+        .zip(has_descendants)
+        .partition(|(_, has_descendants)| *has_descendants);
+    for (entries, in_flight) in [(ancestors, 1), (others, RESTORES_IN_FLIGHT_MAX)] {
         let restored = stream::iter(entries).map(async |(entry, _)| {
             let to = OsString::from_vec(entry.path.to_vec());
             let restored = restore_one(dfs, &entry, &to, Some(&ownership)).await;
@@ -628,7 +627,7 @@ async fn restore_below(
         while let Some((entry, to, restored)) = restored.next().await {
             bar.inc(1);
             match restored {
-                Ok(()) => done.push((entry, to)),
+                Ok(()) => restored_files.push((entry, to)),
                 // If the cluster is unreachable, the remaining files would fail too.
                 Err(error) if error.exit == ExitStatus::Unreachable => {
                     bar.finish_and_clear();
@@ -640,7 +639,7 @@ async fn restore_below(
         }
     }
     bar.finish_and_clear();
-    if done.is_empty()
+    if restored_files.is_empty()
         && skipped
             .iter()
             .all(|(_, error)| error.exit == ExitStatus::AlreadyExists)
@@ -650,12 +649,12 @@ async fn restore_below(
             ErrorCode::AlreadyExists,
             format!(
                 "nothing was restored: {} already present",
-                counted_is(skipped.len() as u64, "file")
+                pluralize_with_verb(skipped.len() as u64, "file")
             ),
         )
         .hint("use --to PATH to restore individual files under another name"));
     }
-    Ok((done, skipped))
+    Ok((restored_files, skipped))
 }
 
 /// A filter for entries older than `ago` at `now_ns`. It has an upper bound even without `ago`, so
@@ -702,7 +701,7 @@ fn empty(context: &Context, args: &EmptyArgs) -> Result<(), CliError> {
         0 => out.line("there is nothing to delete"),
         _ => out.line(format!(
             "deleted {} ({})",
-            counted(versions, "version"),
+            pluralize(versions, "version"),
             bytes(size)
         )),
     }
@@ -728,7 +727,7 @@ async fn purge(dfs: &Client, filter: &TrashFilter, dry_run: bool) -> Result<(u64
 }
 
 fn describe_versions(versions: u64, size: u64) -> String {
-    format!("{} ({})", counted(versions, "version"), bytes(size))
+    format!("{} ({})", pluralize(versions, "version"), bytes(size))
 }
 
 /// Asks the user to confirm the deletion of `what`.
@@ -747,15 +746,15 @@ pub(super) async fn confirm(out: Output, what: &str) -> Result<(), CliError> {
     prompted.map_err(|error| CliError::io("cannot prompt for confirmation", &error))?;
     // Read in a separate thread, so that Ctrl-C can interrupt the prompt.
     let read = || -> io::Result<String> {
-        let mut answer = String::new();
-        io::stdin().lock().read_line(&mut answer)?;
-        Ok(answer)
+        let mut response = String::new();
+        io::stdin().lock().read_line(&mut response)?;
+        Ok(response)
     };
-    let answer = tokio::task::spawn_blocking(read)
+    let response = tokio::task::spawn_blocking(read)
         .await
         .map_err(io::Error::other)
         .flatten();
-    match answer
+    match response
         .map_err(|error| CliError::io("cannot read the confirmation", &error))?
         .trim()
     {
@@ -765,17 +764,17 @@ pub(super) async fn confirm(out: Output, what: &str) -> Result<(), CliError> {
 }
 
 fn retention(context: &Context, args: &RetentionArgs) -> Result<(), CliError> {
-    let (older, (retention, versions)) = context.with_client(async |dfs| {
-        let mut older = (0, 0);
+    let (expiring, (retention, versions)) = context.with_client(async |dfs| {
+        let mut expiring = (0, 0);
         if let Some(time) = args.time {
             let filter = removed_before(dfs.admin().cluster_status().await?.now_ns, Some(time));
-            older = purge(dfs, &filter, true).await?;
-            if older.0 > 0 && !args.yes {
-                confirm(context.out, &describe_versions(older.0, older.1)).await?;
+            expiring = purge(dfs, &filter, true).await?;
+            if expiring.0 > 0 && !args.yes {
+                confirm(context.out, &describe_versions(expiring.0, expiring.1)).await?;
             }
         }
         Ok((
-            older,
+            expiring,
             dfs.admin()
                 .trash_retention(args.time.map(|time| time.0))
                 .await?,
@@ -783,20 +782,20 @@ fn retention(context: &Context, args: &RetentionArgs) -> Result<(), CliError> {
     })?;
     if context.out.json {
         let ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-        let evicted = json!({ "versions": older.0, "bytes": older.1 });
+        let evicted = json!({ "versions": expiring.0, "bytes": expiring.1 });
         return context
             .out
             .print_json(&json!({ "retention_ms": ms, "versions": versions, "evicted": evicted }));
     }
-    if older.0 > 0 {
+    if expiring.0 > 0 {
         context.out.line(format!(
             "deleting {} ({})",
-            counted(older.0, "version"),
-            bytes(older.1)
+            pluralize(expiring.0, "version"),
+            bytes(expiring.1)
         ))?;
     }
     // The leader's count still includes the versions that it is about to drop.
-    let kept = counted(versions.saturating_sub(older.0), "version");
+    let kept = pluralize(versions.saturating_sub(expiring.0), "version");
     match retention {
         Duration::ZERO => context
             .out
@@ -837,23 +836,23 @@ mod tests {
         ]
         .concat();
         let ownership = DirOwnership {
-            own,
+            caller: own,
             mode,
             ..DirOwnership::new(&entries)
         };
-        let of = |dir: &str| ownership.of(dir.as_bytes());
+        let of = |dir: &str| ownership.mode_and_owner(dir.as_bytes());
         assert_eq!([of("home"), of("home/own")], [(mode, own); 2]);
         assert_eq!(
             [of("home/ann"), of("home/ann/x"), of("home/bob")],
             [7, 7, 8].map(|id| (0o700, (id, id)))
         );
         let single = DirOwnership {
-            own,
+            caller: own,
             mode,
             ..DirOwnership::of_parent(b"srv/a/f", &entry("f", 7))
         };
         assert_eq!(
-            [single.of(b"srv"), single.of(b"srv/a")],
+            [single.mode_and_owner(b"srv"), single.mode_and_owner(b"srv/a")],
             [(mode, own), (0o700, (7, 7))]
         );
     }

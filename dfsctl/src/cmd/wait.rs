@@ -13,7 +13,7 @@ use crate::{context::Context, error::CliError, exit::ExitStatus, status::Cluster
 /// Interval between status requests. They are cheap for the leader and cause no disk access.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A leader that has not responded for this long counts as unreachable.
+/// Time without a response after which the leader counts as unreachable.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 
 /// How long to wait for chunks that are still replicating. A busy cluster always has some, so the
@@ -47,9 +47,9 @@ pub enum TargetState {
 pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
     let TargetState::Healthy = args.state;
     let timeout = args.timeout;
-    let (last, failure) = context.with_client(async |dfs| {
+    let (last_status, failure) = context.with_client(async |dfs| {
         let deadline = Instant::now() + timeout.0;
-        let mut last: Option<ClusterStatus> = None;
+        let mut last_status: Option<ClusterStatus> = None;
         let mut last_response = Instant::now();
         let mut last_note = None;
         let mut first = None;
@@ -57,9 +57,9 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
             let error = match timeout_at(deadline, dfs.admin().cluster_status()).await {
                 Ok(Ok(wire)) => {
                     let status = ClusterStatus::new(wire);
-                    let begun = *first.get_or_insert_with(Instant::now);
-                    let arriving = status.chunks.unwrap_or_default().replicating;
-                    if status.healthy && (arriving == 0 || begun.elapsed() >= REPLICATION_WAIT_MAX)
+                    let first_response_at = *first.get_or_insert_with(Instant::now);
+                    let replicating_chunks = status.chunks.unwrap_or_default().replicating;
+                    if status.healthy && (replicating_chunks == 0 || first_response_at.elapsed() >= REPLICATION_WAIT_MAX)
                     {
                         return Ok((Some(status), None));
                     }
@@ -72,7 +72,7 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
                             .note(format!("waiting: {}", status.problems.join("; ")));
                         last_note = Some(Instant::now());
                     }
-                    last = Some(status);
+                    last_status = Some(status);
                     last_response = Instant::now();
                     None
                 }
@@ -85,18 +85,18 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
                     Some(failure)
                 }
                 // The last status is outdated unless it was received only a moment ago.
-                Err(_) => (last.is_some() && last_response.elapsed() >= UNREACHABLE_AFTER)
+                Err(_) => (last_status.is_some() && last_response.elapsed() >= UNREACHABLE_AFTER)
                     .then(|| CliError::unreachable("the metadata leader stopped responding")),
             };
             if Instant::now() + POLL_INTERVAL >= deadline {
-                let failure = error.unwrap_or_else(|| timeout_error(last.as_ref(), timeout));
-                return Ok((last, Some(failure)));
+                let failure = error.unwrap_or_else(|| timeout_error(last_status.as_ref(), timeout));
+                return Ok((last_status, Some(failure)));
             }
             sleep(POLL_INTERVAL).await;
         }
     })?;
     if context.out.json
-        && let Some(status) = &last
+        && let Some(status) = &last_status
     {
         context.out.print_json(status)?;
     }
@@ -105,7 +105,7 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
         None if context.out.json || context.out.quiet => Ok(()),
         None => context
             .out
-            .lines(&last.map(|status| status.summary()).unwrap_or_default()),
+            .lines(&last_status.map(|status| status.summary()).unwrap_or_default()),
     }
 }
 

@@ -3,7 +3,7 @@
 use dfs_proto::v1;
 use serde::{Serialize, Serializer};
 
-use crate::format::{bytes, counted, hex, seconds};
+use crate::format::{bytes, pluralize, hex, format_duration_ms};
 
 /// A storage node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -113,7 +113,7 @@ impl FailureImpact {
         } = self;
         let lost = match lost_chunks {
             0 => "0 chunks lost".to_owned(),
-            n => format!("{} LOST ({})", counted(n, "chunk"), bytes(lost_bytes)),
+            n => format!("{} LOST ({})", pluralize(n, "chunk"), bytes(lost_bytes)),
         };
         format!("{lost}, {endangered_chunks} endangered")
     }
@@ -177,7 +177,7 @@ impl StorageNodeStatus {
             // The leader still receives its heartbeats.
             return "it has just stopped, or other storage nodes cannot reach it".to_owned();
         }
-        format!("last seen {} ago", seconds(self.last_seen_ms))
+        format!("last seen {} ago", format_duration_ms(self.last_seen_ms))
     }
 
     /// The state as a table cell, followed by the admin state in parentheses if that differs.

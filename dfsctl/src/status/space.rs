@@ -3,9 +3,10 @@
 use dfs_proto::v1;
 use serde::Serialize;
 
-use crate::format::{bytes, counted};
+use crate::format::{bytes, pluralize};
 
-/// Smaller amounts are not shown, because the reports of the nodes are seconds older than the metadata.
+/// Minimum amount of uncommitted data to show. Smaller amounts are noise, because the usage reports
+/// of the nodes lag the metadata by seconds.
 const UNCOMMITTED_BYTES_MIN: u64 = 8 << 20;
 
 /// Reclaimable space, by cause.
@@ -82,35 +83,35 @@ impl From<v1::SpaceUsage> for SpaceUsage {
             versions,
             chunks,
             bytes,
-            replicas: copies,
-            replica_bytes: copy_bytes,
+            replicas: replicas,
+            replica_bytes: replica_bytes,
         } = wire;
         Self {
             versions,
             chunks,
             bytes,
-            replicas: copies,
-            replica_bytes: copy_bytes,
+            replicas: replicas,
+            replica_bytes: replica_bytes,
         }
     }
 }
 
 impl From<v1::ReclaimableSpace> for ReclaimableSpace {
     fn from(wire: v1::ReclaimableSpace) -> Self {
-        let short = wire.trash_chunks.unwrap_or_default();
+        let trash_chunks = wire.trash_chunks.unwrap_or_default();
         let pinned = wire.pinned.unwrap_or_default();
-        let doomed = wire.pending_deletes.into_iter().map(|on| PendingDeletes {
-            state: dfs_proto::convert::state(on.state)
+        let pending_deletes = wire.pending_deletes.into_iter().map(|deletes| PendingDeletes {
+            state: dfs_proto::convert::state(deletes.state)
                 .map_or_else(|_| "unknown".into(), |state| state.to_string()),
-            node: on.node,
-            replicas: on.replicas,
-            bytes: on.bytes,
+            node: deletes.node,
+            replicas: deletes.replicas,
+            bytes: deletes.bytes,
         });
         Self {
             trash: wire.trash.unwrap_or_default().into(),
             trash_retention_ms: wire.trash_retention_ms,
             trash_evicted: wire.trash_evicted,
-            trash_under_replicated: short.under_replicated + short.missing,
+            trash_under_replicated: trash_chunks.under_replicated + trash_chunks.missing,
             garbage: wire.garbage.unwrap_or_default().into(),
             pinned: PinnedVersions {
                 versions: pinned.versions,
@@ -119,7 +120,7 @@ impl From<v1::ReclaimableSpace> for ReclaimableSpace {
                 session: pinned.session_id,
                 client: pinned.client,
             },
-            pending_deletes: doomed.collect(),
+            pending_deletes: pending_deletes.collect(),
             orphan_replicas: wire.orphan_replicas,
             uncommitted_bytes: wire.untracked_bytes,
         }
@@ -140,20 +141,20 @@ impl ReclaimableSpace {
 
     /// Describes the content of the trash.
     pub(super) fn describe_trash(&self) -> String {
-        let mut words = format!(
+        let mut description = format!(
             "{} in {}",
             bytes(self.trash.bytes),
-            counted(self.trash.versions, "version")
+            pluralize(self.trash.versions, "version")
         );
         if self.trash_under_replicated > 0 {
-            words += &format!(
+            description += &format!(
                 ", {} under-replicated",
-                counted(self.trash_under_replicated, "chunk")
+                pluralize(self.trash_under_replicated, "chunk")
             );
         }
         if self.trash_evicted > 0 {
-            words += &format!(", {} evicted early to free space", self.trash_evicted);
+            description += &format!(", {} evicted early to free space", self.trash_evicted);
         }
-        words
+        description
     }
 }

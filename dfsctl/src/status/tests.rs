@@ -24,7 +24,7 @@ fn node(n: u32, state: v1::NodeState) -> v1::NodeStatus {
     }
 }
 
-fn good() -> v1::ClusterStatusResponse {
+fn healthy_response() -> v1::ClusterStatusResponse {
     v1::ClusterStatusResponse {
         cluster_id: vec![0xab; 16].into(),
         leader: "meta-1".into(),
@@ -55,7 +55,7 @@ fn good() -> v1::ClusterStatusResponse {
 
 #[test]
 fn healthy_cluster_has_no_problems_or_warnings() {
-    let status = ClusterStatus::new(good());
+    let status = ClusterStatus::new(healthy_response());
     assert!(
         status.healthy && status.problems.is_empty() && status.warnings.is_empty(),
         "{status:?}"
@@ -63,7 +63,7 @@ fn healthy_cluster_has_no_problems_or_warnings() {
     assert_eq!(status.summary(), ["healthy: 5 chunks are fully replicated"]);
     assert!(
         status
-            .next_failure()
+            .describe_fault_tolerance()
             .starts_with("any one storage node can fail without endangering data; ")
     );
 }
@@ -82,7 +82,7 @@ fn repair_shows_rate_and_eta() {
         ClusterStatus::new(v1::ClusterStatusResponse {
             repair: Some(progress),
             repair_active: 2,
-            ..good()
+            ..healthy_response()
         })
     };
     let json = serde_json::to_value(status(Some(7500), false)).expect("serializes");
@@ -104,7 +104,7 @@ fn repair_shows_rate_and_eta() {
 
 #[test]
 fn worst_next_failure_is_reported() {
-    let mut wire = good();
+    let mut wire = healthy_response();
     wire.nodes[0].endangered_on_failure = Some(v1::ChunkTotals {
         chunks: 3,
         bytes: 300,
@@ -113,24 +113,24 @@ fn worst_next_failure_is_reported() {
         chunks: 120,
         bytes: 12_000,
     });
-    let words = ClusterStatus::new(wire.clone()).next_failure();
+    let description = ClusterStatus::new(wire.clone()).describe_fault_tolerance();
     assert!(
-        words.starts_with("if storage-2 fails: 0 chunks lost, 120 endangered; "),
-        "{words}"
+        description.starts_with("if storage-2 fails: 0 chunks lost, 120 endangered; "),
+        "{description}"
     );
     wire.nodes[2].lost_on_failure = Some(v1::ChunkTotals {
         chunks: 1,
         bytes: 1024,
     });
-    let words = ClusterStatus::new(wire.clone()).next_failure();
+    let description = ClusterStatus::new(wire.clone()).describe_fault_tolerance();
     assert!(
-        words.starts_with("if storage-3 fails: 1 chunk LOST (1.0 KiB), 0 endangered; "),
-        "{words}"
+        description.starts_with("if storage-3 fails: 1 chunk LOST (1.0 KiB), 0 endangered; "),
+        "{description}"
     );
     wire.nodes[2].state = v1::NodeState::Dead.into();
     assert!(
         ClusterStatus::new(wire)
-            .next_failure()
+            .describe_fault_tolerance()
             .starts_with("if storage-2 fails"),
         "dead nodes are ignored"
     );
@@ -138,21 +138,21 @@ fn worst_next_failure_is_reported() {
 
 #[test]
 fn replica_histogram_omits_empty_buckets() {
-    let class = |live, chunks| v1::ReplicaHistogramBucket {
+    let bucket = |live, chunks| v1::ReplicaHistogramBucket {
         live,
         chunks,
         bytes: chunks << 20,
     };
-    let copies = vec![
-        class(0, 0),
-        class(1, 2),
-        class(2, 0),
-        class(3, 7),
-        class(4, 1),
+    let replicas = vec![
+        bucket(0, 0),
+        bucket(1, 2),
+        bucket(2, 0),
+        bucket(3, 7),
+        bucket(4, 1),
     ];
     let status = ClusterStatus::new(v1::ClusterStatusResponse {
-        replica_histogram: copies,
-        ..good()
+        replica_histogram: replicas,
+        ..healthy_response()
     });
     assert_eq!(
         status.describe_replicas(),
@@ -170,7 +170,7 @@ fn out_of_space_repair_has_no_eta() {
     };
     let status = ClusterStatus::new(v1::ClusterStatusResponse {
         repair: Some(progress),
-        ..good()
+        ..healthy_response()
     });
     assert!(
         status
@@ -184,7 +184,7 @@ fn out_of_space_repair_has_no_eta() {
 
 #[test]
 fn json_has_documented_fields() {
-    let json = serde_json::to_value(ClusterStatus::new(good())).expect("serializes");
+    let json = serde_json::to_value(ClusterStatus::new(healthy_response())).expect("serializes");
     assert_eq!(json["healthy"], true);
     assert_eq!(json["meta"]["leader"], "meta-1");
     for field in ["name", "address", "role", "lag", "reachable"] {
@@ -210,12 +210,12 @@ fn json_has_documented_fields() {
 
 #[test]
 fn chunk_counts_are_null_without_leader() {
-    let asked = MetaNodeStatus {
+    let unreachable_member = MetaNodeStatus {
         reachable: false,
         ..MetaNodeStatus::new(member(1, false, false))
     };
     let json =
-        serde_json::to_value(ClusterStatus::without_leader(vec![asked])).expect("serializes");
+        serde_json::to_value(ClusterStatus::without_leader(vec![unreachable_member])).expect("serializes");
     assert_eq!(json["healthy"], false);
     assert!(json["meta"]["leader"].is_null() && json["chunks"].is_null());
     assert_eq!(json["problems"].as_array().map(Vec::len), Some(1));
@@ -231,7 +231,7 @@ fn check(kind: v1::HealthCheckKind, level: v1::HealthLevel, message: &str) -> v1
 
 #[test]
 fn leader_checks_are_printed_verbatim() {
-    let mut wire = good();
+    let mut wire = healthy_response();
     wire.health = Some(v1::ClusterHealth {
         level: v1::HealthLevel::Unhealthy.into(),
         checks: vec![
@@ -280,7 +280,7 @@ fn member_status_adds_disk_usage_and_checks() {
         v1::HealthLevel::Warning,
         "nearly full",
     )];
-    let mut status = ClusterStatus::new(good());
+    let mut status = ClusterStatus::new(healthy_response());
     status.record_member_status(&responses);
     assert!(status.healthy && status.level == v1::HealthLevel::Warning);
     assert_eq!(status.warnings, ["nearly full"]);
@@ -295,7 +295,7 @@ fn member_status_adds_disk_usage_and_checks() {
 
 #[test]
 fn summary_mentions_replicating_chunks() {
-    let mut wire = good();
+    let mut wire = healthy_response();
     wire.chunks = Some(v1::ChunkCounts {
         total: 5,
         full: 3,

@@ -117,8 +117,8 @@ impl SimCluster {
                 let name = format!("{prefix}-{number}");
                 // Quartz clocks deviate by tens of ppm. The leases tolerate much more than the deviations used here.
                 let drift = rng.below(2001) as i64 - 1000;
-                let wall = (rng.below(4_000_000_000) as i64) - 2_000_000_000;
-                let node = world.add_machine(&name, drift, wall);
+                let wall_offset_ns = (rng.below(4_000_000_000) as i64) - 2_000_000_000;
+                let node = world.add_machine(&name, drift, wall_offset_ns);
                 world.net().add_host(address(role, number).ip(), node);
                 processes.push(Process {
                     node,
@@ -147,29 +147,29 @@ impl SimCluster {
             .collect()
     }
 
-    pub(crate) fn disk(&self, at: usize) -> PathBuf {
-        self.root.join(&self.processes[at].name)
+    pub(crate) fn disk(&self, index: usize) -> PathBuf {
+        self.root.join(&self.processes[index].name)
     }
 
     pub(crate) fn with_role(&self, role: Role) -> Vec<usize> {
         (0..self.processes.len())
-            .filter(|at| self.processes[*at].role == role)
+            .filter(|index| self.processes[*index].role == role)
             .collect()
     }
 
     /// Starts a process.
-    pub(crate) fn start(&mut self, world: &World, at: usize) {
-        let woken = world.net().power_on(world, self.processes[at].node);
+    pub(crate) fn start(&mut self, world: &World, index: usize) {
+        let woken = world.net().power_on(world, self.processes[index].node);
         woken.into_iter().for_each(std::task::Waker::wake);
         let meta = self.meta_addresses();
         let seed = self.seed;
-        let disk = self.disk(at);
+        let disk = self.disk(index);
         let quorum = if self.defect == Some(Defect::QuorumOfOne) {
             1
         } else {
             2
         };
-        let process = &mut self.processes[at];
+        let process = &mut self.processes[index];
         process.starts += 1;
         process.probe = Arc::default();
         let probe = process.probe.clone();
@@ -196,8 +196,8 @@ impl SimCluster {
 
     /// The metadata node that is the leader, if any.
     pub(crate) fn leader_index(&self) -> Option<usize> {
-        self.with_role(Role::Meta).into_iter().find(|at| {
-            let probe = self.processes[*at].probe();
+        self.with_role(Role::Meta).into_iter().find(|index| {
+            let probe = self.processes[*index].probe();
             probe
                 .raft
                 .as_ref()
@@ -212,7 +212,7 @@ impl SimCluster {
 }
 
 /// Whether the metadata nodes use the default Raft timeouts, to which the failover guarantee
-/// applies. Other seeds double the timeouts, so that more happens between heartbeats.
+/// applies. Other seeds double the timeouts, so that more events occur between heartbeats.
 pub(crate) fn has_default_elections(seed: u64) -> bool {
     !seed.is_multiple_of(2)
 }
@@ -328,7 +328,7 @@ fn storage_args(name: &str, number: u32, meta: &[String], disk: &Path, seed: u64
 /// Scales the tunables of the control loops to the shorter times of the simulation.
 fn tunables(settings: leader::LeaderSettings, defect: Option<Defect>) -> leader::LeaderSettings {
     let seconds = Duration::from_secs;
-    let never_with = |cause: Defect, time: u64| {
+    let timeout_unless_defect = |cause: Defect, time: u64| {
         seconds(if defect == Some(cause) {
             24 * 3600
         } else {
@@ -336,12 +336,12 @@ fn tunables(settings: leader::LeaderSettings, defect: Option<Defect>) -> leader:
         })
     };
     leader::LeaderSettings {
-        orphan_grace: never_with(Defect::OrphansKept, 26),
+        orphan_grace: timeout_unless_defect(Defect::OrphansKept, 26),
         full_report_interval: seconds(30),
         full_report_delay: seconds(5),
-        placement_valid: seconds(3),
+        placement_ttl: seconds(3),
         repair: leader::RepairSettings {
-            lease: never_with(Defect::JobsNotLeased, 6),
+            job_timeout: timeout_unless_defect(Defect::JobsNotLeased, 6),
             grace: seconds(1),
             backoff: seconds(1),
             backoff_max: seconds(8),
@@ -351,27 +351,27 @@ fn tunables(settings: leader::LeaderSettings, defect: Option<Defect>) -> leader:
     }
 }
 
-fn record_exit(probe: &Mutex<ProcessProbe>, name: &str, why: String) {
+fn record_exit(probe: &Mutex<ProcessProbe>, name: &str, reason: String) {
     World::with(|world| {
-        let line = format!("{name} exits: {}", world.disks().strip_root(&why));
+        let line = format!("{name} exits: {}", world.disks().strip_root(&reason));
         world.trace_line(&line);
     });
     let mut probe = probe.lock();
     probe.raft = None;
-    probe.exit_reason = Some(why);
+    probe.exit_reason = Some(reason);
 }
 
 async fn meta_process(args: Vec<OsString>, defect: Option<Defect>, probe: Arc<Mutex<ProcessProbe>>) {
     let mut config = dfs_meta::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
     config.log_file_size = LOG_FILE_SIZE;
     let started =
-        dfs_meta::server::MetaServer::start_with(&config, tunables(config.control(), defect)).await;
+        dfs_meta::server::MetaServer::start_with(&config, tunables(config.leader_settings(), defect)).await;
     match started {
         Ok(mut server) => {
             probe.lock().raft = Some(server.raft());
-            let why = server.failed().await.to_string();
+            let reason = server.failed().await.to_string();
             server.stop().await;
-            record_exit(&probe, &config.name, why);
+            record_exit(&probe, &config.name, reason);
         }
         Err(error) => record_exit(&probe, &config.name, format!("cannot start: {error}")),
     }
@@ -381,9 +381,9 @@ async fn storage_process(args: Vec<OsString>, probe: Arc<Mutex<ProcessProbe>>) {
     let config = dfs_storage::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
     match dfs_storage::server::StorageServer::start(&config).await {
         Ok(mut server) => {
-            let why = server.failed().await.to_string();
+            let reason = server.failed().await.to_string();
             server.stop().await;
-            record_exit(&probe, &config.name, why);
+            record_exit(&probe, &config.name, reason);
         }
         Err(error) => record_exit(&probe, &config.name, format!("cannot start: {error}")),
     }

@@ -43,7 +43,7 @@ enum DirChange {
     },
     Removed {
         path: PathBuf,
-        kept: PathBuf,
+        backup: PathBuf,
     },
 }
 
@@ -100,7 +100,7 @@ impl Disks {
         }
     }
 
-    fn changed(&mut self, change: DirChange) {
+    fn record_change(&mut self, change: DirChange) {
         self.changes.push(UnsyncedChange {
             change,
             inherited: false,
@@ -132,7 +132,7 @@ impl Disks {
     pub(crate) fn opened(&mut self, fd: RawFd, path: &Path, is_new: bool) {
         self.fds.insert(fd, path.to_owned());
         if is_new {
-            self.changed(DirChange::Created(path.to_owned()));
+            self.record_change(DirChange::Created(path.to_owned()));
             self.files.insert(
                 path.to_owned(),
                 FileState {
@@ -153,12 +153,12 @@ impl Disks {
         };
         let size = || fs::metadata(&path).map_or(0, |meta| meta.len());
         let state = self.files.entry(path.clone()).or_default();
-        let known = *state.synced_len.get_or_insert_with(size);
+        let synced_len = *state.synced_len.get_or_insert_with(size);
         // In the simulated programs, writes without an offset only append, so there is nothing to undo.
-        let Some(at) = offset.filter(|at| *at < known) else {
+        let Some(at) = offset.filter(|at| *at < synced_len) else {
             return;
         };
-        let mut old = vec![0; (length.min(known - at)) as usize];
+        let mut old = vec![0; (length.min(synced_len - at)) as usize];
         if let Ok(file) = OpenOptions::new().read(true).open(&path)
             && file.read_exact_at(&mut old, at).is_ok()
         {
@@ -170,9 +170,9 @@ impl Disks {
         let Ok(meta) = fs::metadata(path) else { return };
         let size = meta.len();
         let state = self.files.entry(path.to_owned()).or_default();
-        let known = *state.synced_len.get_or_insert(size);
-        if length < known {
-            let mut old = vec![0; (known - length) as usize];
+        let synced_len = *state.synced_len.get_or_insert(size);
+        if length < synced_len {
+            let mut old = vec![0; (synced_len - length) as usize];
             if let Ok(file) = OpenOptions::new().read(true).open(path)
                 && file.read_exact_at(&mut old, length).is_ok()
             {
@@ -215,10 +215,10 @@ impl Disks {
 
     /// Keeps the selected changes as unsynced and makes all others durable.
     fn sync_except(&mut self, is_kept: impl Fn(&UnsyncedChange) -> bool) {
-        let (kept, durable) = std::mem::take(&mut self.changes)
+        let (still_unsynced, durable) = std::mem::take(&mut self.changes)
             .into_iter()
             .partition(is_kept);
-        self.changes = kept;
+        self.changes = still_unsynced;
         durable.iter().for_each(|entry| discard_undo(&entry.change));
     }
 
@@ -230,15 +230,15 @@ impl Disks {
 
     fn move_to_removed(&mut self, path: &Path) -> Result<PathBuf, Errno> {
         self.removed_count += 1;
-        let kept = self.removed_dir.join(self.removed_count.to_string());
-        fs::rename(path, &kept).map_err(errno)?;
+        let backup = self.removed_dir.join(self.removed_count.to_string());
+        fs::rename(path, &backup).map_err(errno)?;
         if let Some(state) = self.files.remove(path) {
-            self.files.insert(kept.clone(), state);
+            self.files.insert(backup.clone(), state);
         }
-        for held in self.fds.values_mut().filter(|held| *held == path) {
-            *held = kept.clone();
+        for open_path in self.fds.values_mut().filter(|open_path| *open_path == path) {
+            *open_path = backup.clone();
         }
-        Ok(kept)
+        Ok(backup)
     }
 
     pub(crate) fn rename(&mut self, from: &Path, to: &Path) -> Result<(), Errno> {
@@ -254,10 +254,10 @@ impl Disks {
         if let Some(state) = self.files.remove(from) {
             self.files.insert(to.to_owned(), state);
         }
-        for held in self.fds.values_mut().filter(|held| *held == from) {
-            *held = to.to_owned();
+        for open_path in self.fds.values_mut().filter(|open_path| *open_path == from) {
+            *open_path = to.to_owned();
         }
-        self.changed(DirChange::Renamed {
+        self.record_change(DirChange::Renamed {
             from: from.to_owned(),
             to: to.to_owned(),
             replaced,
@@ -272,33 +272,33 @@ impl Disks {
         if !path.exists() {
             return Err(libc::ENOENT);
         }
-        let kept = self.move_to_removed(path)?;
-        self.changed(DirChange::Removed {
+        let backup = self.move_to_removed(path)?;
+        self.record_change(DirChange::Removed {
             path: path.to_owned(),
-            kept,
+            backup,
         });
         Ok(())
     }
 
     pub(crate) fn dir_created(&mut self, path: &Path) {
-        self.changed(DirChange::MadeDir(path.to_owned()));
+        self.record_change(DirChange::MadeDir(path.to_owned()));
     }
 
     /// Simulates a power failure of the node in `disk`. Returns a description of what was lost.
     pub(crate) fn crash(&mut self, disk: &Path, rng: &mut Rng) -> String {
         let _bypass = Bypass::new();
         self.fds.retain(|_, path| !path.starts_with(disk));
-        let (mine, others): (Vec<_>, Vec<_>) = std::mem::take(&mut self.changes)
+        let (own_changes, others): (Vec<_>, Vec<_>) = std::mem::take(&mut self.changes)
             .into_iter()
             .partition(|entry| entry.change.is_on(disk));
         self.changes = others;
-        let keep = if mine.is_empty() {
+        let keep = if own_changes.is_empty() {
             0
         } else {
-            rng.below(mine.len() as u64 + 1) as usize
+            rng.below(own_changes.len() as u64 + 1) as usize
         };
-        let undone = mine.len() - keep;
-        for (at, UnsyncedChange { change, .. }) in mine.into_iter().enumerate().rev() {
+        let undone = own_changes.len() - keep;
+        for (at, UnsyncedChange { change, .. }) in own_changes.into_iter().enumerate().rev() {
             if at < keep {
                 discard_undo(&change)
             } else {
@@ -336,17 +336,17 @@ impl Disks {
                 if let Some(state) = self.files.remove(&to) {
                     self.files.insert(from, state);
                 }
-                if let Some(kept) = replaced {
-                    self.restore(&kept, to);
+                if let Some(backup) = replaced {
+                    self.restore(&backup, to);
                 }
             }
-            DirChange::Removed { path, kept } => self.restore(&kept, path),
+            DirChange::Removed { path, backup } => self.restore(&backup, path),
         }
     }
 
-    fn restore(&mut self, kept: &Path, path: PathBuf) {
-        let _ = fs::rename(kept, &path);
-        if let Some(state) = self.files.remove(kept) {
+    fn restore(&mut self, backup: &Path, path: PathBuf) {
+        let _ = fs::rename(backup, &path);
+        if let Some(state) = self.files.remove(backup) {
             self.files.insert(path, state);
         }
     }
@@ -362,16 +362,16 @@ impl Disks {
 }
 
 fn discard_undo(change: &DirChange) {
-    let kept = match change {
+    let backup = match change {
         DirChange::Renamed {
-            replaced: Some(kept),
+            replaced: Some(backup),
             ..
         }
-        | DirChange::Removed { kept, .. } => kept,
+        | DirChange::Removed { backup, .. } => backup,
         DirChange::Renamed { .. } | DirChange::Created(_) | DirChange::MadeDir(_) => return,
     };
     let _bypass = Bypass::new();
-    let _ = fs::remove_file(kept);
+    let _ = fs::remove_file(backup);
 }
 
 /// Undoes all, a part, or none of the unsynced changes of a file.

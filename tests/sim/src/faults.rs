@@ -29,8 +29,8 @@ pub(crate) struct FaultInjector {
     recoveries: Vec<(Ns, Recovery)>,
     /// The storage node and the metadata node whose data may be destroyed.
     victims: [Option<usize>; 2],
-    /// Inject only faults that can undo changes of file names, and only on metadata nodes.
-    pub(crate) names_only: bool,
+    /// Inject only faults that can undo directory entry changes, and only on metadata nodes.
+    pub(crate) dir_entries_only: bool,
     pub(crate) log: Vec<String>,
 }
 
@@ -46,13 +46,13 @@ impl FaultInjector {
             rng,
             recoveries: Vec::new(),
             victims,
-            names_only: false,
+            dir_entries_only: false,
             log: Vec::new(),
         }
     }
 
     /// Time to wait before the next step.
-    pub(crate) fn pause(&mut self) -> Ns {
+    pub(crate) fn next_delay(&mut self) -> Ns {
         self.rng.range(50 * MS, 1500 * MS)
     }
 
@@ -69,16 +69,16 @@ impl FaultInjector {
         self.recoveries.push((at, recovery));
     }
 
-    /// Ends the faults that are due, or all of them if `all` is set. Also restarts processes that
-    /// exited on their own.
-    pub(crate) fn recover(&mut self, world: &World, cluster: &mut SimCluster, all: bool) {
+    /// Ends the faults that are due, or all faults if `end_all` is set. Also restarts processes
+    /// that exited on their own.
+    pub(crate) fn recover(&mut self, world: &World, cluster: &mut SimCluster, end_all: bool) {
         for at in 0..cluster.processes.len() {
-            self.handle_scheduled_crash(world, cluster, at, all);
+            self.handle_scheduled_crash(world, cluster, at, end_all);
         }
         let now = world.now();
         let (due, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.recoveries)
             .into_iter()
-            .partition(|(at, _)| all || *at <= now);
+            .partition(|(at, _)| end_all || *at <= now);
         self.recoveries = rest;
         for (_, recovery) in due {
             match recovery {
@@ -93,14 +93,14 @@ impl FaultInjector {
                     machine.disk_fault = DiskFault::None;
                     machine.disk_ns = MS / 2;
                 }
-                Recovery::Replace(_) if all => {}
+                Recovery::Replace(_) if end_all => {}
                 Recovery::Replace(at) => {
                     self.replace_disk(world, cluster, at);
                     world.net().heal_node(world, cluster.processes[at].node);
                 }
             }
         }
-        if all {
+        if end_all {
             world.net().heal(world);
         }
         for at in 0..cluster.processes.len() {
@@ -119,9 +119,9 @@ impl FaultInjector {
         self.schedule_recovery(world, 500 * MS, 1500 * MS, Recovery::Start(at));
     }
 
-    /// Either lets a metadata node die when it syncs a directory, or cuts its power. Together, they can leave and then
-    /// undo a file name that was never synced.
-    fn undo_names(&mut self, world: &World, cluster: &mut SimCluster) {
+    /// Either crashes a metadata node at a directory sync, or cuts its power. In sequence, the two
+    /// faults leave a directory entry unsynced and then undo it.
+    fn inject_dir_entry_fault(&mut self, world: &World, cluster: &mut SimCluster) {
         let at = *self.rng.pick(&cluster.with_role(Role::Meta));
         let node = cluster.processes[at].node;
         if !world.is_up(node) {
@@ -130,9 +130,9 @@ impl FaultInjector {
         if self.rng.once_in(2) {
             let after = self.rng.below(3) as u32;
             world.machine(node).crash = Some(ScheduledCrash {
-                after,
+                operations_left: after,
                 dir_syncs_only: true,
-                power: false,
+                power_loss: false,
             });
         } else {
             world.kill(node, true);
@@ -142,8 +142,8 @@ impl FaultInjector {
 
     /// Injects a random fault.
     pub(crate) fn inject(&mut self, world: &World, cluster: &mut SimCluster) {
-        if self.names_only {
-            return self.undo_names(world, cluster);
+        if self.dir_entries_only {
+            return self.inject_dir_entry_fault(world, cluster);
         }
         let at = self.rng.below(cluster.processes.len() as u64) as usize;
         let node = cluster.processes[at].node;
@@ -171,7 +171,7 @@ impl FaultInjector {
                 self.schedule_recovery(world, SECOND, 5 * SECOND, Recovery::Heal(at));
             }
             11 | 12 => {
-                let woken = world.net().break_some(world, node);
+                let woken = world.net().reset_random_connections(world, node);
                 woken.into_iter().for_each(std::task::Waker::wake);
                 self.record(world, format!("{name}: connections break"));
             }
@@ -198,9 +198,9 @@ impl FaultInjector {
     fn crash(&mut self, world: &World, cluster: &mut SimCluster, at: usize) {
         let node = cluster.processes[at].node;
         if world.is_up(node) {
-            let power = self.rng.once_in(2);
-            world.kill(node, power);
-            self.handle_crash(world, cluster, at, power, "");
+            let power_loss = self.rng.once_in(2);
+            world.kill(node, power_loss);
+            self.handle_crash(world, cluster, at, power_loss, "");
         }
     }
 
@@ -211,15 +211,15 @@ impl FaultInjector {
         if process.role == Role::Client || !world.is_up(process.node) {
             return;
         }
-        let of_names = self.rng.once_in(2);
-        let after = self.rng.below(if of_names { 4 } else { 40 }) as u32;
-        let death = ScheduledCrash {
-            after,
-            dir_syncs_only: of_names,
-            power: self.rng.once_in(2),
+        let dir_syncs_only = self.rng.once_in(2);
+        let after = self.rng.below(if dir_syncs_only { 4 } else { 40 }) as u32;
+        let scheduled_crash = ScheduledCrash {
+            operations_left: after,
+            dir_syncs_only: dir_syncs_only,
+            power_loss: self.rng.once_in(2),
         };
-        world.machine(process.node).crash = Some(death);
-        let steps = if of_names {
+        world.machine(process.node).crash = Some(scheduled_crash);
+        let steps = if dir_syncs_only {
             "directory syncs"
         } else {
             "disk operations"
@@ -230,39 +230,40 @@ impl FaultInjector {
         );
     }
 
-    /// Handles the death of a server caused by [`FaultInjector::schedule_crash`]. If `all` is set, cancels the pending deaths.
-    fn handle_scheduled_crash(&mut self, world: &World, cluster: &mut SimCluster, at: usize, all: bool) {
+    /// Handles a crash scheduled by [`FaultInjector::schedule_crash`]. If `end_all` is set, cancels
+    /// the pending crash.
+    fn handle_scheduled_crash(&mut self, world: &World, cluster: &mut SimCluster, at: usize, end_all: bool) {
         let mut machine = world.machine(cluster.processes[at].node);
         let crashed = machine.crashed.take();
-        if all {
+        if end_all {
             machine.crash = None;
         }
         drop(machine);
-        if let Some(death) = crashed {
+        if let Some(scheduled_crash) = crashed {
             self.handle_crash(
                 world,
                 cluster,
                 at,
-                death.power,
+                scheduled_crash.power_loss,
                 " in the middle of a change",
             );
         }
     }
 
-    /// Handles the death of a process. If `power` is set, its machine lost power too.
-    fn handle_crash(&mut self, world: &World, cluster: &mut SimCluster, at: usize, power: bool, when: &str) {
+    /// Handles the crash of a process. If `power_loss` is set, its machine lost power too.
+    fn handle_crash(&mut self, world: &World, cluster: &mut SimCluster, at: usize, power_loss: bool, when: &str) {
         *cluster.processes[at].probe() = crate::cluster::ProcessProbe::default();
-        let lost = if power {
+        let lost = if power_loss {
             world.disks().crash(&cluster.disk(at), &mut self.rng)
         } else {
             String::new()
         };
-        let how = if power {
+        let description = if power_loss {
             format!("loses power{when}, {lost}")
         } else {
             format!("killed{when}")
         };
-        self.record(world, format!("{}: {how}", cluster.processes[at].name));
+        self.record(world, format!("{}: {description}", cluster.processes[at].name));
         self.schedule_recovery(world, 50 * MS, 6 * SECOND, Recovery::Start(at));
     }
 

@@ -13,4 +13,4 @@ mod shim;
 mod workload;
 mod world;
 
-pub use run::{Defect, RunReport, RunSettings, directory, repeatable, run};
+pub use run::{Defect, RunReport, RunSettings, directory, make_repeatable, run};

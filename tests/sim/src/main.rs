@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Parser;
-use dfs_sim::{Defect, RunSettings, repeatable, run};
+use dfs_sim::{Defect, RunSettings, make_repeatable, run};
 
 /// Runs the simulated cluster with many seeds.
 #[derive(Parser)]
@@ -44,7 +44,7 @@ const WALL_MAX_S: u32 = 3600;
 fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     let passed = match args.reproduce.or(args.only) {
-        Some(seed) => one(seed, &args)?,
+        Some(seed) => run_seed(seed, &args)?,
         None => many::run(&args)?,
     };
     Ok(if passed {
@@ -54,8 +54,8 @@ fn main() -> anyhow::Result<ExitCode> {
     })
 }
 
-fn one(seed: u64, args: &Args) -> anyhow::Result<bool> {
-    repeatable().context("cannot re-execute with address space randomization disabled")?;
+fn run_seed(seed: u64, args: &Args) -> anyhow::Result<bool> {
+    make_repeatable().context("cannot re-execute with address space randomization disabled")?;
     let limit = libc::rlimit {
         rlim_cur: CPU_LIMIT_S,
         rlim_max: CPU_LIMIT_S + 10,

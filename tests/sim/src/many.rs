@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::{Args, VIOLATED};
 
 /// Interval between progress messages of a long run.
-const PROGRESS: Duration = Duration::from_secs(60);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs the seeds, and prints each failure and how to reproduce it. Returns `false` if a seed
 /// violated a guarantee or did not terminate.
@@ -22,7 +22,7 @@ const PROGRESS: Duration = Duration::from_secs(60);
 /// # Errors
 /// The process for a seed cannot be started.
 pub(crate) fn run(args: &Args) -> anyhow::Result<bool> {
-    let round = SeedRunner {
+    let runner = SeedRunner {
         args,
         next: AtomicU64::new(args.from),
         totals: Mutex::default(),
@@ -31,19 +31,19 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<bool> {
     };
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..args.jobs.max(1))
-            .map(|_| scope.spawn(|| round.work()))
+            .map(|_| scope.spawn(|| runner.work()))
             .collect();
         workers
             .into_iter()
             .try_for_each(|worker| worker.join().expect("workers do not panic"))
     })?;
-    Ok(round.finish())
+    Ok(runner.finish())
 }
 
 #[derive(Default)]
 struct SeedTotals {
     seeds: u64,
-    bad: Vec<u64>,
+    failed_seeds: Vec<u64>,
     operations: u64,
     reads: u64,
     faults: u64,
@@ -64,12 +64,12 @@ impl SeedRunner<'_> {
             if seed >= self.args.from.saturating_add(self.args.count) {
                 return Ok(());
             }
-            self.record_result(seed, &self.one(seed)?);
+            self.record_result(seed, &self.run_seed(seed)?);
             self.print_progress();
         }
     }
 
-    fn one(&self, seed: u64) -> anyhow::Result<Output> {
+    fn run_seed(&self, seed: u64) -> anyhow::Result<Output> {
         let program = std::env::current_exe().context("cannot find this program")?;
         let mut command = Command::new(program);
         command
@@ -95,13 +95,13 @@ impl SeedRunner<'_> {
         let text = String::from_utf8_lossy(&output.stdout);
         let mut totals = self.totals.lock();
         totals.seeds += 1;
-        let count = |what: &str| number_before(&text, what);
+        let count = |label: &str| number_before(&text, label);
         totals.operations += count(" operations");
         totals.reads += count(" reads");
         totals.faults += count(" faults");
         let passed = output.status.success();
         if !passed {
-            totals.bad.push(seed);
+            totals.failed_seeds.push(seed);
         }
         if self.args.verbose || !passed {
             print!("{text}");
@@ -117,11 +117,11 @@ impl SeedRunner<'_> {
 
     fn print_progress(&self) {
         let mut last_progress = self.last_progress.lock();
-        if last_progress.elapsed() >= PROGRESS {
+        if last_progress.elapsed() >= PROGRESS_INTERVAL {
             *last_progress = Instant::now();
             let totals = self.totals.lock();
             let seeds = totals.seeds;
-            let bad = totals.bad.len();
+            let bad = totals.failed_seeds.len();
             let seconds = self.started.elapsed().as_secs();
             println!(
                 "{seeds} of {} seeds, {bad} with violations, {seconds} s",
@@ -132,28 +132,28 @@ impl SeedRunner<'_> {
 
     fn finish(self) -> bool {
         let mut totals = self.totals.into_inner();
-        totals.bad.sort_unstable();
+        totals.failed_seeds.sort_unstable();
         println!(
             "{} seeds from {} on, {} with violations: {} operations, {} reads, {} faults, {:.1} s",
             totals.seeds,
             self.args.from,
-            totals.bad.len(),
+            totals.failed_seeds.len(),
             totals.operations,
             totals.reads,
             totals.faults,
             self.started.elapsed().as_secs_f64()
         );
-        for seed in &totals.bad {
+        for seed in &totals.failed_seeds {
             println!("  reproduce with: scripts/sim.sh --reproduce {seed}");
         }
-        totals.bad.is_empty()
+        totals.failed_seeds.is_empty()
     }
 }
 
 /// The number before `what` in a report, or 0 if there is none.
-fn number_before(text: &str, what: &str) -> u64 {
+fn number_before(text: &str, label: &str) -> u64 {
     let before = text
-        .split(what)
+        .split(label)
         .next()
         .filter(|before| before.len() < text.len());
     before
@@ -167,7 +167,7 @@ mod tests {
     use super::number_before;
 
     #[test]
-    fn reports_are_read() {
+    fn counts_are_parsed_from_report() {
         let report = "seed 7: 120 operations (3 unknown), 55 reads, 9 faults, healed in 1.0 s";
         assert_eq!(number_before(report, " operations"), 120);
         assert_eq!(number_before(report, " reads"), 55);

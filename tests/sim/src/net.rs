@@ -25,7 +25,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::world::{MS, NodeIndex, Ns, World};
 
-/// Most bytes in flight in one direction.
+/// Maximum number of bytes in flight in one direction.
 const WINDOW_BYTES: usize = 1 << 20;
 /// Interval and maximum number of connection attempts while the network is cut.
 const CONNECT_RETRY: std::time::Duration = std::time::Duration::from_millis(500);
@@ -61,16 +61,16 @@ type Acceptor = mpsc::UnboundedSender<io::Result<Box<dyn SimConnection>>>;
 #[derive(Debug)]
 pub(crate) struct Net {
     rng: Rng,
-    next: u64,
+    next_link_id: u64,
     links: BTreeMap<u64, [End; 2]>,
     listeners: BTreeMap<SocketAddr, (NodeIndex, Acceptor)>,
     hosts: BTreeMap<IpAddr, NodeIndex>,
-    /// Cut directions, as sender and receiver.
+    /// Partitioned links, as (sender, receiver).
     cut: BTreeSet<(NodeIndex, NodeIndex)>,
     /// Machines without power, whose peers are not notified.
-    off: BTreeSet<NodeIndex>,
-    /// Typical delay of slow directions.
-    slow: BTreeMap<(NodeIndex, NodeIndex), Ns>,
+    powered_off_nodes: BTreeSet<NodeIndex>,
+    /// Typical delay of each slow link, by (sender, receiver).
+    slow_links: BTreeMap<(NodeIndex, NodeIndex), Ns>,
     pub(crate) typical_ns: Ns,
 }
 
@@ -78,13 +78,13 @@ impl Net {
     pub(crate) fn new(rng: Rng) -> Self {
         Self {
             rng,
-            next: 0,
+            next_link_id: 0,
             links: BTreeMap::new(),
             listeners: BTreeMap::new(),
             hosts: BTreeMap::new(),
             cut: BTreeSet::new(),
-            off: BTreeSet::new(),
-            slow: BTreeMap::new(),
+            powered_off_nodes: BTreeSet::new(),
+            slow_links: BTreeMap::new(),
             typical_ns: MS / 2,
         }
     }
@@ -105,13 +105,13 @@ impl Net {
     }
 
     pub(crate) fn slow_down(&mut self, from: NodeIndex, to: NodeIndex, typical_ns: Ns) {
-        self.slow.insert((from, to), typical_ns);
+        self.slow_links.insert((from, to), typical_ns);
     }
 
     /// Ends all cuts and delays.
     pub(crate) fn heal(&mut self, world: &World) {
         self.cut.clear();
-        self.slow.clear();
+        self.slow_links.clear();
         for link in self.links.keys().copied().collect::<Vec<_>>() {
             self.resume(world, link);
         }
@@ -120,7 +120,7 @@ impl Net {
     /// Ends the cuts and delays of one machine.
     pub(crate) fn heal_node(&mut self, world: &World, node: NodeIndex) {
         self.cut.retain(|(from, to)| *from != node && *to != node);
-        self.slow
+        self.slow_links
             .retain(|(from, to), _| *from != node && *to != node);
         for link in self.links.keys().copied().collect::<Vec<_>>() {
             if self.links[&link].iter().any(|end| end.node == node) {
@@ -148,7 +148,7 @@ impl Net {
 
     fn delay(&mut self, from: NodeIndex, to: NodeIndex) -> Ns {
         let typical = self
-            .slow
+            .slow_links
             .get(&(from, to))
             .copied()
             .unwrap_or(self.typical_ns);
@@ -156,7 +156,7 @@ impl Net {
     }
 
     /// Breaks some connections of a machine.
-    pub(crate) fn break_some(&mut self, world: &World, node: NodeIndex) -> Vec<Waker> {
+    pub(crate) fn reset_random_connections(&mut self, world: &World, node: NodeIndex) -> Vec<Waker> {
         let mut woken = Vec::new();
         for link in self.links.keys().copied().collect::<Vec<_>>() {
             if self.links[&link].iter().any(|end| end.node == node) && self.rng.once_in(2) {
@@ -177,41 +177,41 @@ impl Net {
             end.in_flight_bytes = 0;
             woken.extend(end.reader.take());
             woken.extend(end.writer.take());
-            world.touch(end.node);
+            world.mark_runnable(end.node);
         }
         woken
     }
 
     /// Handles the death of the process on a machine.
-    pub(crate) fn node_dies(&mut self, world: &World, node: NodeIndex, power: bool) {
+    pub(crate) fn node_dies(&mut self, world: &World, node: NodeIndex, power_loss: bool) {
         self.listeners.retain(|_, (owner, _)| *owner != node);
-        if power {
-            self.off.insert(node);
+        if power_loss {
+            self.powered_off_nodes.insert(node);
         }
         let mut woken = Vec::new();
         for link in self.links.keys().copied().collect::<Vec<_>>() {
             let ends = &self.links[&link];
-            let Some(mine) = ends.iter().position(|end| end.node == node) else {
+            let Some(local_end) = ends.iter().position(|end| end.node == node) else {
                 continue;
             };
-            let held_back = power && self.is_cut(node, ends[1 - mine].node);
+            let held_back = power_loss && self.is_cut(node, ends[1 - local_end].node);
             let ends = self.links.get_mut(&link).expect("listed");
             if held_back {
                 // The sender that would retransmit this data is gone.
-                ends[1 - mine].in_flight.clear();
-                ends[1 - mine].in_flight_bytes = 0;
+                ends[1 - local_end].in_flight.clear();
+                ends[1 - local_end].in_flight_bytes = 0;
             }
-            if ends[mine].closed {
+            if ends[local_end].closed {
                 continue;
             }
-            ends[mine].closed = true;
-            ends[mine].powered_off = power;
-            ends[mine].reader = None;
-            ends[mine].writer = None;
+            ends[local_end].closed = true;
+            ends[local_end].powered_off = power_loss;
+            ends[local_end].reader = None;
+            ends[local_end].writer = None;
             // If the machine is still up, its kernel resets the connections of the killed process.
-            if !power {
+            if !power_loss {
                 let mut sides = [false; 2];
-                sides[1 - mine] = true;
+                sides[1 - local_end] = true;
                 woken.extend(self.break_link(world, link, sides));
             }
         }
@@ -219,10 +219,10 @@ impl Net {
         self.links.retain(|_, ends| !(ends[0].closed && ends[1].closed));
     }
 
-    /// Restores the power of a machine. It resets all connections that it does not know.
+    /// Restores the power of a machine, which resets its connections from before the power failure.
     pub(crate) fn power_on(&mut self, world: &World, node: NodeIndex) -> Vec<Waker> {
         let mut woken = Vec::new();
-        if !self.off.remove(&node) {
+        if !self.powered_off_nodes.remove(&node) {
             return woken;
         }
         for link in self.links.keys().copied().collect::<Vec<_>>() {
@@ -276,7 +276,7 @@ impl Net {
         };
         let from = ends[1 - end].node;
         let to = ends[end].node;
-        if self.is_cut(from, to) || self.off.contains(&to) {
+        if self.is_cut(from, to) || self.powered_off_nodes.contains(&to) {
             return woken;
         }
         let ends = self.links.get_mut(&link).expect("looked up");
@@ -302,7 +302,7 @@ impl Net {
         if bytes == 0 && !last {
             return woken;
         }
-        if world.keeps_lines() {
+        if world.keeps_trace_text() {
             world.trace_line(&format!(
                 "{from} -> {to}: {bytes} bytes{}",
                 if last { ", end" } else { "" }
@@ -312,18 +312,18 @@ impl Net {
         }
         if let Some(reader) = ends[end].reader.take() {
             woken.push(reader);
-            world.touch(to);
+            world.mark_runnable(to);
         }
         if let Some(writer) = ends[1 - end].writer.take() {
             woken.push(writer);
-            world.touch(from);
+            world.mark_runnable(from);
         }
         woken
     }
 
     fn open(&mut self, from: NodeIndex, to: NodeIndex) -> (Socket, Socket) {
-        let link = self.next;
-        self.next += 1;
+        let link = self.next_link_id;
+        self.next_link_id += 1;
         let end = |node| End {
             node,
             ..End::default()
@@ -332,7 +332,7 @@ impl Net {
         (Socket { link, end: 0 }, Socket { link, end: 1 })
     }
 
-    fn leave(&mut self, world: &World, link: u64, end: usize) {
+    fn close_end(&mut self, world: &World, link: u64, end: usize) {
         self.send(world, link, end, Segment::End);
         let Some(ends) = self.links.get_mut(&link) else {
             return;
@@ -370,19 +370,19 @@ impl AsyncRead for Socket {
             if end.broken {
                 return Poll::Ready(Err(reset()));
             }
-            let mut got = false;
+            let mut has_read = false;
             while buf.remaining() > 0
                 && let Some(first) = end.arrived.front_mut()
             {
                 let take = first.len().min(buf.remaining());
                 buf.put_slice(&first[..take]);
                 first.advance(take);
-                got = true;
+                has_read = true;
                 if first.is_empty() {
                     end.arrived.pop_front();
                 }
             }
-            if got || end.ended {
+            if has_read || end.ended {
                 return Poll::Ready(Ok(()));
             }
             end.reader = Some(cx.waker().clone());
@@ -442,7 +442,7 @@ impl Drop for Socket {
     fn drop(&mut self) {
         World::with(|world| {
             if !world.is_dying() {
-                world.net().leave(world, self.link, self.end);
+                world.net().close_end(world, self.link, self.end);
             }
         });
     }
@@ -465,15 +465,15 @@ pub(crate) fn connect(address: &str) -> SimConnecting {
     Box::pin(async move {
         let address = address.map_err(io::Error::other)?;
         for _ in 0..CONNECT_TRIES {
-            let there = World::with(|world| {
+            let route = World::with(|world| {
                 let mut net = world.net();
                 let from = world.current()?;
                 let to = *net.hosts.get(&address.ip())?;
                 let reachable =
-                    !net.is_cut(from, to) && !net.is_cut(to, from) && !net.off.contains(&to);
+                    !net.is_cut(from, to) && !net.is_cut(to, from) && !net.powered_off_nodes.contains(&to);
                 Some((reachable, net.delay(from, to)))
             });
-            let Some((reachable, delay)) = there.flatten() else {
+            let Some((reachable, delay)) = route.flatten() else {
                 return Err(io::ErrorKind::HostUnreachable.into());
             };
             if !reachable {
@@ -481,17 +481,17 @@ pub(crate) fn connect(address: &str) -> SimConnecting {
                 continue;
             }
             tokio::time::sleep(std::time::Duration::from_nanos(2 * delay)).await;
-            let made = World::with(|world| {
+            let connected = World::with(|world| {
                 let mut net = world.net();
                 let from = world.current()?;
                 let (to, acceptor) = net.listeners.get(&address).cloned()?;
                 let (near, far) = net.open(from, to);
-                world.touch(to);
+                world.mark_runnable(to);
                 drop(net);
                 acceptor.send(Ok(Box::new(far))).ok()?;
                 Some(near)
             });
-            return match made.flatten() {
+            return match connected.flatten() {
                 Some(socket) => Ok(Box::new(socket) as Box<dyn SimConnection>),
                 None => Err(io::ErrorKind::ConnectionRefused.into()),
             };

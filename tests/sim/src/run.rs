@@ -98,19 +98,19 @@ impl fmt::Display for RunReport {
 /// Interval between checks of the cluster's state.
 const POLL_INTERVAL: Ns = 500 * MS;
 /// Longest time until the cluster is up.
-const START_MAX: Ns = 30 * SECOND;
+const STARTUP_TIMEOUT: Ns = 30 * SECOND;
 /// Longest time from the last fault until the cluster has recovered.
-const HEAL_MAX: Ns = 150 * SECOND;
+const RECOVERY_TIMEOUT: Ns = 150 * SECOND;
 /// Longest duration of the final reads.
-const AUDIT_MAX: Ns = 90 * SECOND;
+const AUDIT_TIMEOUT: Ns = 90 * SECOND;
 /// Guaranteed failover time with the default Raft timeouts. Doubled for seeds that double the
 /// timeouts.
-const ELECTION_MAX: Ns = 2 * SECOND;
+const FAILOVER_TIME_MAX: Ns = 2 * SECOND;
 
 static INSTALL: Once = Once::new();
 
 /// Runs a seed on a new thread. To repeat exactly, a process must run only one seed, because libraries keep counters
-/// per process and memory addresses influence the order of some events, see [`repeatable`].
+/// per process and memory addresses influence the order of some events, see [`make_repeatable`].
 ///
 /// # Panics
 /// The thread cannot be created, or the simulation itself fails.
@@ -135,7 +135,7 @@ pub fn run(settings: &RunSettings) -> RunReport {
     let seed = settings.seed;
     let running = thread
         .spawn(move || run_on_this_thread(&settings))
-        .expect("a thread can be made");
+        .expect("the simulation thread starts");
     match running.join() {
         Ok(report) => report,
         Err(panic) => {
@@ -151,7 +151,7 @@ pub fn run(settings: &RunSettings) -> RunReport {
 ///
 /// # Errors
 /// The program cannot be restarted.
-pub fn repeatable() -> std::io::Result<()> {
+pub fn make_repeatable() -> std::io::Result<()> {
     use std::os::unix::process::CommandExt as _;
     if shim::fix_addresses() {
         return Ok(());
@@ -183,7 +183,7 @@ struct Run {
     faults: FaultInjector,
     settings: RunSettings,
     violations: Vec<String>,
-    healed_in: Ns,
+    recovery_ns: Ns,
 }
 
 fn run_on_this_thread(settings: &RunSettings) -> RunReport {
@@ -191,7 +191,7 @@ fn run_on_this_thread(settings: &RunSettings) -> RunReport {
     let process = std::process::id();
     let root = directory(process);
     let _ = fs::remove_dir_all(&root);
-    fs::create_dir_all(root.join(".removed")).expect("a directory in memory");
+    fs::create_dir_all(root.join(".removed")).expect("the disk directory is created on tmpfs");
     let world = World::new(seed, &root, settings.keep_trace);
     // Everything that uses random numbers, including every hash map, must be created while the world controls this
     // thread.
@@ -211,13 +211,13 @@ impl Run {
         let cluster = SimCluster::new(world, seed, root, [3, 4, 3], settings.defect);
         let mut faults = FaultInjector::new(seed, &cluster);
         // This defect shows only after three specific faults in a row, which would be rare among all the others.
-        faults.names_only = settings.defect == Some(Defect::NamesNotSynced);
+        faults.dir_entries_only = settings.defect == Some(Defect::NamesNotSynced);
         let run = Self {
             cluster,
             faults,
             settings,
             violations: Vec::new(),
-            healed_in: 0,
+            recovery_ns: 0,
         };
         run.inject_defect(world);
         run
@@ -285,7 +285,7 @@ impl Run {
             self.cluster.start(world, at);
         }
         let storages = self.cluster.with_role(Role::Storage).len();
-        let up = self.wait_for(world, START_MAX, |run| {
+        let up = self.wait_for(world, STARTUP_TIMEOUT, |run| {
             run.cluster
                 .leader()
                 .is_some_and(|leader| leader.read_local(|state| state.nodes().count()) == storages)
@@ -301,7 +301,7 @@ impl Run {
             .collect();
         let meta = self.cluster.meta_addresses();
         let shared = self.cluster.shared.clone();
-        let prepared = self.on_client(world, START_MAX, async move {
+        let prepared = self.on_client(world, STARTUP_TIMEOUT, async move {
             let dfs = workload::connect(&meta, "first").await?;
             workload::prepare(&dfs, &shared, &names).await?;
             dfs.close().await;
@@ -344,7 +344,7 @@ impl Run {
         let end = world.now() + 15 * SECOND;
         while world.now() < end {
             self.faults.inject(world, &mut self.cluster);
-            let pause = self.faults.pause();
+            let pause = self.faults.next_delay();
             self.wait(world, pause);
             self.faults.recover(world, &mut self.cluster, false);
         }
@@ -356,18 +356,18 @@ impl Run {
         self.cluster.shared.stop.store(true, Ordering::Relaxed);
         let since = world.now();
         let mut missing = String::new();
-        let recovered = self.wait_for(world, HEAL_MAX, |run| match run.unrecovered_reason() {
+        let recovered = self.wait_for(world, RECOVERY_TIMEOUT, |run| match run.unrecovered_reason() {
             None => true,
             Some(reason) => {
                 missing = reason;
                 false
             }
         });
-        self.healed_in = world.now() - since;
+        self.recovery_ns = world.now() - since;
         if !recovered {
             self.violations.push(format!(
                 "not recovered {} s after the last fault: {missing}",
-                HEAL_MAX / SECOND
+                RECOVERY_TIMEOUT / SECOND
             ));
         }
         // End the clients before the final reads, so that no unrecorded change can interfere.
@@ -376,21 +376,21 @@ impl Run {
         }
         let meta = self.cluster.meta_addresses();
         let shared = self.cluster.shared.clone();
-        let audited = self.on_client(world, AUDIT_MAX, async move {
+        let audited = self.on_client(world, AUDIT_TIMEOUT, async move {
             workload::audit(&meta, &shared).await
         });
         if let Err(error) = audited {
             self.violations
                 .push(format!("the final read failed: {error}"));
         }
-        let agree = self.wait_for(world, 10 * SECOND, |run| run.replicas_differ().is_none());
+        let agree = self.wait_for(world, 10 * SECOND, |run| run.find_state_divergence().is_none());
         if !agree {
-            let how = self.replicas_differ().unwrap_or_default();
+            let description = self.find_state_divergence().unwrap_or_default();
             self.violations
-                .push(format!("the metadata nodes do not agree: {how}"));
+                .push(format!("the metadata nodes do not agree: {description}"));
         }
         self.check_state();
-        // A clock that was made wrong on purpose must be detected by its effects on clients, not by a late election.
+        // The slow-clock defect must be detected by its effects on clients, not by a late election.
         if self.settings.defect.is_none() {
             self.check_election(world);
         }
@@ -410,9 +410,9 @@ impl Run {
         // A paused leader does not know that it was replaced.
         *self.cluster.processes[at].probe() = crate::cluster::ProcessProbe::default();
         let max = if has_default_elections(self.settings.seed) {
-            ELECTION_MAX
+            FAILOVER_TIME_MAX
         } else {
-            2 * ELECTION_MAX
+            2 * FAILOVER_TIME_MAX
         };
         if !self.wait_for(world, max, |run| run.cluster.leader_index().is_some()) {
             self.violations
@@ -436,19 +436,19 @@ impl Run {
             if let Some((_, version)) = state.garbage().next() {
                 return Some(format!("version {version} is not released"));
             }
-            let doomed = current_nodes(state).find_map(|node| {
+            let pending_delete = current_nodes(state).find_map(|node| {
                 state
                     .pending_deletes(node.id)
                     .next()
                     .map(|(chunk, _)| (node.id, chunk))
             });
-            doomed.map(|(node, chunk)| format!("chunk {chunk} is to be deleted on node {node}"))
+            pending_delete.map(|(node, chunk)| format!("chunk {chunk} is to be deleted on node {node}"))
         });
-        reason.or_else(|| leader.read_local(|state| self.disks_differ(state)))
+        reason.or_else(|| leader.read_local(|state| self.find_disk_mismatch(state)))
     }
 
     /// Compares the chunks on the disks with those recorded in the metadata.
-    fn disks_differ(&self, state: &MetaState) -> Option<String> {
+    fn find_disk_mismatch(&self, state: &MetaState) -> Option<String> {
         let _bypass = Bypass::new();
         for at in self.cluster.with_role(Role::Storage) {
             let name = &self.cluster.processes[at].name;
@@ -456,27 +456,27 @@ impl Run {
                 continue;
             };
             let recorded: BTreeSet<ChunkId> = state.chunks_on(node.id, None).collect();
-            let mut held = BTreeSet::new();
+            let mut on_disk = BTreeSet::new();
             for path in chunk_files(self.cluster.disk(at)) {
                 let stem = path
                     .file_stem()
                     .and_then(|stem| stem.to_str())
                     .unwrap_or_default();
-                held.extend(stem.parse::<ChunkId>().ok());
+                on_disk.extend(stem.parse::<ChunkId>().ok());
             }
-            if let Some(chunk) = recorded.difference(&held).next() {
+            if let Some(chunk) = recorded.difference(&on_disk).next() {
                 return Some(format!(
                     "{name} does not hold chunk {chunk}, which is recorded"
                 ));
             }
-            if let Some(chunk) = held.difference(&recorded).next() {
+            if let Some(chunk) = on_disk.difference(&recorded).next() {
                 return Some(format!("{name} holds chunk {chunk}, which is not recorded"));
             }
         }
         None
     }
 
-    fn replicas_differ(&self) -> Option<String> {
+    fn find_state_divergence(&self) -> Option<String> {
         let mut first: Option<(String, u64, MetaState)> = None;
         for at in self.cluster.with_role(Role::Meta) {
             let process = &self.cluster.processes[at];
@@ -525,9 +525,9 @@ impl Run {
                 .write_snapshot(&mut snapshot)
                 .map(|()| MetaState::read_snapshot(&mut snapshot.as_slice()));
             if !matches!(&restored, Ok(Ok(restored)) if *restored == state) {
-                let how = restored.map(|read| read.map(drop));
+                let description = restored.map(|read| read.map(drop));
                 self.violations.push(format!(
-                    "a snapshot of the state of {name} does not restore it: {how:?}"
+                    "a snapshot of the state of {name} does not restore it: {description:?}"
                 ));
             }
         }
@@ -586,7 +586,7 @@ impl Run {
             faults: self.faults.log,
             operations,
             reads,
-            seconds: (seconds(self.healed_in), total),
+            seconds: (seconds(self.recovery_ns), total),
             failures,
             turns,
         }

@@ -178,19 +178,19 @@ fn open_at(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
         }
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
         let is_new = flags & libc::O_CREAT != 0 && !path.exists();
-        let cut = flags & libc::O_TRUNC != 0 && writes;
-        let dead = if is_new || cut {
-            !world.changes_disk(false)
+        let truncates = flags & libc::O_TRUNC != 0 && writes;
+        let has_crashed = if is_new || truncates {
+            !world.before_disk_operation(false)
         } else {
             writes && world.is_dying()
         };
-        if dead {
+        if has_crashed {
             return fail(libc::EIO);
         }
         if let Some(errno) = world.disk_fault(&path, writes && flags & libc::O_CREAT != 0) {
             return fail(errno);
         }
-        if cut && !is_new {
+        if truncates && !is_new {
             world.disks().before_truncate(&path, 0);
         }
         let fd = open();
@@ -230,7 +230,7 @@ fn before_write(fd: RawFd, offset: Option<u64>, length: u64) -> WriteDecision {
         let Some(path) = world.disks().path_of(fd) else {
             return WriteDecision::Proceed;
         };
-        if !world.changes_disk(false) {
+        if !world.before_disk_operation(false) {
             return WriteDecision::Fail(libc::EIO);
         }
         if let Some(errno) = world.disk_fault(&path, true) {
@@ -280,7 +280,7 @@ extern "C" fn ftruncate64(fd: RawFd, length: off_t) -> c_int {
         let Some(path) = world.disks().path_of(fd) else {
             return false;
         };
-        if !world.changes_disk(false) {
+        if !world.before_disk_operation(false) {
             return true;
         }
         world
@@ -298,7 +298,7 @@ extern "C" fn ftruncate64(fd: RawFd, length: off_t) -> c_int {
 fn sync(fd: RawFd) -> c_int {
     let synced = World::on_files(|world| {
         let path = world.disks().path_of(fd)?;
-        if !world.changes_disk(path.is_dir()) {
+        if !world.before_disk_operation(path.is_dir()) {
             return Some(fail(libc::EIO));
         }
         if let Some(errno) = world.disk_fault(&path, false) {
@@ -330,7 +330,7 @@ extern "C" fn fdatasync(fd: RawFd) -> c_int {
 extern "C" fn syncfs(fd: RawFd) -> c_int {
     let synced = World::on_files(|world| {
         let path = world.disks().path_of(fd)?;
-        if !world.changes_disk(true) {
+        if !world.before_disk_operation(true) {
             return Some(fail(libc::EIO));
         }
         world.disks().synced_all(&path);
@@ -351,7 +351,7 @@ extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
         if !world.disks().covers(&from) {
             return None;
         }
-        if !world.changes_disk(false) {
+        if !world.before_disk_operation(false) {
             return Some(fail(libc::EIO));
         }
         if let Some(errno) = world.disk_fault(&from, false) {
@@ -382,7 +382,7 @@ extern "C" fn unlink(path: *const c_char) -> c_int {
         if !world.disks().covers(&path) {
             return None;
         }
-        if !world.changes_disk(false) {
+        if !world.before_disk_operation(false) {
             return Some(fail(libc::EIO));
         }
         Some(world.disks().unlink(&path).map_or_else(fail, |()| 0))
@@ -403,7 +403,7 @@ extern "C" fn mkdir(path: *const c_char, mode: mode_t) -> c_int {
         if !world.disks().covers(&path) {
             return make();
         }
-        if !world.changes_disk(false) {
+        if !world.before_disk_operation(false) {
             return fail(libc::EIO);
         }
         let result = make();
@@ -417,7 +417,7 @@ extern "C" fn mkdir(path: *const c_char, mode: mode_t) -> c_int {
 
 #[unsafe(no_mangle)]
 extern "C" fn rmdir(path: *const c_char) -> c_int {
-    if World::on_files(|world| world.disks().covers(&path_of(path)) && !world.changes_disk(false))
+    if World::on_files(|world| world.disks().covers(&path_of(path)) && !world.before_disk_operation(false))
         == Some(true)
     {
         return fail(libc::EIO);

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{Client, Error, NewFile, NewNode, Options, RenameFlags};
+use dfs_client::{Client, Error, NewFile, MknodOptions, Options, RenameFlags};
 use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr};
 use dfs_rpc::backoff::BackoffPolicy;
 use dfs_tests::{
@@ -46,7 +46,7 @@ pub(crate) struct WorkloadRecords {
     /// Checksums of all contents that a client may have committed.
     contents: BTreeSet<u64>,
     /// Checksum of the content of each file that never changes, by inode.
-    fixed: BTreeMap<u64, u64>,
+    immutable_checksums: BTreeMap<u64, u64>,
     pub(crate) registers: Vec<u64>,
     pub(crate) directories: Vec<u64>,
     /// Directory in which each client creates new files.
@@ -60,7 +60,7 @@ impl WorkloadState {
         self.inner.lock()
     }
 
-    fn violation(&self, text: String) {
+    fn record_violation(&self, text: String) {
         self.lock().violations.push(text);
     }
 
@@ -122,13 +122,13 @@ pub(crate) async fn prepare(
     clients: &[String],
 ) -> Result<(), Error> {
     for index in 0..DIRECTORIES {
-        let made = dfs
+        let created = dfs
             .mkdir(InodeId::ROOT, format!("dir{index}").as_bytes(), 0o755, 0, 0)
             .await?;
-        shared.lock().directories.push(made.ino.0);
+        shared.lock().directories.push(created.ino.0);
     }
     for client in clients {
-        let made = dfs
+        let created = dfs
             .mkdir(
                 InodeId::ROOT,
                 format!("new-{client}").as_bytes(),
@@ -140,19 +140,19 @@ pub(crate) async fn prepare(
         shared
             .lock()
             .staging_dirs
-            .insert(client.clone(), made.ino.0);
+            .insert(client.clone(), created.ino.0);
     }
     for index in 0..REGISTERS {
         let name = format!("register{index}");
-        let node = NewNode {
+        let node = MknodOptions {
             kind: FileKind::File,
             mode: 0o644,
             uid: 0,
             gid: 0,
             rdev: 0,
         };
-        let made = dfs.mknod(InodeId::ROOT, name.as_bytes(), node).await?;
-        shared.lock().registers.push(made.ino.0);
+        let created = dfs.mknod(InodeId::ROOT, name.as_bytes(), node).await?;
+        shared.lock().registers.push(created.ino.0);
     }
     Ok(())
 }
@@ -181,7 +181,7 @@ pub(crate) async fn client(meta: Vec<String>, name: String, seed: u64, shared: A
         if let Err(error) = worker.await
             && error.is_panic()
         {
-            shared.violation(format!("client {name} panicked: {error}"));
+            shared.record_violation(format!("client {name} panicked: {error}"));
         }
     }
     dfs.close().await;
@@ -213,7 +213,7 @@ impl WorkloadClient {
         }
     }
 
-    fn value(&mut self) -> Vec<u8> {
+    fn new_content(&mut self) -> Vec<u8> {
         let id = self.shared.values.fetch_add(1, Ordering::Relaxed);
         let length = match self.rng.below(10) {
             0 => self.rng.range(60_000, 140_000),
@@ -260,22 +260,22 @@ impl WorkloadClient {
     }
 
     /// Records the result of a change.
-    fn end(&self, begun: usize, outcome: Outcome) {
-        let operation = &mut self.shared.lock().operations[begun];
+    fn end(&self, operation_index: usize, outcome: Outcome) {
+        let operation = &mut self.shared.lock().operations[operation_index];
         operation.returned = now();
         operation.outcome = outcome;
         trace(&operation.to_string());
     }
 
-    fn failed(&self, what: &str, error: &Error) {
+    fn record_failure(&self, operation: &str, error: &Error) {
         *self
             .shared
             .lock()
             .failures
-            .entry(format!("{what}: {:?}", error.code()))
+            .entry(format!("{operation}: {:?}", error.code()))
             .or_default() += 1;
-        if World::with(World::keeps_lines) == Some(true) {
-            trace(&format!("{} {what} failed: {error}", self.name));
+        if World::with(World::keeps_trace_text) == Some(true) {
+            trace(&format!("{} {operation} failed: {error}", self.name));
         }
     }
 
@@ -294,16 +294,16 @@ impl WorkloadClient {
     async fn write_register(&mut self) {
         let index = self.rng.below(u64::from(REGISTERS));
         let ino = InodeId(self.shared.lock().registers[index as usize]);
-        let bytes = self.value();
+        let bytes = self.new_content();
         let value = digest(&bytes);
         let writer = match self.dfs.open_writer(ino, true).await {
             Ok(writer) => writer,
-            Err(error) => return self.failed("open to write", &error),
+            Err(error) => return self.record_failure("open to write", &error),
         };
         if let Err(error) = writer.write_at(0, &bytes).await {
-            return self.failed("write", &error);
+            return self.record_failure("write", &error);
         }
-        let begun = self.begin(Object::Register(index as u32), Call::Write { value });
+        let operation_index = self.begin(Object::Register(index as u32), Call::Write { value });
         let committed = if self.rng.once_in(2) {
             writer.commit(SetAttr::default()).await
         } else {
@@ -312,18 +312,18 @@ impl WorkloadClient {
         let outcome = match committed {
             Ok(_) => Outcome::Done,
             Err(error) => {
-                self.failed("publish", &error);
+                self.record_failure("publish", &error);
                 Outcome::Unknown
             }
         };
-        self.end(begun, outcome);
+        self.end(operation_index, outcome);
     }
 
     async fn read_register(&mut self) {
         let index = self.rng.below(u64::from(REGISTERS));
         let ino = InodeId(self.shared.lock().registers[index as usize]);
         let called = now();
-        let outcome = match self.content(ino).await {
+        let outcome = match self.read_content(ino).await {
             Ok((value, opened)) => {
                 let operation = Operation {
                     object: Object::Register(index as u32),
@@ -339,9 +339,9 @@ impl WorkloadClient {
             }
             Err(error) => error,
         };
-        self.failed("read", &outcome);
+        self.record_failure("read", &outcome);
         if outcome.code() == ErrorCode::NotFound {
-            self.shared.violation(format!(
+            self.shared.record_violation(format!(
                 "{} finds register {index} missing: {outcome}",
                 self.name
             ));
@@ -349,7 +349,7 @@ impl WorkloadClient {
     }
 
     /// Reads the current content of a file. Returns its checksum and the time at which the version was chosen.
-    async fn content(&self, ino: InodeId) -> Result<(u64, Ns), Error> {
+    async fn read_content(&self, ino: InodeId) -> Result<(u64, Ns), Error> {
         let reader = self.dfs.open_reader(ino).await?;
         let opened = now();
         let length = usize::try_from(reader.size()).unwrap_or(usize::MAX);
@@ -371,7 +371,7 @@ impl WorkloadClient {
     /// Creates a complete file with a unique name.
     async fn new_file(&mut self) -> Result<(Vec<u8>, Attr), Error> {
         let name = format!("{}-{:x}", self.name, self.rng.next());
-        let bytes = self.value();
+        let bytes = self.new_content();
         let file = NewFile {
             mode: 0o644,
             uid: 0,
@@ -384,7 +384,7 @@ impl WorkloadClient {
             .await?;
         self.shared
             .lock()
-            .fixed
+            .immutable_checksums
             .insert(created.attr.ino.0, digest(&bytes));
         let writer = self.dfs.open_new_writer(&created).await?;
         // Write in pieces, as applications do.
@@ -400,9 +400,9 @@ impl WorkloadClient {
         let name = self.name();
         let (new, attr) = match self.new_file().await {
             Ok(new) => new,
-            Err(error) => return self.failed("new file", &error),
+            Err(error) => return self.record_failure("new file", &error),
         };
-        let begun = self.begin(
+        let operation_index = self.begin(
             object,
             Call::Put {
                 name,
@@ -422,29 +422,29 @@ impl WorkloadClient {
         let outcome = match renamed {
             Ok(()) => Outcome::Done,
             Err(error) => {
-                self.failed("put", &error);
+                self.record_failure("put", &error);
                 if error.code() == ErrorCode::NotFound {
                     self.shared
-                        .violation(format!("{}: a new file is missing: {error}", self.name));
+                        .record_violation(format!("{}: a new file is missing: {error}", self.name));
                 }
                 Outcome::Unknown
             }
         };
-        self.end(begun, outcome);
+        self.end(operation_index, outcome);
     }
 
     async fn unlink(&mut self) {
         let (object, dir) = self.directory();
         let name = self.name();
-        let begun = self.begin(object, Call::Unlink { name });
+        let operation_index = self.begin(object, Call::Unlink { name });
         let outcome = match self.dfs.unlink(dir, &[b'a' + name]).await {
             Ok(_) => Outcome::Done,
             Err(error) => {
-                self.failed("unlink", &error);
+                self.record_failure("unlink", &error);
                 outcome_of(error.code())
             }
         };
-        self.end(begun, outcome);
+        self.end(operation_index, outcome);
     }
 
     async fn rename(&mut self) {
@@ -453,7 +453,7 @@ impl WorkloadClient {
         let to = (from + 1 + self.rng.below(u64::from(NAMES) - 1) as u8) % NAMES;
         let (no_replace, exchange) =
             [(false, false), (true, false), (false, true)][self.rng.below(3) as usize];
-        let begun = self.begin(
+        let operation_index = self.begin(
             object,
             Call::Rename {
                 from,
@@ -473,35 +473,35 @@ impl WorkloadClient {
         {
             Ok(()) => Outcome::Done,
             Err(error) => {
-                self.failed("rename", &error);
+                self.record_failure("rename", &error);
                 outcome_of(error.code())
             }
         };
-        self.end(begun, outcome);
+        self.end(operation_index, outcome);
     }
 
     async fn make(&mut self) {
         let (object, dir) = self.directory();
         let name = self.name();
-        let node = NewNode {
+        let node = MknodOptions {
             kind: FileKind::File,
             mode: 0o600,
             uid: 0,
             gid: 0,
             rdev: 0,
         };
-        let begun = self.begin(object, Call::Make { name });
+        let operation_index = self.begin(object, Call::Make { name });
         let outcome = match self.dfs.mknod(dir, &[b'a' + name], node).await {
             Ok(attr) => {
-                self.shared.lock().fixed.insert(attr.ino.0, 0);
+                self.shared.lock().immutable_checksums.insert(attr.ino.0, 0);
                 Outcome::Made(attr.ino.0)
             }
             Err(error) => {
-                self.failed("make", &error);
+                self.record_failure("make", &error);
                 outcome_of(error.code())
             }
         };
-        self.end(begun, outcome);
+        self.end(operation_index, outcome);
     }
 
     async fn list(&mut self) {
@@ -516,7 +516,7 @@ impl WorkloadClient {
                     .collect();
                 self.record(object, Call::List, called, Outcome::Names(names));
             }
-            Err(error) => self.failed("list", &error),
+            Err(error) => self.record_failure("list", &error),
         }
     }
 
@@ -527,7 +527,7 @@ impl WorkloadClient {
         let attr = match self.dfs.lookup(dir, &[b'a' + name]).await {
             Ok(attr) => attr,
             Err(error) => {
-                self.failed("look up", &error);
+                self.record_failure("look up", &error);
                 if error.code() == ErrorCode::NotFound {
                     self.record(object, Call::Lookup { name }, called, Outcome::Missing);
                 }
@@ -540,20 +540,20 @@ impl WorkloadClient {
             called,
             Outcome::Found(attr.ino.0),
         );
-        match self.content(attr.ino).await {
-            Ok((value, _)) => self.check_fixed(attr.ino, value),
+        match self.read_content(attr.ino).await {
+            Ok((value, _)) => self.check_immutable(attr.ino, value),
             // The file was replaced or removed in the meantime.
-            Err(error) => self.failed("read found", &error),
+            Err(error) => self.record_failure("read found", &error),
         }
     }
 
-    fn check_fixed(&self, ino: InodeId, value: u64) {
+    fn check_immutable(&self, ino: InodeId, value: u64) {
         let mut shared = self.shared.lock();
-        let wanted = shared.fixed.get(&ino.0).copied();
-        if wanted.is_some_and(|wanted| wanted != value) {
+        let expected = shared.immutable_checksums.get(&ino.0).copied();
+        if expected.is_some_and(|expected| expected != value) {
             let name = &self.name;
             shared.violations.push(format!(
-                "{name} read {value:x} in inode {ino}, which holds {wanted:x?}"
+                "{name} read {value:x} in inode {ino}, which holds {expected:x?}"
             ));
         }
     }
@@ -572,7 +572,7 @@ pub(crate) async fn audit(meta: &[String], shared: &Arc<WorkloadState>) -> Resul
     for index in 0..REGISTERS {
         let ino = InodeId(shared.lock().registers[index as usize]);
         let called = now();
-        let (value, _) = client.content(ino).await?;
+        let (value, _) = client.read_content(ino).await?;
         client.record(
             Object::Register(index),
             Call::Read,
@@ -596,25 +596,25 @@ pub(crate) async fn audit(meta: &[String], shared: &Arc<WorkloadState>) -> Resul
             Outcome::Names(names),
         );
         for entry in page.entries {
-            let (value, _) = client.content(entry.ino).await?;
-            client.check_fixed(entry.ino, value);
+            let (value, _) = client.read_content(entry.ino).await?;
+            client.check_immutable(entry.ino, value);
         }
     }
     let staging_dirs: Vec<u64> = shared.lock().staging_dirs.values().copied().collect();
     for dir in staging_dirs {
         for entry in dfs.readdir(InodeId(dir), b"", 4096, false).await?.entries {
-            let (value, _) = client.content(entry.ino).await?;
-            client.check_fixed(entry.ino, value);
+            let (value, _) = client.read_content(entry.ino).await?;
+            client.check_immutable(entry.ino, value);
         }
     }
-    pinned_versions_stay(&dfs, shared).await?;
+    check_pinned_version_readable(&dfs, shared).await?;
     dfs.close().await;
     Ok(())
 }
 
 /// Checks that an open version stays readable after it was replaced, for longer than the GC grace
 /// period.
-async fn pinned_versions_stay(dfs: &Client, shared: &Arc<WorkloadState>) -> Result<(), Error> {
+async fn check_pinned_version_readable(dfs: &Client, shared: &Arc<WorkloadState>) -> Result<(), Error> {
     let ino = InodeId(shared.lock().registers[0]);
     let write = async |bytes: &[u8]| {
         let writer = dfs.open_writer(ino, true).await?;
@@ -629,11 +629,11 @@ async fn pinned_versions_stay(dfs: &Client, shared: &Arc<WorkloadState>) -> Resu
     match reader.read_at(0, old.len()).await {
         Ok(bytes) if bytes.concat() == old => Ok(()),
         Ok(_) => {
-            shared.violation("an open version changed its bytes".into());
+            shared.record_violation("an open version changed its bytes".into());
             Ok(())
         }
         Err(error) => {
-            shared.violation(format!("an open version lost its bytes: {error}"));
+            shared.record_violation(format!("an open version lost its bytes: {error}"));
             Ok(())
         }
     }

@@ -31,7 +31,8 @@ pub(crate) const SECOND: Ns = 1_000 * MS;
 const UPTIME: Ns = 100_000 * SECOND;
 /// Initial value of the wall clocks: 2026-01-01.
 const EPOCH: Ns = 1_767_225_600 * SECOND;
-/// Number of turns of a runtime without any progress of the clock after which it counts as a busy loop.
+/// Number of scheduler passes without progress of virtual time after which the run counts as
+/// livelocked.
 const SPIN_MAX: u32 = 200_000;
 
 /// Index of a node.
@@ -82,12 +83,12 @@ pub(crate) enum DiskFault {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ScheduledCrash {
     /// Number of disk operations that still succeed.
-    pub(crate) after: u32,
+    pub(crate) operations_left: u32,
     /// Count only directory syncs. At these points a directory entry has changed, and a power
     /// failure can still undo the change.
     pub(crate) dir_syncs_only: bool,
     /// Whether the machine loses power too.
-    pub(crate) power: bool,
+    pub(crate) power_loss: bool,
 }
 
 /// A machine.
@@ -108,7 +109,7 @@ pub(crate) struct Machine {
     pub(crate) disk_ns: Ns,
     /// Injected defect: syncs have no effect.
     pub(crate) drops_syncs: bool,
-    /// Scheduled death of its process.
+    /// Scheduled crash of the machine's process.
     pub(crate) crash: Option<ScheduledCrash>,
     /// A crash that has happened and has not been handled yet.
     pub(crate) crashed: Option<ScheduledCrash>,
@@ -195,8 +196,8 @@ impl World {
     /// Runs `f` with the world that controls this thread, if any.
     pub(crate) fn with<R>(f: impl FnOnce(&Self) -> R) -> Option<R> {
         let world = WORLD.get();
-        // SAFETY: `rule` sets the pointer to a world that lives during the call, and resets it afterwards. Only this
-        // thread accesses the world, and all its mutable state is in cells.
+        // SAFETY: `enter` sets the pointer to a world that lives during the call, and resets it
+        // afterwards. Only this thread accesses the world, and all its mutable state is in cells.
         unsafe { world.as_ref() }.map(f)
     }
 
@@ -275,9 +276,10 @@ impl World {
         self.dying.get()
     }
 
-    /// Called before the running process changes or syncs its disk. Returns `false` if the process is dead at that
-    /// point. Nothing that it does afterwards has any effect.
-    pub(crate) fn changes_disk(&self, syncs_names: bool) -> bool {
+    /// Called before the running process changes or syncs its disk. Triggers the scheduled crash if
+    /// it is due. Returns `false` if the process has crashed, in which case its later operations
+    /// have no effect.
+    pub(crate) fn before_disk_operation(&self, is_dir_sync: bool) -> bool {
         if self.dying.get() {
             return false;
         }
@@ -288,12 +290,12 @@ impl World {
         let Some(crash) = machine
             .crash
             .as_mut()
-            .filter(|crash| syncs_names || !crash.dir_syncs_only)
+            .filter(|crash| is_dir_sync || !crash.dir_syncs_only)
         else {
             return true;
         };
-        if crash.after > 0 {
-            crash.after -= 1;
+        if crash.operations_left > 0 {
+            crash.operations_left -= 1;
             return true;
         }
         machine.crashed = machine.crash.take();
@@ -374,7 +376,7 @@ impl World {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
-            .expect("a runtime can be made");
+            .expect("the runtime starts");
         drop(runtime.spawn(main));
         self.current.set(None);
         let mut machine = self.machine(node);
@@ -383,9 +385,9 @@ impl World {
         machine.runnable = true;
     }
 
-    /// Ends the process of a machine between two instructions. If `power` is set, the machine loses power too, so that
-    /// the peers are not notified.
-    pub(crate) fn kill(&self, node: NodeIndex, power: bool) {
+    /// Kills the process of a machine immediately. If `power_loss` is set, the machine loses power
+    /// too, so that the peers are not notified.
+    pub(crate) fn kill(&self, node: NodeIndex, power_loss: bool) {
         let runtime = {
             let mut machine = self.machine(node);
             machine.wake_at = None;
@@ -398,7 +400,7 @@ impl World {
         let Some(runtime) = runtime else { return };
         let name = self.machine(node).name.clone();
         self.disks().mark_inherited(&name);
-        self.net().node_dies(self, node, power);
+        self.net().node_dies(self, node, power_loss);
         self.dying.set(true);
         self.current.set(Some(node));
         drop(runtime);
@@ -411,10 +413,10 @@ impl World {
         let until = self.now() + time;
         self.machine(node).paused_until = Some(until);
         let generation = self.machine(node).generation;
-        self.at(until, Event::Wake { node, generation });
+        self.schedule(until, Event::Wake { node, generation });
     }
 
-    fn at(&self, time: Ns, event: Event) {
+    fn schedule(&self, time: Ns, event: Event) {
         let sequence = self.sequence.get();
         self.sequence.set(sequence + 1);
         self.events
@@ -423,15 +425,15 @@ impl World {
     }
 
     pub(crate) fn deliver_at(&self, time: Ns, link: u64, end: usize) {
-        self.at(time, Event::Deliver { link, end });
+        self.schedule(time, Event::Deliver { link, end });
     }
 
     pub(crate) fn script_at(&self, time: Ns) {
-        self.at(time, Event::Script);
+        self.schedule(time, Event::Script);
     }
 
     /// Records that a task of a machine was woken from outside of the machine.
-    pub(crate) fn touch(&self, node: NodeIndex) {
+    pub(crate) fn mark_runnable(&self, node: NodeIndex) {
         self.machine(node).runnable = true;
     }
 
@@ -479,7 +481,7 @@ impl World {
                     machine.runnable && machine.paused_until.is_none() && machine.runtime.is_some()
                 };
                 if ready {
-                    self.turn(node);
+                    self.run_until_idle(node);
                     ran = true;
                 }
             }
@@ -495,7 +497,7 @@ impl World {
     }
 
     /// Runs one runtime until it is idle.
-    fn turn(&self, node: NodeIndex) {
+    fn run_until_idle(&self, node: NodeIndex) {
         let (runtime, generation, drift) = {
             let mut machine = self.machine(node);
             machine.runnable = false;
@@ -515,9 +517,9 @@ impl World {
         let mut machine = self.machine(node);
         machine.runtime = Some(runtime);
         if self.dying.replace(false) {
-            let power = machine.crashed.is_some_and(|crash| crash.power);
+            let power_loss = machine.crashed.is_some_and(|crash| crash.power_loss);
             drop(machine);
-            self.kill(node, power);
+            self.kill(node, power_loss);
             return;
         }
         if timeout_ms < 0 {
@@ -532,7 +534,7 @@ impl World {
         {
             machine.wake_at = Some(at);
             drop(machine);
-            self.at(at, Event::Wake { node, generation });
+            self.schedule(at, Event::Wake { node, generation });
         }
     }
 
@@ -542,7 +544,7 @@ impl World {
     }
 
     /// Whether the trace is kept as text.
-    pub(crate) fn keeps_lines(&self) -> bool {
+    pub(crate) fn keeps_trace_text(&self) -> bool {
         self.trace.borrow().lines.is_some()
     }
 

@@ -14,7 +14,7 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
-fn a_seed_repeats_exactly() {
+fn same_seed_produces_same_trace() {
     for seed in ["1", "2", "3"] {
         let first = text(&sim(&["--reproduce", seed]));
         let second = text(&sim(&["--reproduce", seed]));
@@ -26,7 +26,7 @@ fn a_seed_repeats_exactly() {
             "seed {seed}: too little happened:\n{first}"
         );
         assert!(first == second, "seed {seed}: one trace is longer");
-        // The same happens if no trace is kept as text.
+        // The result must not depend on whether the trace is kept as text.
         let report = |text: &str| {
             text.lines()
                 .rfind(|line| line.starts_with("seed"))
@@ -54,7 +54,7 @@ fn guarantees_hold_under_faults() {
 /// - 920121, 930039: A metadata node could not start because it had purged its log. It had crashed
 ///   between renaming a snapshot and syncing the directory, or while reading a received snapshot.
 #[test]
-fn seeds_that_once_failed() {
+fn regression_seeds_pass() {
     for seed in [
         "50001", "50007", "50020", "50034", "50074", "50096", "920121", "930039",
     ] {

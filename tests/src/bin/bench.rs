@@ -117,9 +117,9 @@ fn cpu(names: &[String]) -> HashMap<(OsString, u64), u64> {
 /// CPU seconds spent since `before` by the processes that exist now. A mount that was replaced may be ending at the
 /// same time.
 fn cpu_since(names: &[String], before: &HashMap<(OsString, u64), u64>) -> f64 {
-    let spent =
+    let ticks_spent =
         |(process, now): (_, u64)| now - before.get(&process).copied().unwrap_or(0).min(now);
-    let ticks: u64 = cpu(names).into_iter().map(spent).sum();
+    let ticks: u64 = cpu(names).into_iter().map(ticks_spent).sum();
     // USER_HZ is 100 on every Linux that dfs supports.
     #[expect(
         clippy::cast_precision_loss,
@@ -139,9 +139,9 @@ impl Settings {
         work: impl FnOnce() -> Result<()>,
     ) -> Result<Measurement> {
         let before = cpu(&self.procs);
-        let begun = Instant::now();
+        let start_time = Instant::now();
         work().with_context(|| test.to_owned())?;
-        let wall = begun.elapsed();
+        let wall = start_time.elapsed();
         #[expect(clippy::cast_precision_loss, reason = "amounts are far below 2^52")]
         let amount = if is_data {
             amount as f64 / 1e6
@@ -159,7 +159,7 @@ impl Settings {
         })
     }
 
-    fn cold(&self) -> Result<()> {
+    fn drop_caches(&self) -> Result<()> {
         files::run("sync", &[])?;
         if let Some(command) = &self.remount {
             files::run("sh", &["-c", command])?;
@@ -174,9 +174,9 @@ fn run(settings: &Settings) -> Result<()> {
     for round in 0..RUNS {
         let dir = root.join(format!("run-{round}"));
         fs::create_dir_all(&dir)?;
-        let mut measurements = small(settings, &dir)?;
+        let mut measurements = bench_small_files(settings, &dir)?;
         measurements.extend(list(settings, &dir)?);
-        measurements.extend(large(settings, &dir)?);
+        measurements.extend(bench_large_file(settings, &dir)?);
         all.push(measurements);
     }
     fs::remove_dir_all(&root)?;
@@ -198,7 +198,7 @@ fn report(settings: &Settings, mut runs: Vec<&Measurement>) {
     println!("{line}");
 }
 
-fn large(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
+fn bench_large_file(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
     let size = settings.size_mib * MIB;
     let noise = files::noise(7, 64 * MIB);
     let path = dir.join("large");
@@ -210,7 +210,7 @@ fn large(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
         file.sync_all()?;
         Ok(files::close(file)?)
     })?;
-    settings.cold()?;
+    settings.drop_caches()?;
     let cold = settings.measure("sequential read, cold", "MB/s", size, true, || {
         read_all(&path, size)
     })?;
@@ -236,7 +236,7 @@ fn read_all(path: &Path, size: usize) -> Result<()> {
 }
 
 /// Distributes the paths over `threads` threads and runs `work` for each.
-fn each(
+fn for_each_parallel(
     threads: usize,
     paths: &[PathBuf],
     work: impl Fn(&Path) -> Result<()> + Sync,
@@ -261,7 +261,7 @@ fn each(
     failed.into_inner().map_or(Ok(()), Err)
 }
 
-fn small(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
+fn bench_small_files(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
     let bytes = files::noise(1, 4096);
     let mut measurements = Vec::new();
     for (threads, create, read) in [
@@ -282,11 +282,11 @@ fn small(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
             .map(|i| sub.join(format!("file-{i:06}")))
             .collect();
         measurements.push(settings.measure(create, "files/s", paths.len(), false, || {
-            each(threads, &paths, |path| Ok(files::write(path, &bytes)?))
+            for_each_parallel(threads, &paths, |path| Ok(files::write(path, &bytes)?))
         })?);
-        settings.cold()?;
+        settings.drop_caches()?;
         measurements.push(settings.measure(read, "files/s", paths.len(), false, || {
-            each(threads, &paths, |path| {
+            for_each_parallel(threads, &paths, |path| {
                 ensure!(fs::read(path)?.len() == 4096, "{}", path.display());
                 Ok(())
             })
@@ -306,9 +306,9 @@ fn list(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
         "files/s",
         paths.len(),
         false,
-        || each(1, &paths, |path| Ok(files::close(File::create_new(path)?)?)),
+        || for_each_parallel(1, &paths, |path| Ok(files::close(File::create_new(path)?)?)),
     )?;
-    settings.cold()?;
+    settings.drop_caches()?;
     let cold = settings.measure(
         "list and stat, cold",
         "entries/s",
@@ -324,7 +324,7 @@ fn list(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
         || scan(&sub, paths.len()),
     )?;
     let delete = settings.measure("delete, 1 process", "files/s", paths.len(), false, || {
-        each(1, &paths, |path| Ok(fs::remove_file(path)?))
+        for_each_parallel(1, &paths, |path| Ok(fs::remove_file(path)?))
     })?;
     Ok(vec![create, cold, warm, delete])
 }

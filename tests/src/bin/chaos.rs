@@ -58,7 +58,7 @@ fn main() -> Result<ExitCode> {
             let settings = ChaosSettings {
                 seed,
                 rounds,
-                round: Duration::from_secs(round),
+                fault_duration: Duration::from_secs(round),
                 script: None,
                 verbose: !quiet,
             };
@@ -73,19 +73,19 @@ fn new_seed() -> u64 {
 }
 
 fn run(minutes: f64, mut settings: ChaosSettings) -> Result<ExitCode> {
-    let begun = Instant::now();
+    let start_time = Instant::now();
     let mut total = ChaosReport::default();
     let first = settings.seed;
     let max = Duration::from_secs_f64(minutes.max(0.0) * 60.0);
     println!("seed {first}");
-    while begun.elapsed() < max && total.findings.is_empty() {
+    while start_time.elapsed() < max && total.findings.is_empty() {
         let report = chaos::run(&settings)?;
         settings.seed += settings.rounds;
         total.add(report);
     }
-    let taken = begun.elapsed().as_secs_f64() / 60.0;
+    let elapsed_minutes = start_time.elapsed().as_secs_f64() / 60.0;
     println!(
-        "\n{taken:.1} minutes, seeds {first} to {}\n{total}",
+        "\n{elapsed_minutes:.1} minutes, seeds {first} to {}\n{total}",
         first + total.rounds.max(1) - 1
     );
     if total.findings.is_empty() {

@@ -1,4 +1,5 @@
-//! Final check after recovery: reads every small file and every tree through both mounts. Any failure is a finding.
+//! Final check after recovery: reads the files of the register and tree workloads through both
+//! mounts. Any failure is a finding.
 
 use std::{
     collections::BTreeMap,
@@ -18,8 +19,8 @@ use crate::history::{Outcome, Call, Object};
 
 pub(super) fn work(mut worker: Worker) -> Result<()> {
     for mount in worker.task.mounts.clone() {
-        let place = match worker.timed("open", || MountDir::open(&mount))? {
-            Ok(place) => place,
+        let mount_dir = match worker.timed("open", || MountDir::open(&mount))? {
+            Ok(mount_dir) => mount_dir,
             Err(error) => {
                 worker
                     .journal
@@ -27,13 +28,13 @@ pub(super) fn work(mut worker: Worker) -> Result<()> {
                 continue;
             }
         };
-        registers(&mut worker, &place).context("read small files")?;
-        trees(&mut worker, &place).context("read trees")?;
+        audit_registers(&mut worker, &mount_dir).context("read small files")?;
+        audit_trees(&mut worker, &mount_dir).context("read trees")?;
     }
     Ok(())
 }
 
-fn registers(worker: &mut Worker, mount: &MountDir) -> Result<()> {
+fn audit_registers(worker: &mut Worker, mount: &MountDir) -> Result<()> {
     let root = mount.join(register::ROOT);
     if !root.exists() {
         return Ok(());
@@ -80,7 +81,7 @@ fn read(worker: &mut Worker, object: Object, call: Call, path: PathBuf) -> Resul
             return Ok(worker.journal.violation(text)?);
         }
     };
-    let answer = match (&call, value) {
+    let outcome = match (&call, value) {
         (Call::Read, value) => Outcome::Value(value.unwrap_or(0)),
         (_, Some(value)) => Outcome::Found(value),
         (_, None) => Outcome::Missing,
@@ -90,7 +91,7 @@ fn read(worker: &mut Worker, object: Object, call: Call, path: PathBuf) -> Resul
         call,
         at: called,
     })?;
-    Ok(worker.journal.add(&JournalRecord::Returned { answer, at: now() })?)
+    Ok(worker.journal.add(&JournalRecord::Returned { answer: outcome, at: now() })?)
 }
 
 /// The last known state of each tree, from the journals of the workers.
@@ -121,9 +122,9 @@ pub(super) fn tree_states(state: &std::path::Path) -> Result<BTreeMap<u64, (Path
     Ok(known)
 }
 
-fn trees(worker: &mut Worker, mount: &MountDir) -> Result<()> {
+fn audit_trees(worker: &mut Worker, mount: &MountDir) -> Result<()> {
     for (number, (manifest, state)) in tree_states(&worker.task.state)? {
-        let wrong = match state {
+        let problem = match state {
             TreeState::Unknown => None,
             TreeState::Removed(name) => {
                 let found = fs::symlink_metadata(mount.join(&format!("{}/{name}", tree::ROOT)));
@@ -134,7 +135,7 @@ fn trees(worker: &mut Worker, mount: &MountDir) -> Result<()> {
                 }
             }
             TreeState::Complete(name) => {
-                tree::audit(worker, mount, &name, &manifest)?.map(|what| format!("{name}: {what}"))
+                tree::audit(worker, mount, &name, &manifest)?.map(|description| format!("{name}: {description}"))
             }
             TreeState::Either(from, to) => {
                 let [one, other] =
@@ -148,10 +149,10 @@ fn trees(worker: &mut Worker, mount: &MountDir) -> Result<()> {
                 }
             }
         };
-        if let Some(what) = wrong {
+        if let Some(description) = problem {
             worker
                 .journal
-                .violation(format!("tree {number:x}: {what}, after recovery"))?;
+                .violation(format!("tree {number:x}: {description}, after recovery"))?;
         }
     }
     Ok(())

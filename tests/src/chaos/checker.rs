@@ -48,31 +48,31 @@ pub(super) fn check_journals(journals: &[(String, Vec<JournalRecord>)]) -> Chaos
         .filter(|operation| operation.outcome == Outcome::Unknown)
         .count();
     report.operations = (operations.len(), unknown);
-    let done = |operation: &&Operation| {
+    let is_acknowledged = |operation: &&Operation| {
         operation.outcome == Outcome::Done
             && matches!(
                 operation.call,
                 Call::Put { .. } | Call::Link { .. } | Call::Write { .. }
             )
     };
-    report.acknowledged.1 = operations.iter().filter(done).count();
-    linearizable(operations, &mut report);
+    report.acknowledged.1 = operations.iter().filter(is_acknowledged).count();
+    check_linearizability(operations, &mut report);
     report
 }
 
 fn count(lines: &[JournalRecord], report: &mut ChaosReport) {
-    let mut whole = BTreeSet::new();
+    let mut complete_trees = BTreeSet::new();
     for line in lines {
         match line {
             JournalRecord::Step { what, succeeded } => {
-                let sum = report.steps.entry(what.clone()).or_default();
+                let sum = report.command_counts.entry(what.clone()).or_default();
                 if *succeeded { sum.0 += 1 } else { sum.1 += 1 }
             }
             JournalRecord::Tree {
                 number,
                 manifest,
                 state: TreeState::Complete(_),
-            } if whole.insert(*number) => {
+            } if complete_trees.insert(*number) => {
                 let sums = std::fs::read_to_string(manifest).unwrap_or_default();
                 report.acknowledged.0 += sums.lines().count();
             }
@@ -81,7 +81,7 @@ fn count(lines: &[JournalRecord], report: &mut ChaosReport) {
     }
 }
 
-fn linearizable(operations: Vec<Operation>, report: &mut ChaosReport) {
+fn check_linearizability(operations: Vec<Operation>, report: &mut ChaosReport) {
     let mut objects: BTreeMap<Object, Vec<Operation>> = BTreeMap::new();
     for operation in operations {
         objects.entry(operation.object).or_default().push(operation);
@@ -110,39 +110,39 @@ mod tests {
         }
     }
 
-    fn returned(answer: Outcome, at: u64) -> JournalRecord {
-        JournalRecord::Returned { answer, at }
+    fn returned(outcome: Outcome, at: u64) -> JournalRecord {
+        JournalRecord::Returned { answer: outcome, at }
     }
 
     #[test]
-    fn a_lost_file_a_stale_read_and_a_violation_are_findings() {
+    fn lost_file_stale_read_and_violation_are_reported() {
         let put = |ino, at| {
             [
                 called(Call::Put { name: 0, ino }, at),
                 returned(Outcome::Done, at + 1),
             ]
         };
-        let look = |answer, at| {
+        let lookup = |outcome, at| {
             [
                 called(Call::Lookup { name: 0 }, at),
-                returned(answer, at + 1),
+                returned(outcome, at + 1),
             ]
         };
-        let judged = |lines: Vec<JournalRecord>| check_journals(&[("w".to_owned(), lines)]).findings.len();
-        assert_eq!(judged([put(7, 0), look(Outcome::Found(7), 2)].concat()), 0);
+        let count_findings = |lines: Vec<JournalRecord>| check_journals(&[("w".to_owned(), lines)]).findings.len();
+        assert_eq!(count_findings([put(7, 0), lookup(Outcome::Found(7), 2)].concat()), 0);
         assert_eq!(
-            judged([put(7, 0), look(Outcome::Missing, 2)].concat()),
+            count_findings([put(7, 0), lookup(Outcome::Missing, 2)].concat()),
             1,
             "lost"
         );
         let stale = [
             put(7, 0),
             put(8, 2),
-            look(Outcome::Found(8), 4),
-            look(Outcome::Found(7), 6),
+            lookup(Outcome::Found(8), 4),
+            lookup(Outcome::Found(7), 6),
         ];
-        assert_eq!(judged(stale.concat()), 1, "stale");
-        assert_eq!(judged(vec![JournalRecord::Violation("torn".into())]), 1);
+        assert_eq!(count_findings(stale.concat()), 1, "stale");
+        assert_eq!(count_findings(vec![JournalRecord::Violation("torn".into())]), 1);
         let unknown = [
             called(Call::Put { name: 0, ino: 9 }, 0),
             returned(Outcome::Unknown, 5),
@@ -150,9 +150,9 @@ mod tests {
         let late = [
             unknown.to_vec(),
             put(8, 6).to_vec(),
-            look(Outcome::Found(9), 8).to_vec(),
+            lookup(Outcome::Found(9), 8).to_vec(),
         ]
         .concat();
-        assert_eq!(judged(late), 0, "an operation with an unknown outcome may take effect late");
+        assert_eq!(count_findings(late), 0, "an operation with an unknown outcome may take effect late");
     }
 }

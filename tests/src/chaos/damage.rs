@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 
 use crate::rng::Rng;
 
-/// Most chunk files to damage at a time.
+/// Maximum number of chunk files that one fault corrupts.
 const CHUNKS_MAX: usize = 20;
 /// Number of bits to flip in a log at a time.
 const LOG_BITS: usize = 8;
@@ -47,7 +47,7 @@ fn chunks(data: &Path, rng: &mut Rng) -> Vec<PathBuf> {
     chosen
 }
 
-fn flip(file: &File, offset: u64, bit: u64) -> io::Result<()> {
+fn flip_bit(file: &File, offset: u64, bit: u64) -> io::Result<()> {
     let mut byte = [0];
     file.read_exact_at(&mut byte, offset)?;
     byte[0] ^= 1 << bit;
@@ -56,7 +56,7 @@ fn flip(file: &File, offset: u64, bit: u64) -> io::Result<()> {
 
 /// Calls `damage` for each file and returns the number of damaged files. Skips files that the node has removed in the
 /// meantime.
-fn each(files: &[PathBuf], mut damage: impl FnMut(&File, u64) -> io::Result<()>) -> Result<usize> {
+fn damage_files(files: &[PathBuf], mut damage: impl FnMut(&File, u64) -> io::Result<()>) -> Result<usize> {
     let mut count = 0;
     for path in files {
         let done = File::options()
@@ -80,16 +80,16 @@ fn each(files: &[PathBuf], mut damage: impl FnMut(&File, u64) -> io::Result<()>)
 pub(super) fn flip_chunks(data: &Path, salt: u64) -> Result<usize> {
     let mut rng = Rng::new(salt, 1);
     let files = chunks(data, &mut rng);
-    each(&files, |file, length| {
-        flip(file, rng.below(length), rng.below(8))
+    damage_files(&files, |file, length| {
+        flip_bit(file, rng.below(length), rng.below(8))
     })
 }
 
 /// Truncates several chunk files. Returns their number.
-pub(super) fn cut_chunks(data: &Path, salt: u64) -> Result<usize> {
+pub(super) fn truncate_chunks(data: &Path, salt: u64) -> Result<usize> {
     let mut rng = Rng::new(salt, 2);
     let files = chunks(data, &mut rng);
-    each(&files[..files.len().min(6)], |file, length| {
+    damage_files(&files[..files.len().min(6)], |file, length| {
         file.set_len(rng.below(length))
     })
 }
@@ -103,16 +103,16 @@ pub(super) fn flip_log(data: &Path, salt: u64) -> Result<bool> {
     }
     for _ in 0..LOG_BITS {
         let one = [rng.pick(&files).clone()];
-        each(&one, |file, length| match file.metadata()?.len() {
+        damage_files(&one, |file, length| match file.metadata()?.len() {
             0 => Ok(()),
-            _ => flip(file, rng.below(length), rng.below(8)),
+            _ => flip_bit(file, rng.below(length), rng.below(8)),
         })?;
     }
     Ok(true)
 }
 
 /// Truncates the largest log file of a stopped metadata node. Returns `false` if there is no log.
-pub(super) fn cut_log(data: &Path, salt: u64) -> Result<bool> {
+pub(super) fn truncate_log(data: &Path, salt: u64) -> Result<bool> {
     let mut rng = Rng::new(salt, 4);
     let length = |path: &PathBuf| fs::metadata(path).map_or(0, |meta| meta.len());
     let Some(largest) = files_below(&data.join("raft"), "")
@@ -121,7 +121,7 @@ pub(super) fn cut_log(data: &Path, salt: u64) -> Result<bool> {
     else {
         return Ok(false);
     };
-    let done = each(&[largest], |file, length| {
+    let done = damage_files(&[largest], |file, length| {
         file.set_len(length - 1 - rng.below(length / 2 + 1).min(length - 1))
     })?;
     Ok(done > 0)
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damage_is_done_and_repeats() -> Result<()> {
+    fn corruption_is_deterministic() -> Result<()> {
         let make = || -> Result<tempfile::TempDir> {
             let dir = tempfile::tempdir()?;
             for sub in ["chunks/aa/00", "raft/log-0001"] {
@@ -172,15 +172,15 @@ mod tests {
         let fresh = make()?;
         for dir in [&one, &other] {
             assert_eq!(flip_chunks(dir.path(), 3)?, 5);
-            assert_eq!(cut_chunks(dir.path(), 4)?, 5);
-            assert!(flip_log(dir.path(), 5)? && cut_log(dir.path(), 6)?);
+            assert_eq!(truncate_chunks(dir.path(), 4)?, 5);
+            assert!(flip_log(dir.path(), 5)? && truncate_log(dir.path(), 6)?);
         }
         assert_eq!(read(&one), read(&other));
         assert!(
             read(&one)
                 .iter()
                 .zip(&read(&fresh))
-                .all(|(damaged, whole)| damaged != whole)
+                .all(|(damaged, intact)| damaged != intact)
         );
         empty(one.path())?;
         assert_eq!(read(&one), Vec::<Vec<u8>>::new());

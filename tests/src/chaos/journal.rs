@@ -1,5 +1,5 @@
-//! The journal of a worker: what it did and saw, line by line. The file is outside of the cluster and outlives the
-//! worker.
+//! A worker's operation log: one JSON record per line. The file is outside of the cluster and
+//! outlives the worker.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -15,7 +15,7 @@ use crate::history::{Outcome, Call, Ns, Object, Operation};
 /// A line of the journal.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum JournalRecord {
-    /// Invocation of an operation on a small object.
+    /// Invocation of an operation on a register file or a directory.
     Called {
         /// The object.
         object: Object,
@@ -24,9 +24,9 @@ pub enum JournalRecord {
         /// Time of the call.
         at: Ns,
     },
-    /// End of the operation.
+    /// Completion of the most recently invoked operation.
     Returned {
-        /// The result.
+        /// The outcome.
         answer: Outcome,
         /// Time of the response. For a read, the time at which the version to read was chosen.
         at: Ns,
@@ -40,11 +40,11 @@ pub enum JournalRecord {
         /// State of the tree.
         state: TreeState,
     },
-    /// Result of a step on a tree.
+    /// Result of one command of the directory tree workload.
     Step {
-        /// Name of the step.
+        /// Name of the command, such as `cp`.
         what: String,
-        /// Whether the program of the step succeeded.
+        /// Whether the command succeeded.
         succeeded: bool,
     },
     /// A guarantee was violated.
@@ -58,9 +58,9 @@ pub enum TreeState {
     Complete(String),
     /// Acknowledged and complete under one of these names.
     Either(String, String),
-    /// The removal from this name was acknowledged.
+    /// The tree at this path was removed, and the removal was acknowledged.
     Removed(String),
-    /// Unknown, because a program failed midway.
+    /// Unknown, because a command failed midway.
     Unknown,
 }
 
@@ -122,8 +122,8 @@ pub fn now() -> Ns {
 /// The file cannot be read, or contains an invalid line.
 pub fn read(path: &Path) -> Result<Vec<JournalRecord>> {
     let text = fs::read_to_string(path).with_context(|| path.display().to_string())?;
-    let whole = text.rfind('\n').map_or("", |end| &text[..end]);
-    whole
+    let complete_lines = text.rfind('\n').map_or("", |end| &text[..end]);
+    complete_lines
         .lines()
         .map(|line| {
             serde_json::from_str(line).with_context(|| format!("{}: {line}", path.display()))
@@ -131,7 +131,7 @@ pub fn read(path: &Path) -> Result<Vec<JournalRecord>> {
         .collect()
 }
 
-/// The operations of a journal. An operation without an end has an unknown result.
+/// The operations of a journal. An operation without a `Returned` record has `Outcome::Unknown`.
 #[must_use]
 pub fn operations(client: &str, lines: &[JournalRecord]) -> Vec<Operation> {
     let mut operations: Vec<Operation> = Vec::new();
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_that_is_killed_leaves_an_unknown_operation_and_half_a_line() -> Result<()> {
+    fn truncated_journal_yields_unknown_outcome() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("journal");
         let mut journal = Journal::open(&path)?;

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 use super::{
-    ChaosReport, SMALL_DISKS, SUPERVISED, damage,
+    ChaosReport, SMALL_DISKS, SUPERVISED_MOUNT, damage,
     schedule::{self, Fault, ClusterShape, ScheduledFault},
     workers::Workers,
 };
@@ -22,17 +22,17 @@ use crate::{
     wait,
 };
 
-/// Pause between two steps.
+/// Interval between supervision steps.
 const TICK: Duration = Duration::from_millis(50);
 /// Delay before a process that exited on its own is started again.
-const RESTART: Duration = Duration::from_millis(700);
-/// After a full disk has space again, its process may still exit because of it for this long.
+const RESTART_DELAY: Duration = Duration::from_millis(700);
+/// Time after a full disk is freed during which its process may still exit with a disk-full error.
 const EXIT_GRACE: Duration = Duration::from_secs(5);
 /// Longest time until a process is gone after `kill -9`.
-const KILLED_MAX: Duration = Duration::from_secs(20);
+const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends a signal to a process that may have ended in the meantime.
-fn send_if_there(pid: u32, signal: i32) -> Result<()> {
+fn signal_if_running(pid: u32, signal: i32) -> Result<()> {
     match process::send(pid, signal) {
         Err(_) if !Path::new(&format!("/proc/{pid}")).exists() => Ok(()),
         outcome => outcome,
@@ -59,13 +59,13 @@ pub(super) struct Nemesis {
     recoveries: Vec<(Instant, Recovery)>,
     cuts: BTreeMap<u64, Vec<(String, String)>>,
     stopped: BTreeSet<String>,
-    /// Until when each of these processes may exit on its own.
+    /// For each process, the time until which an exit is expected and is not a finding.
     may_exit_until: BTreeMap<String, Instant>,
     /// Metadata nodes whose log was corrupted, and which may therefore fail to start.
     damaged: BTreeSet<String>,
     /// Mounts that have worked since their last start.
     mounted: BTreeSet<String>,
-    begun: Instant,
+    start_time: Instant,
     verbose: bool,
 }
 
@@ -80,7 +80,7 @@ impl Nemesis {
             metas: names("meta", 3),
             storages: names("storage", 4),
             mounts: names("mnt", mounts.len()),
-            supervised: vec![SUPERVISED.to_owned()],
+            supervised: vec![SUPERVISED_MOUNT.to_owned()],
             small_disks,
         };
         let paths = mounts.iter().map(|mount| mount.path().to_owned()).collect();
@@ -97,28 +97,28 @@ impl Nemesis {
             may_exit_until: BTreeMap::new(),
             damaged: BTreeSet::new(),
             mounted: BTreeSet::new(),
-            begun: Instant::now(),
+            start_time: Instant::now(),
             verbose,
         })
     }
 
     pub(super) fn log(&self, text: &str) {
         if self.verbose {
-            println!("{:>8.2} {text}", self.begun.elapsed().as_secs_f64());
+            println!("{:>8.2} {text}", self.start_time.elapsed().as_secs_f64());
         }
     }
 
-    pub(super) fn finding(&mut self, text: String) {
+    pub(super) fn record_finding(&mut self, text: String) {
         println!(
             "{:>8.2} FINDING: {text}",
-            self.begun.elapsed().as_secs_f64()
+            self.start_time.elapsed().as_secs_f64()
         );
         self.report.findings.push(text);
     }
 
-    fn remark(&mut self, text: &str) {
+    fn record_event(&mut self, text: &str) {
         self.log(text);
-        *self.report.remarks.entry(text.to_owned()).or_default() += 1;
+        *self.report.event_counts.entry(text.to_owned()).or_default() += 1;
     }
 
     /// Runs one round: work under faults, then recovery and evaluation.
@@ -130,33 +130,33 @@ impl Nemesis {
     ) -> Result<()> {
         println!("round of seed {seed}");
         self.workers.start(seed)?;
-        let mut begun = Instant::now();
-        for strike in script.map_or_else(
+        let mut start_time = Instant::now();
+        for scheduled in script.map_or_else(
             || schedule::plan(seed, &self.shape, length),
             <[ScheduledFault]>::to_vec,
         ) {
-            while begun.elapsed() < strike.at {
+            while start_time.elapsed() < scheduled.at {
                 self.tick()?;
             }
             let due = Instant::now();
             while !self
-                .inject(&strike)
-                .with_context(|| strike.fault.to_string())?
+                .inject(&scheduled)
+                .with_context(|| scheduled.fault.to_string())?
                 && script.is_some()
             {
                 ensure!(
                     due.elapsed() < wait::TIMEOUT,
                     "never possible: {}",
-                    strike.fault
+                    scheduled.fault
                 );
                 self.tick()?;
             }
             // Delay the rest of the script too, so that no fault is cut short.
             if script.is_some() {
-                begun += due.elapsed();
+                start_time += due.elapsed();
             }
         }
-        while begun.elapsed() < length {
+        while start_time.elapsed() < length {
             self.tick()?;
         }
         self.log("the faults end");
@@ -182,7 +182,7 @@ impl Nemesis {
         }
         self.supervise()?;
         for hang in self.workers.hangs() {
-            self.finding(hang);
+            self.record_finding(hang);
         }
         Ok(())
     }
@@ -202,58 +202,58 @@ impl Nemesis {
         self.recoveries.push((Instant::now() + after, recovery));
     }
 
-    /// Injects a fault. Returns `false` if it is not possible now.
-    fn inject(&mut self, strike: &ScheduledFault) -> Result<bool> {
-        let done = match &strike.fault {
-            Fault::Kill(name) => self.kill(name, strike.duration)?,
-            Fault::KillAll => self.kill_all(strike.duration)?,
+    /// Injects a fault. Returns `false` if its preconditions do not hold.
+    fn inject(&mut self, scheduled: &ScheduledFault) -> Result<bool> {
+        let injected = match &scheduled.fault {
+            Fault::Kill(name) => self.kill(name, scheduled.duration)?,
+            Fault::KillAll => self.kill_all(scheduled.duration)?,
             Fault::KillLeader => match self.leader() {
-                Some(name) => self.kill(&name, strike.duration)?,
+                Some(name) => self.kill(&name, scheduled.duration)?,
                 None => false,
             },
             Fault::KillServing(name) => self.kill_serving(name)?,
-            Fault::Stop(name) => self.stop(name, strike.duration)?,
+            Fault::Stop(name) => self.stop(name, scheduled.duration)?,
             Fault::StopLeader => match self.leader() {
-                Some(name) => self.stop(&name, strike.duration)?,
+                Some(name) => self.stop(&name, scheduled.duration)?,
                 None => false,
             },
-            Fault::Cut { host, way, others } => self.cut(host, *way, others, strike)?,
-            Fault::Fill(name) => self.fill(name, strike.duration)?,
+            Fault::Cut { host, direction, others } => self.cut(host, *direction, others, scheduled)?,
+            Fault::Fill(name) => self.fill(name, scheduled.duration)?,
             Fault::FlipChunks(name) => {
-                damage::flip_chunks(&self.cluster.data_dir(name), strike.salt)? > 0
+                damage::flip_chunks(&self.cluster.data_dir(name), scheduled.salt)? > 0
             }
             Fault::CutChunks(name) => {
-                damage::cut_chunks(&self.cluster.data_dir(name), strike.salt)? > 0
+                damage::truncate_chunks(&self.cluster.data_dir(name), scheduled.salt)? > 0
             }
-            Fault::WipeStorage(name) | Fault::WipeMeta(name) => self.wipe(name, strike.duration)?,
-            Fault::FlipLog(name) => self.damage_log(name, strike, damage::flip_log)?,
-            Fault::CutLog(name) => self.damage_log(name, strike, damage::cut_log)?,
+            Fault::WipeStorage(name) | Fault::WipeMeta(name) => self.wipe(name, scheduled.duration)?,
+            Fault::FlipLog(name) => self.damage_log(name, scheduled, damage::flip_log)?,
+            Fault::CutLog(name) => self.damage_log(name, scheduled, damage::truncate_log)?,
         };
-        let lasts = strike.duration.as_secs_f64();
-        if done {
+        let duration = scheduled.duration.as_secs_f64();
+        if injected {
             *self
                 .report
                 .faults
-                .entry(strike.fault.kind().to_owned())
+                .entry(scheduled.fault.kind().to_owned())
                 .or_default() += 1;
-            self.log(&format!("{} ({lasts:.1} s)", strike.fault));
+            self.log(&format!("{} ({duration:.1} s)", scheduled.fault));
         } else {
-            self.log(&format!("not possible now: {}", strike.fault));
+            self.log(&format!("not possible now: {}", scheduled.fault));
         }
-        Ok(done)
+        Ok(injected)
     }
 
-    fn kill(&mut self, name: &str, down: Duration) -> Result<bool> {
+    fn kill(&mut self, name: &str, downtime: Duration) -> Result<bool> {
         if !self.is_up(name) {
             return Ok(false);
         }
-        self.end(name)?;
-        self.schedule_recovery(down, Recovery::Start(name.to_owned()));
+        self.kill_and_wait(name)?;
+        self.schedule_recovery(downtime, Recovery::Start(name.to_owned()));
         Ok(true)
     }
 
     /// Kills a process with `kill -9`. It is a finding if the process does not end.
-    fn end(&mut self, name: &str) -> Result<()> {
+    fn kill_and_wait(&mut self, name: &str) -> Result<()> {
         self.stopped.remove(name);
         self.mounted.remove(name);
         // Kill the supervisor first. Otherwise it would replace each serving process that ends.
@@ -261,18 +261,18 @@ impl Nemesis {
         let process = self.process(name);
         process.signal(libc::SIGKILL)?;
         for child in children {
-            send_if_there(child, libc::SIGKILL)?;
+            signal_if_running(child, libc::SIGKILL)?;
         }
         let process = self.process(name);
-        if let Err(error) = process.exit_within(KILLED_MAX) {
-            self.finding(format!("{name} is not gone after kill -9: {error}"));
+        if let Err(error) = process.exit_within(KILL_TIMEOUT) {
+            self.record_finding(format!("{name} is not gone after kill -9: {error}"));
         }
         Ok(())
     }
 
-    fn kill_all(&mut self, down: Duration) -> Result<bool> {
+    fn kill_all(&mut self, downtime: Duration) -> Result<bool> {
         for name in [self.shape.metas.clone(), self.shape.storages.clone()].concat() {
-            self.kill(&name, down)?;
+            self.kill(&name, downtime)?;
         }
         Ok(true)
     }
@@ -283,7 +283,7 @@ impl Nemesis {
         }
         let children = self.process(name).children();
         for child in &children {
-            send_if_there(*child, libc::SIGKILL)?;
+            signal_if_running(*child, libc::SIGKILL)?;
         }
         Ok(!children.is_empty())
     }
@@ -292,26 +292,26 @@ impl Nemesis {
     fn signal_all(&mut self, name: &str, signal: i32) -> Result<()> {
         self.process(name).signal(signal)?;
         for child in self.process(name).children() {
-            send_if_there(child, signal)?;
+            signal_if_running(child, signal)?;
         }
         Ok(())
     }
 
-    fn stop(&mut self, name: &str, lasts: Duration) -> Result<bool> {
+    fn stop(&mut self, name: &str, duration: Duration) -> Result<bool> {
         if !self.is_up(name) || !self.stopped.insert(name.to_owned()) {
             return Ok(false);
         }
         self.signal_all(name, libc::SIGSTOP)?;
-        self.schedule_recovery(lasts, Recovery::Continue(name.to_owned()));
+        self.schedule_recovery(duration, Recovery::Continue(name.to_owned()));
         Ok(true)
     }
 
-    fn cut(&mut self, host: &str, way: Direction, others: &[String], strike: &ScheduledFault) -> Result<bool> {
+    fn cut(&mut self, host: &str, direction: Direction, others: &[String], scheduled: &ScheduledFault) -> Result<bool> {
         let others: Vec<&str> = others.iter().map(String::as_str).collect();
         self.cuts
-            .insert(strike.salt, network::cut_links(host, &others, way));
+            .insert(scheduled.salt, network::cut_links(host, &others, direction));
         self.set_cuts()?;
-        self.schedule_recovery(strike.duration, Recovery::Heal(strike.salt));
+        self.schedule_recovery(scheduled.duration, Recovery::Heal(scheduled.salt));
         Ok(!others.is_empty())
     }
 
@@ -321,18 +321,18 @@ impl Nemesis {
             .cut(&self.cuts.values().flatten().cloned().collect::<Vec<_>>())
     }
 
-    fn fill(&mut self, name: &str, lasts: Duration) -> Result<bool> {
+    fn fill(&mut self, name: &str, duration: Duration) -> Result<bool> {
         self.cluster.disk(name)?.fill()?;
         self.may_exit_until
-            .insert(name.to_owned(), Instant::now() + lasts + EXIT_GRACE);
-        self.schedule_recovery(lasts, Recovery::Free(name.to_owned()));
+            .insert(name.to_owned(), Instant::now() + duration + EXIT_GRACE);
+        self.schedule_recovery(duration, Recovery::Free(name.to_owned()));
         Ok(true)
     }
 
-    fn wipe(&mut self, name: &str, down: Duration) -> Result<bool> {
+    fn wipe(&mut self, name: &str, downtime: Duration) -> Result<bool> {
         if self.is_up(name) {
-            self.end(name)?;
-            self.schedule_recovery(down, Recovery::Start(name.to_owned()));
+            self.kill_and_wait(name)?;
+            self.schedule_recovery(downtime, Recovery::Start(name.to_owned()));
         }
         damage::empty(&self.cluster.data_dir(name))?;
         Ok(true)
@@ -341,15 +341,15 @@ impl Nemesis {
     fn damage_log(
         &mut self,
         name: &str,
-        strike: &ScheduledFault,
-        how: impl FnOnce(&Path, u64) -> Result<bool>,
+        scheduled: &ScheduledFault,
+        corrupt: impl FnOnce(&Path, u64) -> Result<bool>,
     ) -> Result<bool> {
         if self.is_up(name) {
-            self.end(name)?;
-            self.schedule_recovery(strike.duration, Recovery::Start(name.to_owned()));
+            self.kill_and_wait(name)?;
+            self.schedule_recovery(scheduled.duration, Recovery::Start(name.to_owned()));
         }
         self.damaged.insert(name.to_owned());
-        how(&self.cluster.data_dir(name), strike.salt)
+        corrupt(&self.cluster.data_dir(name), scheduled.salt)
     }
 
     /// Name of the metadata leader, if one responds within a second.
@@ -385,8 +385,8 @@ impl Nemesis {
         if self.is_up(name) {
             return Ok(());
         }
-        // A dead predecessor may have left its entry in the mount table. That entry does not show
-        // that the new process works.
+        // A dead predecessor may have left its entry in the mount table, so the entry does not
+        // prove that the new process has mounted.
         self.mounted.remove(name);
         match self.shape.mounts.iter().position(|known| known == name) {
             Some(at) => self.mounts[at].launch(),
@@ -410,7 +410,7 @@ impl Nemesis {
             self.process(&name).exit_within(Duration::ZERO)?;
             let tail = logs::tail(self.process(&name).log(), 6);
             if self.damaged.remove(&name) {
-                self.remark("a metadata node rejected its corrupt log and got an empty disk");
+                self.record_event("a metadata node rejected its corrupt log and got an empty disk");
                 self.log(&tail);
                 damage::empty(&self.cluster.data_dir(&name))?;
             } else if self
@@ -418,14 +418,14 @@ impl Nemesis {
                 .get(&name)
                 .is_some_and(|until| Instant::now() < *until)
             {
-                self.remark("a node exited because its disk was full");
+                self.record_event("a node exited because its disk was full");
             } else if self.shape.mounts.contains(&name) && !self.mounted.contains(&name) {
-                self.remark("a mount could not start during faults");
+                self.record_event("a mount could not start during faults");
             } else {
-                self.finding(format!("{name} exited unexpectedly with {status}:\n{tail}"));
+                self.record_finding(format!("{name} exited unexpectedly with {status}:\n{tail}"));
             }
             self.mounted.remove(&name);
-            self.schedule_recovery(RESTART, Recovery::Start(name));
+            self.schedule_recovery(RESTART_DELAY, Recovery::Start(name));
         }
         Ok(())
     }
@@ -463,7 +463,7 @@ impl Nemesis {
         self.mounts[0].path().to_owned()
     }
 
-    /// From now on, no process may exit on its own.
+    /// Makes every later process exit a finding.
     pub(super) fn forbid_exits(&mut self) {
         self.may_exit_until.clear();
         self.damaged.clear();
@@ -474,7 +474,7 @@ impl Nemesis {
         for path in fs::read_dir(self.cluster.dir().join("log"))? {
             let path = path?.path();
             for line in logs::unexpected(&path, &super::checker::expected_logs()) {
-                self.finding(format!("{}: {line}", path.display()));
+                self.record_finding(format!("{}: {line}", path.display()));
             }
         }
         if !self.report.findings.is_empty() {

@@ -8,32 +8,31 @@ use serde_json::Value;
 use super::{nemesis::Nemesis, checker, workers, worker::WorkerKind};
 use crate::{cluster::alive, files, wait};
 
-/// Until all nodes and mounts are up and all metadata nodes have caught up.
-const UP_MAX: Duration = Duration::from_secs(60);
-/// Until every worker has completed an operation without an error.
-const PROGRESS_MAX: Duration = Duration::from_secs(90);
-/// Until all workers have exited after being asked to.
-const END_MAX: Duration = Duration::from_secs(120);
-/// Until every chunk is fully replicated.
-const HEAL_MAX: Duration = Duration::from_secs(150);
-/// Until the disks match the metadata byte for byte. This includes finding and repairing damage that was not noticed
-/// before.
-const FSCK_MAX: Duration = Duration::from_secs(150);
-/// Until everything has been read once more.
-const AUDIT_MAX: Duration = Duration::from_secs(240);
-/// Worker number of the process that reads everything.
+/// Timeout for all nodes and mounts to be up and all metadata nodes to catch up.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for every worker to complete an operation without an error.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
+/// Timeout for all workers to exit after a stop request.
+const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for every chunk to be fully replicated.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(150);
+/// Timeout for `fsck --verify` to pass. Includes detecting and repairing latent corruption.
+const FSCK_TIMEOUT: Duration = Duration::from_secs(150);
+/// Timeout of the audit, which reads all files.
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(240);
+/// Worker number of the audit process.
 const AUDITOR: u64 = 30;
 
 impl Nemesis {
     pub(super) fn await_recovery(&mut self) -> Result<()> {
-        let begun = Instant::now();
+        let start_time = Instant::now();
         let mut detail = String::new();
-        self.require("all nodes are up", UP_MAX, &mut detail, Self::all_nodes_up)?;
+        self.require("all nodes are up", STARTUP_TIMEOUT, &mut detail, Self::all_nodes_up)?;
         self.forbid_exits();
         let before = self.workers.successes()?;
         self.require(
             "every worker makes progress",
-            PROGRESS_MAX,
+            PROGRESS_TIMEOUT,
             &mut detail,
             |nemesis, detail| {
                 let now = nemesis.workers.successes()?;
@@ -47,65 +46,65 @@ impl Nemesis {
             },
         )?;
         self.workers.request_stop()?;
-        self.require("the workers exit", END_MAX, &mut detail, |nemesis, _| {
+        self.require("the workers exit", WORKER_EXIT_TIMEOUT, &mut detail, |nemesis, _| {
             Ok(nemesis.workers.have_exited())
         })?;
         for finding in self.workers.collect()? {
-            self.finding(finding);
+            self.record_finding(finding);
         }
         self.require(
             "every chunk is fully replicated",
-            HEAL_MAX,
+            REPAIR_TIMEOUT,
             &mut detail,
             |nemesis, detail| nemesis.dfsctl_succeeds(&["wait", "healthy", "--timeout", "3s"], detail),
         )?;
         self.require(
             "fsck finds nothing",
-            FSCK_MAX,
+            FSCK_TIMEOUT,
             &mut detail,
             |nemesis, detail| nemesis.dfsctl_succeeds(&["fsck", "--verify"], detail),
         )?;
-        let healed = begun.elapsed();
-        self.log(&format!("recovered after {:.1} s", healed.as_secs_f64()));
-        self.report.healed_in = self.report.healed_in.max(healed);
+        let recovery_time = start_time.elapsed();
+        self.log(&format!("recovered after {:.1} s", recovery_time.as_secs_f64()));
+        self.report.recovery_time = self.report.recovery_time.max(recovery_time);
         self.workers.launch(WorkerKind::Audit, AUDITOR, 0)?;
-        self.require("everything is read", AUDIT_MAX, &mut detail, |nemesis, _| {
+        self.require("everything is read", AUDIT_TIMEOUT, &mut detail, |nemesis, _| {
             Ok(nemesis.workers.have_exited())
         })?;
         for finding in self.workers.collect()? {
-            self.finding(finding);
+            self.record_finding(finding);
         }
         let mut verdict = checker::check_journals(&workers::journals(&self.workers.state)?);
         for finding in std::mem::take(&mut verdict.findings) {
-            self.finding(finding);
+            self.record_finding(finding);
         }
         self.report.add(verdict);
-        self.clear()
+        self.remove_workload_files()
     }
 
     /// Waits until a condition holds, and adds a finding if it does not hold in time.
     fn require(
         &mut self,
-        what: &str,
-        max: Duration,
+        description: &str,
+        timeout: Duration,
         detail: &mut String,
-        mut holds: impl FnMut(&mut Self, &mut String) -> Result<bool>,
+        mut condition: impl FnMut(&mut Self, &mut String) -> Result<bool>,
     ) -> Result<()> {
-        let begun = Instant::now();
+        let start_time = Instant::now();
         detail.clear();
         loop {
             self.tick()?;
-            if holds(self, detail)? {
+            if condition(self, detail)? {
                 self.log(&format!(
-                    "{what} after {:.1} s",
-                    begun.elapsed().as_secs_f64()
+                    "{description} after {:.1} s",
+                    start_time.elapsed().as_secs_f64()
                 ));
                 return Ok(());
             }
-            if begun.elapsed() > max {
-                self.finding(format!(
-                    "{what}: not {} s after the faults ended: {detail}",
-                    max.as_secs()
+            if start_time.elapsed() > timeout {
+                self.record_finding(format!(
+                    "{description}: not {} s after the faults ended: {detail}",
+                    timeout.as_secs()
                 ));
                 return Ok(());
             }
@@ -143,22 +142,22 @@ impl Nemesis {
     }
 
     /// Removes the files of the workers, so that the next round starts with an empty tree.
-    fn clear(&mut self) -> Result<()> {
+    fn remove_workload_files(&mut self) -> Result<()> {
         if !self.report.findings.is_empty() {
             return Ok(());
         }
         let path = self.mount_path();
-        // The files that a killed mount was writing keep their names, and therefore their directories, until its
-        // session ends.
+        // Files that a killed mount was writing cannot be removed until its session expires, and
+        // neither can their directories.
         let script = "cd \"$1\" && { timeout 60 sh -c 'until rm -rf trees registers 2>/dev/null; do sleep 1; done' || rm -rf trees registers; }";
         if let Err(error) = files::sh(script, &[&path]) {
-            self.finding(format!(
+            self.record_finding(format!(
                 "the files of the round cannot be removed: {error:#}"
             ));
         }
         let is_empty = || files::names(&path).is_ok_and(|names| names.is_empty());
         if wait::within("an empty tree", Duration::from_secs(5), is_empty).is_err() {
-            self.finding(format!(
+            self.record_finding(format!(
                 "what was removed is still listed: {:?}",
                 files::names(&path)
             ));

@@ -1,12 +1,12 @@
-//! Workload on small files. The workers share a few names. They put complete new files under these
+//! The register workload. The workers share a few names. They put complete new files under these
 //! names, and link, rename, remove and read them. In addition, each worker overwrites a file of its
 //! own in place, which a worker on the other mount reads.
 //!
 //! A directory is used only for a few seconds, so that its history stays short enough to be
 //! checked. Two measures ensure that the workers observe the cluster and not the kernel. First, the
-//! mounts do not cache dentries. Second, a given pair of names is renamed through one mount only:
-//! if the kernel believes that both names refer to the same file, it reports success without a FUSE
-//! request, and a rename through the other mount could cause this.
+//! mounts do not cache dentries. Second, a given pair of names is renamed through one mount only. A
+//! rename through the other mount could make the kernel believe that both names refer to the same
+//! file, and the kernel would then report success without a FUSE request.
 
 use std::{
     fs::{self, File},
@@ -32,10 +32,10 @@ const EPOCH_NS: Ns = 8_000_000_000;
 const DIRECTORIES: u64 = 3;
 /// Number of names in each directory.
 pub(super) const NAMES: u8 = 4;
-/// Directory that contains them.
+/// Root directory of the register workload.
 pub(super) const ROOT: &str = "registers";
-/// Number of bytes before the noise: value and length.
-const HEAD: usize = 16;
+/// Size of the file header, which contains the value and the payload length.
+const HEADER_BYTES: usize = 16;
 
 /// The object for a directory. Each epoch has `DIRECTORIES` of them.
 fn directory(epoch: u64, index: u64) -> Object {
@@ -82,10 +82,10 @@ pub(super) fn content(value: u64) -> Vec<u8> {
         1..=3 => rng.range(4_000, 100_000),
         _ => rng.range(0, 4_000),
     };
-    let mut bytes = vec![0; HEAD + usize::try_from(length).unwrap_or(0)];
+    let mut bytes = vec![0; HEADER_BYTES + usize::try_from(length).unwrap_or(0)];
     bytes[..8].copy_from_slice(&value.to_le_bytes());
-    bytes[8..HEAD].copy_from_slice(&length.to_le_bytes());
-    Noise::new(value).fill(&mut bytes[HEAD..]);
+    bytes[8..HEADER_BYTES].copy_from_slice(&length.to_le_bytes());
+    Noise::new(value).fill(&mut bytes[HEADER_BYTES..]);
     bytes
 }
 
@@ -96,7 +96,7 @@ pub(super) fn value_of(bytes: &[u8]) -> Option<u64> {
 }
 
 pub(super) fn work(worker: Worker) -> Result<()> {
-    let mut register = Register { worker, made: 0 };
+    let mut register = Register { worker, value_count: 0 };
     while !register.worker.should_stop() {
         register.worker.pause(5, 90);
         let epoch = now() / EPOCH_NS;
@@ -123,7 +123,7 @@ pub(super) fn work(worker: Worker) -> Result<()> {
 
 struct Register {
     worker: Worker,
-    made: u64,
+    value_count: u64,
 }
 
 impl Register {
@@ -146,13 +146,13 @@ impl Register {
         }
     }
 
-    fn value(&mut self) -> u64 {
-        self.made += 1;
+    fn next_value(&mut self) -> u64 {
+        self.value_count += 1;
         // Includes the seed, so that a restarted worker uses different values.
-        (self.worker.task.number << 48) | ((self.worker.task.seed & 0xffff) << 32) | self.made
+        (self.worker.task.number << 48) | ((self.worker.task.seed & 0xffff) << 32) | self.value_count
     }
 
-    fn called(&mut self, object: Object, call: Call) -> Result<()> {
+    fn record_call(&mut self, object: Object, call: Call) -> Result<()> {
         Ok(self.worker.journal.add(&JournalRecord::Called {
             object,
             call,
@@ -160,31 +160,31 @@ impl Register {
         })?)
     }
 
-    fn returned(&mut self, answer: Outcome) -> Result<()> {
+    fn record_return(&mut self, outcome: Outcome) -> Result<()> {
         Ok(self
             .worker
             .journal
-            .add(&JournalRecord::Returned { answer, at: now() })?)
+            .add(&JournalRecord::Returned { answer: outcome, at: now() })?)
     }
 
-    /// Runs a change and records its result.
-    fn change(
+    /// Runs a mutation and records its outcome. Returns the errno if it failed.
+    fn run_mutation(
         &mut self,
         object: Object,
         call: Call,
         change: impl FnOnce() -> io::Result<()>,
     ) -> Result<Option<i32>> {
-        let what = format!("{call:?}");
-        self.called(object, call)?;
-        let done = self.worker.timed(&what, change)?;
-        let failed = done.as_ref().err().map(errno);
-        self.returned(match failed {
+        let description = format!("{call:?}");
+        self.record_call(object, call)?;
+        let done = self.worker.timed(&description, change)?;
+        let failure_errno = done.as_ref().err().map(errno);
+        self.record_return(match failure_errno {
             None => Outcome::Done,
             Some(libc::ENOENT) => Outcome::Missing,
             Some(libc::EEXIST) => Outcome::Exists,
             Some(_) => Outcome::Unknown,
         })?;
-        Ok(failed)
+        Ok(failure_errno)
     }
 
     /// Puts a new file under `name`, replacing an existing file unless `only_if_free` is set.
@@ -196,30 +196,30 @@ impl Register {
         name: u8,
         only_if_free: bool,
     ) -> Result<()> {
-        let value = self.value();
+        let value = self.next_value();
         let from = new.join(&format!("{value:x}"));
         let written = self
             .worker
-            .timed("write new", || write_whole(&from, &content(value)))?;
+            .timed("write new", || write_new_file(&from, &content(value)))?;
         if written.is_err() {
             let _ = self.worker.timed("remove new", || fs::remove_file(&from))?;
             return Ok(());
         }
         let to = dir.join(&self::name(name));
-        let (call, failed) = if only_if_free {
+        let (call, failure_errno) = if only_if_free {
             let call = Call::Link { name, ino: value };
             (
                 call.clone(),
-                self.change(object, call, || fs::hard_link(&from, &to))?,
+                self.run_mutation(object, call, || fs::hard_link(&from, &to))?,
             )
         } else {
             let call = Call::Put { name, ino: value };
             (
                 call.clone(),
-                self.change(object, call, || rename(&from, &to, 0))?,
+                self.run_mutation(object, call, || rename(&from, &to, 0))?,
             )
         };
-        if failed == Some(libc::ENOENT) {
+        if failure_errno == Some(libc::ENOENT) {
             self.worker.journal.violation(format!(
                 "{call:?}: the new file, whose close was acknowledged, is missing"
             ))?;
@@ -232,13 +232,13 @@ impl Register {
 
     fn unlink(&mut self, object: Object, dir: &MountDir, name: u8) -> Result<()> {
         let path = dir.join(&self::name(name));
-        self.change(object, Call::Unlink { name }, || fs::remove_file(path))
+        self.run_mutation(object, Call::Unlink { name }, || fs::remove_file(path))
             .map(drop)
     }
 
     fn rename(&mut self, object: Object, dir: &MountDir, from: u8) -> Result<()> {
-        // Workers with even numbers use one mount, the others the other one. The distances ensure that no pair of names
-        // is renamed through both mounts.
+        // Even-numbered workers use the first mount and odd-numbered workers the second. The
+        // distances ensure that no pair of names is renamed through both mounts.
         let distance = if self.worker.task.number.is_multiple_of(2) {
             2
         } else {
@@ -263,50 +263,50 @@ impl Register {
             no_replace,
             exchange,
         };
-        self.change(object, call, || rename(&source, &target, flags))
+        self.run_mutation(object, call, || rename(&source, &target, flags))
             .map(drop)
     }
 
     fn overwrite(&mut self, root: &MountDir) -> Result<()> {
         let (object, name) = own_file(self.worker.task.number, now() / EPOCH_NS);
         let path = root.join(&name);
-        let value = self.value();
+        let value = self.next_value();
         let written = self.worker.timed("write own", || -> io::Result<File> {
             let mut file = File::create(&path)?;
             file.write_all(&content(value))?;
             Ok(file)
         })?;
         // A file whose close failed may still be committed when it is released.
-        self.called(object, Call::Write { value })?;
+        self.record_call(object, Call::Write { value })?;
         let done = match written {
             Ok(file) => self.worker.timed("close own", || close(file))?.is_ok(),
             Err(_) => false,
         };
-        self.returned(if done { Outcome::Done } else { Outcome::Unknown })
+        self.record_return(if done { Outcome::Done } else { Outcome::Unknown })
     }
 
     /// Reads the file that a worker on the other mount overwrites.
     fn read_other(&mut self, root: &MountDir) -> Result<()> {
-        let mine = self.worker.task.number;
-        let other = if mine.is_multiple_of(2) {
-            mine + 1
+        let own_number = self.worker.task.number;
+        let other = if own_number.is_multiple_of(2) {
+            own_number + 1
         } else {
-            mine - 1
+            own_number - 1
         };
         let (object, name) = own_file(other, now() / EPOCH_NS);
         self.read(object, Call::Read, &root.join(&name))
     }
 
     fn read(&mut self, object: Object, call: Call, path: &Path) -> Result<()> {
-        let what = format!("{call:?}");
-        let answered = |value: Option<u64>| match (&call, value) {
+        let description = format!("{call:?}");
+        let to_outcome = |value: Option<u64>| match (&call, value) {
             (Call::Read, value) => Outcome::Value(value.unwrap_or(0)),
             (_, Some(value)) => Outcome::Found(value),
             (_, None) => Outcome::Missing,
         };
         let called = now();
-        let opened = self.worker.timed(&what, || File::open(path))?;
-        let chosen = now();
+        let opened = self.worker.timed(&description, || File::open(path))?;
+        let opened_at = now();
         let value = match opened {
             Ok(mut file) => {
                 let mut bytes = Vec::new();
@@ -316,7 +316,7 @@ impl Register {
                     (Ok(_), Some(value)) => Some(value),
                     (Ok(_), None) => {
                         let text =
-                            format!("{object:?} {what}: {} bytes that no worker wrote", bytes.len());
+                            format!("{object:?} {description}: {} bytes that no worker wrote", bytes.len());
                         return Ok(self.worker.journal.violation(text)?);
                     }
                 }
@@ -330,13 +330,13 @@ impl Register {
             at: called,
         })?;
         Ok(self.worker.journal.add(&JournalRecord::Returned {
-            answer: answered(value),
-            at: chosen,
+            answer: to_outcome(value),
+            at: opened_at,
         })?)
     }
 }
 
-fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn write_new_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = File::options().write(true).create_new(true).open(path)?;
     file.write_all(bytes)?;
     close(file)
@@ -347,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn contents_tell_their_value_and_nothing_else_does() {
+    fn value_decodes_only_from_intact_content() {
         for value in [1, 7, (3 << 48) | 9] {
             let mut bytes = content(value);
             assert_eq!(value_of(&bytes), Some(value));

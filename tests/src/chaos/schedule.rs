@@ -46,7 +46,7 @@ pub enum Fault {
         /// The machine.
         host: String,
         /// Direction of the cut.
-        way: Direction,
+        direction: Direction,
         /// The machines at the other end.
         others: Vec<String>,
     },
@@ -77,7 +77,7 @@ impl Fault {
             Self::KillServing(_) => "kill serving",
             Self::Stop(_) => "stop",
             Self::StopLeader => "stop leader",
-            Self::Cut { way: Direction::Both, .. } => "cut",
+            Self::Cut { direction: Direction::Both, .. } => "cut",
             Self::Cut { .. } => "cut one way",
             Self::Fill(_) => "fill disk",
             Self::FlipChunks(_) => "flip bits of chunks",
@@ -94,8 +94,8 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::KillAll | Self::KillLeader | Self::StopLeader => write!(f, "{}", self.kind()),
-            Self::Cut { host, way, others } => {
-                write!(f, "cut {way:?} {host} from {}", others.join(" "))
+            Self::Cut { host, direction, others } => {
+                write!(f, "cut {direction:?} {host} from {}", others.join(" "))
             }
             Self::Kill(name)
             | Self::KillServing(name)
@@ -134,10 +134,10 @@ pub fn plan(seed: u64, shape: &ClusterShape, length: Duration) -> Vec<ScheduledF
         rng,
     };
     let mut faults = Vec::new();
-    let mut at = planner.ms(500, 1500);
+    let mut at = planner.random_duration(500, 1500);
     while at < length {
         faults.push(planner.next_fault(at));
-        at += planner.ms(1200, 4500);
+        at += planner.random_duration(1200, 4500);
     }
     faults
 }
@@ -158,18 +158,18 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    fn ms(&mut self, from: u64, to: u64) -> Duration {
+    fn random_duration(&mut self, from: u64, to: u64) -> Duration {
         Duration::from_millis(self.rng.range(from, to))
     }
 
     fn next_fault(&mut self, at: Duration) -> ScheduledFault {
         let fault = self.fault();
         let duration = match fault {
-            Fault::Stop(_) | Fault::StopLeader => self.ms(500, STOP_MAX_MS),
-            Fault::Cut { .. } => self.ms(1000, 12_000),
-            Fault::Fill(_) => self.ms(2000, 10_000),
-            Fault::KillAll => self.ms(100, 2000),
-            _ => self.ms(200, 8000),
+            Fault::Stop(_) | Fault::StopLeader => self.random_duration(500, STOP_MAX_MS),
+            Fault::Cut { .. } => self.random_duration(1000, 12_000),
+            Fault::Fill(_) => self.random_duration(2000, 10_000),
+            Fault::KillAll => self.random_duration(100, 2000),
+            _ => self.random_duration(200, 8000),
         };
         ScheduledFault {
             at,
@@ -205,7 +205,7 @@ impl Planner<'_> {
         ]
         .concat();
         let host = self.rng.pick(&hosts).clone();
-        let way = *self
+        let direction = *self
             .rng
             .pick(&[Direction::Both, Direction::Both, Direction::Outward, Direction::Inward]);
         // Cut the machine off from all others or only from some.
@@ -214,7 +214,7 @@ impl Planner<'_> {
             .into_iter()
             .filter(|other| *other != host && (all || self.rng.below(5) < 3))
             .collect();
-        Fault::Cut { host, way, others }
+        Fault::Cut { host, direction, others }
     }
 
     fn damage_chunks(&mut self) -> Fault {
@@ -271,9 +271,9 @@ mod tests {
             assert!(faults.windows(2).all(|pair| pair[0].at <= pair[1].at));
             let mut storages = BTreeSet::new();
             let mut metas = Vec::new();
-            for strike in &faults {
-                kinds.insert(strike.fault.kind());
-                match &strike.fault {
+            for scheduled in &faults {
+                kinds.insert(scheduled.fault.kind());
+                match &scheduled.fault {
                     Fault::FlipChunks(name) | Fault::CutChunks(name) | Fault::WipeStorage(name) => {
                         storages.insert(name.clone());
                     }

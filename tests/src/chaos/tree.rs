@@ -1,5 +1,6 @@
-//! Workload on trees: `cp -a` of a tree whose checksums are kept outside of the cluster, `sha256sum -c` on both mounts,
-//! `mv`, and `rm -r`. If a program succeeds, its work counts as acknowledged.
+//! The directory tree workload: `cp -a` of a tree whose checksums are kept outside of the cluster,
+//! `sha256sum -c` on both mounts, `mv`, and `rm -r`. If a command succeeds, its changes count as
+//! acknowledged.
 
 use std::{
     fs,
@@ -19,18 +20,18 @@ use crate::{files, wait};
 
 /// Directory that contains the trees.
 pub(super) const ROOT: &str = "trees";
-/// Most trees that a worker keeps in the cluster.
-const KEPT: usize = 4;
-/// A program that runs longer is killed, as a user would do. It makes many operations, each of which may take up to its
-/// deadline.
+/// Maximum number of trees that a worker keeps in the cluster.
+const TREES_MAX: usize = 4;
+/// Time after which a command is killed. A command performs many operations, each of which may take
+/// up to its deadline.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(45);
 /// Longest time until a killed program is gone, even if the mount must first abort an operation.
-pub(super) const KILL_MAX: Duration = Duration::from_secs(60);
+pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn work(worker: Worker) -> Result<()> {
     let mut trees = Trees {
         worker,
-        made: 0,
+        created_count: 0,
         kept: Vec::new(),
     };
     while !trees.worker.should_stop() {
@@ -46,12 +47,12 @@ struct Tree {
     name: String,
     manifest: PathBuf,
     /// Whether the copy was acknowledged. If not, nothing is known about the tree.
-    whole: bool,
+    is_complete: bool,
 }
 
 struct Trees {
     worker: Worker,
-    made: u64,
+    created_count: u64,
     kept: Vec<Tree>,
 }
 
@@ -64,7 +65,7 @@ struct ProgramOutput {
 
 impl Trees {
     fn step(&mut self) -> Result<()> {
-        if self.kept.len() >= KEPT || (!self.kept.is_empty() && self.worker.rng.once_in(5)) {
+        if self.kept.len() >= TREES_MAX || (!self.kept.is_empty() && self.worker.rng.once_in(5)) {
             let at = usize::try_from(self.worker.rng.below(self.kept.len() as u64))?;
             return self.remove(at);
         }
@@ -73,13 +74,13 @@ impl Trees {
         }
         let at = usize::try_from(self.worker.rng.below(self.kept.len() as u64))?;
         match self.worker.rng.below(4) {
-            _ if !self.kept[at].whole => self.remove(at),
+            _ if !self.kept[at].is_complete => self.remove(at),
             0 => self.rename(at),
             _ => self.check(at),
         }
     }
 
-    fn place(&mut self, mount: usize) -> Result<Option<MountDir>> {
+    fn mount_dir(&mut self, mount: usize) -> Result<Option<MountDir>> {
         let path = self.worker.task.mounts[mount].clone();
         let opened = self.worker.timed("open trees", || {
             MountDir::open(&path).and_then(|root| root.dir(ROOT))
@@ -90,7 +91,7 @@ impl Trees {
         Ok(opened.ok())
     }
 
-    fn now(&mut self, tree: &Tree, state: TreeState) -> Result<()> {
+    fn record_state(&mut self, tree: &Tree, state: TreeState) -> Result<()> {
         let number = tree.number;
         let manifest = tree.manifest.clone();
         Ok(self.worker.journal.add(&JournalRecord::Tree {
@@ -100,9 +101,9 @@ impl Trees {
         })?)
     }
 
-    fn step_done(&mut self, what: &str, succeeded: bool) -> Result<()> {
+    fn record_command(&mut self, command: &str, succeeded: bool) -> Result<()> {
         Ok(self.worker.journal.add(&JournalRecord::Step {
-            what: what.to_owned(),
+            what: command.to_owned(),
             succeeded,
         })?)
     }
@@ -128,7 +129,7 @@ impl Trees {
                 },
             );
         }
-        let begun = Instant::now();
+        let start_time = Instant::now();
         let mut child = match command.spawn() {
             Ok(child) => child,
             // The directory disappeared with its mount.
@@ -145,7 +146,7 @@ impl Trees {
         let status = match wait::some_within(program, PROGRAM_TIMEOUT, || child.try_wait().ok().flatten())
         {
             Ok(status) => status,
-            Err(_) => self.kill_program(&mut child, program, begun)?,
+            Err(_) => self.kill_program(&mut child, program, start_time)?,
         };
         let [stdout, stderr] = readers.map(|reader| {
             reader
@@ -159,16 +160,16 @@ impl Trees {
         })
     }
 
-    fn kill_program(&mut self, child: &mut Child, program: &str, begun: Instant) -> Result<ExitStatus> {
+    fn kill_program(&mut self, child: &mut Child, program: &str, start_time: Instant) -> Result<ExitStatus> {
         child.kill()?;
-        match wait::some_within(program, KILL_MAX, || child.try_wait().ok().flatten()) {
+        match wait::some_within(program, KILL_TIMEOUT, || child.try_wait().ok().flatten()) {
             Ok(status) => Ok(status),
             Err(_) => {
                 let stack =
                     fs::read_to_string(format!("/proc/{}/stack", child.id())).unwrap_or_default();
                 let text = format!(
                     "{program} cannot be killed, begun {:?} ago; it waits in\n{stack}",
-                    begun.elapsed()
+                    start_time.elapsed()
                 );
                 self.worker.journal.violation(text)?;
                 Ok(child.wait()?)
@@ -177,32 +178,32 @@ impl Trees {
     }
 
     fn copy(&mut self) -> Result<()> {
-        let Some(place) = self.place(0)? else {
+        let Some(mount_dir) = self.mount_dir(0)? else {
             return Ok(());
         };
-        self.made += 1;
+        self.created_count += 1;
         let number =
-            (self.worker.task.number << 32) | ((self.worker.task.seed & 0xffff) << 16) | self.made;
+            (self.worker.task.number << 32) | ((self.worker.task.seed & 0xffff) << 16) | self.created_count;
         let source = self.worker.task.state.join(format!("source-{number:x}"));
         let manifest = source.with_extension("sha256");
-        harness_error(make(&source, &manifest, number), "make a tree")?;
+        harness_error(create_tree(&source, &manifest, number), "make a tree")?;
         let mut tree = Tree {
             number,
             name: format!("t{number:x}"),
             manifest,
-            whole: false,
+            is_complete: false,
         };
-        self.now(&tree, TreeState::Unknown)?;
+        self.record_state(&tree, TreeState::Unknown)?;
         let source = source.display().to_string();
-        let ended = self.run(&place, "cp", &["-a", &source, &tree.name])?;
-        let succeeded = ended.status.success();
-        self.step_done("cp", succeeded)?;
+        let output = self.run(&mount_dir, "cp", &["-a", &source, &tree.name])?;
+        let succeeded = output.status.success();
+        self.record_command("cp", succeeded)?;
         fs::remove_dir_all(source)?;
         if succeeded {
-            self.now(&tree, TreeState::Complete(tree.name.clone()))?;
+            self.record_state(&tree, TreeState::Complete(tree.name.clone()))?;
         }
         // The state of a partial copy is unknown, but it may need to be removed.
-        tree.whole = succeeded;
+        tree.is_complete = succeeded;
         self.kept.push(tree);
         if succeeded {
             self.check(self.kept.len() - 1)
@@ -214,12 +215,12 @@ impl Trees {
     /// Verifies a tree on one of the mounts.
     fn check(&mut self, at: usize) -> Result<()> {
         let mount = usize::try_from(self.worker.rng.below(2))?;
-        let Some(place) = self.place(mount)? else {
+        let Some(mount_dir) = self.mount_dir(mount)? else {
             return Ok(());
         };
         let name = self.kept[at].name.clone();
         let manifest = self.kept[at].manifest.display().to_string();
-        let path = place.join(&name);
+        let path = mount_dir.join(&name);
         let dir = match self.worker.timed("open tree", || MountDir::open(&path))? {
             Ok(dir) => dir,
             Err(error) => {
@@ -228,31 +229,31 @@ impl Trees {
                         .journal
                         .violation(format!("tree {name} is missing on mount {mount}"))?;
                 }
-                return self.step_done("sha256sum", false);
+                return self.record_command("sha256sum", false);
             }
         };
-        let ended = self.run(&dir, "sha256sum", &["--check", "--quiet", &manifest])?;
-        if let Some(what) = verdict(&ended) {
+        let output = self.run(&dir, "sha256sum", &["--check", "--quiet", &manifest])?;
+        if let Some(problem) = find_violation(&output) {
             self.worker
                 .journal
-                .violation(format!("tree {name} on mount {mount}: {what}"))?;
+                .violation(format!("tree {name} on mount {mount}: {problem}"))?;
         }
-        self.step_done("sha256sum", ended.status.success())
+        self.record_command("sha256sum", output.status.success())
     }
 
     fn rename(&mut self, at: usize) -> Result<()> {
-        let Some(place) = self.place(0)? else {
+        let Some(mount_dir) = self.mount_dir(0)? else {
             return Ok(());
         };
         let mut tree = self.kept.swap_remove(at);
         let to = format!("t{:x}-{:x}", tree.number, self.worker.rng.below(1 << 32));
         let from = std::mem::replace(&mut tree.name, to.clone());
-        self.now(&tree, TreeState::Either(from.clone(), to.clone()))?;
-        let ended = self.run(&place, "mv", &["-T", &from, &to])?;
-        let succeeded = ended.status.success();
-        self.step_done("mv", succeeded)?;
+        self.record_state(&tree, TreeState::Either(from.clone(), to.clone()))?;
+        let output = self.run(&mount_dir, "mv", &["-T", &from, &to])?;
+        let succeeded = output.status.success();
+        self.record_command("mv", succeeded)?;
         if succeeded {
-            self.now(&tree, TreeState::Complete(to))?;
+            self.record_state(&tree, TreeState::Complete(to))?;
             self.kept.push(tree);
         }
         // After an error, the tree stays under one of the two names. The audit reads it after recovery.
@@ -260,19 +261,19 @@ impl Trees {
     }
 
     fn remove(&mut self, at: usize) -> Result<()> {
-        let Some(place) = self.place(0)? else {
+        let Some(mount_dir) = self.mount_dir(0)? else {
             return Ok(());
         };
         let tree = self.kept.swap_remove(at);
-        self.now(&tree, TreeState::Unknown)?;
-        let ended = self.run(&place, "rm", &["-r", "-f", &tree.name])?;
-        let succeeded = ended.status.success();
-        self.step_done("rm", succeeded)?;
+        self.record_state(&tree, TreeState::Unknown)?;
+        let output = self.run(&mount_dir, "rm", &["-r", "-f", &tree.name])?;
+        let succeeded = output.status.success();
+        self.record_command("rm", succeeded)?;
         if !succeeded {
             return Ok(());
         }
-        self.now(&tree, TreeState::Removed(tree.name.clone()))?;
-        let path = place.join(&tree.name);
+        self.record_state(&tree, TreeState::Removed(tree.name.clone()))?;
+        let path = mount_dir.join(&tree.name);
         if self
             .worker
             .timed("look", || fs::symlink_metadata(&path))?
@@ -299,19 +300,19 @@ fn drain(
 }
 
 /// The line of the `sha256sum` output that no fault can explain: wrong bytes or a missing file.
-fn verdict(ended: &ProgramOutput) -> Option<String> {
-    let wrong = ended.stdout.lines().find(|line| line.ends_with(": FAILED"));
-    let lost = ended
+fn find_violation(output: &ProgramOutput) -> Option<String> {
+    let wrong = output.stdout.lines().find(|line| line.ends_with(": FAILED"));
+    let lost = output
         .stderr
         .lines()
         .find(|line| line.contains("No such file or directory"));
     wrong
         .or(lost)
-        .map(|line| format!("{line} ({})", ended.status))
+        .map(|line| format!("{line} ({})", output.status))
 }
 
 /// Creates a tree of random files, from empty to several chunks long, and the file with their checksums.
-fn make(dir: &Path, manifest: &Path, seed: u64) -> std::io::Result<()> {
+fn create_tree(dir: &Path, manifest: &Path, seed: u64) -> std::io::Result<()> {
     let mut rng = crate::rng::Rng::new(seed, 3);
     let mut sums = String::new();
     for sub in ["a", "b/c"] {
@@ -332,7 +333,8 @@ fn make(dir: &Path, manifest: &Path, seed: u64) -> std::io::Result<()> {
     fs::write(manifest, sums)
 }
 
-/// Verifies a tree after recovery, when any failure is a finding. Returns what is wrong.
+/// Verifies a tree after recovery, when any failure is a finding. Returns a description of the
+/// failure.
 pub(super) fn audit(
     worker: &mut Worker,
     mount: &MountDir,
@@ -365,11 +367,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checksums_of_trees_hold_and_differences_are_seen() -> Result<()> {
+    fn checksum_check_detects_corrupt_and_missing_files() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let tree = dir.path().join("tree");
         let manifest = dir.path().join("sums");
-        make(&tree, &manifest, 5)?;
+        create_tree(&tree, &manifest, 5)?;
         let check = || -> Result<ProgramOutput> {
             let mut command = Command::new("sha256sum");
             command
@@ -386,18 +388,18 @@ mod tests {
                 stderr,
             })
         };
-        assert_eq!(verdict(&check()?), None);
+        assert_eq!(find_violation(&check()?), None);
         fs::write(tree.join("a/f0"), b"other bytes")?;
-        assert!(verdict(&check()?).is_some_and(|what| what.starts_with("a/f0: FAILED")));
+        assert!(find_violation(&check()?).is_some_and(|what| what.starts_with("a/f0: FAILED")));
         fs::remove_file(tree.join("a/f0"))?;
-        assert!(verdict(&check()?).is_some_and(|what| what.contains("No such file")));
+        assert!(find_violation(&check()?).is_some_and(|what| what.contains("No such file")));
         let unreadable = ProgramOutput {
             status: ExitStatus::from_raw(1 << 8),
             stdout: "a/f1: FAILED open or read\n".into(),
             stderr: "sha256sum: a/f1: Input/output error\n".into(),
         };
         assert_eq!(
-            verdict(&unreadable),
+            find_violation(&unreadable),
             None,
             "faults may keep a file from being read"
         );

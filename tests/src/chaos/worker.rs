@@ -1,7 +1,8 @@
-//! A worker: a separate process that uses the mounts as ordinary programs do, and records what it did and saw.
+//! A worker: a separate process that uses the mounts as ordinary programs do, and records its
+//! operations in a journal.
 //!
-//! Errors do not stop a worker, because any operation may fail during faults. But it must never see wrong bytes or miss
-//! anything that was acknowledged.
+//! Errors do not stop a worker, because any operation may fail during faults. Corrupt data and loss
+//! of acknowledged data are violations.
 
 use std::{
     fs::{self, File},
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::{history::Ns, rng::Rng};
 
-/// What a worker does.
+/// The workload of a worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum WorkerKind {
     /// Small files: create, rename, delete, read.
@@ -64,7 +65,7 @@ impl WorkerArgs {
 
     /// Path of the file in which the worker records its current operation.
     #[must_use]
-    pub fn pulse(&self) -> PathBuf {
+    pub fn heartbeat(&self) -> PathBuf {
         self.state.join(format!("{}.pulse", self.name()))
     }
 }
@@ -75,7 +76,7 @@ pub fn stop_file(state: &Path) -> PathBuf {
     state.join("stop")
 }
 
-/// What all kinds of workers have in common.
+/// State common to all workloads.
 pub(super) struct Worker {
     pub(super) task: WorkerArgs,
     pub(super) journal: Journal,
@@ -108,21 +109,22 @@ impl Worker {
         ));
     }
 
-    /// Runs an operation and records its begin and end in the pulse file, so that the harness notices if it hangs.
-    pub(super) fn timed<T>(&self, what: &str, operation: impl FnOnce() -> T) -> Result<T> {
-        fs::write(self.task.pulse(), format!("{} {what}", now()))?;
+    /// Runs an operation and records its start and end in the heartbeat file, so that the harness
+    /// notices if it hangs.
+    pub(super) fn timed<T>(&self, description: &str, operation: impl FnOnce() -> T) -> Result<T> {
+        fs::write(self.task.heartbeat(), format!("{} {description}", now()))?;
         let result = operation();
-        fs::write(self.task.pulse(), "")?;
+        fs::write(self.task.heartbeat(), "")?;
         Ok(result)
     }
 }
 
-/// The operation recorded in a pulse file, and when it began.
+/// The operation recorded in a heartbeat file, and its start time.
 #[must_use]
-pub fn pulse(path: &Path) -> Option<(Ns, String)> {
+pub fn heartbeat(path: &Path) -> Option<(Ns, String)> {
     let text = fs::read_to_string(path).ok()?;
-    let (at, what) = text.split_once(' ')?;
-    Some((at.parse().ok()?, what.to_owned()))
+    let (at, description) = text.split_once(' ')?;
+    Some((at.parse().ok()?, description.to_owned()))
 }
 
 /// Type of FUSE file systems as reported by `statfs(2)`.
@@ -199,6 +201,6 @@ pub(super) fn rename(from: &Path, to: &Path, flags: u32) -> io::Result<()> {
 }
 
 /// Marks an error that occurred outside of the cluster, and therefore ends the worker.
-pub(super) fn harness_error<T>(result: io::Result<T>, what: &str) -> Result<T> {
-    result.with_context(|| format!("{what} (outside of the cluster)"))
+pub(super) fn harness_error<T>(result: io::Result<T>, description: &str) -> Result<T> {
+    result.with_context(|| format!("{description} (outside of the cluster)"))
 }

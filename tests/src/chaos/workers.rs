@@ -11,20 +11,20 @@ use std::{
 use anyhow::{Context as _, Result};
 
 use super::{
-    DEADLINE,
+    MOUNT_TIMEOUT,
     journal::{self, JournalRecord, now},
     worker::{self, WorkerKind, WorkerArgs},
 };
 use crate::{bins, history::Outcome, process, wait};
 
-/// Number of workers on small files, half of them on each mount.
-const REGISTERS: u64 = 4;
-/// Number of workers on trees, half of them on each mount.
-const TREES: u64 = 2;
+/// Number of register workers, half of them on each mount.
+const REGISTER_WORKERS: u64 = 4;
+/// Number of directory tree workers, half of them on each mount.
+const TREE_WORKERS: u64 = 2;
 /// Longest time that an operation may take. The kernel makes up to three requests for an operation (two lookups and one
 /// change), each of which may take four timeouts. The mount may also be frozen twice in the meantime. The rest is
 /// reserve for a busy machine.
-const HANG: Duration = Duration::from_secs(3 * 4 * DEADLINE.as_secs() + 2 * 12 + 16);
+const HANG_TIMEOUT: Duration = Duration::from_secs(3 * 4 * MOUNT_TIMEOUT.as_secs() + 2 * 12 + 16);
 
 /// The workers of a round.
 #[derive(Debug)]
@@ -53,8 +53,8 @@ impl Workers {
         self.state = self.scratch.join(format!("round-{seed}"));
         fs::create_dir_all(&self.state)?;
         self.hung.clear();
-        for number in 0..REGISTERS + TREES {
-            let kind = if number < REGISTERS {
+        for number in 0..REGISTER_WORKERS + TREE_WORKERS {
+            let kind = if number < REGISTER_WORKERS {
                 WorkerKind::Register
             } else {
                 WorkerKind::Tree
@@ -111,17 +111,17 @@ impl Workers {
     pub(super) fn hangs(&mut self) -> Vec<String> {
         let mut found = Vec::new();
         for (task, child) in &self.running {
-            let Some((since, what)) = worker::pulse(&task.pulse()) else {
+            let Some((since, description)) = worker::heartbeat(&task.heartbeat()) else {
                 continue;
             };
-            let taken = Duration::from_nanos(now().saturating_sub(since));
-            if taken > HANG && self.hung.insert(task.name()) {
+            let elapsed = Duration::from_nanos(now().saturating_sub(since));
+            if elapsed > HANG_TIMEOUT && self.hung.insert(task.name()) {
                 let stack =
                     fs::read_to_string(format!("/proc/{}/stack", child.id())).unwrap_or_default();
                 found.push(format!(
-                    "{}: {what} takes {:.0} s:\n{stack}",
+                    "{}: {description} takes {:.0} s:\n{stack}",
                     task.name(),
-                    taken.as_secs_f64()
+                    elapsed.as_secs_f64()
                 ));
             }
         }
@@ -154,7 +154,7 @@ impl Workers {
         Ok(fs::write(worker::stop_file(&self.state), "")?)
     }
 
-    /// Collects the workers that have ended and kills the others. Returns what went wrong.
+    /// Reaps the workers that have exited and kills the others. Returns the findings.
     pub(super) fn collect(&mut self) -> Result<Vec<String>> {
         let mut found = Vec::new();
         for (task, mut child) in std::mem::take(&mut self.running) {
@@ -162,10 +162,10 @@ impl Workers {
             let status = match child.try_wait()? {
                 Some(status) => status,
                 None => {
-                    let doing = worker::pulse(&task.pulse()).map(|(_, what)| what);
-                    found.push(format!("{name} does not end; it is in {doing:?}"));
+                    let current_operation = worker::heartbeat(&task.heartbeat()).map(|(_, description)| description);
+                    found.push(format!("{name} does not end; it is in {current_operation:?}"));
                     process::send(child.id(), libc::SIGKILL)?;
-                    match wait::some_within("end", super::tree::KILL_MAX, || {
+                    match wait::some_within("end", super::tree::KILL_TIMEOUT, || {
                         child.try_wait().ok().flatten()
                     }) {
                         Ok(_) => continue,
@@ -196,7 +196,7 @@ impl Drop for Workers {
 
 fn is_success(line: &JournalRecord) -> bool {
     match line {
-        JournalRecord::Returned { answer, .. } => *answer != Outcome::Unknown,
+        JournalRecord::Returned { answer: outcome, .. } => *outcome != Outcome::Unknown,
         JournalRecord::Step { succeeded, .. } => *succeeded,
         JournalRecord::Called { .. } | JournalRecord::Tree { .. } | JournalRecord::Violation(_) => false,
     }

@@ -63,7 +63,7 @@ fn attributes_do_not_change_at_close() -> Result<()> {
         let before = file.metadata()?;
         files::close(file)?;
         let after = fs::metadata(&path)?;
-        let facts = |of: &fs::Metadata| {
+        let stable_attributes = |of: &fs::Metadata| {
             (
                 of.mtime(),
                 of.mtime_nsec(),
@@ -74,7 +74,7 @@ fn attributes_do_not_change_at_close() -> Result<()> {
             )
         };
         ensure!(
-            facts(&before) == facts(&after),
+            stable_attributes(&before) == stable_attributes(&after),
             "round {round}: {before:?}, {after:?}"
         );
     }
@@ -135,7 +135,7 @@ fn extreme_times_are_clamped() -> Result<()> {
     files::write(&path, b"x")?;
     // Times are stored as 64-bit nanoseconds, which covers about 292 years before and after 1970. Other times are
     // clamped.
-    for (seconds, kept) in [
+    for (seconds, clamped_seconds) in [
         (i64::MIN, i64::MIN / 1_000_000_000 - 1),
         (i64::MAX, i64::MAX / 1_000_000_000),
         (-7, -7),
@@ -150,7 +150,7 @@ fn extreme_times_are_clamped() -> Result<()> {
             unsafe { libc::utimensat(libc::AT_FDCWD, name.as_ptr(), [time, time].as_ptr(), 0) };
         ensure!(code == 0, "{seconds}: {}", std::io::Error::last_os_error());
         let found = fs::metadata(&path)?.mtime();
-        ensure!(found == kept, "{found} seconds instead of {kept}");
+        ensure!(found == clamped_seconds, "{found} seconds instead of {clamped_seconds}");
     }
     cluster.finish([mount])
 }
@@ -160,7 +160,7 @@ fn truncate_shrinks_extends_and_empties() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let bytes = files::noise(1, 2 * CHUNK + 100);
-    let mut want = Vec::new();
+    let mut expected = Vec::new();
     for size in [
         0,
         1,
@@ -181,10 +181,10 @@ fn truncate_shrinks_extends_and_empties() -> Result<()> {
         content.resize(size, 0);
         ensure!(fs::metadata(&path)?.len() == size as u64);
         ensure!(fs::read(&path)? == content, "truncated to {size}");
-        want.push((path, content));
+        expected.push((path, content));
     }
     mount.remount()?;
-    for (path, content) in want {
+    for (path, content) in expected {
         ensure!(
             fs::read(&path)? == content,
             "{} after remount",
@@ -195,7 +195,7 @@ fn truncate_shrinks_extends_and_empties() -> Result<()> {
 }
 
 #[test]
-fn truncated_bytes_do_not_come_back() -> Result<()> {
+fn truncated_range_reads_as_zeros() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let path = mount.join("f");
@@ -204,11 +204,11 @@ fn truncated_bytes_do_not_come_back() -> Result<()> {
     file.set_len(100)?;
     file.set_len(CHUNK as u64 + 5000)?;
     files::close(file)?;
-    let mut want = files::noise(1, 100);
-    want.resize(CHUNK + 5000, 0);
-    ensure!(fs::read(&path)? == want);
+    let mut expected = files::noise(1, 100);
+    expected.resize(CHUNK + 5000, 0);
+    ensure!(fs::read(&path)? == expected);
     mount.remount()?;
-    ensure!(fs::read(&path)? == want);
+    ensure!(fs::read(&path)? == expected);
     cluster.finish([mount])
 }
 
@@ -279,7 +279,7 @@ fn du_and_find_report_sizes() -> Result<()> {
     );
     ensure!(
         fs::metadata(mount.join("a"))?.nlink() == 3,
-        "find relies on 2 + sub-directories"
+        "a directory has two links plus one per subdirectory"
     );
     cluster.finish([mount])
 }

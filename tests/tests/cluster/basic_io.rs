@@ -89,10 +89,10 @@ fn random_reads_see_the_bytes_at_their_offset() -> Result<()> {
     files::write(&path, &bytes)?;
     mount.remount()?;
     let file = File::open(&path)?;
-    let mut place = files::Noise::new(3);
+    let mut rng = files::Noise::new(3);
     for _ in 0..300 {
         let mut random = [0; 16];
-        place.fill(&mut random);
+        rng.fill(&mut random);
         let offset = u64::from_le_bytes(random[..8].try_into()?) as usize % bytes.len();
         let length = (u64::from_le_bytes(random[8..].try_into()?) as usize % 300_000)
             .min(bytes.len() - offset);
@@ -103,10 +103,10 @@ fn random_reads_see_the_bytes_at_their_offset() -> Result<()> {
             "{length} bytes at {offset}"
         );
     }
-    let mut past = [0; 10];
+    let mut past_eof = [0; 10];
     ensure!(
-        file.read_at(&mut past, bytes.len() as u64)? == 0,
-        "the end of the file"
+        file.read_at(&mut past_eof, bytes.len() as u64)? == 0,
+        "a read at the end of the file returns 0"
     );
     drop(file);
     cluster.finish([mount])
@@ -117,9 +117,9 @@ fn rewrites_and_writes_out_of_order_before_close() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let path = mount.join("f");
-    let mut want = files::noise(1, 2 * CHUNK + 1000);
+    let mut expected = files::noise(1, 2 * CHUNK + 1000);
     let mut file = File::create(&path)?;
-    file.write_all(&want)?;
+    file.write_all(&expected)?;
     for (seed, offset, length) in [
         (2, 10, 50),
         (3, CHUNK - 7, 20),
@@ -128,19 +128,19 @@ fn rewrites_and_writes_out_of_order_before_close() -> Result<()> {
     ] {
         let patch = files::noise(seed, length);
         file.write_all_at(&patch, offset as u64)?;
-        want[offset..offset + length].copy_from_slice(&patch);
+        expected[offset..offset + length].copy_from_slice(&patch);
     }
     // Uncommitted data is visible through the descriptor that wrote it.
     let mut seen = Vec::new();
     let mut reader = File::options().read(true).write(true).open(&path)?;
     reader.seek(SeekFrom::Start(0))?;
     reader.read_to_end(&mut seen)?;
-    ensure!(seen == want, "a writer reads its own writes");
+    ensure!(seen == expected, "a writer reads its own writes");
     files::close(reader)?;
     files::close(file)?;
-    ensure!(fs::read(&path)? == want);
+    ensure!(fs::read(&path)? == expected);
     mount.remount()?;
-    ensure!(fs::read(&path)? == want);
+    ensure!(fs::read(&path)? == expected);
     cluster.finish([mount])
 }
 
@@ -149,23 +149,23 @@ fn append_and_overwrite_committed_file() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let path = mount.join("f");
-    let mut want = files::noise(1, CHUNK + 100);
-    files::write(&path, &want)?;
+    let mut expected = files::noise(1, CHUNK + 100);
+    files::write(&path, &expected)?;
     for seed in 2..6 {
         let more = files::noise(seed, 70_000);
         let mut file = File::options().append(true).open(&path)?;
         file.write_all(&more)?;
         files::close(file)?;
-        want.extend(more);
+        expected.extend(more);
     }
     let patch = files::noise(9, 5000);
     let file = File::options().write(true).open(&path)?;
     file.write_all_at(&patch, CHUNK as u64 - 2500)?;
     files::close(file)?;
-    want[CHUNK - 2500..CHUNK + 2500].copy_from_slice(&patch);
-    ensure!(fs::read(&path)? == want);
+    expected[CHUNK - 2500..CHUNK + 2500].copy_from_slice(&patch);
+    ensure!(fs::read(&path)? == expected);
     mount.remount()?;
-    ensure!(fs::read(&path)? == want);
+    ensure!(fs::read(&path)? == expected);
     cluster.finish([mount])
 }
 
@@ -179,10 +179,10 @@ fn holes_read_as_zeros() -> Result<()> {
     file.write_all_at(b"end", 3 * CHUNK as u64 + 500)?;
     files::close(file)?;
     mount.remount()?;
-    let mut want = vec![0; 3 * CHUNK + 503];
-    want[..5].copy_from_slice(b"begin");
-    want[3 * CHUNK + 500..].copy_from_slice(b"end");
-    ensure!(fs::read(&path)? == want);
+    let mut expected = vec![0; 3 * CHUNK + 503];
+    expected[..5].copy_from_slice(b"begin");
+    expected[3 * CHUNK + 500..].copy_from_slice(b"end");
+    ensure!(fs::read(&path)? == expected);
     cluster.finish([mount])
 }
 

@@ -16,7 +16,7 @@ const ENTRIES: usize = 100_000;
 /// directory at a time.
 const FILLERS: usize = 8;
 /// Entries that each process creates.
-const PORTION: usize = 1000;
+const ENTRIES_PER_PROCESS: usize = 1000;
 
 /// The name with number `i`. The names have different lengths, so that the pages of a listing end at varying positions.
 fn name(i: usize) -> String {
@@ -28,11 +28,11 @@ fn fill(cluster: &Cluster, dir: &str) -> Result<()> {
     thread::scope(|scope| {
         let filler = || -> Result<()> {
             loop {
-                let from = next.fetch_add(PORTION, Ordering::Relaxed);
+                let from = next.fetch_add(ENTRIES_PER_PROCESS, Ordering::Relaxed);
                 if from >= ENTRIES {
                     return Ok(());
                 }
-                let paths: Vec<String> = (from..from + PORTION)
+                let paths: Vec<String> = (from..from + ENTRIES_PER_PROCESS)
                     .map(|i| format!("{dir}/{}", name(i)))
                     .collect();
                 let args = ["mkdir"]
@@ -48,7 +48,7 @@ fn fill(cluster: &Cluster, dir: &str) -> Result<()> {
     })
 }
 
-fn listed(dir: &Path) -> Result<HashSet<usize>> {
+fn list_entry_numbers(dir: &Path) -> Result<HashSet<usize>> {
     let mut seen = HashSet::new();
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
@@ -59,15 +59,15 @@ fn listed(dir: &Path) -> Result<HashSet<usize>> {
 }
 
 #[test]
-fn a_hundred_thousand_entries() -> Result<()> {
+fn lists_100k_entries() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let dir = mount.join("big");
     fs::create_dir(&dir)?;
     fill(&cluster, "/big")?;
-    ensure!(listed(&dir)?.len() == ENTRIES);
+    ensure!(list_entry_numbers(&dir)?.len() == ENTRIES);
     mount.remount()?;
-    ensure!(listed(&dir)?.len() == ENTRIES, "after remount");
+    ensure!(list_entry_numbers(&dir)?.len() == ENTRIES, "after remount");
     let text = cluster.dfsctl_ok(&["ls", "/big"])?;
     ensure!(
         text.lines().count() == ENTRIES,
@@ -100,10 +100,10 @@ fn listing_during_changes_shows_each_stable_entry_once() -> Result<()> {
             Ok(())
         });
         let outcome = (0..10).try_for_each(|_| {
-            let seen = listed(&dir)?;
+            let seen = list_entry_numbers(&dir)?;
             ensure!(
                 (0..5000).all(|i| seen.contains(&i)),
-                "an entry that was there all the time is missing"
+                "an unchanged entry is missing from the listing"
             );
             Ok(())
         });

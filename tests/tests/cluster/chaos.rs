@@ -28,7 +28,7 @@ use dfs_tests::{
 /// node's log; that node loses its whole disk instead.
 const SEED: u64 = 232_422;
 /// The kinds of faults in that schedule that are possible in any cluster state.
-const CERTAIN: [&str; 6] = [
+const GUARANTEED_FAULTS: [&str; 6] = [
     "cut",
     "fill disk",
     "flip bits of chunks",
@@ -45,16 +45,16 @@ fn acknowledged_data_survives_a_minute_of_chaos() -> Result<()> {
         .transpose()
         .context("DFS_CHAOS_SEED")?;
     let seed = seed.unwrap_or(SEED);
-    let report = survive(seed, 40, None)
+    let report = run_chaos_round(seed, 40, None)
         .with_context(|| format!("again: scripts/chaos.sh 1 --seed {seed} --rounds 1"))?;
-    let lacks = CERTAIN
+    let missing_kind = GUARANTEED_FAULTS
         .into_iter()
         .find(|kind| seed == SEED && !report.faults.contains_key(*kind));
-    ensure!(lacks.is_none(), "there was no fault of the kind {lacks:?}");
+    ensure!(missing_kind.is_none(), "there was no fault of the kind {missing_kind:?}");
     Ok(())
 }
 
-/// The metadata node faults that no seed guarantees, and the kinds that are not in [`CERTAIN`].
+/// The metadata node faults that no seed guarantees, and the kinds that are not in [`GUARANTEED_FAULTS`].
 #[test]
 fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_and_wiped()
 -> Result<()> {
@@ -69,7 +69,7 @@ fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_an
             10,
             Fault::Cut {
                 host: "storage-2".into(),
-                way: Direction::Outward,
+                direction: Direction::Outward,
                 others,
             },
             3,
@@ -78,34 +78,34 @@ fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_an
         (26, Fault::WipeMeta("meta-2".into()), 1),
     ];
     let seconds = Duration::from_secs;
-    let strike = |(at, fault, lasts)| ScheduledFault {
+    let to_scheduled_fault = |(at, fault, duration_s)| ScheduledFault {
         at: seconds(at),
         fault,
-        duration: seconds(lasts),
+        duration: seconds(duration_s),
         salt: at,
     };
-    survive(SEED, 30, Some(script.map(strike).into())).map(drop)
+    run_chaos_round(SEED, 30, Some(script.map(to_scheduled_fault).into())).map(drop)
 }
 
 /// Runs one round of `seconds`, in which no guarantee may be violated.
-fn survive(seed: u64, seconds: u64, script: Option<Vec<ScheduledFault>>) -> Result<ChaosReport> {
+fn run_chaos_round(seed: u64, seconds: u64, script: Option<Vec<ScheduledFault>>) -> Result<ChaosReport> {
     let report = chaos::run(&ChaosSettings {
         seed,
         rounds: 1,
-        round: Duration::from_secs(seconds),
+        fault_duration: Duration::from_secs(seconds),
         script,
         verbose: true,
     })?;
     println!("{report}");
-    ensure!(report.findings.is_empty(), "promises were broken");
+    ensure!(report.findings.is_empty(), "guarantees were violated");
     let (in_trees, small) = report.acknowledged;
     ensure!(
         report.faults.len() > 3 && in_trees > 0 && small > 20,
-        "too little happened"
+        "too few faults or acknowledged files"
     );
     ensure!(
         report.histories.0 > 5 && report.histories.1 == 0,
-        "too little was judged"
+        "too few histories were checked, or a check was inconclusive"
     );
     Ok(report)
 }
@@ -113,38 +113,38 @@ fn survive(seed: u64, seconds: u64, script: Option<Vec<ScheduledFault>>) -> Resu
 struct PartitionedCluster {
     cluster: Cluster,
     /// On the minority side, together with the initial leader.
-    few: Mount,
-    many: Mount,
+    minority_mount: Mount,
+    majority_mount: Mount,
     leader: String,
 }
 
-fn sides() -> Result<PartitionedCluster> {
-    let mut cluster = Cluster::builder().metas(3).machines(2).faults().start()?;
-    let few = cluster.mount_with("attr_timeout=0,timeout=3s")?;
-    let many = cluster.mount_with("attr_timeout=0,timeout=3s")?;
-    files::write(&many.join("f"), b"old")?;
-    ensure!(fs::read(few.join("f"))? == b"old");
+fn start_two_sided_cluster() -> Result<PartitionedCluster> {
+    let mut cluster = Cluster::builder().metas(3).network_namespaces_for_mounts(2).faults().start()?;
+    let minority_mount = cluster.mount_with("attr_timeout=0,timeout=3s")?;
+    let majority_mount = cluster.mount_with("attr_timeout=0,timeout=3s")?;
+    files::write(&majority_mount.join("f"), b"old")?;
+    ensure!(fs::read(minority_mount.join("f"))? == b"old");
     let leader = cluster.leader()?;
     Ok(PartitionedCluster {
         cluster,
-        few,
-        many,
+        minority_mount,
+        majority_mount,
         leader,
     })
 }
 
 /// Reads `f` repeatedly until stopped. Sends the start times of the reads that returned the old
 /// content.
-fn stale_reads(path: &Path, stop: &AtomicBool, stale: &Sender<Instant>) {
+fn record_stale_reads(path: &Path, stop: &AtomicBool, stale: &Sender<Instant>) {
     while !stop.load(Ordering::Relaxed) {
         let now = Instant::now();
         if fs::read(path).is_ok_and(|bytes| bytes == b"old") {
-            stale.send(now).expect("the receiver is kept");
+            stale.send(now).expect("the receiver is alive");
         }
     }
 }
 
-fn write_until_it_works(path: &Path, bytes: &[u8]) -> Result<()> {
+fn write_with_retries(path: &Path, bytes: &[u8]) -> Result<()> {
     wait::until("a write on the majority's side", || {
         files::write(path, bytes).is_ok()
     })
@@ -154,96 +154,96 @@ fn write_until_it_works(path: &Path, bytes: &[u8]) -> Result<()> {
 fn partitioned_minority_rejects_writes_and_stale_reads() -> Result<()> {
     let PartitionedCluster {
         mut cluster,
-        few,
-        many,
+        minority_mount,
+        majority_mount,
         leader,
-    } = sides()?;
+    } = start_two_sided_cluster()?;
     let others: Vec<String> = (1..=3)
         .map(|i| format!("meta-{i}"))
         .filter(|name| *name != leader)
         .collect();
     let majority: Vec<&str> = others.iter().map(String::as_str).chain(["mnt-2"]).collect();
-    let mut ways = network::cut_links(&leader, &majority, Direction::Both);
-    ways.extend(network::cut_links("mnt-1", &majority, Direction::Both));
+    let mut links = network::cut_links(&leader, &majority, Direction::Both);
+    links.extend(network::cut_links("mnt-1", &majority, Direction::Both));
 
     let stop = AtomicBool::new(false);
-    let path = few.join("f");
-    let (stale, begun) = mpsc::channel();
+    let path = minority_mount.join("f");
+    let (stale, started_at) = mpsc::channel();
     thread::scope(|scope| -> Result<()> {
-        let reader = scope.spawn(|| stale_reads(&path, &stop, &stale));
-        let first = begun
+        let reader = scope.spawn(|| record_stale_reads(&path, &stop, &stale));
+        let first = started_at
             .recv_timeout(wait::TIMEOUT)
             .context("nothing was read before the cut");
-        cluster.network()?.cut(&ways)?;
-        let written = write_until_it_works(&many.join("f"), b"new");
-        let since = Instant::now();
-        let rejected = written.and_then(|()| ensure_unavailable(&few));
+        cluster.network()?.cut(&links)?;
+        let written = write_with_retries(&majority_mount.join("f"), b"new");
+        let acknowledged_at = Instant::now();
+        let rejected = written.and_then(|()| ensure_unavailable(&minority_mount));
         stop.store(true, Ordering::Relaxed);
         reader.join().expect("the reader does not panic");
         first?;
         rejected?;
         ensure!(
-            begun.try_iter().all(|begun| begun < since),
+            started_at.try_iter().all(|started_at| started_at < acknowledged_at),
             "the old content was read after the new one was acknowledged"
         );
         Ok(())
     })?;
-    ensure!(fs::read(many.join("f"))? == b"new");
+    ensure!(fs::read(majority_mount.join("f"))? == b"new");
 
     cluster.network()?.heal()?;
     wait::until("the mount works again", || {
-        fs::read(few.join("f")).is_ok_and(|bytes| bytes == b"new")
+        fs::read(minority_mount.join("f")).is_ok_and(|bytes| bytes == b"new")
     })?;
-    wait::until("it can write", || {
-        files::write(&few.join("g"), b"g").is_ok()
+    wait::until("the minority mount can write", || {
+        files::write(&minority_mount.join("g"), b"g").is_ok()
     })?;
-    ensure!(fs::read(many.join("g"))? == b"g");
+    ensure!(fs::read(majority_mount.join("g"))? == b"g");
     cluster.wait_alive(3)?;
-    cluster.finish([few, many])
+    cluster.finish([minority_mount, majority_mount])
 }
 
 /// The mount that reaches only the isolated node must fail reads and writes in bounded time.
-fn ensure_unavailable(few: &Mount) -> Result<()> {
-    let begun = Instant::now();
+fn ensure_unavailable(minority_mount: &Mount) -> Result<()> {
+    let started_at = Instant::now();
     let errors = [
-        ("read", fs::read(few.join("f")).map(drop)),
+        ("read", fs::read(minority_mount.join("f")).map(drop)),
         (
-            "look for what is not there",
-            fs::metadata(few.join("unknown")).map(drop),
+            "lookup of a missing name",
+            fs::metadata(minority_mount.join("unknown")).map(drop),
         ),
         (
             "list",
-            fs::read_dir(few.path())
+            fs::read_dir(minority_mount.path())
                 .and_then(|dir| dir.collect::<std::io::Result<Vec<_>>>())
                 .map(drop),
         ),
-        ("write", files::write(&few.join("h"), b"h")),
-        ("mkdir", fs::create_dir(few.join("d"))),
-        ("remove", fs::remove_file(few.join("f"))),
-        ("rename", fs::rename(few.join("f"), few.join("e"))),
+        ("write", files::write(&minority_mount.join("h"), b"h")),
+        ("mkdir", fs::create_dir(minority_mount.join("d"))),
+        ("remove", fs::remove_file(minority_mount.join("f"))),
+        ("rename", fs::rename(minority_mount.join("f"), minority_mount.join("e"))),
     ];
     for (what, result) in errors {
         let error = result.err().with_context(|| format!("{what}: no error"))?;
         ensure!(error.raw_os_error() == Some(libc::EIO), "{what}: {error}");
     }
     ensure!(
-        begun.elapsed() < 7 * 4 * Duration::from_secs(6),
+        started_at.elapsed() < 7 * 4 * Duration::from_secs(6),
         "{:?}",
-        begun.elapsed()
+        started_at.elapsed()
     );
     Ok(())
 }
 
 #[test]
 fn leader_behind_one_way_partition_is_replaced() -> Result<()> {
-    for way in [Direction::Inward, Direction::Outward] {
+    for direction in [Direction::Inward, Direction::Outward] {
         let PartitionedCluster {
             mut cluster,
-            few,
-            many,
+            minority_mount,
+            majority_mount,
             leader,
-        } = sides()?;
-        let everybody = [
+        } = start_two_sided_cluster()?;
+        let all_hosts = [
             "meta-1",
             "meta-2",
             "meta-3",
@@ -255,15 +255,15 @@ fn leader_behind_one_way_partition_is_replaced() -> Result<()> {
         ];
         cluster
             .network()?
-            .cut(&network::cut_links(&leader, &everybody, way))?;
-        write_until_it_works(&many.join("f"), b"new").with_context(|| format!("{way:?}"))?;
-        wait::until("the other mount sees it", || {
-            fs::read(few.join("f")).is_ok_and(|bytes| bytes == b"new")
+            .cut(&network::cut_links(&leader, &all_hosts, direction))?;
+        write_with_retries(&majority_mount.join("f"), b"new").with_context(|| format!("{direction:?}"))?;
+        wait::until("the minority mount sees the write", || {
+            fs::read(minority_mount.join("f")).is_ok_and(|bytes| bytes == b"new")
         })?;
         cluster.network()?.heal()?;
         cluster.wait_alive(3)?;
-        ensure!(fs::read(few.join("f"))? == b"new" && fs::read(many.join("f"))? == b"new");
-        cluster.finish([few, many])?;
+        ensure!(fs::read(minority_mount.join("f"))? == b"new" && fs::read(majority_mount.join("f"))? == b"new");
+        cluster.finish([minority_mount, majority_mount])?;
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use dfs_tests::{
 
 /// Number of chunk files once every chunk has three replicas. The number changes only if data was
 /// copied.
-fn settled(cluster: &Cluster) -> Result<usize> {
+fn settled_chunk_file_count(cluster: &Cluster) -> Result<usize> {
     cluster.wait_healthy()?;
     cluster.count_chunk_files()
 }
@@ -25,27 +25,27 @@ fn copy_range(
     to_offset: i64,
     len: usize,
 ) -> Result<usize> {
-    let mut at_from = from_offset;
-    let mut at_to = to_offset;
-    let mut done = 0;
-    while done < len {
+    let mut source_offset = from_offset;
+    let mut target_offset = to_offset;
+    let mut copied_bytes = 0;
+    while copied_bytes < len {
         // SAFETY: the descriptors are open, and the offsets outlive the call.
         let copied = unsafe {
             libc::copy_file_range(
                 from.as_raw_fd(),
-                &mut at_from,
+                &mut source_offset,
                 to.as_raw_fd(),
-                &mut at_to,
-                len - done,
+                &mut target_offset,
+                len - copied_bytes,
                 0,
             )
         };
         match usize::try_from(copied).map_err(|_| std::io::Error::last_os_error())? {
             0 => break,
-            copied => done += copied,
+            copied => copied_bytes += copied,
         }
     }
-    Ok(done)
+    Ok(copied_bytes)
 }
 
 fn seek(file: &File, offset: i64, whence: i32) -> std::io::Result<i64> {
@@ -62,13 +62,13 @@ fn cp_within_the_mount_moves_no_data() -> Result<()> {
     let mount = cluster.mount()?;
     let content = files::noise(1, 5 * CHUNK + 1234);
     files::write(&mount.join("a"), &content)?;
-    let before = settled(&cluster)?;
+    let before = settled_chunk_file_count(&cluster)?;
     files::sh(
         "cp -a \"$1/a\" \"$1/b\" && cp \"$1/b\" \"$1/c\"",
         &[mount.path()],
     )?;
     ensure!(fs::read(mount.join("b"))? == content && fs::read(mount.join("c"))? == content);
-    ensure!(settled(&cluster)? == before, "a copy stored chunks");
+    ensure!(settled_chunk_file_count(&cluster)? == before, "a copy stored chunks");
 
     // A change of one copy does not affect the others.
     let mut changed = content.clone();
@@ -91,7 +91,7 @@ fn ranges_are_copied_at_any_offset() -> Result<()> {
     files::write(&mount.join("from"), &source)?;
     let from = File::open(mount.join("from"))?;
     let chunk = CHUNK as i64;
-    for (number, (at_from, at_to, len)) in [
+    for (number, (source_offset, target_offset, len)) in [
         (0, 0, 3 * CHUNK + 500),
         (100, 100, 2 * CHUNK),
         (100, 7, CHUNK + 3),
@@ -107,17 +107,17 @@ fn ranges_are_copied_at_any_offset() -> Result<()> {
         let mut expected = files::noise(3, CHUNK + CHUNK / 2);
         files::write(&path, &expected)?;
         let to = OpenOptions::new().write(true).open(&path)?;
-        let copied = copy_range(&from, at_from, &to, at_to, len)?;
+        let copied = copy_range(&from, source_offset, &to, target_offset, len)?;
         files::close(to)?;
-        let at_from = usize::try_from(at_from)?;
-        let at_to = usize::try_from(at_to)?;
+        let source_offset = usize::try_from(source_offset)?;
+        let target_offset = usize::try_from(target_offset)?;
         ensure!(
-            copied == len.min(source.len() - at_from),
+            copied == len.min(source.len() - source_offset),
             "case {number}: {copied} bytes"
         );
         if copied > 0 {
-            expected.resize(expected.len().max(at_to + copied), 0);
-            expected[at_to..at_to + copied].copy_from_slice(&source[at_from..at_from + copied]);
+            expected.resize(expected.len().max(target_offset + copied), 0);
+            expected[target_offset..target_offset + copied].copy_from_slice(&source[source_offset..source_offset + copied]);
         }
         ensure!(fs::read(&path)? == expected, "case {number}");
     }
@@ -190,15 +190,15 @@ fn a_tree_is_cloned_by_dfsctl() -> Result<()> {
         "cd \"$1\" && ln -s sub/f1 link && mkfifo pipe && chmod 640 sub/f3 && touch -d @1234567890 sub/f4 sub",
         &[&tree],
     )?;
-    let before = settled(&cluster)?;
-    let answer = cluster.dfsctl_ok(&["clone", "-r", "/tree", "/copy", "--json"])?;
-    let answer: serde_json::Value = serde_json::from_str(&answer)?;
+    let before = settled_chunk_file_count(&cluster)?;
+    let summary = cluster.dfsctl_ok(&["clone", "-r", "/tree", "/copy", "--json"])?;
+    let summary: serde_json::Value = serde_json::from_str(&summary)?;
     ensure!(
-        answer["files"] == 102 && answer["directories"] == 3 && answer["others"] == 2,
-        "{answer}"
+        summary["files"] == 102 && summary["directories"] == 3 && summary["others"] == 2,
+        "{summary}"
     );
-    ensure!(answer["copied_bytes"] == 0, "{answer}");
-    ensure!(settled(&cluster)? == before, "a clone stored chunks");
+    ensure!(summary["copied_bytes"] == 0, "{summary}");
+    ensure!(settled_chunk_file_count(&cluster)? == before, "a clone stored chunks");
     let other = cluster.mount()?;
     files::sh(
         "diff -r --no-dereference --exclude pipe \"$1/tree\" \"$1/copy\" && test -p \"$1/copy/pipe\"",

@@ -42,7 +42,7 @@ fn wait_leased(mount: &Mount) -> Result<()> {
 }
 
 /// Number of requests that `work` causes.
-fn requests(mount: &Mount, work: impl FnOnce() -> Result<()>) -> Result<u64> {
+fn count_requests(mount: &Mount, work: impl FnOnce() -> Result<()>) -> Result<u64> {
     let count = || report(mount)?["requests"].as_u64().context("requests");
     let before = count()?;
     work()?;
@@ -55,7 +55,7 @@ fn list(dir: &Path) -> Result<String> {
 }
 
 /// Two mounts that the cluster notifies of changes, so that they may cache.
-fn two(cluster: &mut Cluster) -> Result<(Mount, Mount)> {
+fn start_two_leased_mounts(cluster: &mut Cluster) -> Result<(Mount, Mount)> {
     let one = cluster.mount()?;
     let other = cluster.mount()?;
     wait_leased(&one)?;
@@ -66,7 +66,7 @@ fn two(cluster: &mut Cluster) -> Result<(Mount, Mount)> {
 #[test]
 fn cached_tree_is_listed_without_requests() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (one, other) = two(&mut cluster)?;
+    let (one, other) = start_two_leased_mounts(&mut cluster)?;
     for dir in 0..5 {
         fs::create_dir(one.join(format!("d{dir}")))?;
         for file in 0..20 {
@@ -78,11 +78,11 @@ fn cached_tree_is_listed_without_requests() -> Result<()> {
     // again that were invalidated in the meantime. It therefore takes several rounds until
     // everything is cached.
     wait::within(
-        "a tree that the kernel knows is shown without a question",
+        "a cached tree is listed without requests",
         wait::SEEN_WITHIN,
         || {
             let mut shown = String::new();
-            let request_count = requests(&other, || {
+            let request_count = count_requests(&other, || {
                 shown = list(other.path())?;
                 Ok(())
             });
@@ -92,10 +92,10 @@ fn cached_tree_is_listed_without_requests() -> Result<()> {
     )?;
     let path = other.path().to_str().context("text")?;
     wait::within(
-        "`ls -l` does not ask for the security attributes of each file",
+        "`ls -l` does not request the security attributes of each file",
         wait::SEEN_WITHIN,
         || {
-            requests(&other, || files::run("ls", &["-lR", path]).map(drop))
+            count_requests(&other, || files::run("ls", &["-lR", path]).map(drop))
                 .is_ok_and(|request_count| request_count < 40)
         },
     )?;
@@ -103,11 +103,11 @@ fn cached_tree_is_listed_without_requests() -> Result<()> {
 }
 
 #[test]
-fn the_creation_of_a_file_takes_five_requests() -> Result<()> {
+fn file_creation_takes_five_requests() -> Result<()> {
     const FILES: u64 = 50;
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
-    let request_count = requests(&mount, || {
+    let request_count = count_requests(&mount, || {
         (0..FILES).try_for_each(|file| {
             Ok(files::close(fs::File::create(
                 mount.join(format!("f{file}")),
@@ -123,54 +123,54 @@ fn the_creation_of_a_file_takes_five_requests() -> Result<()> {
 #[test]
 fn remote_change_invalidates_cache() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (one, other) = two(&mut cluster)?;
+    let (one, other) = start_two_leased_mounts(&mut cluster)?;
     fs::create_dir(one.join("d"))?;
     for name in ["mode", "size", "gone", "from", "linked"] {
         files::write(&one.join("d").join(name), b"x")?;
     }
-    let seen = |what: &str, is_so: &dyn Fn(&Path) -> bool| {
-        wait::within(what, wait::SEEN_WITHIN, || is_so(&other.join("d")))?;
+    let wait_visible = |what: &str, condition: &dyn Fn(&Path) -> bool| {
+        wait::within(what, wait::SEEN_WITHIN, || condition(&other.join("d")))?;
         // The mount that made the change must see it too.
-        ensure!(is_so(&one.join("d")), "{what} on the mount itself");
+        ensure!(condition(&one.join("d")), "{what} on the mount itself");
         Ok::<_, anyhow::Error>(())
     };
-    seen("five files", &|d| {
+    wait_visible("five files are listed", &|d| {
         files::names(d).is_ok_and(|names| names.len() == 5)
     })?;
     list(other.path())?;
 
     fs::set_permissions(one.join("d/mode"), fs::Permissions::from_mode(0o600))?;
-    seen("a mode", &|d| {
+    wait_visible("the mode change is visible", &|d| {
         fs::metadata(d.join("mode")).is_ok_and(|meta| meta.mode() & 0o777 == 0o600)
     })?;
     files::write(&one.join("d/size"), b"longer")?;
-    seen("a size", &|d| {
+    wait_visible("the size change is visible", &|d| {
         fs::metadata(d.join("size")).is_ok_and(|meta| meta.len() == 6)
     })?;
     fs::remove_file(one.join("d/gone"))?;
-    seen("a removal", &|d| !d.join("gone").exists())?;
+    wait_visible("the unlink is visible", &|d| !d.join("gone").exists())?;
     fs::rename(one.join("d/from"), one.join("d/to"))?;
-    seen("a rename", &|d| {
+    wait_visible("the rename is visible", &|d| {
         !d.join("from").exists() && d.join("to").exists()
     })?;
     fs::hard_link(one.join("d/linked"), one.join("d/second"))?;
-    seen("a link", &|d| {
+    wait_visible("the link count increases", &|d| {
         fs::metadata(d.join("linked")).is_ok_and(|meta| meta.nlink() == 2)
     })?;
     fs::remove_file(one.join("d/linked"))?;
-    seen("a link less", &|d| {
+    wait_visible("the link count decreases", &|d| {
         fs::metadata(d.join("second")).is_ok_and(|meta| meta.nlink() == 1)
     })?;
     fs::create_dir(one.join("d/sub"))?;
-    seen("a directory", &|d| {
+    wait_visible("the new subdirectory is visible", &|d| {
         fs::metadata(d).is_ok_and(|meta| meta.nlink() == 3)
     })?;
     fs::rename(one.join("d/sub"), one.join("sub"))?;
-    seen("a directory less", &|d| {
+    wait_visible("the subdirectory is gone", &|d| {
         fs::metadata(d).is_ok_and(|meta| meta.nlink() == 2)
     })?;
     // "mode", "size", "to" and "second" are left.
-    seen("the listing", &|d| {
+    wait_visible("the listing is up to date", &|d| {
         files::names(d).is_ok_and(|names| names.len() == 4)
     })?;
     cluster.finish([one, other])
@@ -179,7 +179,7 @@ fn remote_change_invalidates_cache() -> Result<()> {
 #[test]
 fn remote_change_invalidates_cached_listing() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (one, other) = two(&mut cluster)?;
+    let (one, other) = start_two_leased_mounts(&mut cluster)?;
     let mut names = Vec::new();
     for round in 0..20 {
         // Only the listing is requested, neither the attributes of the directory nor those of its entries.
@@ -188,7 +188,7 @@ fn remote_change_invalidates_cached_listing() -> Result<()> {
         files::write(&writer.join(&name), b"x")?;
         names.push(std::ffi::OsString::from(name));
         for mount in [&one, &other] {
-            wait::within("the listing", wait::SEEN_WITHIN, || {
+            wait::within("the listing is up to date", wait::SEEN_WITHIN, || {
                 files::names(mount.path()).is_ok_and(|found| found == names)
             })?;
         }
@@ -202,20 +202,20 @@ fn remote_change_invalidates_cached_listing() -> Result<()> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
-    let mut asking = child.stdin.take().context("piped")?;
-    let mut answers = BufReader::new(child.stdout.take().context("piped")?).lines();
+    let mut child_stdin = child.stdin.take().context("piped")?;
+    let mut child_lines = BufReader::new(child.stdout.take().context("piped")?).lines();
     let mut count = || {
-        asking.write_all(b"\n").ok()?;
-        answers.next()?.ok()
+        child_stdin.write_all(b"\n").ok()?;
+        child_lines.next()?.ok()
     };
     ensure!(count().as_deref() == Some("20"));
     files::write(&one.join("more"), b"x")?;
     wait::within(
-        "the new name in a listing that stays open",
+        "an open directory lists the new entry",
         wait::SEEN_WITHIN,
         || count().as_deref() == Some("21"),
     )?;
-    drop(asking);
+    drop(child_stdin);
     ensure!(child.wait()?.success());
     cluster.finish([one, other])
 }
@@ -225,13 +225,13 @@ fn cached_listing_keeps_position_after_remote_change() -> Result<()> {
     // With such long names, one getdents(2) call returns about a hundred entries.
     const ENTRIES: usize = 600;
     let mut cluster = Cluster::builder().start()?;
-    let (one, other) = two(&mut cluster)?;
+    let (one, other) = start_two_leased_mounts(&mut cluster)?;
     let dir = one.join("d");
     fs::create_dir(&dir)?;
     (0..ENTRIES).try_for_each(|i| fs::create_dir(dir.join(format!("{i:0250}"))))?;
-    wait::within("the kernel keeps the listing", wait::SEEN_WITHIN, || {
+    wait::within("the kernel caches the listing", wait::SEEN_WITHIN, || {
         let mut shown = 0;
-        let request_count = requests(&one, || {
+        let request_count = count_requests(&one, || {
             shown = files::names(&dir)?.len();
             Ok(())
         });
@@ -247,7 +247,7 @@ fn cached_listing_keeps_position_after_remote_change() -> Result<()> {
     listing.by_ref().take(ENTRIES / 3).try_for_each(remove)?;
     fs::create_dir(other.join("d/new"))?;
     // The kernel drops the listing before the name.
-    wait::within("the new name", wait::SEEN_WITHIN, || new.exists())?;
+    wait::within("the new entry is visible", wait::SEEN_WITHIN, || new.exists())?;
     listing.try_for_each(remove)?;
     let left = files::names(&dir)?;
     ensure!(left == ["new"], "{} entries are left", left.len());
@@ -257,12 +257,12 @@ fn cached_listing_keeps_position_after_remote_change() -> Result<()> {
 #[test]
 fn negative_dentry_is_cached_until_created() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (one, other) = two(&mut cluster)?;
+    let (one, other) = start_two_leased_mounts(&mut cluster)?;
     wait::within(
-        "a name that does not exist is remembered",
+        "the negative dentry is cached",
         wait::SEEN_WITHIN,
         || {
-            let request_count = requests(&other, || {
+            let request_count = count_requests(&other, || {
                 for _ in 0..50 {
                     ensure!(!other.join("later").exists());
                 }
@@ -272,7 +272,7 @@ fn negative_dentry_is_cached_until_created() -> Result<()> {
         },
     )?;
     files::write(&one.join("later"), b"x")?;
-    wait::within("the new name", wait::SEEN_WITHIN, || {
+    wait::within("the new entry is visible", wait::SEEN_WITHIN, || {
         other.join("later").exists()
     })?;
     // A mount sees its own changes immediately.
@@ -293,8 +293,8 @@ fn local_changes_are_visible_immediately() -> Result<()> {
     files::write(&path, b"xy")?;
     let second = fs::metadata(&path)?;
     ensure!((first.len(), second.len()) == (1, 2));
-    let changed = |meta: &fs::Metadata| (meta.mtime(), meta.mtime_nsec());
-    ensure!(changed(&first) < changed(&second), "{first:?} {second:?}");
+    let mtime_of = |meta: &fs::Metadata| (meta.mtime(), meta.mtime_nsec());
+    ensure!(mtime_of(&first) < mtime_of(&second), "{first:?} {second:?}");
     // The times come from the cluster, even on the mount that wrote the file.
     let stat = cluster.dfsctl_ok(&["stat", "/f", "--json"])?;
     let stat: Value = serde_json::from_str(&stat)?;
@@ -322,11 +322,11 @@ fn no_stale_data_while_cluster_is_down() -> Result<()> {
     wait_leased(&mount)?;
     ensure!(fs::metadata(mount.join("f"))?.len() == 1);
     cluster.node("meta-1").signal(libc::SIGSTOP)?;
-    wait::within("the lease is over", wait::SEEN_WITHIN, || {
+    wait::within("the cache lease expires", wait::SEEN_WITHIN, || {
         !is_leased(&mount)
     })?;
     let kept = fs::metadata(mount.join("f"));
-    ensure!(files::errno(kept) == libc::EIO, "what may be old was shown");
+    ensure!(files::errno(kept) == libc::EIO, "possibly stale attributes were returned");
     ensure!(report(&mount)?["cache"]["lost"]["since_ms"].is_number());
     cluster.node("meta-1").signal(libc::SIGCONT)?;
     wait_leased(&mount)?;
@@ -336,25 +336,25 @@ fn no_stale_data_while_cluster_is_down() -> Result<()> {
 
 #[test]
 fn partitioned_mount_drops_its_cache() -> Result<()> {
-    let mut cluster = Cluster::builder().machines(2).faults().start()?;
+    let mut cluster = Cluster::builder().network_namespaces_for_mounts(2).faults().start()?;
     let one = cluster.mount_with("timeout=8s")?;
     let other = cluster.mount_with("timeout=8s")?;
     wait_leased(&one)?;
     wait_leased(&other)?;
     files::write(&one.join("f"), b"x")?;
-    wait::within("the file", wait::SEEN_WITHIN, || other.join("f").exists())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || other.join("f").exists())?;
     let hosts: Vec<String> = cluster.nodes().map(|node| node.name().to_owned()).collect();
     let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
     cluster
         .network()?
         .cut(&network::cut_links("mnt-2", &hosts, Direction::Both))?;
     files::write(&one.join("f"), b"longer")?;
-    wait::within("the lease is over", wait::SEEN_WITHIN, || {
+    wait::within("the cache lease expires", wait::SEEN_WITHIN, || {
         !is_leased(&other)
     })?;
     ensure!(
         files::errno(fs::metadata(other.join("f"))) == libc::EIO,
-        "what may be old was shown"
+        "possibly stale attributes were returned"
     );
     cluster.network()?.heal()?;
     wait_leased(&other)?;
@@ -368,13 +368,13 @@ fn partitioned_mount_drops_its_cache() -> Result<()> {
 #[test]
 fn failover_only_invalidates_the_cache() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
-    let (one, other) = two(&mut cluster)?;
+    let (one, other) = start_two_leased_mounts(&mut cluster)?;
     files::write(&one.join("f"), b"x")?;
-    wait::within("the file", wait::SEEN_WITHIN, || other.join("f").exists())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || other.join("f").exists())?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
     files::write(&one.join("f"), b"longer")?;
-    wait::within("the new size", wait::SEEN_WITHIN, || {
+    wait::within("the new size is visible", wait::SEEN_WITHIN, || {
         fs::metadata(other.join("f")).is_ok_and(|meta| meta.len() == 6)
     })?;
     wait_leased(&other)?;
@@ -388,7 +388,7 @@ fn short_and_zero_attribute_timeouts_are_honored() -> Result<()> {
     let mount = cluster.mount_with("attr_timeout=none")?;
     files::write(&mount.join("f"), b"x")?;
     ensure!(report(&mount)?["cache"] == "brief");
-    let request_count = requests(&mount, || {
+    let request_count = count_requests(&mount, || {
         (0..20)
             .try_for_each(|_| fs::metadata(mount.join("f")).map(drop))
             .map_err(Into::into)
@@ -399,17 +399,17 @@ fn short_and_zero_attribute_timeouts_are_honored() -> Result<()> {
 
 /// Kills a process that is writing a new file. The file disappears without a notification to the kernel, which
 /// therefore has to look up all names again.
-fn kill_writer(left: &Path) -> Result<()> {
+fn kill_writer(path: &Path) -> Result<()> {
     let mut writer = Command::new("sh")
         .args(["-c", "exec cat /dev/zero > \"$1\"", "sh"])
-        .arg(left)
+        .arg(path)
         .spawn()?;
-    wait::until("it writes", || {
-        fs::metadata(left).is_ok_and(|left| left.len() > 1 << 20)
+    wait::until("the writer has written 1 MiB", || {
+        fs::metadata(path).is_ok_and(|path| path.len() > 1 << 20)
     })?;
     writer.kill()?;
     writer.wait()?;
-    wait::until("its file is gone", || fs::metadata(left).is_err())
+    wait::until("the writer's file is discarded", || fs::metadata(path).is_err())
 }
 
 #[test]
@@ -421,7 +421,7 @@ fn submount_survives_full_invalidation() -> Result<()> {
     fs::create_dir(&inner)?;
     let place = inner.to_str().context("text")?;
     files::run("mount", &["-t", "tmpfs", "tmpfs", place])?;
-    let mut look = || -> Result<()> {
+    let mut check_submount = || -> Result<()> {
         files::write(&inner.join("kept"), b"in memory")?;
         for round in 0..3 {
             kill_writer(&mount.join(format!("left{round}")))?;
@@ -433,22 +433,22 @@ fn submount_survives_full_invalidation() -> Result<()> {
         // The inner mount must also survive a failed lookup. The kernel revalidates the dentry when
         // it expires, after a minute.
         cluster.node("meta-1").signal(libc::SIGSTOP)?;
-        let is_asked = || fs::metadata(inner.join("kept")).is_err();
-        let request_count = wait::until("a lookup fails", is_asked);
+        let lookup_fails = || fs::metadata(inner.join("kept")).is_err();
+        let lookup_failed = wait::until("a lookup fails", lookup_fails);
         cluster.node("meta-1").signal(libc::SIGCONT)?;
-        request_count?;
-        wait::until("it is there again", || {
+        lookup_failed?;
+        wait::until("the inner mount is readable again", || {
             fs::read(inner.join("kept")).is_ok_and(|kept| kept == b"in memory")
         })
     };
-    let looked = look();
+    let check_result = check_submount();
     // This fails if the inner mount has disappeared.
     let unmounted = files::run("umount", &[place]);
-    looked?;
+    check_result?;
     unmounted?;
     ensure!(
         files::names(&inner)?.is_empty(),
-        "nothing went into the directory below"
+        "no file was written to the covered directory"
     );
     cluster.finish([mount])
 }
@@ -479,7 +479,7 @@ fn submount_in_other_namespace_survives_invalidation() -> Result<()> {
     let mut line = String::new();
     output_text.read_line(&mut line)?;
     ensure!(line == "up\n", "{line}");
-    wait::until("the mount has noticed", || {
+    wait::until("the mount detects the inner mount", || {
         report(&mount).is_ok_and(|report| report["cache"] == "brief")
     })?;
     kill_writer(&mount.join("left"))?;

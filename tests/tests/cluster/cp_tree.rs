@@ -23,7 +23,7 @@ fn real_tree() -> Result<PathBuf> {
     .into_iter()
     .map(PathBuf::from)
     .find(|path| path.is_dir() && size_kib(path).is_ok_and(|kib| (1_000..60_000).contains(&kib)))
-    .ok_or_else(|| anyhow::anyhow!("no tree of a good size below /usr/share"))
+    .ok_or_else(|| anyhow::anyhow!("found no directory tree of 1 to 60 MB to copy"))
 }
 
 fn size_kib(path: &Path) -> Result<u64> {

@@ -40,13 +40,13 @@ fn builder() -> Builder {
 }
 
 /// A cluster with a mount, and the acknowledged files.
-struct Case {
+struct CrashFixture {
     cluster: Cluster,
     mount: Mount,
     /// Number of storage nodes.
-    nodes: usize,
-    stored: Vec<u64>,
-    next: u64,
+    storage_node_count: usize,
+    acknowledged: Vec<u64>,
+    next_file_number: u64,
 }
 
 fn name(number: u64) -> String {
@@ -66,30 +66,30 @@ fn write(mount: &Mount, number: u64) -> Result<()> {
     written.with_context(|| name(number))
 }
 
-impl Case {
+impl CrashFixture {
     fn start(builder: Builder) -> Result<Self> {
-        Self::over(builder.start()?)
+        Self::with_cluster(builder.start()?)
     }
 
     /// Uses a running cluster.
-    fn over(mut cluster: Cluster) -> Result<Self> {
+    fn with_cluster(mut cluster: Cluster) -> Result<Self> {
         let mount = cluster.mount()?;
         let nodes = alive(&cluster.status()?);
         Ok(Self {
             cluster,
             mount,
-            nodes,
-            stored: Vec::new(),
-            next: 0,
+            storage_node_count: nodes,
+            acknowledged: Vec::new(),
+            next_file_number: 0,
         })
     }
 
     /// Writes another file of one chunk.
     fn write(&mut self) -> Result<()> {
-        let number = self.next;
-        self.next += 1;
+        let number = self.next_file_number;
+        self.next_file_number += 1;
         write(&self.mount, number)?;
-        self.stored.push(number);
+        self.acknowledged.push(number);
         Ok(())
     }
 
@@ -99,7 +99,7 @@ impl Case {
 
     /// Removes the newest file.
     fn remove(&mut self) -> Result<()> {
-        let number = self.stored.pop().context("no file is left")?;
+        let number = self.acknowledged.pop().context("no file is left")?;
         fs::remove_file(self.mount.join(name(number))).with_context(|| name(number))
     }
 
@@ -107,14 +107,14 @@ impl Case {
     /// must succeed.
     fn crash_while_writing(&mut self, node: &str, point: &str) -> Result<()> {
         self.cluster.arm(node, point)?;
-        let begun = Instant::now();
-        while self.cluster.node(node).ended().is_none() && begun.elapsed() < wait::TIMEOUT {
+        let started_at = Instant::now();
+        while self.cluster.node(node).ended().is_none() && started_at.elapsed() < wait::TIMEOUT {
             self.write()?;
         }
         self.restart_after_crash(node, point)
     }
 
-    /// Like [`Case::crash_while_writing`], but for a node that all writes depend on. The writes continue during the
+    /// Like [`CrashFixture::crash_while_writing`], but for a node that all writes depend on. The writes continue during the
     /// restarts.
     fn crash_under_load(&mut self, node: &str, point: &str) -> Result<()> {
         let crashed = self.under_load(|cluster| {
@@ -127,8 +127,8 @@ impl Case {
     /// Runs `crashes` while files are written one after the other. All writes must succeed.
     fn under_load(&mut self, crashes: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
         let stop = AtomicBool::new(false);
-        let first = self.next;
-        let nodes = self.nodes;
+        let first = self.next_file_number;
+        let nodes = self.storage_node_count;
         let Self { cluster, mount, .. } = self;
         let (crashed, next) = thread::scope(|scope| {
             let writer = scope.spawn(|| -> Result<u64> {
@@ -144,8 +144,8 @@ impl Case {
             (crashed, writer.join().expect("the writer does not panic"))
         });
         crashed?;
-        self.next = next?;
-        self.stored.extend(first..self.next);
+        self.next_file_number = next?;
+        self.acknowledged.extend(first..self.next_file_number);
         Ok(())
     }
 
@@ -157,8 +157,8 @@ impl Case {
         limit: Duration,
         armed: [&str; 2],
     ) -> Result<()> {
-        let number = self.next;
-        self.next += 1;
+        let number = self.next_file_number;
+        self.next_file_number += 1;
         let Self { cluster, mount, .. } = self;
         let written = thread::scope(|scope| {
             cluster.node(slow).signal(libc::SIGSTOP)?;
@@ -171,7 +171,7 @@ impl Case {
         })?;
         let is_acknowledged = written.is_ok();
         if is_acknowledged {
-            self.stored.push(number);
+            self.acknowledged.push(number);
         } else if !armed
             .into_iter()
             .all(|node| self.cluster.node(node).ended().is_some())
@@ -184,18 +184,18 @@ impl Case {
     /// Waits until `node` has died at `point`, starts it again, and waits until all nodes are alive.
     fn restart_after_crash(&mut self, node: &str, point: &str) -> Result<()> {
         self.cluster.await_crash(node, point)?;
-        self.cluster.wait_alive(self.nodes)
+        self.cluster.wait_alive(self.storage_node_count)
     }
 
     /// Checks that every acknowledged file is intact and fully replicated, and that the disks
     /// contain nothing else.
     fn check(&mut self) -> Result<()> {
-        self.cluster.wait_alive(self.nodes)?;
+        self.cluster.wait_alive(self.storage_node_count)?;
         self.mount.remount()?;
-        for number in &self.stored {
-            let got = fs::read(self.mount.join(name(*number))).with_context(|| name(*number))?;
+        for number in &self.acknowledged {
+            let actual = fs::read(self.mount.join(name(*number))).with_context(|| name(*number))?;
             ensure!(
-                files::sha256_of(&got) == files::sha256_of(&content(*number)),
+                files::sha256_of(&actual) == files::sha256_of(&content(*number)),
                 "{} differs",
                 name(*number)
             );
@@ -207,17 +207,17 @@ impl Case {
 
     /// Waits until the disks hold exactly three replicas of each chunk, and no deletion is pending.
     fn wait_fully_collected(&self) -> Result<()> {
-        let wanted = 3 * self.stored.len();
+        let wanted = 3 * self.acknowledged.len();
         let mut found = 0;
-        let tidy = wait::until("nothing is left over on the disks", || {
-            found = chunk_files(&self.cluster).unwrap_or(0);
+        let collected = wait::until("all garbage is deleted", || {
+            found = count_chunk_and_temp_files(&self.cluster).unwrap_or(0);
             found == wanted
                 && self
                     .cluster
                     .status()
                     .is_ok_and(|status| has_no_garbage(&status))
         });
-        tidy.with_context(|| format!("{found} chunk files and leftovers, wanted {wanted}"))
+        collected.with_context(|| format!("{found} chunk files and leftovers, wanted {wanted}"))
     }
 
     fn finish(mut self) -> Result<()> {
@@ -229,7 +229,7 @@ impl Case {
 /// Waits until each node has died at its crash point, in any order, and starts each of them again.
 fn restart_after_crashes(cluster: &mut Cluster, mut armed: Vec<(&str, &str)>) -> Result<()> {
     let mut failed = None;
-    wait::until("all have died", || {
+    wait::until("all armed nodes have crashed", || {
         armed.retain(|(node, point)| {
             let is_down = cluster.node(node).ended().is_some();
             if is_down && let Err(error) = cluster.await_crash(node, point) {
@@ -245,12 +245,12 @@ fn restart_after_crashes(cluster: &mut Cluster, mut armed: Vec<(&str, &str)>) ->
 
 /// Whether there is neither garbage nor an unconfirmed deletion.
 fn has_no_garbage(status: &Value) -> bool {
-    let held = &status["reclaimable"];
-    held["garbage"]["versions"] == 0 && held["pending_deletes"].as_array().is_some_and(Vec::is_empty)
+    let reclaimable = &status["reclaimable"];
+    reclaimable["garbage"]["versions"] == 0 && reclaimable["pending_deletes"].as_array().is_some_and(Vec::is_empty)
 }
 
 /// Number of chunk files and temporary files on all storage nodes.
-fn chunk_files(cluster: &Cluster) -> Result<usize> {
+fn count_chunk_and_temp_files(cluster: &Cluster) -> Result<usize> {
     let script = "find \"$1\"/storage-*/chunks \"$1\"/storage-*/tmp -type f | wc -l";
     Ok(files::sh(script, &[cluster.dir()])?.trim().parse()?)
 }

@@ -14,11 +14,11 @@ use dfs_tests::{
 use tempfile::TempDir;
 
 /// A cluster created by `dfsctl dev up`. Its processes are not children of the test.
-struct Dev {
+struct DevCluster {
     dir: TempDir,
 }
 
-impl Dev {
+impl DevCluster {
     fn new() -> Result<Self> {
         Ok(Self {
             dir: tempfile::Builder::new().prefix("dfs-dev-").tempdir()?,
@@ -42,7 +42,7 @@ impl Dev {
         )
     }
 
-    fn ok(&self, verb: &str, args: &[&str]) -> Result<String> {
+    fn run_ok(&self, verb: &str, args: &[&str]) -> Result<String> {
         let output = self.run(verb, args)?;
         ensure!(output.code == 0, "dev {verb} {args:?}: {output:?}");
         Ok(output.stdout)
@@ -52,7 +52,7 @@ impl Dev {
         let mount = self.mount().display().to_string();
         let m = metas.to_string();
         let s = storages.to_string();
-        self.ok("up", &["-m", &m, "-s", &s, "--mount", &mount])
+        self.run_ok("up", &["-m", &m, "-s", &s, "--mount", &mount])
     }
 
     fn pids(&self) -> Vec<(String, u32)> {
@@ -102,7 +102,7 @@ impl Dev {
     }
 }
 
-impl Drop for Dev {
+impl Drop for DevCluster {
     fn drop(&mut self) {
         for (_, pid) in self.pids() {
             let _ = dfs_tests::process::send(pid, libc::SIGKILL);
@@ -121,7 +121,7 @@ fn is_alive(pid: u32) -> bool {
         .is_some_and(|rest| !rest.is_empty() && !rest.starts_with('Z'))
 }
 
-fn no_errors(dir: &Path) -> Result<()> {
+fn ensure_no_logged_errors(dir: &Path) -> Result<()> {
     let expected = logs::ExpectedLogs {
         warnings: true,
         lines: Vec::new(),
@@ -136,7 +136,7 @@ fn no_errors(dir: &Path) -> Result<()> {
 
 #[test]
 fn up_use_down_up() -> Result<()> {
-    let dev = Dev::new()?;
+    let dev = DevCluster::new()?;
     let output_text = dev.up(3, 4)?;
     ensure!(
         output_text.contains(&dev.mount().display().to_string()),
@@ -149,25 +149,25 @@ fn up_use_down_up() -> Result<()> {
         dev.with_env("dfsctl wait healthy --timeout 20s >/dev/null && dfsctl status --json")?
             .contains("healthy")
     );
-    ensure!(dev.ok("status", &[])?.contains("storage-4"));
+    ensure!(dev.run_ok("status", &[])?.contains("storage-4"));
     dev.up(3, 4)
         .context("a second `up` finds everything in order")?;
-    dev.ok("down", &[])?;
+    dev.run_ok("down", &[])?;
     ensure!(dev.pids().is_empty() && !mount::is_mounted(&dev.mount()));
-    dev.ok("down", &[])
+    dev.run_ok("down", &[])
         .context("a second `down` has nothing to do")?;
     dev.up(3, 4)?;
     ensure!(
         fs::read(dev.mount().join("f"))? == bytes,
         "data outlives down and up"
     );
-    dev.ok("down", &[])?;
-    no_errors(&dev.root())
+    dev.run_ok("down", &[])?;
+    ensure_no_logged_errors(&dev.root())
 }
 
 #[test]
 fn kill_stop_and_start_by_name() -> Result<()> {
-    let dev = Dev::new()?;
+    let dev = DevCluster::new()?;
     dev.up(1, 3)?;
     files::write(&dev.mount().join("f"), b"x")?;
     for (verb, name) in [
@@ -177,9 +177,9 @@ fn kill_stop_and_start_by_name() -> Result<()> {
         ("stop", "mount"),
         ("kill", "mount"),
     ] {
-        dev.ok(verb, &[name])?;
-        wait::until("it is gone", || dev.pid(name).is_none())?;
-        dev.ok("start", &[name])?;
+        dev.run_ok(verb, &[name])?;
+        wait::until("the process has exited", || dev.pid(name).is_none())?;
+        dev.run_ok("start", &[name])?;
         ensure!(dev.pid(name).is_some(), "{verb} {name}, start {name}");
     }
     wait::until("the mount responds", || {
@@ -189,65 +189,65 @@ fn kill_stop_and_start_by_name() -> Result<()> {
         dev.run("kill", &["storage-9"])?.code != 0,
         "there is no storage-9"
     );
-    dev.ok("pause", &["mount"])?;
-    dev.ok("start", &["mount"])?;
+    dev.run_ok("pause", &["mount"])?;
+    dev.run_ok("start", &["mount"])?;
     ensure!(fs::read(dev.mount().join("f"))? == b"x");
-    dev.ok("pause", &["mount"])?;
-    dev.ok("down", &[])?;
+    dev.run_ok("pause", &["mount"])?;
+    dev.run_ok("down", &[])?;
     ensure!(
         dev.pids().is_empty() && !mount::is_mounted(&dev.mount()),
-        "what was paused is left"
+        "`down` must also stop paused processes"
     );
-    no_errors(&dev.root())
+    ensure_no_logged_errors(&dev.root())
 }
 
 #[test]
 fn up_keeps_data_after_interrupted_first_up() -> Result<()> {
-    let dev = Dev::new()?;
+    let dev = DevCluster::new()?;
     dev.up(1, 3)?;
     files::write(&dev.mount().join("f"), b"x")?;
-    dev.ok("down", &[])?;
+    dev.run_ok("down", &[])?;
     // The state after a first `up` that was killed before it could record that the cluster is
     // running.
     let plan = dev.root().join("cluster.json");
     let text = fs::read_to_string(&plan)?;
     fs::write(&plan, text.replace("\"served\": true", "\"served\": false"))?;
     for name in ["meta-1", "storage-1", "storage-2", "storage-3"] {
-        dev.ok("start", &[name])?;
+        dev.run_ok("start", &[name])?;
     }
-    dev.ok("down", &[])?;
+    dev.run_ok("down", &[])?;
     dev.up(1, 3)?;
     ensure!(fs::read(dev.mount().join("f"))? == b"x");
-    dev.ok("down", &[])?;
-    no_errors(&dev.root())
+    dev.run_ok("down", &[])?;
+    ensure_no_logged_errors(&dev.root())
 }
 
 #[test]
 fn up_leaves_the_mount_of_another_cluster() -> Result<()> {
-    let first = Dev::new()?;
-    let second = Dev::new()?;
+    let first = DevCluster::new()?;
+    let second = DevCluster::new()?;
     first.up(1, 3)?;
     // The process of a mount may know its mount point by another path.
-    let place = first.dir.path().join("place");
-    std::os::unix::fs::symlink("mnt", &place)?;
-    let rejected = second.run("up", &["--mount", &place.display().to_string()])?;
+    let mount_symlink = first.dir.path().join("place");
+    std::os::unix::fs::symlink("mnt", &mount_symlink)?;
+    let rejected = second.run("up", &["--mount", &mount_symlink.display().to_string()])?;
     ensure!(
         rejected.code != 0 && rejected.stderr.contains("another cluster is mounted"),
         "{rejected:?}"
     );
     files::write(&first.mount().join("f"), b"x")?;
-    first.ok("down", &[])?;
-    no_errors(&first.root())
+    first.run_ok("down", &[])?;
+    ensure_no_logged_errors(&first.root())
 }
 
 #[test]
 fn up_after_everything_was_killed() -> Result<()> {
-    let dev = Dev::new()?;
+    let dev = DevCluster::new()?;
     dev.up(3, 3)?;
     let bytes = files::noise(4, 9_000_000);
     files::write(&dev.mount().join("f"), &bytes)?;
     // A mount has two processes. After the death of the supervisor, the serving process is listed.
-    wait::until("all are gone", || {
+    wait::until("all processes have exited", || {
         let pids = dev.pids();
         pids.iter()
             .for_each(|(_, pid)| _ = dfs_tests::process::send(*pid, libc::SIGKILL));
@@ -255,6 +255,6 @@ fn up_after_everything_was_killed() -> Result<()> {
     })?;
     dev.up(3, 3)?;
     ensure!(fs::read(dev.mount().join("f"))? == bytes);
-    dev.ok("down", &[])?;
-    no_errors(&dev.root())
+    dev.run_ok("down", &[])?;
+    ensure_no_logged_errors(&dev.root())
 }

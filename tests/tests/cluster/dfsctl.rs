@@ -19,7 +19,7 @@ fn json(output: &Output) -> Result<Value> {
     serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))
 }
 
-fn expect(cluster: &Cluster, code: i32, args: &[&str]) -> Result<Output> {
+fn run_expecting_code(cluster: &Cluster, code: i32, args: &[&str]) -> Result<Output> {
     let output = cluster.dfsctl(args)?;
     ensure!(
         output.code == code,
@@ -37,7 +37,7 @@ fn upload_list_download_delete() -> Result<()> {
         .enumerate()
     {
         let source = dir.join("in");
-        let restart_after_crash = dir.join(format!("out-{i}"));
+        let downloaded = dir.join(format!("out-{i}"));
         files::write(&source, &files::noise(i as u64, size))?;
         let name = format!("/data/file {i}");
         cluster.dfsctl_ok(&[
@@ -52,10 +52,10 @@ fn upload_list_download_delete() -> Result<()> {
             "--name",
             &name,
             "--out",
-            &restart_after_crash.display().to_string(),
+            &downloaded.display().to_string(),
         ])?;
         ensure!(
-            fs::read(&restart_after_crash)? == fs::read(&source)?,
+            fs::read(&downloaded)? == fs::read(&source)?,
             "{size} bytes"
         );
     }
@@ -66,23 +66,23 @@ fn upload_list_download_delete() -> Result<()> {
         some.contains("file 3") && !some.contains("file 4"),
         "{some}"
     );
-    expect(&cluster, 0, &["delete", "--name", "/data/file 3"])?;
-    expect(
+    run_expecting_code(&cluster, 0, &["delete", "--name", "/data/file 3"])?;
+    run_expecting_code(
         &cluster,
         3,
         &["download", "--name", "/data/file 3", "--out", "/dev/null"],
     )?;
-    expect(&cluster, 3, &["delete", "--name", "/data/file 3"])?;
+    run_expecting_code(&cluster, 3, &["delete", "--name", "/data/file 3"])?;
     cluster.finish([])
 }
 
 #[test]
-fn a_download_replaces_a_file_and_nothing_else() -> Result<()> {
+fn download_replaces_only_regular_files() -> Result<()> {
     let cluster = Cluster::builder().start()?;
     let dir = cluster.scratch()?;
     let bytes = files::noise(1, CHUNK + 9);
     files::write(&dir.join("in"), &bytes)?;
-    expect(
+    run_expecting_code(
         &cluster,
         0,
         &[
@@ -97,33 +97,33 @@ fn a_download_replaces_a_file_and_nothing_else() -> Result<()> {
     files::write(&dir.join("real"), b"old")?;
     files::write(&dir.join("link.tmp"), b"kept")?;
     std::os::unix::fs::symlink("real", dir.join("link"))?;
-    let to = |name: &str| dir.join(name).display().to_string();
-    expect(
+    let local_path = |name: &str| dir.join(name).display().to_string();
+    run_expecting_code(
         &cluster,
         0,
-        &["download", "--name", "/f", "--out", &to("link")],
+        &["download", "--name", "/f", "--out", &local_path("link")],
     )?;
     ensure!(
         fs::read_link(dir.join("link"))?.to_str() == Some("real")
             && fs::read(dir.join("real"))? == bytes
     );
     ensure!(fs::read(dir.join("link.tmp"))? == b"kept");
-    let rejected = expect(&cluster, 1, &["download", "--name", "/f", "--out", &to("")])?;
+    let rejected = run_expecting_code(&cluster, 1, &["download", "--name", "/f", "--out", &local_path("")])?;
     ensure!(rejected.stderr.contains("is a directory"), "{rejected:?}");
-    expect(
+    run_expecting_code(
         &cluster,
         0,
         &["download", "--name", "/f", "--out", "/dev/null"],
     )?;
-    expect(&cluster, 0, &["meta", "backup", "/dev/null"])?;
+    run_expecting_code(&cluster, 0, &["meta", "backup", "/dev/null"])?;
     ensure!(
         fs::metadata("/dev/null")?.file_type().is_char_device(),
-        "it was replaced by a file"
+        "/dev/null was replaced by a regular file"
     );
-    expect(&cluster, 0, &["meta", "backup", &to("link")])?;
+    run_expecting_code(&cluster, 0, &["meta", "backup", &local_path("link")])?;
     ensure!(fs::read_link(dir.join("link"))?.to_str() == Some("real"));
-    expect(&cluster, 0, &["meta", "backup", "--verify", &to("real")])?;
-    ensure!(fs::read_dir(&dir)?.count() == 4, "something is left over");
+    run_expecting_code(&cluster, 0, &["meta", "backup", "--verify", &local_path("real")])?;
+    ensure!(fs::read_dir(&dir)?.count() == 4, "a temporary file was left behind");
     cluster.finish([])
 }
 
@@ -151,7 +151,7 @@ fn download_cleans_up_on_sighup() -> Result<()> {
         .args(["--meta", &meta, "download", "--name", "/f", "--out", &out])
         .stderr(Stdio::null())
         .spawn()?;
-    wait::until("it has begun", || {
+    wait::until("the download has started", || {
         fs::read_dir(&dir).is_ok_and(|mut entries| entries.next().is_some())
     })?;
     process::send(download.id(), libc::SIGHUP)?;
@@ -199,7 +199,7 @@ fn a_resumed_upload_completes() -> Result<()> {
     let cluster = Cluster::builder().start()?;
     let dir = cluster.scratch()?;
     let source = dir.join("big");
-    let want = files::write_noise(&source, 5, 60 * CHUNK as u64)?;
+    let expected = files::write_noise(&source, 5, 60 * CHUNK as u64)?;
     let file = source.display().to_string();
     let manifests = dir.join("manifests").display().to_string();
     let meta = cluster.meta_addresses();
@@ -242,7 +242,7 @@ fn a_resumed_upload_completes() -> Result<()> {
         "--out",
         &out.display().to_string(),
     ])?;
-    ensure!(files::sha256(&out)? == want);
+    ensure!(files::sha256(&out)? == expected);
     cluster.finish([])
 }
 
@@ -257,29 +257,29 @@ fn namespace_commands() -> Result<()> {
     ensure!(cluster.dfsctl_ok(&["stat", "/d/f"])?.contains('6'));
     cluster.dfsctl_ok(&["mv", "/d/f", "/d/g"])?;
     ensure!(cluster.dfsctl_ok(&["cat", "/d/g"])? == "hello\n");
-    expect(&cluster, 3, &["cat", "/d/f"])?;
+    run_expecting_code(&cluster, 3, &["cat", "/d/f"])?;
     std::os::unix::fs::symlink("d", mount.join("link"))?;
     files::write(&mount.join("h"), b"kept")?;
-    for (destination, why) in [
+    for (destination, reason) in [
         ("/d/g/", "not a directory"),
         ("/link", "symbolic link"),
         ("/link/", "symbolic link"),
     ] {
-        let rejected = expect(&cluster, 1, &["mv", "/h", destination])?;
-        ensure!(rejected.stderr.contains(why), "{destination}: {rejected:?}");
+        let rejected = run_expecting_code(&cluster, 1, &["mv", "/h", destination])?;
+        ensure!(rejected.stderr.contains(reason), "{destination}: {rejected:?}");
     }
     ensure!(fs::read(mount.join("link/g"))? == b"hello\n");
     cluster.dfsctl_ok(&["mv", "-T", "/h", "/link"])?;
     ensure!(fs::symlink_metadata(mount.join("link"))?.is_file());
     cluster.dfsctl_ok(&["rm", "/link"])?;
-    expect(&cluster, 4, &["mkdir", "/d"])?;
-    let rejected = expect(&cluster, 1, &["rm", "/d"])?;
+    run_expecting_code(&cluster, 4, &["mkdir", "/d"])?;
+    let rejected = run_expecting_code(&cluster, 1, &["rm", "/d"])?;
     ensure!(
         rejected.stderr.contains("rm -r"),
         "what to do next: {rejected:?}"
     );
     fs::create_dir_all(mount.join("full/d/x"))?;
-    let rejected = expect(&cluster, 1, &["mv", "/d", "/full"])?;
+    let rejected = run_expecting_code(&cluster, 1, &["mv", "/d", "/full"])?;
     ensure!(
         rejected.stderr.contains("/full/d: ") && !rejected.stderr.contains("rm -r"),
         "what is in the way: {rejected:?}"
@@ -291,13 +291,13 @@ fn namespace_commands() -> Result<()> {
         &["upload", "--file", &scratch, "--name", "/x"][..],
         &["download", "--name", "/d/g", "--out", &scratch],
     ] {
-        let rejected = expect(&cluster, 1, args)?;
+        let rejected = run_expecting_code(&cluster, 1, args)?;
         ensure!(
             rejected.stderr.contains(&scratch) && !rejected.stderr.contains("hint"),
             "{args:?}: {rejected:?}"
         );
     }
-    let endless = expect(
+    let endless = run_expecting_code(
         &cluster,
         2,
         &["upload", "--file", "/proc/version", "--name", "/pv"],
@@ -308,15 +308,15 @@ fn namespace_commands() -> Result<()> {
             .contains("/proc/version: it is longer than its reported size of 0 bytes"),
         "{endless:?}"
     );
-    expect(&cluster, 3, &["stat", "/pv"])?;
-    let dots = expect(
+    run_expecting_code(&cluster, 3, &["stat", "/pv"])?;
+    let dots = run_expecting_code(
         &cluster,
         2,
         &["upload", "--file", "/etc/hostname", "--name", "/a/../b"],
     )?;
     ensure!(dots.stderr.contains("`..` is not resolved"), "{dots:?}");
     cluster.dfsctl_ok(&["rm", "-r", "/d"])?;
-    expect(&cluster, 3, &["ls", "/d"])?;
+    run_expecting_code(&cluster, 3, &["ls", "/d"])?;
     ensure!(files::names(mount.path())?.is_empty());
     cluster.finish([mount])
 }
@@ -327,7 +327,7 @@ fn status_shows_leader_and_chunks() -> Result<()> {
     let mount = cluster.mount()?;
     files::write(&mount.join("f"), &files::noise(1, 3 * CHUNK))?;
     cluster.wait_healthy()?;
-    let status = json(&expect(&cluster, 0, &["status", "--json"])?)?;
+    let status = json(&run_expecting_code(&cluster, 0, &["status", "--json"])?)?;
     ensure!(status["healthy"] == true, "{status}");
     let leader = status["meta"]["leader"].as_str().context("leader")?;
     ensure!(["meta-1", "meta-2", "meta-3"].contains(&leader), "{leader}");
@@ -368,14 +368,14 @@ fn status_shows_leader_and_chunks() -> Result<()> {
             !cluster.dfsctl_ok(&[verb])?.is_empty(),
             "{verb} prints nothing"
         );
-        json(&expect(&cluster, 0, &[verb, "--json"])?)?;
+        json(&run_expecting_code(&cluster, 0, &[verb, "--json"])?)?;
     }
     for args in [
         &["ls", "/", "--json"][..],
         &["list", "--json"],
         &["stat", "/f", "--json"],
     ] {
-        let value = json(&expect(&cluster, 0, args)?)?;
+        let value = json(&run_expecting_code(&cluster, 0, args)?)?;
         ensure!(value.to_string().contains('f'), "{args:?}: {value}");
     }
     cluster.finish([mount])
@@ -399,13 +399,13 @@ fn in_flight_replica_does_not_degrade_health() -> Result<()> {
             let stored = files::write(&mount.join(format!("{written}")), b"x");
             let status = cluster.status();
             let _ = cluster.node("storage-3").signal(libc::SIGCONT);
-            let lacks = |status: &Value| {
+            let is_healthy_but_under_replicated = |status: &Value| {
                 status["healthy"] == true && status["chunks"]["under_replicated"].as_u64() > Some(0)
             };
-            stored.is_ok() && status.is_ok_and(|status| lacks(&status))
+            stored.is_ok() && status.is_ok_and(|status| is_healthy_but_under_replicated(&status))
         },
     )?;
-    expect(&cluster, 0, &["wait", "healthy", "--timeout", "10m"])?;
+    run_expecting_code(&cluster, 0, &["wait", "healthy", "--timeout", "10m"])?;
     cluster.wait_healthy()?;
     cluster.finish([mount])
 }
@@ -422,8 +422,8 @@ fn wait_healthy_times_out() -> Result<()> {
             .status()
             .is_ok_and(|status| status["chunks"]["under_replicated"] == 1)
     })?;
-    expect(&cluster, 5, &["wait", "healthy", "--timeout", "10s"])?;
-    expect(&cluster, 5, &["status", "--json"])?;
+    run_expecting_code(&cluster, 5, &["wait", "healthy", "--timeout", "10s"])?;
+    run_expecting_code(&cluster, 5, &["status", "--json"])?;
     cluster.start("storage-1")?;
     cluster.wait_healthy()?;
     cluster.finish([mount])
@@ -445,10 +445,10 @@ fn errors_have_exit_codes_and_hints() -> Result<()> {
         );
     }
     // No process listens on this port.
-    let lost = cluster::dfsctl(&["--meta", "127.0.0.1:9", "--deadline", "2s", "status"])?;
+    let unreachable = cluster::dfsctl(&["--meta", "127.0.0.1:9", "--deadline", "2s", "status"])?;
     ensure!(
-        lost.code == 6 && lost.stderr.contains("127.0.0.1:9"),
-        "{lost:?}"
+        unreachable.code == 6 && unreachable.stderr.contains("127.0.0.1:9"),
+        "{unreachable:?}"
     );
     Ok(())
 }
@@ -488,10 +488,10 @@ fn paths_below_a_mount_point_are_accepted() -> Result<()> {
     ] {
         ensure!(run_in(working_dir, &["cat", path])? == "content", "{path}");
     }
-    let stat = json(&expect(&cluster, 0, &["stat", &subtree_file, "--json"])?)?;
+    let stat = json(&run_expecting_code(&cluster, 0, &["stat", &subtree_file, "--json"])?)?;
     ensure!(stat["path"] == "/a/b/f", "{stat}");
     // Two leading slashes turn the translation off.
-    expect(&cluster, 3, &["stat", &format!("/{file}")])?;
+    run_expecting_code(&cluster, 3, &["stat", &format!("/{file}")])?;
 
     run_in(subtree.path(), &["clone", "f", "g"])?;
     run_in(subtree.path(), &["mv", "g", "/a/b-sibling"])?;
@@ -518,7 +518,7 @@ fn path_on_a_mount_of_another_cluster_is_rejected() -> Result<()> {
     other.dfsctl_ok(&["mkdir", "/d"])?;
     let path = mount.join("d").display().to_string();
 
-    let rejected = expect(&other, 1, &["rm", "-r", &path])?;
+    let rejected = run_expecting_code(&other, 1, &["rm", "-r", &path])?;
     ensure!(rejected.stderr.contains("another cluster"), "{rejected:?}");
     ensure!(other.dfsctl_ok(&["ls", "/"])? == "d/\n");
     ensure!(mounted.dfsctl_ok(&["ls", "/"])? == "d/\n");
@@ -532,15 +532,15 @@ fn path_on_a_mount_of_another_cluster_is_rejected() -> Result<()> {
 }
 
 #[test]
-fn nodes_are_named_by_name_and_replaced_ones_by_qualified_name() -> Result<()> {
+fn replaced_node_needs_qualified_name() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let table = cluster.dfsctl_ok(&["node", "list"])?;
     ensure!(
         table.contains("storage-2") && !table.contains(" ID "),
         "{table}"
     );
-    expect(&cluster, 3, &["node", "drain", "2", "--dry-run"])?;
-    expect(&cluster, 3, &["scrub", "status", "2"])?;
+    run_expecting_code(&cluster, 3, &["node", "drain", "2", "--dry-run"])?;
+    run_expecting_code(&cluster, 3, &["scrub", "status", "2"])?;
 
     cluster.kill("storage-2")?;
     fs::remove_dir_all(cluster.data_dir("storage-2"))?;
@@ -556,7 +556,7 @@ fn nodes_are_named_by_name_and_replaced_ones_by_qualified_name() -> Result<()> {
     wait::until("a new node has replaced the dead one", || {
         states().is_ok_and(|states| states == ["dead", "alive"])
     })?;
-    let ambiguous = expect(&cluster, 2, &["node", "remove", "storage-2"])?.stderr;
+    let ambiguous = run_expecting_code(&cluster, 2, &["node", "remove", "storage-2"])?.stderr;
     let dead = ambiguous
         .split_once(" (dead)")
         .and_then(|(before, _)| before.rsplit(' ').next())

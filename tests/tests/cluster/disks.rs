@@ -23,12 +23,12 @@ const NODE: &str = "storage-1";
 
 /// A file system in a file, mounted through a loop device.
 struct LoopDisk {
-    at: PathBuf,
+    mount_point: PathBuf,
     image: PathBuf,
 }
 
 impl LoopDisk {
-    fn make(dir: &Path, name: &str, size: &str) -> Result<Self> {
+    fn create(dir: &Path, name: &str, size: &str) -> Result<Self> {
         let at = dir.join(name);
         let image = dir.join(format!("{name}.img"));
         fs::create_dir_all(&at)?;
@@ -37,7 +37,7 @@ impl LoopDisk {
             "mkfs.ext4",
             &["-q", "-F", "-m", "0", &image.display().to_string()],
         )?;
-        let disk = Self { at, image };
+        let disk = Self { mount_point: at, image };
         disk.mount()?;
         Ok(disk)
     }
@@ -45,20 +45,20 @@ impl LoopDisk {
     fn mount(&self) -> Result<()> {
         files::sh(
             "mount -o loop,errors=remount-ro \"$1\" \"$2\"",
-            &[&self.image, &self.at],
+            &[&self.image, &self.mount_point],
         )?;
         Ok(())
     }
 
     fn unmount(&self) -> Result<()> {
-        files::sh("umount \"$1\"", &[&self.at])?;
+        files::sh("umount \"$1\"", &[&self.mount_point])?;
         Ok(())
     }
 
     /// Makes the kernel stop all writes to the file system, as it does when it detects damage.
     fn fail_writes(&self) -> Result<()> {
         let script = "device=$(findmnt -n -o SOURCE \"$1\") && echo test > /sys/fs/ext4/${device##*/}/trigger_fs_error";
-        files::sh(script, &[&self.at])?;
+        files::sh(script, &[&self.mount_point])?;
         Ok(())
     }
 
@@ -68,11 +68,11 @@ impl LoopDisk {
         // then read again.
         files::sh(
             "mount -o remount,errors=continue \"$1\" && fsfreeze --freeze \"$1\"",
-            &[&self.at],
+            &[&self.mount_point],
         )?;
         let damaged = dirs.iter().try_for_each(|dir| {
             let script = "debugfs -R \"blocks /$2\" \"$1\" 2>/dev/null && stat -f -c %S \"$3\"";
-            let numbers = files::sh(script, &[&self.image, dir, &self.at])?;
+            let numbers = files::sh(script, &[&self.image, dir, &self.mount_point])?;
             let numbers = numbers
                 .split_whitespace()
                 .map(str::parse)
@@ -85,7 +85,7 @@ impl LoopDisk {
         });
         files::sh(
             "blockdev --flushbufs \"$(findmnt -n -o SOURCE \"$1\")\"; fsfreeze --unfreeze \"$1\"",
-            &[&self.at],
+            &[&self.mount_point],
         )?;
         damaged
     }
@@ -94,20 +94,20 @@ impl LoopDisk {
 impl Drop for LoopDisk {
     fn drop(&mut self) {
         // Must also work if the test failed and a process still has files open there.
-        let _ = files::sh("umount -l \"$1\" 2>/dev/null || true", &[&self.at]);
+        let _ = files::sh("umount -l \"$1\" 2>/dev/null || true", &[&self.mount_point]);
     }
 }
 
 /// Three storage nodes, the first of which has disks of these sizes.
 fn cluster(builder: Builder, sizes: [&str; 2]) -> Result<(Cluster, [LoopDisk; 2])> {
-    let mut cluster = builder.faults().expect_log("disk").describe()?;
+    let mut cluster = builder.faults().expect_log("disk").build()?;
     let dir = cluster.data_dir(NODE);
     let [one, two] =
-        [("d1", sizes[0]), ("d2", sizes[1])].map(|(name, size)| LoopDisk::make(&dir, name, size));
+        [("d1", sizes[0]), ("d2", sizes[1])].map(|(name, size)| LoopDisk::create(&dir, name, size));
     let disks = [one?, two?];
     let list = disks
         .iter()
-        .map(|disk| disk.at.display().to_string())
+        .map(|disk| disk.mount_point.display().to_string())
         .collect::<Vec<_>>()
         .join(",");
     cluster.node(NODE).set_flag("--data-dir", &list);
@@ -115,15 +115,15 @@ fn cluster(builder: Builder, sizes: [&str; 2]) -> Result<(Cluster, [LoopDisk; 2]
     Ok((cluster, disks))
 }
 
-fn chunks(disk: &LoopDisk) -> Result<usize> {
+fn count_chunks(disk: &LoopDisk) -> Result<usize> {
     Ok(
-        files::sh("find \"$1\" -name '*.chunk' | wc -l", &[&disk.at])?
+        files::sh("find \"$1\" -name '*.chunk' | wc -l", &[&disk.mount_point])?
             .trim()
             .parse()?,
     )
 }
 
-fn node(cluster: &Cluster) -> Result<Value> {
+fn node_status(cluster: &Cluster) -> Result<Value> {
     let nodes: Value = serde_json::from_str(&cluster.dfsctl_ok(&["node", "list", "--json"])?)?;
     let found = nodes
         .as_array()
@@ -134,7 +134,7 @@ fn node(cluster: &Cluster) -> Result<Value> {
 }
 
 fn failed_disks(cluster: &Cluster) -> Result<Vec<String>> {
-    let node = node(cluster)?;
+    let node = node_status(cluster)?;
     let disks = node["disks"].as_array().context("disks")?.clone();
     Ok(disks
         .iter()
@@ -150,7 +150,7 @@ fn events(cluster: &Cluster, kind: &str) -> Result<Vec<Value>> {
 }
 
 /// Writes `count` files of one chunk each, and returns their checksums.
-fn fill(mount: &Path, prefix: &str, count: u64) -> Result<Vec<(PathBuf, String)>> {
+fn write_files(mount: &Path, prefix: &str, count: u64) -> Result<Vec<(PathBuf, String)>> {
     (0..count)
         .map(|n| {
             let path = mount.join(format!("{prefix}{n}"));
@@ -160,7 +160,7 @@ fn fill(mount: &Path, prefix: &str, count: u64) -> Result<Vec<(PathBuf, String)>
         .collect()
 }
 
-fn check(files: &[(PathBuf, String)]) -> Result<()> {
+fn verify_checksums(files: &[(PathBuf, String)]) -> Result<()> {
     for (path, sum) in files {
         ensure!(files::sha256(path)? == *sum, "{}", path.display());
     }
@@ -171,7 +171,7 @@ fn check(files: &[(PathBuf, String)]) -> Result<()> {
 fn externally_deleted_chunks_are_detected_and_repaired() -> Result<()> {
     let mut cluster = Cluster::builder().faults().expect_log("disk").start()?;
     let mount = cluster.mount()?;
-    let files = fill(mount.path(), "f", 4)?;
+    let files = write_files(mount.path(), "f", 4)?;
     cluster.wait_healthy()?;
     // First remove the directory itself, then the content of the new one.
     for (round, removal) in ["rm -r \"$1/chunks\"", "rm -r \"$1/chunks/\"*"]
@@ -184,7 +184,7 @@ fn externally_deleted_chunks_are_detected_and_repaired() -> Result<()> {
         })?;
         cluster.wait_healthy()?;
         cluster.dfsctl_ok(&["fsck", "--verify"])?;
-        check(&files)?;
+        verify_checksums(&files)?;
     }
     cluster.finish([mount])
 }
@@ -196,52 +196,52 @@ fn read_only_disk_fails_alone_and_is_repaired() -> Result<()> {
         ["300M", "300M"],
     )?;
     let mut mount = cluster.mount()?;
-    let written = fill(mount.path(), "f", 12)?;
+    let written = write_files(mount.path(), "f", 12)?;
     cluster.wait_healthy()?;
-    let first = chunks(&disks[0])?;
-    let second = chunks(&disks[1])?;
+    let first = count_chunks(&disks[0])?;
+    let second = count_chunks(&disks[1])?;
     ensure!(
         first + second == 12 && first >= 4 && second >= 4,
         "{first} and {second}: not spread"
     );
-    let shown = node(&cluster)?["disks"].as_array().context("disks")?.len();
+    let shown = node_status(&cluster)?["disks"].as_array().context("disks")?.len();
     ensure!(shown == 2, "{shown} disks are shown");
     disks[1].fail_writes()?;
     // The next write to this disk fails, but only within the node: it has another disk, and the cluster has other
     // nodes.
-    let more = fill(mount.path(), "g", 6)?;
-    let path = disks[1].at.display().to_string();
-    wait::until("it is taken out", || {
+    let more = write_files(mount.path(), "g", 6)?;
+    let path = disks[1].mount_point.display().to_string();
+    wait::until("the disk is marked as failed", || {
         failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()])
     })?;
-    let response = wait::until_some("the failure is reported", || {
+    let failure_event = wait::until_some("the failure is reported", || {
         events(&cluster, "disk-failed").ok()?.pop()
     })?;
     ensure!(
-        response["fields"]["node"] == NODE && response["fields"]["disk"] == path,
-        "{response}"
+        failure_event["fields"]["node"] == NODE && failure_event["fields"]["disk"] == path,
+        "{failure_event}"
     );
     ensure!(
-        response["fields"]["reason"]
+        failure_event["fields"]["reason"]
             .as_str()
             .is_some_and(|reason| reason.contains("read-only")),
-        "{response}"
+        "{failure_event}"
     );
     ensure!(cluster.dfsctl_ok(&["node", "list"])?.contains("FAILED"));
     // The next full chunk report shows that the replicas on the failed disk are missing.
-    wait::until("everything is on the other disk", || {
-        chunks(&disks[0]).is_ok_and(|count| count == 18)
+    wait::until("all replicas are on the healthy disk", || {
+        count_chunks(&disks[0]).is_ok_and(|count| count == 18)
     })?;
     cluster.wait_healthy()?;
     mount.remount()?;
-    check(&written)?;
-    check(&more)?;
+    verify_checksums(&written)?;
+    verify_checksums(&more)?;
     cluster.dfsctl_ok(&["fsck", "/", "--verify"])?;
     cluster.finish([mount])
 }
 
 #[test]
-fn a_disk_with_unreadable_directories_does_not_hide_the_loss_of_another() -> Result<()> {
+fn unreadable_disk_does_not_mask_second_disk_failure() -> Result<()> {
     let builder = Cluster::builder()
         .storages(4)
         .storage_flag("--reserve", "0")
@@ -250,7 +250,7 @@ fn a_disk_with_unreadable_directories_does_not_hide_the_loss_of_another() -> Res
     let mut mount = cluster.mount()?;
     // Without the fourth node, each of the others gets a replica of every chunk.
     cluster.stop("storage-4")?;
-    let written = fill(mount.path(), "f", 16)?;
+    let written = write_files(mount.path(), "f", 16)?;
     cluster.wait_healthy()?;
     // After a restart, only the full chunk report shows what is missing.
     cluster.stop(NODE)?;
@@ -260,27 +260,27 @@ fn a_disk_with_unreadable_directories_does_not_hide_the_loss_of_another() -> Res
     cluster.wait_healthy()?;
     let found = files::sh(
         "cd \"$1\" && find chunks -name '*.chunk' -printf '%h\\n' | sort -u",
-        &[&disks[0].at],
+        &[&disks[0].mount_point],
     )?;
     let dirs: Vec<PathBuf> = found.lines().take(3).map(PathBuf::from).collect();
     ensure!(
-        dirs.len() == 3 && chunks(&disks[1])? > 0,
+        dirs.len() == 3 && count_chunks(&disks[1])? > 0,
         "not spread: {found}"
     );
     disks[0].damage(&dirs)?;
     for dir in &dirs {
         ensure!(
-            fs::read_dir(disks[0].at.join(dir))?.any(|entry| entry.is_err()),
+            fs::read_dir(disks[0].mount_point.join(dir))?.any(|entry| entry.is_err()),
             "{} can be read",
             dir.display()
         );
     }
     disks[1].fail_writes()?;
-    wait::until("both are taken out", || {
+    wait::until("both disks are marked as failed", || {
         failed_disks(&cluster).is_ok_and(|failed| failed.len() == 2)
     })?;
-    let response = events(&cluster, "disk-failed")?;
-    let reasons: Vec<&str> = response
+    let failure_event = events(&cluster, "disk-failed")?;
+    let reasons: Vec<&str> = failure_event
         .iter()
         .filter_map(|event| event["fields"]["reason"].as_str())
         .collect();
@@ -292,7 +292,7 @@ fn a_disk_with_unreadable_directories_does_not_hide_the_loss_of_another() -> Res
     );
     cluster.wait_healthy()?;
     mount.remount()?;
-    check(&written)?;
+    verify_checksums(&written)?;
     cluster.finish([mount])
 }
 
@@ -303,26 +303,26 @@ fn emptied_disk_fails_and_recovers_when_restored() -> Result<()> {
         ["300M", "300M"],
     )?;
     let mut mount = cluster.mount()?;
-    let written = fill(mount.path(), "f", 12)?;
+    let written = write_files(mount.path(), "f", 12)?;
     cluster.wait_healthy()?;
-    ensure!(chunks(&disks[0])? > 0);
+    ensure!(count_chunks(&disks[0])? > 0);
     // Everything on the disk is moved away, and later moved back.
-    let at = &disks[0].at;
-    let away = disks[0].at.join(".away");
-    files::sh("mkdir \"$2\" && mv \"$1\"/* \"$2\"/", &[at, &away])?;
+    let at = &disks[0].mount_point;
+    let hidden_dir = disks[0].mount_point.join(".away");
+    files::sh("mkdir \"$2\" && mv \"$1\"/* \"$2\"/", &[at, &hidden_dir])?;
     let path = at.display().to_string();
-    wait::until("it is taken out", || {
+    wait::until("the disk is marked as failed", || {
         failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()])
     })?;
     cluster.wait_healthy()?;
     mount.remount()?;
-    check(&written)?;
+    verify_checksums(&written)?;
     ensure!(
         fs::read_dir(at)?.count() == 1,
-        "nothing is written to what may be an empty mount point"
+        "the node must not write to a possibly unmounted directory"
     );
-    files::sh("mv \"$2\"/* \"$1\"/ && rmdir \"$2\"", &[at, &away])?;
-    wait::until("it is back", || {
+    files::sh("mv \"$2\"/* \"$1\"/ && rmdir \"$2\"", &[at, &hidden_dir])?;
+    wait::until("the disk has recovered", || {
         failed_disks(&cluster).is_ok_and(|failed| failed.is_empty())
     })?;
     wait::until_some("the failure is reported", || {
@@ -330,12 +330,12 @@ fn emptied_disk_fails_and_recovers_when_restored() -> Result<()> {
     })?;
     // Its chunks were re-replicated to the other disk in the meantime, so one of each pair of
     // replicas is deleted.
-    wait::until("nothing is there twice", || {
-        chunks(&disks[0])
-            .is_ok_and(|first| chunks(&disks[1]).is_ok_and(|second| first + second == 12))
+    wait::until("the duplicate replicas are deleted", || {
+        count_chunks(&disks[0])
+            .is_ok_and(|first| count_chunks(&disks[1]).is_ok_and(|second| first + second == 12))
     })?;
     cluster.wait_healthy()?;
-    check(&written)?;
+    verify_checksums(&written)?;
     cluster.dfsctl_ok(&["fsck", "/", "--verify"])?;
     cluster.finish([mount])
 }
@@ -350,13 +350,13 @@ fn full_disk_is_skipped_without_failing() -> Result<()> {
     // Other data fills the small disk while the node is running.
     files::sh(
         "dd if=/dev/zero of=\"$1\"/ballast bs=64k 2>/dev/null; sync -f \"$1\"; true",
-        &[&disks[0].at],
+        &[&disks[0].mount_point],
     )?;
-    let written = fill(mount.path(), "f", 10)?;
+    let written = write_files(mount.path(), "f", 10)?;
     cluster.wait_healthy()?;
-    ensure!(chunks(&disks[0])? == 0 && chunks(&disks[1])? == 10);
+    ensure!(count_chunks(&disks[0])? == 0 && count_chunks(&disks[1])? == 10);
     ensure!(failed_disks(&cluster)?.is_empty());
-    check(&written)?;
+    verify_checksums(&written)?;
     cluster.finish([mount])
 }
 
@@ -367,10 +367,10 @@ fn disks_can_be_added_and_foreign_disks_are_rejected() -> Result<()> {
         ["200M", "200M"],
     )?;
     let mount = cluster.mount()?;
-    let written = fill(mount.path(), "f", 6)?;
+    let written = write_files(mount.path(), "f", 6)?;
     cluster.wait_healthy()?;
     cluster.stop(NODE)?;
-    let third = LoopDisk::make(&cluster.data_dir(NODE), "d3", "200M")?;
+    let third = LoopDisk::create(&cluster.data_dir(NODE), "d3", "200M")?;
     let list = |paths: &[&Path]| {
         paths
             .iter()
@@ -381,33 +381,33 @@ fn disks_can_be_added_and_foreign_disks_are_rejected() -> Result<()> {
     let copy = cluster.data_dir(NODE).join("copy");
     files::sh(
         "mkdir \"$2\" && cp \"$1\"/IDENTITY \"$2\"/",
-        &[&disks[0].at, &copy],
+        &[&disks[0].mount_point, &copy],
     )?;
     let other = cluster.data_dir("storage-2");
-    let refusals: [(&Path, &str); 3] = [
+    let invalid_dirs: [(&Path, &str); 3] = [
         (&copy, "is a copy of"),
-        (&disks[0].at, "is listed twice"),
+        (&disks[0].mount_point, "is listed twice"),
         (&other, "another process"),
     ];
-    for (path, why) in refusals {
-        let flag = list(&[&disks[0].at, &disks[1].at, path]);
+    for (path, reason) in invalid_dirs {
+        let flag = list(&[&disks[0].mount_point, &disks[1].mount_point, path]);
         cluster.node(NODE).set_flag("--data-dir", &flag);
         cluster.start(NODE)?;
         cluster.node(NODE).wait_exit()?;
         let output_text = logs::tail(&cluster.log(NODE), 3);
         ensure!(
-            output_text.contains(why) && output_text.contains(&path.display().to_string()),
-            "{why}: {output_text}"
+            output_text.contains(reason) && output_text.contains(&path.display().to_string()),
+            "{reason}: {output_text}"
         );
     }
     cluster.node(NODE).set_flag(
         "--data-dir",
-        &list(&[&third.at, &disks[1].at, &disks[0].at]),
+        &list(&[&third.mount_point, &disks[1].mount_point, &disks[0].mount_point]),
     );
     cluster.start(NODE)?;
     cluster.wait_alive(3)?;
     cluster.wait_healthy()?;
-    let ids: BTreeSet<String> = node(&cluster)?["disks"]
+    let ids: BTreeSet<String> = node_status(&cluster)?["disks"]
         .as_array()
         .context("disks")?
         .iter()
@@ -417,13 +417,13 @@ fn disks_can_be_added_and_foreign_disks_are_rejected() -> Result<()> {
     // New chunks go to the emptiest disk first.
     let mut more = Vec::new();
     for name in ["g", "h", "i", "j"] {
-        more.extend(fill(mount.path(), name, 1)?);
+        more.extend(write_files(mount.path(), name, 1)?);
         // The last replica may follow after the file is closed.
         cluster.wait_healthy()?;
     }
-    ensure!(chunks(&third)? >= 3, "{}", chunks(&third)?);
-    check(&written)?;
-    check(&more)?;
+    ensure!(count_chunks(&third)? >= 3, "{}", count_chunks(&third)?);
+    verify_checksums(&written)?;
+    verify_checksums(&more)?;
     cluster.finish([mount])
 }
 
@@ -434,49 +434,49 @@ fn node_starts_with_missing_disks() -> Result<()> {
         ["200M", "200M"],
     )?;
     let mut mount = cluster.mount()?;
-    let written = fill(mount.path(), "f", 8)?;
+    let written = write_files(mount.path(), "f", 8)?;
     cluster.wait_healthy()?;
     cluster.kill(NODE)?;
     disks[0].unmount()?;
     // A file takes the place of the directory, so that it cannot be created either.
-    fs::remove_dir(&disks[0].at)?;
-    fs::write(&disks[0].at, b"")?;
+    fs::remove_dir(&disks[0].mount_point)?;
+    fs::write(&disks[0].mount_point, b"")?;
     cluster.start(NODE)?;
     cluster.wait_alive(3)?;
-    let path = disks[0].at.display().to_string();
+    let path = disks[0].mount_point.display().to_string();
     wait::until("the node logs the error", || {
         failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()])
     })?;
     cluster.wait_healthy()?;
-    check(&written)?;
+    verify_checksums(&written)?;
     // Now the last disk disappears too.
-    let away = disks[1].at.join(".away");
+    let hidden_dir = disks[1].mount_point.join(".away");
     files::sh(
         "mkdir \"$2\" && mv \"$1\"/* \"$2\"/",
-        &[&disks[1].at, &away],
+        &[&disks[1].mount_point, &hidden_dir],
     )?;
     wait::until("it cannot serve requests", || {
         logs::tail(&cluster.log(NODE), 200).contains("it cannot serve requests")
     })?;
-    wait::until("its chunks are gone", || {
+    wait::until("the node's replicas are reported as lost", || {
         cluster
             .status()
             .is_ok_and(|status| status["chunks"]["under_replicated"] == 8)
     })?;
     mount.remount()?;
-    check(&written)?;
+    verify_checksums(&written)?;
     files::sh(
         "mv \"$2\"/* \"$1\"/ && rmdir \"$2\"",
-        &[&disks[1].at, &away],
+        &[&disks[1].mount_point, &hidden_dir],
     )?;
     cluster.wait_healthy()?;
-    fs::remove_file(&disks[0].at)?;
-    fs::create_dir(&disks[0].at)?;
+    fs::remove_file(&disks[0].mount_point)?;
+    fs::create_dir(&disks[0].mount_point)?;
     disks[0].mount()?;
-    wait::until("the first is back as well", || {
+    wait::until("the first disk has recovered too", || {
         failed_disks(&cluster).is_ok_and(|failed| failed.is_empty())
     })?;
-    check(&written)?;
+    verify_checksums(&written)?;
     cluster.finish([mount])
 }
 
@@ -492,19 +492,19 @@ fn tolerant_cluster() -> Builder {
 
 /// Whether the leader knows that each node has lost a replica, according to its log from byte
 /// `start` on.
-fn knows_losses(cluster: &Cluster, start: usize) -> Result<bool> {
+fn leader_logged_losses(cluster: &Cluster, start: usize) -> Result<bool> {
     let log = fs::read_to_string(cluster.log(&cluster.leader()?))?;
     let log = log.get(start..).unwrap_or_default();
-    let response = |node: u32| {
+    let has_loss_line = |node: u32| {
         log.lines()
             .any(|line| line.contains("are lost") && line.contains(&format!("node={node} ")))
     };
-    Ok((1..=3).all(response))
+    Ok((1..=3).all(has_loss_line))
 }
 
-/// A process that writes a file of one chunk, whose replicas are all lost before the process closes
-/// the file. It closes the file when its input ends.
-fn write_and_lose(cluster: &Cluster, mount: &Mount) -> Result<Child> {
+/// Starts a process that writes a file of one chunk, then makes the nodes lose all replicas of that
+/// chunk. The process closes the file when its input ends.
+fn write_then_lose_replicas(cluster: &Cluster, mount: &Mount) -> Result<Child> {
     let mut writer = files::start_writer(&mount.join("f"))?;
     writer
         .stdin
@@ -520,13 +520,13 @@ fn write_and_lose(cluster: &Cluster, mount: &Mount) -> Result<Child> {
             &[&cluster.data_dir(node)],
         )?;
     }
-    wait::until("the leader knows it", || {
-        knows_losses(cluster, 0).is_ok_and(|knows| knows)
+    wait::until("the leader has logged the losses", || {
+        leader_logged_losses(cluster, 0).is_ok_and(|knows| knows)
     })?;
     Ok(writer)
 }
 
-fn fails_to_close(writer: Child) -> Result<()> {
+fn ensure_close_fails(writer: Child) -> Result<()> {
     let output_text = writer.wait_with_output()?;
     let text = String::from_utf8_lossy(&output_text.stderr);
     ensure!(
@@ -536,7 +536,7 @@ fn fails_to_close(writer: Child) -> Result<()> {
     Ok(())
 }
 
-fn bring_back(cluster: &Cluster) -> Result<()> {
+fn restore_disks(cluster: &Cluster) -> Result<()> {
     for node in NODES {
         files::sh(
             "mv \"$1/.away\"/* \"$1/\" && rmdir \"$1/.away\"",
@@ -550,19 +550,19 @@ fn bring_back(cluster: &Cluster) -> Result<()> {
 fn close_fails_when_all_replicas_lost_after_failover() -> Result<()> {
     let mut cluster = tolerant_cluster().metas(3).start()?;
     let mount = cluster.mount_with("timeout=5s")?;
-    let writer = write_and_lose(&cluster, &mount)?;
+    let writer = write_then_lose_replicas(&cluster, &mount)?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("the next leader knows it", || {
+    wait::until("the new leader has logged the losses", || {
         cluster.leader().is_ok_and(|next| next != leader)
-            && knows_losses(&cluster, 0).is_ok_and(|knows| knows)
+            && leader_logged_losses(&cluster, 0).is_ok_and(|knows| knows)
     })?;
-    fails_to_close(writer)?;
-    wait::until("nothing of it is visible", || {
+    ensure_close_fails(writer)?;
+    wait::until("the failed file is not visible", || {
         fs::metadata(mount.join("f")).is_err()
     })?;
     cluster.start(&leader)?;
-    bring_back(&cluster)?;
+    restore_disks(&cluster)?;
     wait::until("the disks are used again", || {
         files::write(&mount.join("f"), b"works again").is_ok()
     })?;
@@ -573,19 +573,19 @@ fn close_fails_when_all_replicas_lost_after_failover() -> Result<()> {
 fn close_fails_when_all_replicas_lost_after_meta_restart() -> Result<()> {
     let mut cluster = tolerant_cluster().start()?;
     let mount = cluster.mount_with("timeout=5s")?;
-    let writer = write_and_lose(&cluster, &mount)?;
+    let writer = write_then_lose_replicas(&cluster, &mount)?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
     let before = fs::read_to_string(cluster.log(&leader))?.len();
     cluster.start(&leader)?;
-    wait::until("it learns it again", || {
-        knows_losses(&cluster, before).is_ok_and(|knows| knows)
+    wait::until("the restarted leader has logged the losses", || {
+        leader_logged_losses(&cluster, before).is_ok_and(|knows| knows)
     })?;
-    fails_to_close(writer)?;
-    wait::until("nothing of it is visible", || {
+    ensure_close_fails(writer)?;
+    wait::until("the failed file is not visible", || {
         fs::metadata(mount.join("f")).is_err()
     })?;
-    bring_back(&cluster)?;
+    restore_disks(&cluster)?;
     wait::until("the disks are used again", || {
         files::write(&mount.join("f"), b"works again").is_ok()
     })?;
@@ -596,9 +596,9 @@ fn close_fails_when_all_replicas_lost_after_meta_restart() -> Result<()> {
 fn close_succeeds_when_disks_return_before_deadline() -> Result<()> {
     let mut cluster = tolerant_cluster().start()?;
     let mount = cluster.mount()?;
-    let mut writer = write_and_lose(&cluster, &mount)?;
+    let mut writer = write_then_lose_replicas(&cluster, &mount)?;
     drop(writer.stdin.take());
-    bring_back(&cluster)?;
+    restore_disks(&cluster)?;
     let output_text = writer.wait_with_output()?;
     ensure!(output_text.status.success(), "{output_text:?}");
     ensure!(fs::read(mount.join("f"))? == files::noise(1, CHUNK));
@@ -607,7 +607,7 @@ fn close_succeeds_when_disks_return_before_deadline() -> Result<()> {
 }
 
 /// Threads of a process that are in uninterruptible sleep.
-fn stuck(pid: u32) -> BTreeSet<PathBuf> {
+fn blocked_threads(pid: u32) -> BTreeSet<PathBuf> {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten()
@@ -627,7 +627,7 @@ fn startup_error_names_zombie_holding_the_lock() -> Result<()> {
         ["100M", "100M"],
     )?;
     let mount = cluster.mount()?;
-    let pid = cluster.node(NODE).pid().context("it runs")?;
+    let pid = cluster.node(NODE).pid().context("the node is running")?;
     let command_line = fs::read_to_string(format!("/proc/{pid}/cmdline"))?;
     let args: Vec<&str> = command_line
         .trim_end_matches('\0')
@@ -639,29 +639,29 @@ fn startup_error_names_zombie_holding_the_lock() -> Result<()> {
         let mut command = process::command(&bins::path("dfs-storage")?);
         Ok(command.args(args).stderr(fs::File::create(&log)?).spawn()?)
     };
-    let contains_text = |what: &str| {
+    let wait_for_log_message = |what: &str| {
         let named = format!("probably by process {pid}:");
         wait::until(what, || {
             fs::read_to_string(&log).is_ok_and(|log| log.contains(what) && log.contains(&named))
         })
     };
-    let frozen = Frozen::new(&disks[0].at)?;
-    let written = fill(mount.path(), "f", 4)?;
-    // A thread that only reads waits for a moment.
+    let frozen = Frozen::new(&disks[0].mount_point)?;
+    let written = write_files(mount.path(), "f", 4)?;
+    // A reading thread also blocks briefly, so require a thread to stay blocked over many polls.
     let mut waiting = BTreeSet::new();
-    let mut looks = 0;
+    let mut blocked_polls = 0;
     wait::until("a thread hangs", || {
-        let now = stuck(pid);
-        looks = if now.is_disjoint(&waiting) {
+        let now = blocked_threads(pid);
+        blocked_polls = if now.is_disjoint(&waiting) {
             0
         } else {
-            looks + 1
+            blocked_polls + 1
         };
         waiting = now;
-        looks > 50
+        blocked_polls > 50
     })?;
     process::send(pid, libc::SIGKILL)?;
-    wait::until("it is dead", || {
+    wait::until("the process is a zombie", || {
         fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(") Z "))
     })?;
     let mut second = start(&args)?;
@@ -670,17 +670,17 @@ fn startup_error_names_zombie_holding_the_lock() -> Result<()> {
         .position(|arg| *arg == "--listen")
         .context("an address")?
         + 1;
-    contains_text(args[listen])?;
+    wait_for_log_message(args[listen])?;
     let mut elsewhere = args.clone();
     elsewhere[listen] = "127.0.0.1:0";
     let mut third = start(&elsewhere)?;
-    contains_text("data directory")?;
+    wait_for_log_message("data directory")?;
     drop(frozen);
     ensure!(!second.wait()?.success() && !third.wait()?.success());
     cluster.node(NODE).wait_exit()?;
     cluster.start(NODE)?;
     cluster.wait_alive(3)?;
     cluster.wait_healthy()?;
-    check(&written)?;
+    verify_checksums(&written)?;
     cluster.finish([mount])
 }

@@ -33,13 +33,13 @@ fn content(i: u64) -> Vec<u8> {
 
 fn read_all(mount: &Mount, count: u64) -> Result<()> {
     for i in 0..count {
-        let got = fs::read(mount.join(format!("f{i}"))).with_context(|| format!("f{i}"))?;
-        ensure!(got == content(i), "f{i} differs");
+        let actual = fs::read(mount.join(format!("f{i}"))).with_context(|| format!("f{i}"))?;
+        ensure!(actual == content(i), "f{i} differs");
     }
     Ok(())
 }
 
-fn node(cluster: &Cluster, name: &str) -> Result<Value> {
+fn node_status(cluster: &Cluster, name: &str) -> Result<Value> {
     let nodes: Value = serde_json::from_str(&cluster.dfsctl_ok(&["node", "list", "--json"])?)?;
     let nodes = nodes.as_array().context("an array")?;
     nodes
@@ -49,19 +49,19 @@ fn node(cluster: &Cluster, name: &str) -> Result<Value> {
         .with_context(|| format!("{name} is not listed"))
 }
 
-fn until_admin(cluster: &Cluster, name: &str, admin: &str) -> Result<()> {
+fn wait_admin_state(cluster: &Cluster, name: &str, admin: &str) -> Result<()> {
     wait::until(&format!("{name} is {admin}"), || {
-        node(cluster, name).is_ok_and(|node| node["admin"] == admin)
+        node_status(cluster, name).is_ok_and(|node| node["admin"] == admin)
     })
 }
 
-fn until_state(cluster: &Cluster, name: &str, state: &str) -> Result<()> {
+fn wait_state(cluster: &Cluster, name: &str, state: &str) -> Result<()> {
     wait::until(&format!("{name} is {state}"), || {
-        node(cluster, name).is_ok_and(|node| node["state"] == state)
+        node_status(cluster, name).is_ok_and(|node| node["state"] == state)
     })
 }
 
-fn rejected(cluster: &Cluster, args: &[&str]) -> Result<Output> {
+fn run_rejected(cluster: &Cluster, args: &[&str]) -> Result<Output> {
     let output = cluster.dfsctl(args)?;
     ensure!(
         output.code == 1,
@@ -72,17 +72,17 @@ fn rejected(cluster: &Cluster, args: &[&str]) -> Result<Output> {
 
 fn dry_run(cluster: &Cluster, verb: &str, name: &str) -> Result<Value> {
     let output = cluster.dfsctl(&["node", verb, name, "--dry-run", "--json"])?;
-    let outlook: Value =
+    let preview: Value =
         serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
-    let is_refused = verb == "remove"
-        && outlook["blockers"]
+    let is_rejected = verb == "remove"
+        && preview["blockers"]
             .as_array()
-            .is_some_and(|why| !why.is_empty());
+            .is_some_and(|reason| !reason.is_empty());
     ensure!(
-        output.code == i32::from(is_refused),
+        output.code == i32::from(is_rejected),
         "it ends as the command would: {output:?}"
     );
-    Ok(outlook)
+    Ok(preview)
 }
 
 fn events(cluster: &Cluster, kind: &str) -> Result<Vec<Value>> {
@@ -128,25 +128,25 @@ fn while_writing(
 #[test]
 fn preview_reports_write_impact_for_empty_node() -> Result<()> {
     let cluster = Cluster::builder().start()?;
-    let outlook = dry_run(&cluster, "drain", "storage-1")?;
-    let response = outlook["warnings"][0].as_str().unwrap_or_default();
+    let preview = dry_run(&cluster, "drain", "storage-1")?;
+    let warning = preview["warnings"][0].as_str().unwrap_or_default();
     ensure!(
-        response.contains("2 other nodes are") && response.contains("get 2 of 3 replicas"),
-        "{outlook}"
+        warning.contains("2 other nodes are") && warning.contains("get 2 of 3 replicas"),
+        "{preview}"
     );
     ensure!(
-        outlook["impact"]["stored"]["chunks"] == 0 && outlook["blockers"] == serde_json::json!([]),
-        "{outlook}"
+        preview["impact"]["stored"]["chunks"] == 0 && preview["blockers"] == serde_json::json!([]),
+        "{preview}"
     );
-    let words = cluster.dfsctl_ok(&["node", "drain", "storage-1"])?;
+    let stdout = cluster.dfsctl_ok(&["node", "drain", "storage-1"])?;
     ensure!(
-        words.contains("! 2 other nodes are alive and in service"),
-        "{words}"
+        stdout.contains("! 2 other nodes are alive and in service"),
+        "{stdout}"
     );
-    let words = cluster.dfsctl_ok(&["node", "maintenance", "storage-2", "--dry-run"])?;
+    let stdout = cluster.dfsctl_ok(&["node", "maintenance", "storage-2", "--dry-run"])?;
     ensure!(
-        words.contains("1 other node is") && words.contains("writes are rejected"),
-        "{words}"
+        stdout.contains("1 other node is") && stdout.contains("writes are rejected"),
+        "{stdout}"
     );
     cluster.dfsctl_ok(&["node", "undrain", "storage-1"])?;
     cluster.finish([])
@@ -165,23 +165,23 @@ fn node_drains_under_load_and_cannot_rejoin_after_removal() -> Result<()> {
     let mut mount = cluster.mount()?;
     store(&mount, 12)?;
     cluster.wait_healthy()?;
-    let outlook = dry_run(&cluster, "drain", "storage-1")?;
+    let preview = dry_run(&cluster, "drain", "storage-1")?;
     ensure!(
-        outlook["impact"]["to_copy"]["chunks"].as_u64() > Some(0)
-            && outlook["impact"]["targets"] == 4,
-        "{outlook}"
+        preview["impact"]["to_copy"]["chunks"].as_u64() > Some(0)
+            && preview["impact"]["targets"] == 4,
+        "{preview}"
     );
     ensure!(
-        outlook["blockers"] == serde_json::json!([])
-            && node(&cluster, "storage-1")?["state"] == "alive"
+        preview["blockers"] == serde_json::json!([])
+            && node_status(&cluster, "storage-1")?["state"] == "alive"
     );
 
     let written = while_writing(&mount, || {
         cluster.dfsctl_ok(&["node", "drain", "storage-1"])?;
-        until_admin(&cluster, "storage-1", "drained")
+        wait_admin_state(&cluster, "storage-1", "drained")
     })?;
     cluster.wait_healthy()?;
-    let drained = node(&cluster, "storage-1")?;
+    let drained = node_status(&cluster, "storage-1")?;
     ensure!(
         drained["drain_remaining_chunks"] == 0 && drained["state"] == "draining",
         "{drained}"
@@ -201,10 +201,10 @@ fn node_drains_under_load_and_cannot_rejoin_after_removal() -> Result<()> {
         "{done:?}"
     );
 
-    let words = cluster.dfsctl_ok(&["node", "remove", "storage-1"])?;
+    let stdout = cluster.dfsctl_ok(&["node", "remove", "storage-1"])?;
     ensure!(
-        words.contains("lost              0 chunks") && words.contains("storage-1 was removed"),
-        "{words}"
+        stdout.contains("lost              0 chunks") && stdout.contains("storage-1 was removed"),
+        "{stdout}"
     );
     let ended = cluster.node("storage-1").wait_exit()?;
     ensure!(
@@ -212,14 +212,14 @@ fn node_drains_under_load_and_cannot_rejoin_after_removal() -> Result<()> {
         "a removed node has nothing to do any more: {ended}"
     );
     ensure!(
-        node(&cluster, "storage-1").is_err(),
-        "it is not listed any more"
+        node_status(&cluster, "storage-1").is_err(),
+        "a removed node is not listed"
     );
-    rejected(&cluster, &["node", "undrain", "storage-1"])?;
+    run_rejected(&cluster, &["node", "undrain", "storage-1"])?;
     cluster.start("storage-1")?;
     ensure!(
         !cluster.node("storage-1").wait_exit()?.success(),
-        "it came back"
+        "a removed node must not rejoin"
     );
     cluster.wait_healthy()?;
     mount.remount()?;
@@ -239,7 +239,7 @@ fn node_drains_under_load_and_cannot_rejoin_after_removal() -> Result<()> {
 }
 
 #[test]
-fn a_node_with_chunks_of_a_file_that_is_being_written_is_not_drained() -> Result<()> {
+fn uncommitted_chunks_block_drain() -> Result<()> {
     // With a smaller quorum, late replicas are recorded at once, and then the node is not needed.
     let mut cluster = Cluster::builder()
         .storages(4)
@@ -250,24 +250,24 @@ fn a_node_with_chunks_of_a_file_that_is_being_written_is_not_drained() -> Result
     let mut file = File::create(mount.join("f"))?;
     file.write_all(&content)?;
     wait::until("chunks are stored before the file is closed", || {
-        node(&cluster, "storage-1").is_ok_and(|node| node["chunk_count"].as_u64() > Some(0))
+        node_status(&cluster, "storage-1").is_ok_and(|node| node["chunk_count"].as_u64() > Some(0))
     })?;
     cluster.dfsctl_ok(&["node", "drain", "storage-1"])?;
     wait::until("the uncommitted chunks are reported", || {
-        node(&cluster, "storage-1")
+        node_status(&cluster, "storage-1")
             .is_ok_and(|node| node["drain_remaining_chunks"].as_u64() > Some(0))
     })?;
-    let output = rejected(&cluster, &["node", "remove", "storage-1"])?;
+    let output = run_rejected(&cluster, &["node", "remove", "storage-1"])?;
     ensure!(output.stderr.contains("is not drained yet"), "{output:?}");
     files::close(file)?;
-    until_admin(&cluster, "storage-1", "drained")?;
+    wait_admin_state(&cluster, "storage-1", "drained")?;
     cluster.dfsctl_ok(&["node", "undrain", "storage-1"])?;
     ensure!(fs::read(mount.join("f"))? == content);
     cluster.finish([mount])
 }
 
 #[test]
-fn a_removed_file_that_is_open_outlives_its_nodes() -> Result<()> {
+fn open_unlinked_file_survives_node_removal() -> Result<()> {
     let builder = Cluster::builder()
         .storages(6)
         .faults()
@@ -275,7 +275,7 @@ fn a_removed_file_that_is_open_outlives_its_nodes() -> Result<()> {
     let builder = builder
         .meta_flag("--trash-retention", "0s")
         .meta_flag("--gc-grace", "1s");
-    let mut cluster = builder.describe()?;
+    let mut cluster = builder.build()?;
     for name in ["meta-1", "storage-1", "storage-2", "storage-3"] {
         cluster.start(name)?;
     }
@@ -285,10 +285,10 @@ fn a_removed_file_that_is_open_outlives_its_nodes() -> Result<()> {
     files::write(&mount.join("f"), &content)?;
     cluster.wait_healthy()?;
     let mut file = File::open(mount.join("f"))?;
-    let mut got = vec![0; 1000];
-    file.read_exact(&mut got)?;
+    let mut actual = vec![0; 1000];
+    file.read_exact(&mut actual)?;
     fs::remove_file(mount.join("f"))?;
-    wait::until("only its reader keeps it", || {
+    wait::until("the version is pinned by its reader", || {
         cluster
             .status()
             .is_ok_and(|status| status["reclaimable"]["pinned"]["versions"] == 1)
@@ -299,15 +299,15 @@ fn a_removed_file_that_is_open_outlives_its_nodes() -> Result<()> {
     cluster.wait_alive(6)?;
     for name in ["storage-1", "storage-2", "storage-3"] {
         cluster.dfsctl_ok(&["node", "drain", name])?;
-        until_admin(&cluster, name, "drained")?;
+        wait_admin_state(&cluster, name, "drained")?;
         cluster.dfsctl_ok(&["node", "remove", name])?;
         ensure!(
             !cluster.node(name).wait_exit()?.success(),
             "{name} has nothing to do any more"
         );
     }
-    file.read_to_end(&mut got)?;
-    ensure!(got == content, "the reader keeps its version");
+    file.read_to_end(&mut actual)?;
+    ensure!(actual == content, "the reader keeps its version");
     drop(file);
     cluster.finish([mount])
 }
@@ -328,11 +328,11 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
     cluster.wait_healthy()?;
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "2M"])?;
     cluster.dfsctl_ok(&["node", "drain", "storage-2"])?;
-    let rests =
-        |cluster: &Cluster| node(cluster, "storage-2").ok()?["drain_remaining_chunks"].as_u64();
-    let begun = rests(&cluster).context("it rests on it")?;
+    let remaining_chunks =
+        |cluster: &Cluster| node_status(cluster, "storage-2").ok()?["drain_remaining_chunks"].as_u64();
+    let started_at = remaining_chunks(&cluster).context("the drain reports its remaining chunks")?;
     wait::until("some replicas are created", || {
-        rests(&cluster).is_some_and(|left| left < begun)
+        remaining_chunks(&cluster).is_some_and(|left| left < started_at)
     })?;
     ensure!(
         cluster
@@ -343,21 +343,21 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
     // The leader dies, and the next one continues the drain.
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || {
+    wait::until("a new leader is elected", || {
         cluster.leader().is_ok_and(|new| new != leader)
     })?;
     cluster.start(&leader)?;
-    let left = wait::until_some("it is still drained", || rests(&cluster))?;
-    ensure!(left > 0 && left < begun, "{left} of {begun}");
+    let left = wait::until_some("the new leader reports the drain", || remaining_chunks(&cluster))?;
+    ensure!(left > 0 && left < started_at, "{left} of {started_at}");
     wait::until("the drain continues", || {
-        rests(&cluster).is_some_and(|now| now < left)
+        remaining_chunks(&cluster).is_some_and(|now| now < left)
     })?;
 
     // The drain is cancelled. The replicas created so far are in excess and are deleted.
     cluster.dfsctl_ok(&["node", "undrain", "storage-2"])?;
-    ensure!(node(&cluster, "storage-2")?["state"] == "alive");
+    ensure!(node_status(&cluster, "storage-2")?["state"] == "alive");
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "0"])?;
-    wait::until("nothing is too many", || {
+    wait::until("the excess replicas are deleted", || {
         let status = cluster.dfsctl_ok(&["repair", "status", "--json"]);
         let status = status
             .ok()
@@ -371,10 +371,10 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
     cluster.dfsctl_ok(&["node", "drain", "storage-2"])?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || {
+    wait::until("a new leader is elected", || {
         cluster.leader().is_ok_and(|new| new != leader)
     })?;
-    until_admin(&cluster, "storage-2", "drained")?;
+    wait_admin_state(&cluster, "storage-2", "drained")?;
     cluster.start(&leader)?;
     cluster.wait_healthy()?;
     read_all(&mount, 18)?;
@@ -394,12 +394,12 @@ fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
     store(&mount, 3)?;
     cluster.wait_healthy()?;
     let drain = dry_run(&cluster, "drain", "storage-3")?;
-    let obstacle = drain["blockers"][0].as_str().unwrap_or_default();
+    let blocker = drain["blockers"][0].as_str().unwrap_or_default();
     ensure!(
-        obstacle.starts_with("every chunk needs 3 replicas, but only 2 other nodes"),
+        blocker.starts_with("every chunk needs 3 replicas, but only 2 other nodes"),
         "{drain}"
     );
-    let output = rejected(&cluster, &["node", "remove", "storage-3"])?;
+    let output = run_rejected(&cluster, &["node", "remove", "storage-3"])?;
     ensure!(
         output.stderr.contains("is in service: drain it first"),
         "{output:?}"
@@ -415,17 +415,17 @@ fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
 
     let kill = |cluster: &mut Cluster, name: &str| -> Result<()> {
         cluster.kill(name)?;
-        until_state(cluster, name, "dead")?;
+        wait_state(cluster, name, "dead")?;
         ensure!(
-            rejected(cluster, &["node", "drain", name])?
+            run_rejected(cluster, &["node", "drain", name])?
                 .stderr
                 .contains("is dead and cannot be drained")
         );
         Ok(())
     };
 
-    // With three replicas, a removal endangers nothing. With two, it endangers everything, but
-    // loses nothing.
+    // With three live replicas, removing a node endangers no chunk. With two, the removal endangers
+    // every chunk but loses none.
     let impact = &dry_run(&cluster, "remove", "storage-3")?["impact"];
     ensure!(
         impact["endangered"]["chunks"] == 0 && impact["endangered_paths"] == serde_json::json!([]),
@@ -445,26 +445,26 @@ fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
         impact["endangered_files"] == 3 && impact["lost"]["chunks"] == 0,
         "{impact}"
     );
-    let words = rejected(&cluster, &["node", "remove", "storage-3", "--dry-run"])?.stdout;
+    let stdout = run_rejected(&cluster, &["node", "remove", "storage-3", "--dry-run"])?.stdout;
     ensure!(
-        words.contains("endangered: /f1") && !words.contains("LOST"),
-        "{words}"
+        stdout.contains("endangered: /f1") && !stdout.contains("LOST"),
+        "{stdout}"
     );
 
     // A dead node can be removed only if the others have enough replicas. A single remaining
     // replica is not enough.
     kill(&mut cluster, "storage-2")?;
-    let output = rejected(&cluster, &["node", "remove", "storage-1"])?;
+    let output = run_rejected(&cluster, &["node", "remove", "storage-1"])?;
     ensure!(
         output
             .stderr
             .contains("the only other replicas of 6 chunks"),
         "{output:?}"
     );
-    let words = cluster.dfsctl_ok(&["node", "remove", "storage-1", "--force"])?;
+    let stdout = cluster.dfsctl_ok(&["node", "remove", "storage-1", "--force"])?;
     ensure!(
-        words.contains("removed although it holds the only other replicas of 6 chunks"),
-        "{words}"
+        stdout.contains("removed although it holds the only other replicas of 6 chunks"),
+        "{stdout}"
     );
     let lost = dry_run(&cluster, "remove", "storage-3")?;
     ensure!(
@@ -475,7 +475,7 @@ fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
         lost["impact"]["lost_paths"] == serde_json::json!(["/f0", "/f1", "/f2"]),
         "{lost}"
     );
-    let output = rejected(&cluster, &["node", "remove", "storage-3"])?;
+    let output = run_rejected(&cluster, &["node", "remove", "storage-3"])?;
     ensure!(
         output.stdout.contains("LOST: /f1")
             && output
@@ -484,11 +484,11 @@ fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
         "{output:?}"
     );
     ensure!(
-        node(&cluster, "storage-3")?["state"] == "alive",
+        node_status(&cluster, "storage-3")?["state"] == "alive",
         "a rejected removal changes nothing"
     );
 
-    let output = rejected(&cluster, &["node", "remove", "storage-3", "--force"])?;
+    let output = run_rejected(&cluster, &["node", "remove", "storage-3", "--force"])?;
     ensure!(
         output
             .stderr
@@ -497,14 +497,14 @@ fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
     );
     cluster.stop("storage-3")?;
     wait::until("storage-3 is unresponsive", || {
-        node(&cluster, "storage-3").is_ok_and(|node| node["state"] != "alive")
+        node_status(&cluster, "storage-3").is_ok_and(|node| node["state"] != "alive")
     })?;
 
     // The dead node has the same chunks, but they count as lost when the last live node is removed.
-    let words = cluster.dfsctl_ok(&["node", "remove", "storage-3", "--force"])?;
+    let stdout = cluster.dfsctl_ok(&["node", "remove", "storage-3", "--force"])?;
     ensure!(
-        words.contains("LOST: /f0") && words.contains("storage-3 was removed"),
-        "{words}"
+        stdout.contains("LOST: /f0") && stdout.contains("storage-3 was removed"),
+        "{stdout}"
     );
     cluster.start("storage-3")?;
     ensure!(!cluster.node("storage-3").wait_exit()?.success());
@@ -515,11 +515,11 @@ fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
             && removed[1]["severity"] == "error",
         "{removed:?}"
     );
-    rejected(&cluster, &["node", "remove", "storage-2"])?;
+    run_rejected(&cluster, &["node", "remove", "storage-2"])?;
 
     // This node was not removed and has all chunks.
     cluster.start("storage-2")?;
-    until_state(&cluster, "storage-2", "alive")?;
+    wait_state(&cluster, "storage-2", "alive")?;
     wait::until("its replicas are live again", || {
         cluster
             .status()
@@ -529,7 +529,7 @@ fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
     cluster.finish([mount])
 }
 
-fn repairs(cluster: &Cluster) -> Result<u64> {
+fn repaired_chunk_count(cluster: &Cluster) -> Result<u64> {
     let events = events(cluster, "repair-progress")?;
     Ok(events
         .iter()
@@ -549,13 +549,13 @@ fn maintenance_defers_repair_until_it_expires() -> Result<()> {
     let mut mount = cluster.mount()?;
     store(&mount, 9)?;
     cluster.wait_healthy()?;
-    let before = repairs(&cluster)?;
-    let long = cluster.dfsctl(&["node", "maintenance", "storage-1", "--for", "25h"])?;
+    let before = repaired_chunk_count(&cluster)?;
+    let too_long = cluster.dfsctl(&["node", "maintenance", "storage-1", "--for", "25h"])?;
     ensure!(
-        long.code == 2 && long.stderr.contains("within 24 h"),
-        "{long:?}"
+        too_long.code == 2 && too_long.stderr.contains("within 24 h"),
+        "{too_long:?}"
     );
-    let tried = cluster.dfsctl(&[
+    let dry_run_output = cluster.dfsctl(&[
         "node",
         "maintenance",
         "storage-1",
@@ -564,38 +564,38 @@ fn maintenance_defers_repair_until_it_expires() -> Result<()> {
         "--dry-run",
     ])?;
     ensure!(
-        (tried.code, &tried.stderr) == (long.code, &long.stderr),
-        "a dry run ends as the command would: {tried:?}"
+        (dry_run_output.code, &dry_run_output.stderr) == (too_long.code, &too_long.stderr),
+        "a dry run ends as the command would: {dry_run_output:?}"
     );
-    let words = cluster.dfsctl_ok(&["node", "maintenance", "storage-1", "--for", "10m"])?;
+    let stdout = cluster.dfsctl_ok(&["node", "maintenance", "storage-1", "--for", "10m"])?;
     ensure!(
-        words.contains("storage-1 is in maintenance until 2"),
-        "{words}"
+        stdout.contains("storage-1 is in maintenance until 2"),
+        "{stdout}"
     );
-    let words = cluster.dfsctl_ok(&["node", "undrain", "storage-1"])?;
+    let stdout = cluster.dfsctl_ok(&["node", "undrain", "storage-1"])?;
     ensure!(
-        words.contains("`dfsctl node maintenance storage-1 --end`"),
-        "{words}"
+        stdout.contains("`dfsctl node maintenance storage-1 --end`"),
+        "{stdout}"
     );
     cluster.kill("storage-1")?;
     let dead_ms = cluster.status()?["settings"]["dead_ms"]
         .as_u64()
         .context("dead_ms")?;
     wait::until("the node is down for longer than the dead timeout", || {
-        node(&cluster, "storage-1")
+        node_status(&cluster, "storage-1")
             .is_ok_and(|node| node["last_seen_ms"].as_u64() > Some(dead_ms * 2))
     })?;
-    let silent = node(&cluster, "storage-1")?;
+    let down_node = node_status(&cluster, "storage-1")?;
     ensure!(
-        silent["state"] == "suspect" && silent["admin"] == "maintenance",
-        "{silent}"
+        down_node["state"] == "suspect" && down_node["admin"] == "maintenance",
+        "{down_node}"
     );
     // `status` exits with 0, because the node is in maintenance.
-    let words = cluster.dfsctl_ok(&["status"])?;
+    let stdout = cluster.dfsctl_ok(&["status"])?;
     ensure!(
-        words.contains("storage-1 is in maintenance until 2")
-            && words.contains("SUSPECT (maintenance)"),
-        "{words}"
+        stdout.contains("storage-1 is in maintenance until 2")
+            && stdout.contains("SUSPECT (maintenance)"),
+        "{stdout}"
     );
     mount.remount()?;
     read_all(&mount, 9)?;
@@ -604,10 +604,10 @@ fn maintenance_defers_repair_until_it_expires() -> Result<()> {
     store_one(&mount, 9)?;
     cluster.wait_healthy()?;
     cluster.start("storage-1")?;
-    until_state(&cluster, "storage-1", "maintenance")?;
+    wait_state(&cluster, "storage-1", "maintenance")?;
     cluster.dfsctl_ok(&["node", "maintenance", "storage-1", "--end"])?;
-    until_state(&cluster, "storage-1", "alive")?;
-    ensure!(repairs(&cluster)? == before, "nothing was to be copied");
+    wait_state(&cluster, "storage-1", "alive")?;
+    ensure!(repaired_chunk_count(&cluster)? == before, "no replica is repaired during maintenance");
     let status: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "status", "--json"])?)?;
     ensure!(
         status["over_replicated"] == 0 && status["missing_replicas"] == 0,
@@ -617,11 +617,11 @@ fn maintenance_defers_repair_until_it_expires() -> Result<()> {
     // The maintenance ends while the node is away.
     cluster.dfsctl_ok(&["node", "maintenance", "storage-1", "--for", "4s"])?;
     cluster.kill("storage-1")?;
-    until_state(&cluster, "storage-1", "dead")?;
-    rejected(&cluster, &["node", "drain", "storage-1", "--dry-run"])?;
+    wait_state(&cluster, "storage-1", "dead")?;
+    run_rejected(&cluster, &["node", "drain", "storage-1", "--dry-run"])?;
     cluster.wait_healthy()?;
-    wait::until("what it had is copied", || {
-        repairs(&cluster).is_ok_and(|count| count > before)
+    wait::until("the dead node's replicas are repaired", || {
+        repaired_chunk_count(&cluster).is_ok_and(|count| count > before)
     })?;
     let ended = events(&cluster, "maintenance-ended")?;
     let reasons: Vec<_> = ended
@@ -655,7 +655,7 @@ fn rebalance_fills_new_node() -> Result<()> {
         .faults()
         .meta_flag("--trim-grace", "1s");
     let builder = builder.meta_flag("--chunk-report-delay", "1s");
-    let mut cluster = builder.meta_flag("--trash-retention", "0s").describe()?;
+    let mut cluster = builder.meta_flag("--trash-retention", "0s").build()?;
     for name in [
         "meta-1",
         "meta-2",
@@ -672,13 +672,14 @@ fn rebalance_fills_new_node() -> Result<()> {
     cluster.wait_healthy()?;
     cluster.start("storage-4")?;
     cluster.wait_alive(4)?;
-    // It is set up in several attempts, so nothing is placed on it for a while. The rebalance waits for it.
+    // Repeated restarts mark the node as flapping, which excludes it from placement for a while.
+    // The rebalance must wait for the node.
     for _ in 0..3 {
         cluster.stop("storage-4")?;
         cluster.start("storage-4")?;
         cluster.wait_alive(4)?;
     }
-    wait::until("it is avoided", || {
+    wait::until("the node is marked as flapping", || {
         events(&cluster, "node-flapping").is_ok_and(|found| !found.is_empty())
     })?;
     let status = |cluster: &Cluster| -> Result<Value> {
@@ -698,16 +699,16 @@ fn rebalance_fills_new_node() -> Result<()> {
     wait::until("some chunks have moved", || {
         status(&cluster).is_ok_and(|status| status["chunks"].as_u64() > Some(0))
     })?;
-    let some = status(&cluster)?;
+    let in_progress = status(&cluster)?;
     ensure!(
-        some["running"] == true && some["balanced"] == false,
-        "a quarter of 16 MiB/s moves 50 MiB in no time: {some}"
+        in_progress["running"] == true && in_progress["balanced"] == false,
+        "a quarter of 16 MiB/s moves 50 MiB in no time: {in_progress}"
     );
 
     // While the new node is unresponsive, the others are balanced among themselves. The rebalance
     // must not end because of this.
     cluster.stop("storage-4")?;
-    wait::until("it is missed", || {
+    wait::until("storage-4 is suspect", || {
         cluster.status().is_ok_and(|status| {
             status["nodes"].as_array().is_some_and(|nodes| {
                 nodes
@@ -718,10 +719,10 @@ fn rebalance_fills_new_node() -> Result<()> {
     })?;
     cluster.start("storage-4")?;
     cluster.wait_alive(4)?;
-    let restart_after_crash = status(&cluster)?;
+    let after_restart = status(&cluster)?;
     ensure!(
-        restart_after_crash["running"] == true,
-        "{restart_after_crash}"
+        after_restart["running"] == true,
+        "{after_restart}"
     );
 
     // A stopped rebalance continues when it is started again. A new leader continues it automatically.
@@ -734,10 +735,10 @@ fn rebalance_fills_new_node() -> Result<()> {
     cluster.dfsctl_ok(&["rebalance", "start"])?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || {
+    wait::until("a new leader is elected", || {
         cluster.leader().is_ok_and(|new| new != leader)
     })?;
-    wait::until("all nodes are even", || {
+    wait::until("the cluster is balanced", || {
         status(&cluster)
             .is_ok_and(|status| status["running"] == false && status["balanced"] == true)
     })?;
@@ -748,18 +749,18 @@ fn rebalance_fills_new_node() -> Result<()> {
     );
     ensure!(events(&cluster, "rebalance-done")?.len() == 1);
     let after = status(&cluster)?;
-    let held = |name: &str| -> Result<u64> {
+    let bytes_on = |name: &str| -> Result<u64> {
         let nodes = after["nodes"].as_array().context("nodes")?;
         let node = nodes
             .iter()
             .find(|node| node["name"] == name)
-            .context("in service")?;
+            .context("the node is listed")?;
         node["bytes"].as_u64().context("bytes")
     };
     // 12 files of 1.5 chunks, three replicas, four nodes.
     let mean = 12 * 3 * 3 * CHUNK as u64 / 2 / 4;
     for name in ["storage-1", "storage-2", "storage-3", "storage-4"] {
-        let bytes = held(name)?;
+        let bytes = bytes_on(name)?;
         ensure!(
             bytes.abs_diff(mean) <= mean / 10 + CHUNK as u64,
             "{name} has {bytes} bytes, the mean is {mean}: {after}"
@@ -769,25 +770,25 @@ fn rebalance_fills_new_node() -> Result<()> {
     // If a leader dies after scheduling the deletion of a replica, the replica is live again once a
     // chunk report lists it, and is deleted later.
     let mut repair = Value::Null;
-    let none_too_many = wait::until("there are no excess replicas", || {
+    let trimmed = wait::until("there are no excess replicas", || {
         let output_text = cluster.dfsctl_ok(&["repair", "status", "--json"]).ok();
         repair = output_text
             .and_then(|text| serde_json::from_str(&text).ok())
             .unwrap_or_default();
         repair["over_replicated"] == 0
     });
-    none_too_many.with_context(|| repair.to_string())?;
+    trimmed.with_context(|| repair.to_string())?;
     mount.remount()?;
     read_all(&mount, 12)?;
     let mut fsck = Value::Null;
-    let only_wanted = wait::until("only the target number of replicas is left", || {
+    let converged = wait::until("only the target number of replicas is left", || {
         let output_text = cluster.dfsctl_ok(&["fsck", "--verify", "--json"]).ok();
         fsck = output_text
             .and_then(|text| serde_json::from_str(&text).ok())
             .unwrap_or_default();
         fsck["files"] == 12 && fsck["replicas"] == 24 * 3
     });
-    only_wanted.with_context(|| fsck.to_string())?;
+    converged.with_context(|| fsck.to_string())?;
     cluster.finish([mount])
 }
 
@@ -798,7 +799,7 @@ fn replicas_spread_to_new_racks() -> Result<()> {
         .storages(5)
         .faults()
         .meta_flag("--trim-grace", "1s");
-    let mut cluster = builder.meta_flag("--trash-retention", "0s").describe()?;
+    let mut cluster = builder.meta_flag("--trash-retention", "0s").build()?;
     for i in 1..=5 {
         cluster
             .node(&format!("storage-{i}"))
@@ -811,24 +812,24 @@ fn replicas_spread_to_new_racks() -> Result<()> {
     let mount = cluster.mount()?;
     store(&mount, 6)?;
     cluster.wait_healthy()?;
-    let badly_spread = |cluster: &Cluster| cluster.status().ok()?["misplaced"]["chunks"].as_u64();
-    wait::until("one rack is as good as it gets", || {
-        badly_spread(&cluster) == Some(0)
+    let misplaced_chunks = |cluster: &Cluster| cluster.status().ok()?["misplaced"]["chunks"].as_u64();
+    wait::until("no chunk is misplaced while there is only one rack", || {
+        misplaced_chunks(&cluster) == Some(0)
     })?;
 
     cluster.start("storage-4")?;
     cluster.start("storage-5")?;
     cluster.wait_alive(5)?;
     wait::until("all chunks could be in two racks", || {
-        badly_spread(&cluster) == Some(12)
+        misplaced_chunks(&cluster) == Some(12)
     })?;
-    let words = cluster.dfsctl_ok(&["status"])?;
+    let stdout = cluster.dfsctl_ok(&["status"])?;
     ensure!(
-        words.contains("12 chunks share a failure domain")
-            && words.contains("`dfsctl rebalance start`"),
-        "{words}"
+        stdout.contains("12 chunks share a failure domain")
+            && stdout.contains("`dfsctl rebalance start`"),
+        "{stdout}"
     );
-    let spread = |cluster: &Cluster| -> Result<()> {
+    let rebalance = |cluster: &Cluster| -> Result<()> {
         cluster.dfsctl_ok(&["rebalance", "start"])?;
         wait::until("the rebalance ends", || {
             let status = cluster.dfsctl_ok(&["rebalance", "status", "--json"]).ok();
@@ -838,7 +839,7 @@ fn replicas_spread_to_new_racks() -> Result<()> {
             status["running"] == false && status["misplaced"]["chunks"] == 0
         })
     };
-    spread(&cluster)?;
+    rebalance(&cluster)?;
 
     // Each node restarts once to get its new rack.
     for (name, rack) in [("storage-2", "c"), ("storage-5", "c")] {
@@ -848,9 +849,9 @@ fn replicas_spread_to_new_racks() -> Result<()> {
         cluster.wait_alive(5)?;
     }
     wait::until("some chunks are not in all three racks", || {
-        badly_spread(&cluster) > Some(0)
+        misplaced_chunks(&cluster) > Some(0)
     })?;
-    spread(&cluster)?;
+    rebalance(&cluster)?;
     cluster.wait_healthy()?;
     // Only one node is in rack b, so it has a replica of every chunk.
     wait::until("every chunk is in each rack", || {

@@ -20,7 +20,7 @@ use dfs_tests::{
 use serde_json::Value;
 
 /// Far above the timeouts of the mounts in these tests, but below the default timeout.
-const IN_TIME: Duration = Duration::from_secs(50);
+const FAILURE_TIME_MAX: Duration = Duration::from_secs(50);
 
 /// Creates a tree of many small and some large files. Copying it takes several seconds, so that a kill hits the copy.
 fn make_tree(dir: &Path) -> Result<()> {
@@ -45,7 +45,7 @@ fn copy(from: &Path, to: &Path) -> Result<Child> {
 }
 
 /// Waits until the copy is in progress, but far from finished.
-fn until_under_way(copy: &mut Child, to: &Path) -> Result<()> {
+fn wait_copy_in_progress(copy: &mut Child, to: &Path) -> Result<()> {
     wait::until("the copy is under way", || to.join("d2/f5").exists())?;
     ensure!(
         copy.try_wait()?.is_none(),
@@ -60,12 +60,12 @@ fn read_loop(source: &Path, copy: &Path, stop: &AtomicBool) -> Result<u32> {
     while !stop.load(Ordering::Relaxed) {
         for d in 0..10 {
             for name in ["f1", "f33", "large"] {
-                let want = source.join(format!("d{d}/{name}"));
-                let got = copy.join(format!("d{d}/{name}"));
+                let expected = source.join(format!("d{d}/{name}"));
+                let actual = copy.join(format!("d{d}/{name}"));
                 ensure!(
-                    fs::read(&want)?
-                        == fs::read(&got).with_context(|| got.display().to_string())?,
-                    "{got:?}"
+                    fs::read(&expected)?
+                        == fs::read(&actual).with_context(|| actual.display().to_string())?,
+                    "{actual:?}"
                 );
             }
         }
@@ -78,14 +78,14 @@ fn read_loop(source: &Path, copy: &Path, stop: &AtomicBool) -> Result<u32> {
 type Fault<'a> = &'a mut dyn FnMut(&mut Cluster) -> Result<()>;
 
 /// Injects one fault during `cp -a` and another while files are read through a mount with cold caches.
-fn survive(cluster: &mut Cluster, mount: &mut Mount, faults: [Fault<'_>; 2]) -> Result<()> {
+fn copy_and_read_with_faults(cluster: &mut Cluster, mount: &mut Mount, faults: [Fault<'_>; 2]) -> Result<()> {
     let source: PathBuf = cluster.scratch()?.join("tree");
     make_tree(&source)?;
     let target = mount.join("tree");
     let [during_copy, during_reads] = faults;
 
     let mut cp = copy(&source, &target)?;
-    until_under_way(&mut cp, &target)?;
+    wait_copy_in_progress(&mut cp, &target)?;
     during_copy(cluster)?;
     ensure!(cp.wait()?.success(), "cp -a reports an error");
     files::same_tree(&source, &target)?;
@@ -95,14 +95,14 @@ fn survive(cluster: &mut Cluster, mount: &mut Mount, faults: [Fault<'_>; 2]) -> 
     thread::scope(|scope| -> Result<()> {
         let reader = scope.spawn(|| read_loop(&source, &target, &stop));
         let outcome = during_reads(cluster);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         // Continue reading for a while after the fault, including files that have not been read before.
-        wait::until("read on", || {
-            begun.elapsed() > Duration::from_secs(5) || reader.is_finished()
+        wait::until("the reader has run for five seconds", || {
+            started_at.elapsed() > Duration::from_secs(5) || reader.is_finished()
         })?;
         stop.store(true, Ordering::Relaxed);
         let rounds = reader.join().expect("reader does not panic")?;
-        ensure!(rounds > 0, "the loop never came round");
+        ensure!(rounds > 0, "the reader completed no round");
         outcome
     })?;
     files::same_tree(&source, &target)
@@ -115,13 +115,13 @@ fn the_metadata_leader_dies_during_copy_and_reads() -> Result<()> {
     let mut kill_leader = |cluster: &mut Cluster| -> Result<()> {
         let leader = cluster.leader()?;
         cluster.kill(&leader)?;
-        wait::until("another leader", || {
+        wait::until("a new leader is elected", || {
             cluster.leader().is_ok_and(|new| new != leader)
         })?;
         cluster.start(&leader)
     };
-    let mut again = kill_leader;
-    survive(&mut cluster, &mut mount, [&mut kill_leader, &mut again])?;
+    let mut kill_leader_again = kill_leader;
+    copy_and_read_with_faults(&mut cluster, &mut mount, [&mut kill_leader, &mut kill_leader_again])?;
     cluster.finish([mount])
 }
 
@@ -135,7 +135,7 @@ fn a_storage_node_dies_during_copy_and_reads() -> Result<()> {
         cluster.wait_alive(4)?;
         cluster.kill("storage-3")
     };
-    survive(&mut cluster, &mut mount, [&mut first, &mut second])?;
+    copy_and_read_with_faults(&mut cluster, &mut mount, [&mut first, &mut second])?;
     cluster.start("storage-3")?;
     cluster.wait_alive(4)?;
     cluster.wait_healthy()?;
@@ -150,12 +150,12 @@ fn writes_wait_for_the_next_leader() -> Result<()> {
         files::write(&mount.join(format!("before-{round}")), b"x")?;
         let leader = cluster.leader()?;
         cluster.kill(&leader)?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         files::write(&mount.join(format!("after-{round}")), b"y")?;
-        println!("a file written {:?} after the leader died", begun.elapsed());
+        println!("a file written {:?} after the leader died", started_at.elapsed());
         cluster.start(&leader)?;
         cluster.wait_alive(3)?;
-        until_all_follow(&cluster)?;
+        wait_followers_caught_up(&cluster)?;
     }
 
     // A follower that is down falls behind with every write, and `status` shows its lag.
@@ -175,13 +175,13 @@ fn writes_wait_for_the_next_leader() -> Result<()> {
     };
     let before = wait::until_some("the lag is reported", lag)?;
     files::write(&mount.join("missed"), b"z")?;
-    wait::until("its lag has grown", || lag() > Some(before))?;
+    wait::until("the follower's lag has grown", || lag() > Some(before))?;
     cluster.start(follower)?;
-    until_all_follow(&cluster)?;
+    wait_followers_caught_up(&cluster)?;
     cluster.finish([mount])
 }
 
-fn until_all_follow(cluster: &Cluster) -> Result<()> {
+fn wait_followers_caught_up(cluster: &Cluster) -> Result<()> {
     wait::until("the killed node follows again", || {
         cluster.status().is_ok_and(|status| {
             let members = status["meta"]["members"]
@@ -204,15 +204,15 @@ fn write_times_out_and_df_responds_without_storage() -> Result<()> {
     for i in 1..=3 {
         cluster.kill(&format!("storage-{i}"))?;
     }
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let errno = files::errno(files::write(&mount.join("f"), &files::noise(1, CHUNK + 1)));
     ensure!(errno == libc::EIO || errno == libc::ENOSPC, "errno {errno}");
-    ensure!(begun.elapsed() < IN_TIME, "{:?}", begun.elapsed());
+    ensure!(started_at.elapsed() < FAILURE_TIME_MAX, "{:?}", started_at.elapsed());
     files::sh(
         "timeout 30 df \"$1\" && timeout 30 ls \"$1\"",
         &[mount.path()],
     )?;
-    wait::until("nothing half visible", || {
+    wait::until("the failed file is not visible", || {
         fs::metadata(mount.join("f")).is_err()
     })?;
     cluster.start_all()?;
@@ -223,17 +223,17 @@ fn write_times_out_and_df_responds_without_storage() -> Result<()> {
 }
 
 #[test]
-fn without_a_write_quorum_a_write_fails_in_time() -> Result<()> {
+fn write_times_out_without_quorum() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount_with("timeout=5s")?;
     files::write(&mount.join("before"), b"x")?;
     cluster.kill("storage-1")?;
     cluster.kill("storage-3")?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let errno = files::errno(files::write(&mount.join("f"), b"y"));
     ensure!(errno == libc::EIO || errno == libc::ENOSPC, "errno {errno}");
-    ensure!(begun.elapsed() < IN_TIME, "{:?}", begun.elapsed());
-    wait::until("nothing half visible", || {
+    ensure!(started_at.elapsed() < FAILURE_TIME_MAX, "{:?}", started_at.elapsed());
+    wait::until("the failed file is not visible", || {
         fs::metadata(mount.join("f")).is_err()
     })?;
     ensure!(
@@ -265,7 +265,7 @@ fn close_fails_when_replicas_are_unreachable() -> Result<()> {
     for node in ["storage-1", "storage-2", "storage-3"] {
         cluster.kill(node)?;
     }
-    wait::until("all are found dead", || {
+    wait::until("all storage nodes are declared dead", || {
         cluster.status().is_ok_and(|status| {
             status["nodes"]
                 .as_array()
@@ -279,7 +279,7 @@ fn close_fails_when_replicas_are_unreachable() -> Result<()> {
         !output_text.status.success() && text.contains("Input/output error"),
         "{output_text:?}"
     );
-    wait::until("nothing of it is visible", || {
+    wait::until("the failed file is not visible", || {
         fs::metadata(mount.join("f")).is_err()
     })?;
     cluster.start_all()?;
@@ -298,15 +298,15 @@ fn mount_fails_without_metadata_and_recovers() -> Result<()> {
     let bytes = files::noise(1, CHUNK);
     files::write(&mount.join("f"), &bytes)?;
     cluster.kill("meta-1")?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let errno = files::errno(fs::metadata(mount.join("unknown")));
     ensure!(errno == libc::EIO, "errno {errno}");
-    ensure!(begun.elapsed() < IN_TIME, "{:?}", begun.elapsed());
-    let answer = files::sh(
+    ensure!(started_at.elapsed() < FAILURE_TIME_MAX, "{:?}", started_at.elapsed());
+    let df_output = files::sh(
         "timeout 60 df \"$1\" >/dev/null 2>&1; test $? -ne 124 && echo answered",
         &[mount.path()],
     )?;
-    ensure!(answer == "answered\n");
+    ensure!(df_output == "answered\n");
     cluster.start_all()?;
     wait::until("the mount works again", || {
         files::write(&mount.join("g"), b"g").is_ok()
@@ -316,7 +316,7 @@ fn mount_fails_without_metadata_and_recovers() -> Result<()> {
 }
 
 #[test]
-fn a_file_that_could_not_be_written_leaves_no_name() -> Result<()> {
+fn failed_create_leaves_no_entry() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount_with("timeout=5s")?;
     let mut file = File::create(mount.join("f"))?;
@@ -332,14 +332,14 @@ fn a_file_that_could_not_be_written_leaves_no_name() -> Result<()> {
     wait::until("the mount works again", || {
         files::write(&mount.join("kept"), b"x").is_ok()
     })?;
-    wait::until("a directory without the others", || {
+    wait::until("the failed creates have left no entries", || {
         files::names(mount.path()).is_ok_and(|names| names == ["kept"])
     })?;
     cluster.finish([mount])
 }
 
 #[test]
-fn everything_is_killed_and_comes_back_identical() -> Result<()> {
+fn data_survives_kill_of_all_processes() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).storages(4).faults().start()?;
     let mut mount = cluster.mount()?;
     let source = cluster.scratch()?.join("tree");
@@ -357,7 +357,7 @@ fn everything_is_killed_and_comes_back_identical() -> Result<()> {
 }
 
 #[test]
-fn acknowledged_files_survive_the_death_of_everything_at_any_moment() -> Result<()> {
+fn acknowledged_files_survive_cluster_kill_during_writes() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mut mount = cluster.mount()?;
     let mut acknowledged = 0;
@@ -395,9 +395,9 @@ fn acknowledged_files_survive_the_death_of_everything_at_any_moment() -> Result<
         cluster.start_all()?;
         mount.start_again()?;
         for i in 0..acknowledged {
-            let got = fs::read(mount.join(format!("f{i}")))
+            let actual = fs::read(mount.join(format!("f{i}")))
                 .with_context(|| format!("f{i} was acknowledged"))?;
-            ensure!(got == files::noise(i, 20_000), "f{i}");
+            ensure!(actual == files::noise(i, 20_000), "f{i}");
         }
     }
     ensure!(acknowledged >= 60);
@@ -405,7 +405,7 @@ fn acknowledged_files_survive_the_death_of_everything_at_any_moment() -> Result<
 }
 
 #[test]
-fn a_frozen_storage_node_delays_but_does_not_stop_work() -> Result<()> {
+fn io_continues_with_paused_storage_node() -> Result<()> {
     let mut cluster = Cluster::builder().storages(4).faults().start()?;
     let mut mount = cluster.mount()?;
     let bytes = files::noise(1, 6 * CHUNK);

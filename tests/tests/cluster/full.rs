@@ -22,37 +22,37 @@ fn full_storage_is_enospc_and_leaves_nothing_half_visible() -> Result<()> {
         .expect_log("space")
         .start()?;
     let mut mount = cluster.mount_with("timeout=5s")?;
-    let kept = files::noise(1, 3 * CHUNK);
-    files::write(&mount.join("kept"), &kept)?;
+    let original_content = files::noise(1, 3 * CHUNK);
+    files::write(&mount.join("kept"), &original_content)?;
     let errno = files::errno(files::write(
         &mount.join("too-large"),
         &files::noise(2, 20 * CHUNK),
     ));
     ensure!(errno == libc::ENOSPC, "errno {errno}");
     let gone = || fs::metadata(mount.join("too-large")).is_err();
-    wait::until("nothing half visible", gone)?;
+    wait::until("the failed file is not visible", gone)?;
     // The old version stays intact if its replacement does not fit.
     let errno = files::errno(files::write(
         &mount.join("kept"),
         &files::noise(3, 20 * CHUNK),
     ));
     ensure!(errno == libc::ENOSPC, "errno {errno}");
-    ensure!(fs::read(mount.join("kept"))? == kept);
+    ensure!(fs::read(mount.join("kept"))? == original_content);
     mount.remount()?;
     ensure!(files::names(mount.path())? == ["kept"]);
-    ensure!(fs::read(mount.join("kept"))? == kept);
+    ensure!(fs::read(mount.join("kept"))? == original_content);
     // The chunks of the failed writes are garbage. Their space is freed automatically.
     wait::until("there is space again", || {
         files::write(&mount.join("fits"), &files::noise(4, 3 * CHUNK)).is_ok()
     })?;
     // The chunks of a failed write are deleted a while later, which frees space for another write.
     let mut names = 0..;
-    let mut is_refused = false;
+    let mut is_rejected = false;
     wait::until("writes fail with ENOSPC", || {
         let name = format!("more{}", names.next().unwrap_or(0));
-        is_refused |= files::write(&mount.join(name), &files::noise(5, CHUNK)).is_err();
+        is_rejected |= files::write(&mount.join(name), &files::noise(5, CHUNK)).is_err();
         let full = cluster.dfsctl(&["status"]);
-        is_refused && full.is_ok_and(|full| full.code == 5 && full.stdout.contains("writes fail"))
+        is_rejected && full.is_ok_and(|full| full.code == 5 && full.stdout.contains("writes fail"))
     })?;
     fs::remove_file(mount.join("fits"))?;
     wait::until("evicting the trash frees space", || {
@@ -70,17 +70,17 @@ fn metadata_node_recovers_from_full_disk() -> Result<()> {
         .faults()
         .expect_log("No space left")
         .expect_log("the disk is full")
-        .describe()?;
+        .build()?;
     cluster.small_disk("meta-1", 64 << 20)?;
     cluster.start_all()?;
     cluster.wait_alive(3)?;
     let mut mount = cluster.mount_with("timeout=10s")?;
     let address = cluster.meta_address(1);
-    let mut kept = 0;
+    let mut file_count = 0;
     for round in 0..2 {
         for _ in 0..60 {
-            files::write(&mount.join(format!("{kept}")), b"acknowledged")?;
-            kept += 1;
+            files::write(&mount.join(format!("{file_count}")), b"acknowledged")?;
+            file_count += 1;
         }
         cluster.disk("meta-1")?.fill()?;
         // With a full disk, each restart may either succeed or end with an error message. A service manager restarts it
@@ -88,7 +88,7 @@ fn metadata_node_recovers_from_full_disk() -> Result<()> {
         for _ in 0..2 {
             cluster.kill("meta-1")?;
             cluster.start("meta-1")?;
-            wait::until("it came up or ended", || {
+            wait::until("the node is listening or has exited", || {
                 cluster.node("meta-1").ended().is_some() || TcpStream::connect(&address).is_ok()
             })?;
         }
@@ -97,17 +97,17 @@ fn metadata_node_recovers_from_full_disk() -> Result<()> {
         cluster.start("meta-1")?;
         cluster.wait_alive(3)?;
         wait::until("the mount works", || fs::read_dir(mount.path()).is_ok())?;
-        ensure!(files::names(mount.path())?.len() == kept, "round {round}");
+        ensure!(files::names(mount.path())?.len() == file_count, "round {round}");
     }
     mount.remount()?;
-    for name in 0..kept {
+    for name in 0..file_count {
         ensure!(fs::read(mount.join(name.to_string()))? == b"acknowledged");
     }
     cluster.finish([mount])
 }
 
 #[test]
-fn deleted_files_give_their_space_back() -> Result<()> {
+fn deleting_files_frees_space() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--gc-grace", "1s")
         .meta_flag("--trash-retention", "0")
@@ -124,9 +124,9 @@ fn deleted_files_give_their_space_back() -> Result<()> {
     let before = used(&cluster);
     let size = 6 * CHUNK as u64;
     files::write(&mount.join("f"), &files::noise(1, 6 * CHUNK))?;
-    wait::until("use is counted", || used(&cluster) >= before + 3 * size)?;
+    wait::until("the used space increases", || used(&cluster) >= before + 3 * size)?;
     fs::remove_file(mount.join("f"))?;
-    wait::until("space comes back", || used(&cluster) < before + size)?;
+    wait::until("the space is freed", || used(&cluster) < before + size)?;
     cluster.finish([mount])
 }
 
@@ -142,8 +142,8 @@ fn write_waits_for_reclaimable_space() -> Result<()> {
         .meta_flag("--trash-retention", "0")
         .start()?;
     let mount = cluster.mount()?;
-    for turn in 0..3 {
-        let content = files::noise(turn, 12 * CHUNK);
+    for round in 0..3 {
+        let content = files::noise(round, 12 * CHUNK);
         files::write(&mount.join("f"), &content)?;
         ensure!(fs::read(mount.join("f"))? == content);
         fs::remove_file(mount.join("f"))?;
@@ -152,7 +152,7 @@ fn write_waits_for_reclaimable_space() -> Result<()> {
 }
 
 #[test]
-fn a_file_whose_writes_have_failed_can_be_emptied_while_it_is_open() -> Result<()> {
+fn open_file_can_be_truncated_after_enospc() -> Result<()> {
     let mut cluster = Cluster::builder()
         .storage_flag("--capacity", "40MiB")
         .storage_flag("--reserve", "0")
@@ -165,14 +165,14 @@ fn a_file_whose_writes_have_failed_can_be_emptied_while_it_is_open() -> Result<(
     files::write(&path, b"begins\n")?;
     // Like a daemon that keeps its log open.
     let mut log = fs::OpenOptions::new().append(true).open(&path)?;
-    let filled = (0..20).try_for_each(|turn| {
-        log.write_all(&files::noise(turn, CHUNK))
+    let filled = (0..20).try_for_each(|round| {
+        log.write_all(&files::noise(round, CHUNK))
             .and_then(|()| log.sync_all())
     });
     ensure!(files::errno(filled) == libc::ENOSPC);
-    files::write(&path, b"").context("it can be emptied")?;
+    files::write(&path, b"").context("the file can be truncated")?;
     ensure!(fs::read(&path)?.is_empty());
-    wait::until("what it had is freed", || {
+    wait::until("the file's space is freed", || {
         files::write(&path, b"anew\n").is_ok()
     })?;
     ensure!(fs::read(&path)? == b"anew\n");
@@ -190,8 +190,8 @@ fn restore_with_full_disk(probe: &str) -> Result<(Cluster, Mount)> {
         .faults()
         .storage_flag("--reserve", "0")
         .expect_log("every data directory is full")
-        .describe()?;
-    cluster.small_disk(FULL, 64 << 20)?;
+        .build()?;
+    cluster.small_disk(FULL_NODE, 64 << 20)?;
     cluster.start_all()?;
     let mut mount = cluster.mount()?;
     files::write(&mount.join("f"), &files::noise(1, 100_000))?;
@@ -199,7 +199,7 @@ fn restore_with_full_disk(probe: &str) -> Result<(Cluster, Mount)> {
     let backup = cluster.scratch()?.join("backup").display().to_string();
     cluster.dfsctl_ok(&["meta", "backup", &backup])?;
     mount.kill()?;
-    cluster.stop(FULL)?;
+    cluster.stop(FULL_NODE)?;
     cluster.kill("meta-1")?;
     let data = cluster.data_dir("meta-1");
     let address = cluster.meta_address(1);
@@ -216,30 +216,30 @@ fn restore_with_full_disk(probe: &str) -> Result<(Cluster, Mount)> {
     ];
     let restored = cluster::run(&bins::path("dfs-meta")?, &args)?;
     ensure!(restored.code == 0, "{restored:?}");
-    let storage = cluster.data_dir(FULL);
+    let storage = cluster.data_dir(FULL_NODE);
     fs::write(storage.join("PROBE"), probe)?;
-    cluster.disk(FULL)?.fill()?;
-    // What is left is less than a page.
+    cluster.disk(FULL_NODE)?.fill()?;
+    // Fill the remaining space, which is less than a page.
     let script = "cd \"$1\" && sync -f . && while dd if=/dev/zero bs=1k count=1 >>rest 2>/dev/null; do sync rest; done";
     files::sh(script, &[&storage])?;
     cluster.start("meta-1")?;
-    cluster.start(FULL)?;
+    cluster.start(FULL_NODE)?;
     cluster.wait_alive(3)?;
     mount.start_again()?;
     Ok((cluster, mount))
 }
 
-const FULL: &str = "storage-1";
+const FULL_NODE: &str = "storage-1";
 
-fn knows_the_restore(cluster: &Cluster) -> bool {
-    fs::read_to_string(cluster.data_dir(FULL).join("IDENTITY"))
+fn has_recorded_restore(cluster: &Cluster) -> bool {
+    fs::read_to_string(cluster.data_dir(FULL_NODE).join("IDENTITY"))
         .is_ok_and(|identity| !identity.contains("epoch = 0"))
 }
 
 #[test]
 fn full_storage_node_rejoins_after_restore() -> Result<()> {
     let (cluster, mount) = restore_with_full_disk("takes a block")?;
-    wait::until("it notes the restore", || knows_the_restore(&cluster))?;
+    wait::until("the node records the restore", || has_recorded_restore(&cluster))?;
     cluster.wait_healthy()?;
     ensure!(fs::read(mount.join("f"))? == files::noise(1, 100_000));
     cluster.finish([mount])
@@ -249,15 +249,15 @@ fn full_storage_node_rejoins_after_restore() -> Result<()> {
 fn storage_node_without_free_blocks_serves_reads_after_restore() -> Result<()> {
     let (mut cluster, mount) = restore_with_full_disk("")?;
     wait::until("the node logs the error", || {
-        logs::tail(&cluster.log(FULL), 200).contains("every data directory is full")
+        logs::tail(&cluster.log(FULL_NODE), 200).contains("every data directory is full")
     })?;
     ["storage-2", "storage-3"]
         .into_iter()
         .try_for_each(|other| cluster.kill(other))?;
     ensure!(fs::read(mount.join("f"))? == files::noise(1, 100_000));
-    ensure!(!knows_the_restore(&cluster));
-    cluster.disk(FULL)?.free()?;
-    wait::until("it notes the restore", || knows_the_restore(&cluster))?;
+    ensure!(!has_recorded_restore(&cluster));
+    cluster.disk(FULL_NODE)?.free()?;
+    wait::until("the node records the restore", || has_recorded_restore(&cluster))?;
     cluster.start_all()?;
     cluster.wait_healthy()?;
     cluster.finish([mount])

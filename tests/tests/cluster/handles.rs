@@ -22,13 +22,13 @@ fn writes_continue_after_spawning_a_child() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     files::write(&mount.join("f"), b"")?;
-    for turn in 0..3 {
+    for round in 0..3 {
         // The child inherits the descriptor, which is closed during execve.
         let mut file = fs::OpenOptions::new().append(true).open(mount.join("f"))?;
         file.write_all(b"x")?;
         ensure!(
             Command::new("true").process_group(0).status()?.success(),
-            "turn {turn}"
+            "turn {round}"
         );
         file.write_all(b"y")?;
         files::close(file)?;
@@ -46,7 +46,7 @@ fn shell_redirects() -> Result<()> {
                   ( echo sub; sh -c 'echo nested'; echo end ) > sub && printf x > ow && echo y > ow";
     files::sh(script, &[mount.path()])?;
     mount.remount()?;
-    for (name, want) in [
+    for (name, expected) in [
         ("cat.txt", "one\n"),
         ("f", "first\nsecond\n"),
         ("group", "a\nb\nc\n"),
@@ -54,8 +54,8 @@ fn shell_redirects() -> Result<()> {
         ("sub", "sub\nnested\nend\n"),
         ("ow", "y\n"),
     ] {
-        let got = fs::read_to_string(mount.join(name))?;
-        ensure!(got == want, "{name}: {got:?}");
+        let actual = fs::read_to_string(mount.join(name))?;
+        ensure!(actual == expected, "{name}: {actual:?}");
     }
     cluster.finish([mount])
 }
@@ -71,7 +71,7 @@ fn closing_a_duplicate_commits_and_writes_continue() -> Result<()> {
     files::close(file.try_clone()?)?;
     ensure!(
         fs::read(other.join("f"))? == b"first ",
-        "the close of a duplicate is a close"
+        "closing a duplicate commits the file"
     );
     file.write_all(b"second")?;
     files::close(file)?;
@@ -82,7 +82,7 @@ fn closing_a_duplicate_commits_and_writes_continue() -> Result<()> {
 }
 
 #[test]
-fn a_forked_child_that_exits_does_not_end_the_parents_file() -> Result<()> {
+fn parent_keeps_writing_after_child_exit() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let script = "exec 3>\"$1/f\"; echo before >&3; (exit 0); sh -c 'echo child >&3; exit 3'; echo after >&3";
@@ -161,11 +161,11 @@ fn killed_discard_commits_nothing_for_threads() -> Result<()> {
                   os.write(os.open(sys.argv[1], os.O_CREAT | os.O_WRONLY), b'half')\n\
                   for _ in range(8): threading.Thread(target=threading.Event().wait).start()\n\
                   print(flush=True)";
-    for turn in 0..5 {
+    for round in 0..5 {
         let mut python = Command::new("python3");
         python
             .args(["-c", script])
-            .arg(mount.join(format!("f{turn}")))
+            .arg(mount.join(format!("f{round}")))
             .stdout(Stdio::piped());
         let mut program = python.spawn()?;
         program
@@ -191,7 +191,7 @@ fn killed_discard_keeps_appended_data() -> Result<()> {
         let line = format!("before signal {signal}\n");
         write_until_killed(">>", &mount.join("log"), line.as_bytes(), signal)?;
         lines.push_str(&line);
-        wait::until("others see the line", || {
+        wait::until("the other mount sees the line", || {
             fs::read(other.join("log")).is_ok_and(|log| log == lines.as_bytes())
         })?;
     }
@@ -205,7 +205,7 @@ fn data_of_killed_process_is_kept_by_default() -> Result<()> {
     let other = cluster.mount()?;
     files::write(&mount.join("f"), b"old content")?;
     write_until_killed("1<>", &mount.join("f"), b"new", libc::SIGKILL)?;
-    wait::until("others see it", || {
+    wait::until("the other mount sees the write", || {
         fs::read(other.join("f")).is_ok_and(|content| content == b"new content")
     })?;
     cluster.finish([mount, other])
@@ -223,7 +223,7 @@ fn write_until_killed(redirection: &str, path: &Path, bytes: &[u8], signal: i32)
     let mut input = program.stdin.take().context("stdin")?;
     input.write_all(bytes)?;
     let pid = program.id();
-    wait::until("cat has written it all", || {
+    wait::until("cat has written all bytes", || {
         written(pid) >= bytes.len() as u64
     })?;
     dfs_tests::process::send(pid, signal)?;
@@ -240,7 +240,7 @@ fn written(pid: u32) -> u64 {
 }
 
 #[test]
-fn a_reader_keeps_its_version_when_the_path_is_replaced_or_removed() -> Result<()> {
+fn reader_keeps_version_after_replace_or_unlink() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--gc-grace", "1s")
         .meta_flag("--trash-retention", "0")
@@ -263,12 +263,12 @@ fn a_reader_keeps_its_version_when_the_path_is_replaced_or_removed() -> Result<(
     fs::remove_file(writer.join("unlinked"))?;
     fs::rename(writer.join("tmp"), writer.join("replaced"))?;
     files::write(&writer.join("truncated"), b"short")?;
-    for (which, mut file) in open.into_iter().enumerate() {
+    for (index, mut file) in open.into_iter().enumerate() {
         let mut rest = Vec::new();
         file.read_to_end(&mut rest)?;
         ensure!(
             rest == old[1000..],
-            "reader {which} keeps its version"
+            "reader {index} keeps its version"
         );
     }
     ensure!(fs::read(writer.join("replaced"))? == b"new");
@@ -300,7 +300,7 @@ fn unlink_and_rename_over_an_open_file_on_one_mount() -> Result<()> {
 }
 
 #[test]
-fn a_file_opened_for_reading_before_its_writer_closes_it_outlives_its_name() -> Result<()> {
+fn reader_opened_before_commit_survives_unlink() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--gc-grace", "1s")
         .meta_flag("--trash-retention", "0")
@@ -308,7 +308,7 @@ fn a_file_opened_for_reading_before_its_writer_closes_it_outlives_its_name() -> 
     let mount = cluster.mount()?;
     let content = files::noise(6, CHUNK + 5);
     // As shells do for a here-document.
-    for turn in 0..20 {
+    for round in 0..20 {
         let path = mount.join("here-document");
         let mut writer = File::create_new(&path)?;
         writer.write_all(&content)?;
@@ -318,8 +318,8 @@ fn a_file_opened_for_reading_before_its_writer_closes_it_outlives_its_name() -> 
         let mut read = Vec::new();
         reader
             .read_to_end(&mut read)
-            .with_context(|| format!("turn {turn}"))?;
-        ensure!(read == content, "turn {turn}: {} bytes", read.len());
+            .with_context(|| format!("turn {round}"))?;
+        ensure!(read == content, "turn {round}: {} bytes", read.len());
     }
     cluster.finish([mount])
 }
@@ -353,8 +353,9 @@ fn exclusive_create_on_two_mounts_has_one_winner() -> Result<()> {
     cluster.finish(mounts)
 }
 
-/// A process that appends to `path` and keeps it open, and its input. The test process starts
-/// others, whose execve(2) would commit the file by closing its descriptor.
+/// Starts a process that appends its input to `path` and keeps the file open. The test cannot hold
+/// the file itself: the execve(2) of each child would close the inherited descriptor and commit the
+/// file.
 pub(crate) fn appender(path: &Path) -> Result<(Child, ChildStdin)> {
     let mut tee = Command::new("tee")
         .arg("-a")
@@ -376,18 +377,18 @@ fn appends_are_committed_in_the_background() -> Result<()> {
     let other = cluster.mount()?;
     let (mut tee, mut log) = appender(&dying.join("log"))?;
     let mut written = Vec::new();
-    for turn in 0..3 {
-        let line = files::noise(turn, CHUNK / 2 + 10);
+    for round in 0..3 {
+        let line = files::noise(round, CHUNK / 2 + 10);
         log.write_all(&line)?;
         written.extend(line);
-        wait::until("the other mount sees it", || {
+        wait::until("the other mount sees the appended data", || {
             fs::read(other.join("log")).is_ok_and(|seen| seen == written)
         })?;
     }
     dying.kill()?;
     drop(log);
     tee.wait()?;
-    wait::until("its session ends", || {
+    wait::until("the killed mount's session expires", || {
         cluster.status().is_ok_and(|status| status["sessions"] == 1)
     })?;
     ensure!(fs::read(other.join("log"))? == written);
@@ -432,10 +433,10 @@ fn appends_continue_after_failed_append() -> Result<()> {
     ensure!(files::errno(log.write(b"lost ")) == libc::EIO);
     ensure!(
         files::errno(log.sync_all()) == libc::EIO,
-        "a line is missing"
+        "fsync reports the failed append"
     );
     cluster.start("meta-1")?;
-    wait::until("it works again", || fs::metadata(&path).is_ok())?;
+    wait::until("the mount works again", || fs::metadata(&path).is_ok())?;
     log.write_all(b"two")?;
     log.sync_all()?;
     files::close(log)?;
@@ -463,7 +464,7 @@ fn write_error_is_sticky() -> Result<()> {
     let closed = unsafe { libc::close(libc::dup(file.as_raw_fd())) };
     ensure!(closed == -1, "the close of a failed handle fails");
     ensure!(files::close(file).is_err());
-    wait::until("nothing half visible", || {
+    wait::until("the failed file is not visible", || {
         fs::metadata(mount.join("f")).is_err()
     })?;
     files::write(&mount.join("f"), b"again")?;

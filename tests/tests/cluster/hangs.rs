@@ -21,15 +21,17 @@ use serde_json::Value;
 /// enough for a test.
 const TIMEOUT: Duration = Duration::from_secs(8);
 /// Longest duration of a program that makes several operations, each of which may take four timeouts.
-const BOUND: Duration = Duration::from_secs(120);
-/// Limit for something that happens immediately, even on a slow machine. Far below [`FOREVER`].
-const AT_ONCE: Duration = Duration::from_secs(30);
+const PROGRAM_DURATION_MAX: Duration = Duration::from_secs(120);
+/// Limit for something that happens immediately, even on a slow machine. Far below [`LONG_TIMEOUT`].
+const KILL_LATENCY_MAX: Duration = Duration::from_secs(30);
 /// A timeout that no test waits for.
-const FOREVER: &str = "300s";
+const LONG_TIMEOUT: &str = "300s";
 
-/// Programs that each make one kind of operation on the mount in `$D` when triggered. The part
-/// before `|` is executed in advance. Each runs as a single process instead of a shell with a
-/// child, because the child of a killed shell would survive and continue to write.
+/// Name and shell script of one program per kind of operation on the mount in `$D`. The part before
+/// `|` runs in advance, the rest when triggered.
+///
+/// Each program is a single process, because the child of a killed shell would survive and continue
+/// to write.
 const PROGRAMS: [(&str, &str); 10] = [
     ("read", "exec 3<$D/big | exec cat <&3 >/dev/null"),
     (
@@ -79,7 +81,7 @@ impl GatedProcess {
             .write_all(b"go\n")?)
     }
 
-    fn ends_within(&mut self, limit: Duration) -> Result<()> {
+    fn wait_exit_within(&mut self, limit: Duration) -> Result<()> {
         let name = self.name;
         let child = &mut self.child;
         wait::within(&format!("the end of {name}"), limit, || {
@@ -120,7 +122,7 @@ fn programs(mount: &Mount) -> Result<Vec<GatedProcess>> {
 }
 
 /// Checks that everything works, including the operations that were interrupted.
-fn works(mount: &Mount) -> Result<()> {
+fn ensure_mount_works(mount: &Mount) -> Result<()> {
     wait::until("the mount works again", || {
         files::write(&mount.join("again"), b"y").is_ok()
     })?;
@@ -134,12 +136,12 @@ fn works(mount: &Mount) -> Result<()> {
 /// Output of `dfsctl mount status` for a mount, which must respond in bounded time.
 fn status(mount: &Mount) -> Result<Value> {
     let path = mount.path().display().to_string();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let output = cluster::dfsctl(&["mount", "status", "--json", &path])?;
     ensure!(
-        begun.elapsed() < Duration::from_secs(30),
+        started_at.elapsed() < Duration::from_secs(30),
         "status took {:?}",
-        begun.elapsed()
+        started_at.elapsed()
     );
     let all: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
     Ok(all[0].clone())
@@ -154,7 +156,7 @@ fn signal(cluster: &mut Cluster, role: &str, signal: i32) -> Result<()> {
 
 /// Freezes or kills all servers of `role` (an empty string means all). All programs must end within their timeouts, and
 /// then everything must work again.
-fn all_end(role: &str, is_killed: bool) -> Result<()> {
+fn check_operations_time_out(role: &str, is_killed: bool) -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = mount(&mut cluster)?;
     let mut programs = programs(&mount)?;
@@ -169,84 +171,84 @@ fn all_end(role: &str, is_killed: bool) -> Result<()> {
     programs.iter_mut().try_for_each(GatedProcess::trigger)?;
     programs
         .iter_mut()
-        .try_for_each(|program| program.ends_within(BOUND))?;
+        .try_for_each(|program| program.wait_exit_within(PROGRAM_DURATION_MAX))?;
     if is_killed {
         cluster.start_all()?
     } else {
         signal(&mut cluster, role, libc::SIGCONT)?
     }
-    works(&mount)?;
+    ensure_mount_works(&mount)?;
     cluster.wait_alive(3)?;
     cluster.finish([mount])
 }
 
 #[test]
 fn operations_end_while_metadata_is_paused() -> Result<()> {
-    all_end("meta", false)
+    check_operations_time_out("meta", false)
 }
 
 #[test]
 fn operations_end_while_metadata_is_killed() -> Result<()> {
-    all_end("meta", true)
+    check_operations_time_out("meta", true)
 }
 
 #[test]
 fn operations_end_while_storage_is_paused() -> Result<()> {
-    all_end("storage", false)
+    check_operations_time_out("storage", false)
 }
 
 #[test]
 fn operations_end_while_everything_is_killed() -> Result<()> {
-    all_end("", true)
+    check_operations_time_out("", true)
 }
 
 #[test]
 fn operations_end_while_storage_is_killed() -> Result<()> {
-    all_end("storage", true)
+    check_operations_time_out("storage", true)
 }
 
 /// Checks that every waiting program can be killed immediately.
-fn all_can_be_killed(role: &str) -> Result<()> {
+fn check_processes_are_killable(role: &str) -> Result<()> {
     let mut cluster = Cluster::builder()
         .faults()
         .meta_flag("--session-lease", "60s")
         .start()?;
-    let mut mount = cluster.mount_with(&format!("timeout={FOREVER},attr_timeout=none"))?;
+    let mut mount = cluster.mount_with(&format!("timeout={LONG_TIMEOUT},attr_timeout=none"))?;
     prepare(&mount)?;
     mount.remount()?;
     let mut programs = programs(&mount)?;
     signal(&mut cluster, role, libc::SIGSTOP)?;
     programs.iter_mut().try_for_each(GatedProcess::trigger)?;
     // Without storage nodes, only programs that transfer data wait. df never waits for long.
-    let wanted = if role == "storage" {
+    let blocked_min = if role == "storage" {
         2
     } else {
         PROGRAMS.len() as u64 - 1
     };
     wait::until("the programs wait", || {
         status(&mount)
-            .is_ok_and(|status| status["report"]["operations_in_flight"].as_u64() >= Some(wanted))
+            .is_ok_and(|status| status["report"]["operations_in_flight"].as_u64() >= Some(blocked_min))
     })?;
     for program in &programs {
         process::send(program.child.id(), libc::SIGKILL)?;
     }
     programs
         .iter_mut()
-        .try_for_each(|program| program.ends_within(AT_ONCE))?;
+        .try_for_each(|program| program.wait_exit_within(KILL_LATENCY_MAX))?;
     signal(&mut cluster, role, libc::SIGCONT)?;
-    works(&mount)?;
+    ensure_mount_works(&mount)?;
     cluster.wait_alive(3)?;
     cluster.finish([mount])
 }
 
 #[test]
 fn blocked_processes_are_killable_while_metadata_is_down() -> Result<()> {
-    all_can_be_killed("meta")
+    check_processes_are_killable("meta")
 }
 
 #[test]
 fn blocked_processes_are_killable_while_storage_is_down() -> Result<()> {
-    all_can_be_killed("storage")
+    check_processes_are_killable("storage")
 }
 
 #[test]
@@ -255,7 +257,7 @@ fn df_ls_of_the_parent_and_umount_never_hang() -> Result<()> {
     let mount = mount(&mut cluster)?;
     let path = mount.path().display().to_string();
     let parent = cluster.dir().display().to_string();
-    let bound = BOUND.as_secs().to_string();
+    let bound = PROGRAM_DURATION_MAX.as_secs().to_string();
     files::run("df", &[&path])?;
     signal(&mut cluster, "", libc::SIGSTOP)?;
     for args in [
@@ -294,7 +296,7 @@ fn writer_avoids_two_nodes_with_hung_disks() -> Result<()> {
         .storages(4)
         .faults()
         .expect_log("disk")
-        .describe()?;
+        .build()?;
     for i in 1..=4 {
         cluster.small_disk(&format!("storage-{i}"), 300 << 20)?;
     }
@@ -306,7 +308,7 @@ fn writer_avoids_two_nodes_with_hung_disks() -> Result<()> {
         cluster.disk("storage-1")?.freeze()?,
         cluster.disk("storage-2")?.freeze()?,
     ];
-    // A small chunk has less time.
+    // The upload of a small chunk has a shorter timeout.
     files::write(&mount.join("small"), b"small")?;
     files::write(&mount.join("past"), &content)?;
     drop(frozen);
@@ -316,23 +318,23 @@ fn writer_avoids_two_nodes_with_hung_disks() -> Result<()> {
 }
 
 #[test]
-fn attributes_of_a_file_that_grows_do_not_wait_for_storage() -> Result<()> {
+fn stat_of_growing_file_does_not_wait_for_storage() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mounts = [
-        cluster.mount_with(&format!("timeout={FOREVER}"))?,
+        cluster.mount_with(&format!("timeout={LONG_TIMEOUT}"))?,
         cluster.mount()?,
     ];
-    let [log, elsewhere] = [&mounts[0], &mounts[1]].map(|mount| mount.join("log"));
+    let [log, remote_log] = [&mounts[0], &mounts[1]].map(|mount| mount.join("log"));
     files::write(&log, &files::noise(1, 5000))?;
     let mut reader = fs::File::open(&log)?;
     let mut content = Vec::new();
     reader.read_to_end(&mut content)?;
-    wait::within("the file on the other mount", wait::SEEN_WITHIN, || {
-        elsewhere.exists()
+    wait::within("the file is visible on the other mount", wait::SEEN_WITHIN, || {
+        remote_log.exists()
     })?;
     fs::File::options()
         .append(true)
-        .open(&elsewhere)?
+        .open(&remote_log)?
         .write_all(b"more")?;
     signal(&mut cluster, "storage", libc::SIGSTOP)?;
     let size = || {
@@ -341,7 +343,7 @@ fn attributes_of_a_file_that_grows_do_not_wait_for_storage() -> Result<()> {
             &["60", "stat", "-c", "%s", &log.display().to_string()],
         )
     };
-    wait::until_some("the new size", || match size() {
+    wait::until_some("the new size is visible", || match size() {
         Ok(output) if output.code == 0 => (output.stdout.trim() == "5004").then_some(Ok(())),
         other => Some(other.and_then(|output| bail!("{output:?}"))),
     })??;
@@ -358,26 +360,26 @@ fn attributes_of_a_file_that_grows_do_not_wait_for_storage() -> Result<()> {
 #[test]
 fn status_socket_responds_and_abort_fails_pending_requests() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
-    let mut mount = cluster.mount_with(&format!("timeout={FOREVER},attr_timeout=none,mem=64M"))?;
+    let mut mount = cluster.mount_with(&format!("timeout={LONG_TIMEOUT},attr_timeout=none,mem=64M"))?;
     prepare(&mount)?;
     mount.remount()?;
-    let now = wait::until_some("the mount serves", || {
-        status(&mount).ok().filter(|now| now["state"] == "serving")
+    let mount_status = wait::until_some("the mount serves", || {
+        status(&mount).ok().filter(|mount_status| mount_status["state"] == "serving")
     })?;
     ensure!(
-        now["pid"] == mount.process().pid().context("it runs")?,
-        "{now}"
+        mount_status["pid"] == mount.process().pid().context("the mount is running")?,
+        "{mount_status}"
     );
     ensure!(
-        now["report"]["memory_max_bytes"] == 64 << 20 && now["report"]["operations_in_flight"] == 0,
-        "{now}"
+        mount_status["report"]["memory_max_bytes"] == 64 << 20 && mount_status["report"]["operations_in_flight"] == 0,
+        "{mount_status}"
     );
     signal(&mut cluster, "", libc::SIGSTOP)?;
     let mut list = GatedProcess::start("list", ": | exec ls $D/dir", mount.path())?;
     list.trigger()?;
     wait::until("the pending operation is reported", || {
-        status(&mount).is_ok_and(|now| {
-            now["state"] == "disconnected" && now["report"]["operations"][0]["age_ms"].is_u64()
+        status(&mount).is_ok_and(|mount_status| {
+            mount_status["state"] == "disconnected" && mount_status["report"]["operations"][0]["age_ms"].is_u64()
         })
     })?;
     let path = mount.path().display().to_string();
@@ -391,15 +393,15 @@ fn status_socket_responds_and_abort_fails_pending_requests() -> Result<()> {
         cluster::dfsctl(&["mount", "abort", &path]).is_ok()
             && list.child.try_wait().is_ok_and(|status| status.is_some())
     })?;
-    let now = status(&mount)?;
+    let mount_status = status(&mount)?;
     ensure!(
-        now["report"]["last_error"]["text"]
+        mount_status["report"]["last_error"]["text"]
             .as_str()
             .is_some_and(|text| text.contains("administrator")),
-        "{now}"
+        "{mount_status}"
     );
     signal(&mut cluster, "", libc::SIGCONT)?;
-    works(&mount)?;
+    ensure_mount_works(&mount)?;
     let listed = cluster::dfsctl(&["mount", "list"])?;
     ensure!(
         listed.code == 0 && listed.stdout.contains(&path),
@@ -431,17 +433,17 @@ fn hung_or_dead_mount_is_reported_and_detached() -> Result<()> {
     mount.start_again()?;
     // The mount responds a moment before its status socket does.
     wait::until("the new process serves", || {
-        status(&mount).is_ok_and(|now| now["state"] == "serving")
+        status(&mount).is_ok_and(|mount_status| mount_status["state"] == "serving")
     })?;
-    let pid = mount.process().pid().context("it runs")?;
+    let pid = mount.process().pid().context("the mount is running")?;
     process::send(pid, libc::SIGKILL)?;
-    let mut last = String::new();
-    let response = wait::until("the mount is reported as dead", || {
-        last = cluster::dfsctl(&["mount", "status", &path])
+    let mut last_stderr = String::new();
+    let wait_result = wait::until("the mount is reported as dead", || {
+        last_stderr = cluster::dfsctl(&["mount", "status", &path])
             .map_or_else(|error| error.to_string(), |output| output.stderr);
-        last.contains("has exited")
+        last_stderr.contains("has exited")
     });
-    response.with_context(|| last)?;
+    wait_result.with_context(|| last_stderr)?;
     mount.kill()?;
     cluster.finish([])
 }

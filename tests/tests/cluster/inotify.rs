@@ -43,14 +43,14 @@ impl Watch {
         let mut rest = &buffer[..length];
         let mut events = Vec::new();
         // struct inotify_event: watch, mask, cookie, length of the name, name padded with NUL.
-        while let Some((head, behind)) = rest.split_at_checked(16) {
+        while let Some((head, tail)) = rest.split_at_checked(16) {
             let field = |at: usize| {
                 u32::from_ne_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]])
             };
-            let (name, behind) = behind.split_at(usize::try_from(field(12))?);
+            let (name, tail) = tail.split_at(usize::try_from(field(12))?);
             let name = name.split(|byte| *byte == 0).next().unwrap_or_default();
             events.push((field(4), String::from_utf8_lossy(name).into_owned()));
-            rest = behind;
+            rest = tail;
         }
         Ok(events)
     }
@@ -70,9 +70,9 @@ fn local_changes_generate_events() -> Result<()> {
     files::write(&mount.join("d/f"), b"x")?;
     fs::rename(mount.join("d/f"), mount.join("d/g"))?;
     fs::remove_file(mount.join("d/g"))?;
-    let mut response = Vec::new();
-    while response.len() < 5 {
-        response.extend(watch.next()?);
+    let mut events = Vec::new();
+    while events.len() < 5 {
+        events.extend(watch.next()?);
     }
     let wanted = [
         (libc::IN_CREATE, "f"),
@@ -82,10 +82,10 @@ fn local_changes_generate_events() -> Result<()> {
         (libc::IN_DELETE, "g"),
     ];
     ensure!(
-        response.iter()
+        events.iter()
             .map(|(mask, name)| (*mask, name.as_str()))
             .eq(wanted),
-        "{response:?}"
+        "{events:?}"
     );
     cluster.finish([mount])
 }

@@ -6,10 +6,10 @@ use anyhow::{Context as _, Result};
 use dfs_tests::{bins, process::Process, wait};
 
 #[test]
-fn servers_use_as_many_open_files_as_they_are_allowed() -> Result<()> {
+fn servers_raise_open_file_limit() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let limited = "ulimit -Sn 256 && ulimit -Hn 4096 && exec \"$0\" \"$@\"";
-    // Neither finds any other node.
+    // The peer addresses are unreachable.
     for (program, others) in [
         (
             "dfs-meta",
@@ -35,8 +35,8 @@ fn servers_use_as_many_open_files_as_they_are_allowed() -> Result<()> {
             dir.path().join("log"),
         );
         server.start()?;
-        let limits = format!("/proc/{}/limits", server.pid().context("it runs")?);
-        wait::until("the soft limit is the hard one", || {
+        let limits = format!("/proc/{}/limits", server.pid().context("the server is running")?);
+        wait::until("the soft limit equals the hard limit", || {
             let limits = fs::read_to_string(&limits).unwrap_or_default();
             let mut line = limits
                 .lines()

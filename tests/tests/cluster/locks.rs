@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{Cluster, Mount, files, process, wait};
 
-fn done(outcome: i32) -> io::Result<()> {
+fn check_return_code(outcome: i32) -> io::Result<()> {
     if outcome == 0 {
         Ok(())
     } else {
@@ -24,12 +24,12 @@ fn done(outcome: i32) -> io::Result<()> {
 
 fn flock(file: &File, operation: i32) -> io::Result<()> {
     // SAFETY: flock(2) on an open descriptor.
-    done(unsafe { libc::flock(file.as_raw_fd(), operation) })
+    check_return_code(unsafe { libc::flock(file.as_raw_fd(), operation) })
 }
 
 /// Calls fcntl(2) for the record lock of a range. `command` is `F_SETLK`, `F_SETLKW` or `F_GETLK`. Returns the type of
 /// the lock that `F_GETLK` found.
-fn record(file: &File, command: i32, kind: i32, start: i64, length: i64) -> io::Result<i16> {
+fn record_lock(file: &File, command: i32, kind: i32, start: i64, length: i64) -> io::Result<i16> {
     let mut lock = libc::flock {
         l_type: i16::try_from(kind).expect("small"),
         l_whence: 0,
@@ -38,7 +38,7 @@ fn record(file: &File, command: i32, kind: i32, start: i64, length: i64) -> io::
         l_pid: 0,
     };
     // SAFETY: the pointer refers to a struct flock that outlives the call.
-    done(unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) })?;
+    check_return_code(unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) })?;
     Ok(lock.l_type)
 }
 
@@ -71,7 +71,7 @@ fn flock_holds_between_mounts() -> Result<()> {
     let c = open(&two)?;
     flock(&a, libc::LOCK_EX)?;
     ensure!(files::errno(flock(&b, libc::LOCK_SH | libc::LOCK_NB)) == BUSY);
-    record(&b, libc::F_SETLK, libc::F_WRLCK, 0, 0)?;
+    record_lock(&b, libc::F_SETLK, libc::F_WRLCK, 0, 0)?;
     flock(&a, libc::LOCK_SH)?;
     flock(&b, libc::LOCK_SH | libc::LOCK_NB)?;
     ensure!(files::errno(flock(&c, libc::LOCK_EX | libc::LOCK_NB)) == BUSY);
@@ -97,7 +97,7 @@ fn flock_holds_between_mounts() -> Result<()> {
 fn concurrent_create_and_lock_has_one_winner() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mounts = [cluster.mount()?, cluster.mount()?];
-    let make = |mount: &Mount, name: &str| {
+    let open_or_create = |mount: &Mount, name: &str| {
         File::options()
             .create(true)
             .truncate(false)
@@ -105,50 +105,50 @@ fn concurrent_create_and_lock_has_one_winner() -> Result<()> {
             .write(true)
             .open(mount.join(name))
     };
-    let lock = |file: &File, whole: bool| match whole {
+    let lock = |file: &File, use_flock: bool| match use_flock {
         true => flock(file, libc::LOCK_EX | libc::LOCK_NB),
-        false => record(file, libc::F_SETLK, libc::F_WRLCK, 0, 0).map(drop),
+        false => record_lock(file, libc::F_SETLK, libc::F_WRLCK, 0, 0).map(drop),
     };
-    for whole in [true, false] {
+    for use_flock in [true, false] {
         // One after the other, like a daemon that is started twice.
-        let name = format!("late-{whole}");
-        let first = make(&mounts[0], &name)?;
-        lock(&first, whole)?;
-        let second = make(&mounts[1], &name)?;
+        let name = format!("late-{use_flock}");
+        let first = open_or_create(&mounts[0], &name)?;
+        lock(&first, use_flock)?;
+        let second = open_or_create(&mounts[1], &name)?;
         ensure!(matches!(
-            files::errno(lock(&second, whole)),
+            files::errno(lock(&second, use_flock)),
             libc::EAGAIN | libc::EACCES
         ));
         drop(first);
         // A lock is released a moment after its file is closed.
-        wait::until("it is free", || lock(&second, whole).is_ok())?;
+        wait::until("the lock is free", || lock(&second, use_flock).is_ok())?;
         // Both create the file before either has locked it.
         for round in 0..10 {
-            let name = format!("together-{whole}-{round}");
-            let made = [make(&mounts[0], &name)?, make(&mounts[1], &name)?];
+            let name = format!("together-{use_flock}-{round}");
+            let created_files = [open_or_create(&mounts[0], &name)?, open_or_create(&mounts[1], &name)?];
             let locked = thread::scope(|scope| {
-                let locking = made
+                let locking = created_files
                     .each_ref()
-                    .map(|file| scope.spawn(move || lock(file, whole).is_ok()));
+                    .map(|file| scope.spawn(move || lock(file, use_flock).is_ok()));
                 locking.map(|locking| locking.join().expect("does not panic"))
             });
             ensure!(
                 locked.iter().filter(|locked| **locked).count() == 1,
                 "{name}: {locked:?}"
             );
-            // The one that did not get the lock closes its file and leaves nothing behind.
-            let [(winner, _), (loser, mount)] = match made {
+            // The loser closes its file, which must leave no trace.
+            let [(winner, _), (loser, mount)] = match created_files {
                 [first, second] if locked[0] => [(first, &mounts[0]), (second, &mounts[1])],
                 [first, second] => [(second, &mounts[1]), (first, &mounts[0])],
             };
             drop(loser);
-            let third = wait::until_some("it has the winner's file", || {
-                let third = make(mount, &name).ok()?;
+            let third = wait::until_some("the loser opens the winner's file", || {
+                let third = open_or_create(mount, &name).ok()?;
                 (third.metadata().ok()?.ino() == winner.metadata().ok()?.ino()).then_some(third)
             })?;
             ensure!(
                 matches!(
-                    files::errno(lock(&third, whole)),
+                    files::errno(lock(&third, use_flock)),
                     libc::EAGAIN | libc::EACCES
                 ),
                 "{name}"
@@ -164,22 +164,22 @@ fn record_locks_hold_between_mounts() -> Result<()> {
     let (one, two) = two(&mut cluster)?;
     let a = open(&one)?;
     let b = open(&two)?;
-    record(&a, libc::F_SETLK, libc::F_WRLCK, 10, 20)?;
-    record(&b, libc::F_SETLK, libc::F_WRLCK, 0, 10)?;
-    record(&b, libc::F_SETLK, libc::F_WRLCK, 30, 0)?;
-    ensure!(files::errno(record(&b, libc::F_SETLK, libc::F_RDLCK, 29, 1)) == libc::EAGAIN);
-    ensure!(record(&b, libc::F_GETLK, libc::F_RDLCK, 15, 1)? == i16::try_from(libc::F_WRLCK)?);
-    flock(&b, libc::LOCK_EX | libc::LOCK_NB).context("flock and fcntl do not see each other")?;
-    record(&a, libc::F_SETLK, libc::F_UNLCK, 15, 5)?;
-    record(&b, libc::F_SETLK, libc::F_WRLCK, 15, 5)?;
-    ensure!(files::errno(record(&b, libc::F_SETLK, libc::F_RDLCK, 20, 1)) == libc::EAGAIN);
+    record_lock(&a, libc::F_SETLK, libc::F_WRLCK, 10, 20)?;
+    record_lock(&b, libc::F_SETLK, libc::F_WRLCK, 0, 10)?;
+    record_lock(&b, libc::F_SETLK, libc::F_WRLCK, 30, 0)?;
+    ensure!(files::errno(record_lock(&b, libc::F_SETLK, libc::F_RDLCK, 29, 1)) == libc::EAGAIN);
+    ensure!(record_lock(&b, libc::F_GETLK, libc::F_RDLCK, 15, 1)? == i16::try_from(libc::F_WRLCK)?);
+    flock(&b, libc::LOCK_EX | libc::LOCK_NB).context("flock and fcntl locks do not conflict")?;
+    record_lock(&a, libc::F_SETLK, libc::F_UNLCK, 15, 5)?;
+    record_lock(&b, libc::F_SETLK, libc::F_WRLCK, 15, 5)?;
+    ensure!(files::errno(record_lock(&b, libc::F_SETLK, libc::F_RDLCK, 20, 1)) == libc::EAGAIN);
     // If a process closes any descriptor of a file, it loses all its record locks on that file.
     let again = open(&one)?;
     files::close(again)?;
-    record(&b, libc::F_SETLKW, libc::F_WRLCK, 0, 0)?;
-    ensure!(files::errno(record(&a, libc::F_SETLK, libc::F_RDLCK, 99, 1)) == libc::EAGAIN);
+    record_lock(&b, libc::F_SETLKW, libc::F_WRLCK, 0, 0)?;
+    ensure!(files::errno(record_lock(&a, libc::F_SETLK, libc::F_RDLCK, 99, 1)) == libc::EAGAIN);
     drop(b);
-    record(&a, libc::F_SETLKW, libc::F_WRLCK, 0, 0)?;
+    record_lock(&a, libc::F_SETLKW, libc::F_WRLCK, 0, 0)?;
     drop(a);
     cluster.finish([one, two])
 }
@@ -191,26 +191,26 @@ fn lock_survives_close_of_inherited_descriptor() -> Result<()> {
     let other = open(&two)?;
     for round in 0..5 {
         let first = open(&one)?;
-        record(&first, libc::F_SETLK, libc::F_WRLCK, 0, 10)?;
+        record_lock(&first, libc::F_SETLK, libc::F_WRLCK, 0, 10)?;
         // A lock of flock(2) shows when the mount has noticed that the child has ended.
         flock(&first, libc::LOCK_EX)?;
         // The child gets the descriptor, and this process closes it.
         let mut child = Command::new("sleep").arg("1000").stdin(first).spawn()?;
         let second = open(&one)?;
-        record(&second, libc::F_SETLK, libc::F_WRLCK, 0, 10)?;
+        record_lock(&second, libc::F_SETLK, libc::F_WRLCK, 0, 10)?;
         child.kill()?;
         child.wait()?;
         flock(&other, libc::LOCK_EX)?;
         for _ in 0..10 {
             ensure!(
-                files::errno(record(&other, libc::F_SETLK, libc::F_WRLCK, 0, 10)) == libc::EAGAIN,
+                files::errno(record_lock(&other, libc::F_SETLK, libc::F_WRLCK, 0, 10)) == libc::EAGAIN,
                 "round {round}"
             );
         }
         flock(&other, libc::LOCK_UN)?;
         files::close(second)?;
-        record(&other, libc::F_SETLKW, libc::F_WRLCK, 0, 10)?;
-        record(&other, libc::F_SETLK, libc::F_UNLCK, 0, 10)?;
+        record_lock(&other, libc::F_SETLKW, libc::F_WRLCK, 0, 10)?;
+        record_lock(&other, libc::F_SETLK, libc::F_UNLCK, 0, 10)?;
     }
     drop(other);
     cluster.finish([one, two])
@@ -242,7 +242,7 @@ fn writes_under_lock_are_visible_to_next_holder() -> Result<()> {
         count(&one)?;
         other.join().expect("does not panic")
     })?;
-    wait::until("both have counted", || {
+    wait::until("the counter includes all increments", || {
         std::fs::read_to_string(one.join("count")).is_ok_and(|text| text == "30")
     })?;
     cluster.finish([one, two])
@@ -272,31 +272,31 @@ fn namespace_changes_under_lock_are_visible_to_next_holder() -> Result<()> {
 }
 
 #[test]
-fn an_open_file_has_the_latest_content_once_it_is_locked() -> Result<()> {
+fn locking_refreshes_open_file() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, two) = two(&mut cluster)?;
     // Both programs keep the file open, and change it in place.
-    let count = |mount: &Mount, whole: bool| -> Result<()> {
+    let count = |mount: &Mount, use_flock: bool| -> Result<()> {
         let file = open(mount)?;
         for _ in 0..15 {
-            match whole {
+            match use_flock {
                 true => flock(&file, libc::LOCK_EX)?,
-                false => drop(record(&file, libc::F_SETLKW, libc::F_WRLCK, 0, 0)?),
+                false => drop(record_lock(&file, libc::F_SETLKW, libc::F_WRLCK, 0, 0)?),
             }
             let mut number = [0];
             file.read_exact_at(&mut number, 7)?;
             file.write_all_at(&[number[0] + 1], 7)?;
-            match whole {
+            match use_flock {
                 true => flock(&file, libc::LOCK_UN)?,
-                false => drop(record(&file, libc::F_SETLK, libc::F_UNLCK, 0, 0)?),
+                false => drop(record_lock(&file, libc::F_SETLK, libc::F_UNLCK, 0, 0)?),
             }
         }
         Ok(files::close(file)?)
     };
-    for (whole, total) in [(true, 30), (false, 60)] {
+    for (use_flock, total) in [(true, 30), (false, 60)] {
         thread::scope(|scope| -> Result<()> {
-            let other = scope.spawn(|| count(&two, whole));
-            count(&one, whole)?;
+            let other = scope.spawn(|| count(&two, use_flock));
+            count(&one, use_flock)?;
             other.join().expect("does not panic")
         })?;
         ensure!(
@@ -309,7 +309,7 @@ fn an_open_file_has_the_latest_content_once_it_is_locked() -> Result<()> {
 }
 
 #[test]
-fn locks_of_a_mount_that_died_become_free() -> Result<()> {
+fn locks_of_dead_mount_are_released() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--session-lease", "10s")
         .start()?;
@@ -325,7 +325,7 @@ fn locks_of_a_mount_that_died_become_free() -> Result<()> {
 }
 
 #[test]
-fn locks_outlive_the_leader() -> Result<()> {
+fn locks_survive_leader_failover() -> Result<()> {
     let mut cluster = Cluster::builder()
         .metas(3)
         .faults()
@@ -337,7 +337,7 @@ fn locks_outlive_the_leader() -> Result<()> {
     flock(&a, libc::LOCK_EX)?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || {
+    wait::until("a new leader is elected", || {
         cluster.leader().is_ok_and(|new| new != leader)
     })?;
     // The new leader may grant locks only after each client has renewed its lease. This lock must
@@ -372,14 +372,14 @@ fn lock_wait_is_interruptible() -> Result<()> {
     flock(&a, libc::LOCK_EX)?;
     for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGKILL] {
         let mut child = waiting(&two)?;
-        wait::until("it waits", || {
+        wait::until("the process waits for the lock", || {
             std::fs::read_to_string(format!("/proc/{}/wchan", child.id()))
                 .is_ok_and(|place| place.contains("fuse") || place.contains("request"))
                 || std::fs::read_to_string(format!("/proc/{}/syscall", child.id()))
                     .is_ok_and(|call| call.starts_with(&format!("{} ", libc::SYS_flock)))
         })?;
         process::send(child.id(), signal)?;
-        wait::until("it ends", || {
+        wait::until("the process exits", || {
             child.try_wait().is_ok_and(|status| status.is_some())
         })?;
     }

@@ -16,7 +16,7 @@ use dfs_tests::{Cluster, Mount, bins, cluster, files, wait};
 use serde_json::{Value, json};
 
 /// Size of a small file, which has one chunk.
-const SMALL: usize = 10_000;
+const SMALL_FILE_BYTES: usize = 10_000;
 
 fn ensure_mode(path: &Path, expected: u32) -> Result<()> {
     let mode = fs::metadata(path)?.permissions().mode() & 0o777;
@@ -29,13 +29,13 @@ fn ensure_mode(path: &Path, expected: u32) -> Result<()> {
 fn write_and_read(mount: &Mount, stop: &AtomicBool) -> Result<u64> {
     let mut next = 0;
     while !stop.load(Ordering::Relaxed) {
-        files::write(&mount.join(format!("f{next}")), &files::noise(next, SMALL))
+        files::write(&mount.join(format!("f{next}")), &files::noise(next, SMALL_FILE_BYTES))
             .with_context(|| format!("f{next}"))?;
         let earlier = next / 2;
-        let got =
+        let actual =
             fs::read(mount.join(format!("f{earlier}"))).with_context(|| format!("f{earlier}"))?;
         ensure!(
-            got == files::noise(earlier, SMALL),
+            actual == files::noise(earlier, SMALL_FILE_BYTES),
             "f{earlier} has other bytes"
         );
         next += 1;
@@ -45,9 +45,9 @@ fn write_and_read(mount: &Mount, stop: &AtomicBool) -> Result<u64> {
 
 fn check_files(mount: &Mount, count: u64) -> Result<()> {
     for i in 0..count {
-        let got = fs::read(mount.join(format!("f{i}")))
+        let actual = fs::read(mount.join(format!("f{i}")))
             .with_context(|| format!("f{i} was acknowledged"))?;
-        ensure!(got == files::noise(i, SMALL), "f{i} has other bytes");
+        ensure!(actual == files::noise(i, SMALL_FILE_BYTES), "f{i} has other bytes");
     }
     Ok(())
 }
@@ -55,9 +55,9 @@ fn check_files(mount: &Mount, count: u64) -> Result<()> {
 /// Names of the voters according to the leader.
 fn voters(cluster: &Cluster) -> Result<Vec<String>> {
     wait::until_some("a leader names the voters", || {
-        let answers = cluster.dfsctl_ok(&["meta", "status", "--json"]).ok()?;
-        let answers: Value = serde_json::from_str(&answers).ok()?;
-        let leader = answers
+        let statuses = cluster.dfsctl_ok(&["meta", "status", "--json"]).ok()?;
+        let statuses: Value = serde_json::from_str(&statuses).ok()?;
+        let leader = statuses
             .as_array()?
             .iter()
             .find(|node| node["role"] == "leader")?;
@@ -81,7 +81,7 @@ fn assert_removed(cluster: &mut Cluster, name: &str) -> Result<()> {
     ensure!(log.contains("was removed from its cluster"), "{log}");
     cluster.start(name)?;
     let ended = cluster.node(name).wait_exit()?;
-    ensure!(!ended.success(), "{name} does not come back");
+    ensure!(!ended.success(), "{name} must not rejoin");
     Ok(())
 }
 
@@ -167,11 +167,11 @@ fn clients_find_fully_replaced_membership() -> Result<()> {
     wait::until(
         "the new members receive heartbeats from every storage node",
         || {
-            let silent_ms = |node: &Value| node["last_seen_ms"].as_u64().unwrap_or(u64::MAX);
+            let last_seen_ms = |node: &Value| node["last_seen_ms"].as_u64().unwrap_or(u64::MAX);
             let status = cluster.status().unwrap_or_default();
             let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
-            let since = u64::try_from(replaced.elapsed().as_millis()).unwrap_or(u64::MAX);
-            nodes.len() == 3 && nodes.iter().all(|node| silent_ms(node) + 1000 < since)
+            let elapsed_ms = u64::try_from(replaced.elapsed().as_millis()).unwrap_or(u64::MAX);
+            nodes.len() == 3 && nodes.iter().all(|node| last_seen_ms(node) + 1000 < elapsed_ms)
         },
     )?;
     for old in 1..=3 {
@@ -186,22 +186,22 @@ fn clients_find_fully_replaced_membership() -> Result<()> {
 fn changes_that_lose_quorum_are_rejected() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).storages(0).faults().start()?;
     let leader = cluster.leader()?;
-    let rejected = |cluster: &Cluster, args: &[&str], why: &str| -> Result<()> {
+    let rejected = |cluster: &Cluster, args: &[&str], reason: &str| -> Result<()> {
         let output = cluster.dfsctl(&[&["meta"], args].concat())?;
         ensure!(
-            output.code != 0 && output.stderr.contains(why),
+            output.code != 0 && output.stderr.contains(reason),
             "{args:?}: {output:?}"
         );
         Ok(())
     };
-    let nobody = cluster.meta_address(9);
-    rejected(&cluster, &["add", "meta-9", &nobody], "--join")?;
+    let unused_address = cluster.meta_address(9);
+    rejected(&cluster, &["add", "meta-9", &unused_address], "--join")?;
     rejected(
         &cluster,
         &["remove", "meta-9"],
         "members are meta-1, meta-2, meta-3",
     )?;
-    rejected(&cluster, &["add", "x-1", &nobody], "the same raft id")?;
+    rejected(&cluster, &["add", "x-1", &unused_address], "the same raft id")?;
     rejected(
         &cluster,
         &["add", "meta-9", &cluster.meta_address(1)],
@@ -243,7 +243,7 @@ fn interrupted_change_completes_or_rolls_back() -> Result<()> {
     let mount = cluster.mount()?;
     files::write(&mount.join("before"), b"x")?;
     let address = cluster.join_meta(4)?;
-    wait::until("it waits", || {
+    wait::until("meta-4 waits to be added", || {
         fs::read_to_string(cluster.log("meta-4"))
             .is_ok_and(|log| log.contains("dfsctl meta add meta-4"))
     })?;
@@ -257,9 +257,9 @@ fn interrupted_change_completes_or_rolls_back() -> Result<()> {
             ])
         });
         cluster.node("meta-4").signal(libc::SIGSTOP)?;
-        wait::until("it is a learner, or a voter already", || {
-            let answers = cluster::dfsctl(&["--meta", &addresses, "meta", "status", "--json"]);
-            answers.is_ok_and(|output| output.stdout.contains("\"meta-4\"")) || adding.is_finished()
+        wait::until("meta-4 is a learner or a voter", || {
+            let statuses = cluster::dfsctl(&["--meta", &addresses, "meta", "status", "--json"]);
+            statuses.is_ok_and(|output| output.stdout.contains("\"meta-4\"")) || adding.is_finished()
         })?;
         cluster.node(&leader).kill()?;
         adding.join().expect("does not panic")
@@ -313,15 +313,15 @@ fn leader_transfer_needs_no_election_timeout() -> Result<()> {
     // A rolling restart: each leader in turn is stopped with SIGTERM.
     for _ in 0..3 {
         let leader = cluster.leader()?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         cluster.stop(&leader)?;
         files::write(
-            &mount.join(format!("without-{leader}-{}", begun.elapsed().as_nanos())),
+            &mount.join(format!("without-{leader}-{}", started_at.elapsed().as_nanos())),
             b"x",
         )?;
         println!(
             "{leader} stopped and a file written after {:?}",
-            begun.elapsed()
+            started_at.elapsed()
         );
         cluster.start(&leader)?;
         cluster.wait_alive(3)?;
@@ -330,8 +330,8 @@ fn leader_transfer_needs_no_election_timeout() -> Result<()> {
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_is_replaced_and_returns() -> Result<()> {
-    let mut cluster = Cluster::builder().metas(3).faults().describe()?;
+fn leader_with_hung_disk_is_replaced_and_rejoins() -> Result<()> {
+    let mut cluster = Cluster::builder().metas(3).faults().build()?;
     for i in 1..=3 {
         cluster.small_disk(&format!("meta-{i}"), 64 << 20)?;
     }
@@ -345,7 +345,7 @@ fn a_leader_whose_disk_hangs_is_replaced_and_returns() -> Result<()> {
     files::write(&mount.join("meanwhile"), b"meanwhile")?;
     ensure!(cluster.leader()? != leader, "{leader} still leads");
     drop(frozen);
-    wait::until("it follows", || {
+    wait::until("the old leader rejoins as a voter", || {
         voters(&cluster).is_ok_and(|voters| voters.len() == 3)
     })?;
     ensure!(files::names(mount.path())? == ["before", "meanwhile"]);
@@ -353,7 +353,7 @@ fn a_leader_whose_disk_hangs_is_replaced_and_returns() -> Result<()> {
 }
 
 #[test]
-fn a_paused_leader_costs_an_election_and_nothing_else() -> Result<()> {
+fn paused_leader_causes_no_client_errors() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let mount = cluster.mount()?;
     let leader = cluster.leader()?;
@@ -364,14 +364,14 @@ fn a_paused_leader_costs_an_election_and_nothing_else() -> Result<()> {
         let paused = (|| {
             wait::until("files are written", || mount.join("f5").exists())?;
             cluster.node(&leader).signal(libc::SIGSTOP)?;
-            let begun = Instant::now();
+            let started_at = Instant::now();
             // Query the other nodes, because a client that begins with the paused node would first
             // have to search for the leader.
             let others: Vec<_> = (1..=3)
                 .map(|i| cluster.meta_address(i))
                 .filter(|address| *address != paused)
                 .collect();
-            let next = wait::until_some("another leader", || {
+            let next = wait::until_some("a new leader is elected", || {
                 let status =
                     cluster::dfsctl(&["--meta", &others.join(","), "status", "--json"]).ok()?;
                 let status: Value = serde_json::from_str(&status.stdout).ok()?;
@@ -382,13 +382,13 @@ fn a_paused_leader_costs_an_election_and_nothing_else() -> Result<()> {
             })?;
             println!(
                 "{next} leads {:?} after {leader} was paused",
-                begun.elapsed()
+                started_at.elapsed()
             );
-            wait::until("many files are written without it", || {
-                begun.elapsed() > Duration::from_secs(10) && mount.join("f20").exists()
+            wait::until("writes continue without the old leader", || {
+                started_at.elapsed() > Duration::from_secs(10) && mount.join("f20").exists()
             })?;
             cluster.node(&leader).signal(libc::SIGCONT)?;
-            wait::until("it follows", || {
+            wait::until("the old leader rejoins as a voter", || {
                 voters(&cluster).is_ok_and(|voters| voters.len() == 3)
             })
         })();
@@ -421,16 +421,16 @@ fn partitioned_leader_serves_neither_reads_nor_writes() -> Result<()> {
     })?;
     ensure!(
         files::errno(fs::metadata(mount.join("unknown"))) == libc::EIO,
-        "a read"
+        "a read must fail"
     );
     ensure!(
         files::errno(files::write(&mount.join("g"), b"y")) == libc::EIO,
-        "a write"
+        "a write must fail"
     );
     for name in &others {
         cluster.node(name).signal(libc::SIGCONT)?;
     }
-    wait::until("it works again", || {
+    wait::until("the mount works again", || {
         files::write(&mount.join("h"), b"z").is_ok()
     })?;
     mount.remount()?;
@@ -439,7 +439,7 @@ fn partitioned_leader_serves_neither_reads_nor_writes() -> Result<()> {
 }
 
 #[test]
-fn all_are_killed_one_is_wiped_and_nothing_is_lost() -> Result<()> {
+fn metadata_survives_full_kill_and_one_wiped_node() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let mount = cluster.mount()?;
     let mut count = 0;
@@ -447,7 +447,7 @@ fn all_are_killed_one_is_wiped_and_nothing_is_lost() -> Result<()> {
         for _ in 0..10 {
             files::write(
                 &mount.join(format!("f{count}")),
-                &files::noise(count, SMALL),
+                &files::noise(count, SMALL_FILE_BYTES),
             )?;
             count += 1;
         }
@@ -500,14 +500,14 @@ fn dfs_meta(args: &[&str]) -> Result<cluster::Output> {
 }
 
 /// Checks that a requested snapshot exists.
-fn writes_a_snapshot(cluster: &Cluster) -> Result<()> {
+fn check_manual_snapshot(cluster: &Cluster) -> Result<()> {
     let written: Value =
         serde_json::from_str(&cluster.dfsctl_ok(&["meta", "snapshot", "--json"])?)?;
-    let upto = written["applied_index"].as_u64().context("an index")?;
+    let applied_index = written["applied_index"].as_u64().context("an index")?;
     let nodes: Vec<Value> =
         serde_json::from_str(&cluster.dfsctl_ok(&["meta", "status", "--json"])?)?;
     ensure!(
-        upto > 0 && nodes.iter().any(|node| node["snapshot_index"] == upto),
+        applied_index > 0 && nodes.iter().any(|node| node["snapshot_index"] == applied_index),
         "{written} {nodes:?}"
     );
     Ok(())
@@ -525,7 +525,7 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
     for i in 0..20 {
         files::write(
             &mount.join(format!("d/old{i}")),
-            &files::noise(i, SMALL * 7),
+            &files::noise(i, SMALL_FILE_BYTES * 7),
         )?;
     }
     let before = tree(&mount.join("d"))?;
@@ -545,19 +545,19 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
     for i in 0..10 {
         files::write(
             &mount.join(format!("d/new{i}")),
-            &files::noise(100 + i, SMALL),
+            &files::noise(100 + i, SMALL_FILE_BYTES),
         )?;
     }
     cluster.wait_healthy()?;
-    writes_a_snapshot(&cluster)?;
+    check_manual_snapshot(&cluster)?;
     let chunks = cluster.count_chunk_files()?;
     mount.kill()?;
     for i in 1..=3 {
         cluster.kill(&format!("meta-{i}"))?;
     }
     // One of the old nodes survives with its data.
-    let kept = cluster.scratch()?.join("kept");
-    fs::rename(cluster.data_dir("meta-2"), &kept)?;
+    let saved_data_dir = cluster.scratch()?.join("kept");
+    fs::rename(cluster.data_dir("meta-2"), &saved_data_dir)?;
     fs::remove_dir_all(cluster.data_dir("meta-1"))?;
     fs::remove_dir_all(cluster.data_dir("meta-3"))?;
 
@@ -584,7 +584,7 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
         output.code != 0 && output.stderr.contains("damaged"),
         "{output:?}"
     );
-    ensure!(!Path::new(&data).exists(), "nothing was made of it");
+    ensure!(!Path::new(&data).exists(), "a corrupt backup must not create a data directory");
     let from = [
         "--from",
         &backup,
@@ -622,11 +622,11 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
     cluster.wait_healthy()?;
     ensure!(
         cluster.count_chunk_files()? == chunks,
-        "nothing that was written since was deleted"
+        "chunks written after the backup are kept"
     );
 
     // The surviving old node must not be able to join again.
-    fs::rename(&kept, cluster.data_dir("meta-2"))?;
+    fs::rename(&saved_data_dir, cluster.data_dir("meta-2"))?;
     cluster.start("meta-2")?;
     let ended = cluster.node("meta-2").wait_exit()?;
     let log = fs::read_to_string(cluster.log("meta-2"))?;
@@ -655,11 +655,11 @@ fn the_last_metadata_node_is_rescued() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let mut mount = cluster.mount()?;
     for i in 0..20 {
-        files::write(&mount.join(format!("f{i}")), &files::noise(i, SMALL))?;
+        files::write(&mount.join(format!("f{i}")), &files::noise(i, SMALL_FILE_BYTES))?;
     }
-    let left = "meta-2";
+    let survivor = "meta-2";
     // Ensure that the surviving node has the complete log, because some writes may have reached only the other two.
-    wait::until("all have the whole log", || {
+    wait::until("all members have the complete log", || {
         cluster.status().is_ok_and(|status| {
             let members = status["meta"]["members"]
                 .as_array()
@@ -675,7 +675,7 @@ fn the_last_metadata_node_is_rescued() -> Result<()> {
     for lost in ["meta-1", "meta-3"] {
         fs::remove_dir_all(cluster.data_dir(lost))?;
     }
-    let data = cluster.data_dir(left).display().to_string();
+    let data = cluster.data_dir(survivor).display().to_string();
     let output = dfs_meta(&["rescue", "--data-dir", &data])?;
     ensure!(
         output.code != 0 && output.stdout.contains("what may be lost"),
@@ -696,18 +696,18 @@ fn the_last_metadata_node_is_rescued() -> Result<()> {
     let output = dfs_meta(&["rescue", "--data-dir", &data, "--confirm", &index])?;
     ensure!(output.code == 0, "{output:?}");
     println!("{}", output.stdout);
-    cluster.start(left)?;
+    cluster.start(survivor)?;
     cluster.forget_meta(1);
     cluster.forget_meta(3);
     cluster.wait_alive(3)?;
     mount.start_again()?;
     check_files(&mount, 20)?;
-    ensure!(voters(&cluster)? == [left]);
+    ensure!(voters(&cluster)? == [survivor]);
     // The cluster can grow again.
     let address = cluster.join_meta(4)?;
     cluster.dfsctl_ok(&["meta", "add", "meta-4", &address])?;
     cluster.use_meta(&address);
-    ensure!(voters(&cluster)? == [left, "meta-4"]);
+    ensure!(voters(&cluster)? == [survivor, "meta-4"]);
     files::write(&mount.join("later"), b"later")?;
     cluster.finish([mount])
 }

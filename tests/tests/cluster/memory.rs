@@ -16,19 +16,19 @@ fn a_large_file_stays_within_the_memory_budgets() -> Result<()> {
     let mut mount = cluster.mount()?;
     let path = mount.join("large");
     let written = files::write_noise(&path, 42, gib << 30)?;
-    limits(&mut cluster, mount.process().peak_memory()?)?;
+    check_peak_memory(&mut cluster, mount.process().peak_memory()?)?;
     mount.remount()?;
     ensure!(
         files::sha256(&path)? == written,
-        "the bytes that came back are others"
+        "the content differs after the remount"
     );
-    limits(&mut cluster, mount.process().peak_memory()?)?;
+    check_peak_memory(&mut cluster, mount.process().peak_memory()?)?;
     cluster.finish([mount])
 }
 
-fn limits(cluster: &mut Cluster, mount: u64) -> Result<()> {
-    eprintln!("mount.dfs: peak {} MiB", mount / MIB);
-    ensure!(mount < 512 * MIB, "mount.dfs needed {} MiB", mount / MIB);
+fn check_peak_memory(cluster: &mut Cluster, mount_peak_bytes: u64) -> Result<()> {
+    eprintln!("mount.dfs: peak {} MiB", mount_peak_bytes / MIB);
+    ensure!(mount_peak_bytes < 512 * MIB, "mount.dfs needed {} MiB", mount_peak_bytes / MIB);
     for node in cluster.nodes() {
         let peak = node.peak_memory()?;
         eprintln!("{}: peak {} MiB", node.name(), peak / MIB);

@@ -31,14 +31,14 @@ impl MetricsPage {
             stream,
             "GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
         )?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        let (head, text) = answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        let (head, text) = response
             .split_once("\r\n\r\n")
             .context("no end of the headers")?;
         ensure!(
             head.starts_with("HTTP/1.1 200 ") && text.ends_with("# EOF\n"),
-            "{answer}"
+            "{response}"
         );
         let typed = text
             .lines()
@@ -84,7 +84,7 @@ fn cluster() -> Result<(Cluster, BTreeMap<String, String>)> {
     let mut cluster = Cluster::builder()
         .storage_flag("--scrub-interval", "1s")
         .faults()
-        .describe()?;
+        .build()?;
     let names: Vec<String> = cluster.nodes().map(|node| node.name().to_owned()).collect();
     let mut addresses = BTreeMap::new();
     for (number, name) in names.into_iter().enumerate() {
@@ -97,7 +97,7 @@ fn cluster() -> Result<(Cluster, BTreeMap<String, String>)> {
 }
 
 /// Checks that the leader's metrics agree with `dfsctl status --json`.
-fn agree(page: &MetricsPage, status: &Value) -> Result<()> {
+fn ensure_matches_status(page: &MetricsPage, status: &Value) -> Result<()> {
     let same = |series: &str, value: &Value| {
         let found = page.get(series)?;
         ensure!(
@@ -142,10 +142,10 @@ fn agree(page: &MetricsPage, status: &Value) -> Result<()> {
 }
 
 /// Waits until status and metrics agree, because they are not sampled at the same moment.
-fn until_they_agree(cluster: &Cluster, leader: &str) -> Result<()> {
+fn wait_metrics_match_status(cluster: &Cluster, leader: &str) -> Result<()> {
     let mut last = Ok(());
     let agreed = wait::until("metrics and status agree", || {
-        last = MetricsPage::fetch(leader).and_then(|page| agree(&page, &cluster.status()?));
+        last = MetricsPage::fetch(leader).and_then(|page| ensure_matches_status(&page, &cluster.status()?));
         last.is_ok()
     });
     agreed.and(last)
@@ -154,8 +154,8 @@ fn until_they_agree(cluster: &Cluster, leader: &str) -> Result<()> {
 #[test]
 fn metrics_agree_with_status() -> Result<()> {
     let (mut cluster, addresses) = cluster()?;
-    let at_mount = address(&cluster, 9)?;
-    let mount = cluster.mount_with(&format!("metrics_listen={at_mount}"))?;
+    let mount_address = address(&cluster, 9)?;
+    let mount = cluster.mount_with(&format!("metrics_listen={mount_address}"))?;
     let content = noise(1, 2 * CHUNK);
     files::write(&mount.join("f"), &content)?;
     ensure!(fs::read(mount.join("f"))? == content);
@@ -163,9 +163,9 @@ fn metrics_agree_with_status() -> Result<()> {
     files::write(&mount.join("d/f"), b"x")?;
     ensure!(errno(fs::remove_dir(mount.join("d"))) == libc::ENOTEMPTY);
     cluster.wait_healthy()?;
-    until_they_agree(&cluster, &addresses["meta-1"])?;
+    wait_metrics_match_status(&cluster, &addresses["meta-1"])?;
 
-    let page = MetricsPage::fetch(&at_mount)?;
+    let page = MetricsPage::fetch(&mount_address)?;
     let bytes = content.len() as f64;
     ensure!(page.get("dfs_mount_written_bytes_total")? == bytes + 1.0);
     ensure!(page.get("dfs_mount_read_bytes_total")? >= bytes);
@@ -179,7 +179,7 @@ fn metrics_agree_with_status() -> Result<()> {
         stored("storage-1")? + stored("storage-2")? + stored("storage-3")? >= 3.0 * (bytes + 1.0)
     );
 
-    every_name_is_documented(&addresses, &at_mount)?;
+    ensure_metrics_documented(&addresses, &mount_address)?;
 
     let status = cluster.status()?;
     let node = status["nodes"]
@@ -196,7 +196,7 @@ fn metrics_agree_with_status() -> Result<()> {
         let page = MetricsPage::fetch(&addresses["meta-1"]);
         page.is_ok_and(|page| page.get(&dead).is_ok())
     })?;
-    until_they_agree(&cluster, &addresses["meta-1"])?;
+    wait_metrics_match_status(&cluster, &addresses["meta-1"])?;
     ensure!(MetricsPage::fetch(&addresses["meta-1"])?.get("dfs_chunks_under_replicated")? == 3.0);
     cluster.start("storage-1")?;
     cluster.wait_healthy()?;
@@ -231,10 +231,10 @@ fn strided_reader_does_not_overfetch() -> Result<()> {
     }
     // Blocks of 64 KiB are verified, so an eighth has to be fetched. A hedged read may fetch a
     // block twice.
-    let part = sent()? - before;
-    let whole = content.len() as f64;
-    println!("{part} of {whole} bytes were fetched");
-    ensure!(part < whole / 2.0, "{part} of {whole} bytes were fetched");
+    let fetched_bytes = sent()? - before;
+    let file_bytes = content.len() as f64;
+    println!("{fetched_bytes} of {file_bytes} bytes were fetched");
+    ensure!(fetched_bytes < file_bytes / 2.0, "{fetched_bytes} of {file_bytes} bytes were fetched");
     // A sequential reader fetches everything.
     ensure!(fs::read(reader.join("f"))? == content);
     cluster.finish([writer, reader])
@@ -242,7 +242,7 @@ fn strided_reader_does_not_overfetch() -> Result<()> {
 
 /// Checks that docs/operations/monitoring.md lists exactly the metrics that exist, and that the alerting rules use no
 /// others.
-fn every_name_is_documented(addresses: &BTreeMap<String, String>, at_mount: &str) -> Result<()> {
+fn ensure_metrics_documented(addresses: &BTreeMap<String, String>, mount_address: &str) -> Result<()> {
     let text = fs::read_to_string(bins::repository().join("docs/operations/monitoring.md"))?;
     let (_, section) = text.split_once("### All metrics").context("the section")?;
     let rows = section
@@ -265,7 +265,7 @@ fn every_name_is_documented(addresses: &BTreeMap<String, String>, at_mount: &str
         let pages = addresses
             .values()
             .map(String::as_str)
-            .chain([at_mount])
+            .chain([mount_address])
             .map(MetricsPage::fetch);
         Ok(pages
             .collect::<Result<Vec<_>>>()?
@@ -284,10 +284,10 @@ fn every_name_is_documented(addresses: &BTreeMap<String, String>, at_mount: &str
 }
 
 #[test]
-fn a_server_works_while_its_address_for_metrics_is_taken() -> Result<()> {
+fn server_starts_while_metrics_address_is_in_use() -> Result<()> {
     let mut cluster = Cluster::builder()
         .expect_log("retries until the address is free")
-        .describe()?;
+        .build()?;
     let mut taken = BTreeMap::new();
     for (number, name) in ["meta-1", "storage-1"].into_iter().enumerate() {
         let address = address(&cluster, number)?;
@@ -296,9 +296,9 @@ fn a_server_works_while_its_address_for_metrics_is_taken() -> Result<()> {
     }
     cluster.start_all()?;
     for (name, (_, address)) in &taken {
-        let names_it = |line: &str| line.contains("--metrics-listen") && line.contains(address);
+        let mentions_address = |line: &str| line.contains("--metrics-listen") && line.contains(address);
         wait::until("the log names the option", || {
-            fs::read_to_string(cluster.log(name)).is_ok_and(|log| log.lines().any(names_it))
+            fs::read_to_string(cluster.log(name)).is_ok_and(|log| log.lines().any(mentions_address))
         })?;
     }
     for (busy, address) in taken.into_values() {
@@ -309,7 +309,7 @@ fn a_server_works_while_its_address_for_metrics_is_taken() -> Result<()> {
 }
 
 #[test]
-fn metrics_of_a_mount_survive_its_process() -> Result<()> {
+fn mount_metrics_survive_takeover() -> Result<()> {
     let expected = [
         "the FUSE server died; restarting it",
         "retries until the address is free",
@@ -320,7 +320,7 @@ fn metrics_of_a_mount_survive_its_process() -> Result<()> {
         .start()?;
     let address = address(&cluster, 9)?;
     let mount = DaemonMount::start(&cluster, "m", &format!("metrics_listen={address}"))?;
-    let until_restarts = |count: f64| {
+    let wait_restart_count = |count: f64| {
         wait::until("the process serves metrics", || {
             MetricsPage::fetch(&address).is_ok_and(|page| {
                 page.get("dfs_mount_restarts_total")
@@ -328,20 +328,20 @@ fn metrics_of_a_mount_survive_its_process() -> Result<()> {
             })
         })
     };
-    until_restarts(0.0)?;
+    wait_restart_count(0.0)?;
     let killed = mount.kill_server()?;
     mount.until_served_by_another(killed)?;
-    until_restarts(1.0)?;
+    wait_restart_count(1.0)?;
     // During an upgrade, the old process still has the address while the new one starts.
     mount.upgrade()?;
-    until_restarts(2.0)?;
+    wait_restart_count(2.0)?;
 
     // A mount whose address is taken works, and serves metrics once it can.
     let other = DaemonMount::start(&cluster, "other", &format!("metrics_listen={address}"))?;
     files::write(&other.join("f"), b"x")?;
     ensure!(fs::read(mount.join("f"))? == b"x");
     mount.unmount()?;
-    until_restarts(0.0)?;
+    wait_restart_count(0.0)?;
     other.unmount()?;
     cluster.finish([])
 }

@@ -126,9 +126,9 @@ fn run(root: &Path, op: &Op) -> Result<Vec<u8>, i32> {
 fn tree(dir: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
     let mut found = BTreeMap::new();
     let mut dirs = vec![PathBuf::new()];
-    while let Some(below) = dirs.pop() {
-        for entry in fs::read_dir(dir.join(&below))? {
-            let path = below.join(entry?.file_name());
+    while let Some(subdir) = dirs.pop() {
+        for entry in fs::read_dir(dir.join(&subdir))? {
+            let path = subdir.join(entry?.file_name());
             let meta = fs::symlink_metadata(dir.join(&path))?;
             let kind = meta.file_type();
             let content = if kind.is_dir() {
@@ -165,7 +165,7 @@ fn tree(dir: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
 
 fn ensure_plain(kind: fs::FileType) -> io::Result<()> {
     if kind.is_fifo() || kind.is_socket() {
-        Err(io::Error::other("nobody makes such things here"))
+        Err(io::Error::other("unexpected FIFO or socket"))
     } else {
         Ok(())
     }
@@ -177,13 +177,13 @@ fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
         .ok()
         .and_then(|text| text.parse().ok())
         .unwrap_or(CASES);
-    let kept = concat!(
+    let seed_file = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/proptest-regressions/model.txt"
     );
     let config = Config {
         cases,
-        failure_persistence: Some(Box::new(FileFailurePersistence::Direct(kept))),
+        failure_persistence: Some(Box::new(FileFailurePersistence::Direct(seed_file))),
         max_shrink_iters: 200,
         ..Config::default()
     };
@@ -196,29 +196,29 @@ fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
         fs::create_dir(&local)
             .and_then(|()| fs::create_dir(mounts[0].join(&name)))
             .map_err(fail)?;
-        wait::within("the directory", wait::SEEN_WITHIN, || {
+        wait::within("the directory is visible on all mounts", wait::SEEN_WITHIN, || {
             mounts.iter().all(|mount| mount.join(&name).is_dir())
         })
         .map_err(fail)?;
-        for (i, (op, who)) in steps.iter().enumerate() {
+        for (i, (op, mount_index)) in steps.iter().enumerate() {
             // Earlier changes by other mounts must have arrived here.
             let expected = tree(&local).map_err(fail)?;
-            wait::within("what another mount did", wait::SEEN_WITHIN, || {
-                tree(&mounts[*who].join(&name)).is_ok_and(|found| found == expected)
+            wait::within("the changes of the other mounts are visible", wait::SEEN_WITHIN, || {
+                tree(&mounts[*mount_index].join(&name)).is_ok_and(|found| found == expected)
             })
             .map_err(|error| fail(format!("before step {i}, {op:?}: {error:#}\n{expected:#?}")))?;
             let wanted = run(&local, op);
-            let found = run(&mounts[*who].join(&name), op);
+            let found = run(&mounts[*mount_index].join(&name), op);
             if wanted != found {
                 return Err(fail(format!(
                     "step {i}, {op:?}: {:?} instead of {:?}",
-                    short(&found),
-                    short(&wanted)
+                    summarize(&found),
+                    summarize(&wanted)
                 )));
             }
             // A mount sees its own changes immediately.
             let wanted = tree(&local).map_err(fail)?;
-            let found = tree(&mounts[*who].join(&name)).map_err(fail)?;
+            let found = tree(&mounts[*mount_index].join(&name)).map_err(fail)?;
             if wanted != found {
                 return Err(fail(format!(
                     "after step {i}, {op:?}: {found:#?}\ninstead of {wanted:#?}"
@@ -226,7 +226,7 @@ fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
             }
         }
         let left = tree(&local).map_err(fail)?;
-        wait::within("what another mount did last", wait::SEEN_WITHIN, || {
+        wait::within("the last change is visible", wait::SEEN_WITHIN, || {
             tree(&mounts[0].join(&name)).is_ok_and(|found| found == left)
         })
         .map_err(fail)?;
@@ -236,17 +236,17 @@ fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
     });
     match outcome {
         Ok(()) => Ok(()),
-        Err(TestError::Fail(why, steps)) => anyhow::bail!("{why}\nby {steps:#?}"),
-        Err(TestError::Abort(why)) => anyhow::bail!("{why}"),
+        Err(TestError::Fail(reason, steps)) => anyhow::bail!("{reason}\nby {steps:#?}"),
+        Err(TestError::Abort(reason)) => anyhow::bail!("{reason}"),
     }
 }
 
-fn short(outcome: &Result<Vec<u8>, i32>) -> Result<usize, i32> {
+fn summarize(outcome: &Result<Vec<u8>, i32>) -> Result<usize, i32> {
     outcome.as_ref().map(Vec::len).map_err(|errno| *errno)
 }
 
-fn fail(why: impl ToString) -> TestCaseError {
-    TestCaseError::fail(why.to_string())
+fn fail(reason: impl ToString) -> TestCaseError {
+    TestCaseError::fail(reason.to_string())
 }
 
 #[test]

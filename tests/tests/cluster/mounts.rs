@@ -21,10 +21,10 @@ use dfs_tests::{
 const HELPERS: [&str; 2] = ["/sbin/mount.dfs", "/sbin/mount.fuse.dfs"];
 
 /// Runs a program with user and group id `id` and the supplementary group `also`.
-fn as_user(id: u32, also: u32, program: &str, args: &[&str]) -> Result<cluster::Output> {
+fn as_user(id: u32, extra_group: u32, program: &str, args: &[&str]) -> Result<cluster::Output> {
     let uid = format!("--reuid={id}");
     let gid = format!("--regid={id}");
-    let groups = format!("--groups={also}");
+    let groups = format!("--groups={extra_group}");
     cluster::run(
         Path::new("setpriv"),
         &[&[&uid, &gid, &groups, program][..], args].concat(),
@@ -51,10 +51,10 @@ fn text(path: &Path) -> &str {
 /// The options of a mount as reported by the kernel.
 fn mount_options(path: &Path) -> Result<String> {
     let table = fs::read_to_string("/proc/self/mountinfo")?;
-    let place = text(path).replace(' ', "\\040");
+    let mount_point = text(path).replace(' ', "\\040");
     let line = table
         .lines()
-        .find(|line| line.split(' ').nth(4) == Some(&place));
+        .find(|line| line.split(' ').nth(4) == Some(&mount_point));
     Ok(line
         .with_context(|| format!("{} is not mounted", path.display()))?
         .to_owned())
@@ -74,15 +74,15 @@ fn root_mount_serves_all_users_with_permission_checks() -> Result<()> {
         chmod(path, mode)?;
     }
     std::os::unix::fs::chown(&shared, Some(0), Some(3))?;
-    let reads =
-        |path: &Path, also| as_user(1, also, "cat", &[text(path)]).map(|output| output.code == 0);
+    let can_read =
+        |path: &Path, extra_group| as_user(1, extra_group, "cat", &[text(path)]).map(|output| output.code == 0);
     ensure!(
-        reads(&open, 1)? && !reads(&closed, 1)?,
-        "bits for others count"
+        can_read(&open, 1)? && !can_read(&closed, 1)?,
+        "the permission bits for others apply"
     );
     ensure!(
-        !reads(&shared, 1)? && reads(&shared, 3)?,
-        "supplementary groups count"
+        !can_read(&shared, 1)? && can_read(&shared, 3)?,
+        "supplementary groups apply"
     );
     let denied = as_user(1, 1, "touch", &[text(&mount.join("new"))])?;
     ensure!(denied.stderr.contains("Permission denied"), "{denied:?}");
@@ -94,15 +94,15 @@ fn root_mount_serves_all_users_with_permission_checks() -> Result<()> {
     ensure!(as_user(1, 1, "touch", &[text(&own)])?.code == 0);
     ensure!(
         fs::metadata(&own)?.uid() == 1,
-        "a new file belongs to its maker"
+        "a new file belongs to its creator"
     );
     ensure!(
         as_user(2, 2, "rm", &["-f", text(&own)])?.code != 0,
-        "the sticky bit protects it"
+        "the sticky bit protects the file"
     );
     ensure!(
         as_user(2, 2, "chown", &["2", text(&own)])?.code != 0,
-        "only root gives files away"
+        "only root can change the owner"
     );
     ensure!(as_user(1, 1, "rm", &[text(&own)])?.code == 0);
     cluster.finish([mount])
@@ -121,7 +121,7 @@ fn setuid_and_devices_require_suid_and_dev_options() -> Result<()> {
     files::run("mknod", &["-m", "666", text(&null), "c", "1", "3"])?;
     ensure!(
         as_user(1, 1, text(&id), &["-u"])?.stdout.trim() == "0",
-        "set-user-id counts"
+        "the set-user-id bit takes effect"
     );
     fs::write(&null, b"gone")?;
     // As on any file system, writing to a program clears its set-user-id bit.
@@ -182,9 +182,9 @@ fn noallow_other_keeps_a_mount_to_root() -> Result<()> {
 }
 
 /// Unmounts a mount that was not started through [`Cluster::mount`], even if the test fails.
-struct Unmount(PathBuf);
+struct UnmountGuard(PathBuf);
 
-impl Drop for Unmount {
+impl Drop for UnmountGuard {
     fn drop(&mut self) {
         if is_mounted(&self.0) {
             let _ = Command::new("umount").arg("-l").arg(&self.0).status();
@@ -193,9 +193,9 @@ impl Drop for Unmount {
 }
 
 /// Makes `/dev/fuse` accessible to all users, as udev does, for the duration of a test.
-struct OpenDevice(u32);
+struct FuseDeviceAccess(u32);
 
-impl OpenDevice {
+impl FuseDeviceAccess {
     fn new() -> Result<Self> {
         let before = fs::metadata("/dev/fuse")?.mode() & 0o7777;
         chmod(Path::new("/dev/fuse"), 0o666)?;
@@ -203,7 +203,7 @@ impl OpenDevice {
     }
 }
 
-impl Drop for OpenDevice {
+impl Drop for FuseDeviceAccess {
     fn drop(&mut self) {
         let _ = chmod(Path::new("/dev/fuse"), self.0);
     }
@@ -212,11 +212,11 @@ impl Drop for OpenDevice {
 #[test]
 fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
     let cluster = Cluster::builder().start()?;
-    let _device = OpenDevice::new()?;
+    let _device = FuseDeviceAccess::new()?;
     open_to_all(&cluster)?;
-    let place = cluster.dir().join("of-a-user");
-    fs::create_dir(&place)?;
-    std::os::unix::fs::chown(&place, Some(1), Some(1))?;
+    let mount_point = cluster.dir().join("of-a-user");
+    fs::create_dir(&mount_point)?;
+    std::os::unix::fs::chown(&mount_point, Some(1), Some(1))?;
     // Copy the program to a place that the user can access.
     let program = cluster.dir().join("mount.dfs");
     fs::copy(bins::path("mount.dfs")?, &program)?;
@@ -226,39 +226,39 @@ fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
     fs::create_dir(&tools)?;
     fs::copy("/usr/bin/fusermount3", tools.join("fusermount3"))?;
     chmod(&tools.join("fusermount3"), 0o4755)?;
-    let search = format!("PATH={}:/usr/bin:/bin", text(&tools));
-    let _unmount = Unmount(place.clone());
+    let path_variable = format!("PATH={}:/usr/bin:/bin", text(&tools));
+    let _unmount = UnmountGuard(mount_point.clone());
     let mounted = as_user(
         1,
         1,
         "env",
         &[
-            &search,
+            &path_variable,
             text(&program),
             &cluster.meta_addresses(),
-            text(&place),
+            text(&mount_point),
         ],
     )?;
     ensure!(mounted.code == 0, "{mounted:?}");
-    let line = mount_options(&place)?;
+    let line = mount_options(&mount_point)?;
     ensure!(
         line.contains("nosuid") && line.contains("nodev") && line.contains("user_id=1"),
         "{line}"
     );
-    ensure!(as_user(1, 1, "ls", &[text(&place)])?.code == 0);
+    ensure!(as_user(1, 1, "ls", &[text(&mount_point)])?.code == 0);
     ensure!(
-        as_user(2, 2, "ls", &[text(&place)])?.code != 0 && fs::read_dir(&place).is_err(),
-        "not even root"
+        as_user(2, 2, "ls", &[text(&mount_point)])?.code != 0 && fs::read_dir(&mount_point).is_err(),
+        "other users, including root, have no access"
     );
     let rejected = as_user(
         1,
         1,
         text(&program),
-        &[&cluster.meta_addresses(), text(&place), "-o", "remount,ro"],
+        &[&cluster.meta_addresses(), text(&mount_point), "-o", "remount,ro"],
     )?;
     ensure!(rejected.code != 0, "{rejected:?}");
     // The file descriptor provided by fusermount3 also works for the next process.
-    ensure!(as_user(1, 1, "touch", &[text(&place.join("f"))])?.code == 0);
+    ensure!(as_user(1, 1, "touch", &[text(&mount_point.join("f"))])?.code == 0);
     let pid = |line: &str| {
         line.split_whitespace()
             .last()
@@ -272,8 +272,8 @@ fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
             .context("a process of the mount")?,
         libc::SIGKILL,
     )?;
-    ensure!(as_user(1, 1, "rm", &[text(&place.join("f"))])?.code == 0);
-    let unmounted = as_user(1, 1, "env", &[&search, "fusermount3", "-u", text(&place)])?;
+    ensure!(as_user(1, 1, "rm", &[text(&mount_point.join("f"))])?.code == 0);
+    let unmounted = as_user(1, 1, "env", &[&path_variable, "fusermount3", "-u", text(&mount_point)])?;
     ensure!(unmounted.code == 0, "{unmounted:?}");
     cluster.finish([])
 }
@@ -292,7 +292,7 @@ fn write_once_rejects_writes_to_committed_files() -> Result<()> {
     files::close(file)?;
     ensure!(
         fs::read(&path)? == b"one tw",
-        "its maker may go on writing until it closes"
+        "the creator can write until it closes the file"
     );
     for (what, outcome) in [
         ("append", File::options().append(true).open(&path)),
@@ -335,44 +335,44 @@ fn write_once_rejects_writes_to_committed_files() -> Result<()> {
 #[test]
 fn subtree_can_be_mounted() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let whole = cluster.mount()?;
-    fs::create_dir_all(whole.join("a/b/c"))?;
-    files::write(&whole.join("a/b/c/f"), b"x")?;
-    files::write(&whole.join("a/file"), b"x")?;
+    let root_mount = cluster.mount()?;
+    fs::create_dir_all(root_mount.join("a/b/c"))?;
+    files::write(&root_mount.join("a/b/c/f"), b"x")?;
+    files::write(&root_mount.join("a/file"), b"x")?;
     let source = format!("{}:/a/b", cluster.meta_addresses());
-    let part = Mount::start(
+    let subtree = Mount::start(
         &source,
         &cluster.dir().join("part"),
         "",
         cluster.log("part"),
     )?;
-    ensure!(mount_options(part.path())?.contains(&source));
-    ensure!(fs::read(part.join("c/f"))? == b"x");
-    ensure!(files::names(part.path())? == ["c"]);
+    ensure!(mount_options(subtree.path())?.contains(&source));
+    ensure!(fs::read(subtree.join("c/f"))? == b"x");
+    ensure!(files::names(subtree.path())? == ["c"]);
     // Neither `..` nor its inode number leads out of the subtree.
     ensure!(
-        part.join("c/../../of-nobody")
+        subtree.join("c/../../of-nobody")
             .parent()
             .is_some_and(|path| !path.join("file").exists())
     );
-    let above = fs::metadata(part.join(".."))?;
+    let above = fs::metadata(subtree.join(".."))?;
     ensure!(
         above.ino() == fs::metadata(cluster.dir())?.ino()
             && above.dev() == fs::metadata(cluster.dir())?.dev()
     );
-    let listed = files::run("ls", &["-ai", text(part.path())])?;
+    let listed = files::run("ls", &["-ai", text(subtree.path())])?;
     let numbers: Vec<_> = listed
         .lines()
         .filter_map(|line| line.split_whitespace().next())
         .take(2)
         .collect();
     ensure!(
-        numbers[0] == fs::metadata(whole.join("a/b"))?.ino().to_string(),
+        numbers[0] == fs::metadata(root_mount.join("a/b"))?.ino().to_string(),
         "{listed}"
     );
-    files::write(&part.join("g"), b"y")?;
-    wait::within("the other mount sees it", wait::SEEN_WITHIN, || {
-        fs::read(whole.join("a/b/g")).is_ok()
+    files::write(&subtree.join("g"), b"y")?;
+    wait::within("the other mount sees the file", wait::SEEN_WITHIN, || {
+        fs::read(root_mount.join("a/b/g")).is_ok()
     })?;
     for (path, word) in [
         ("/a/none", "/a/none"),
@@ -390,19 +390,19 @@ fn subtree_can_be_mounted() -> Result<()> {
         );
     }
     // When the mounted directory is removed, operations fail with a clear error, and umount still works.
-    fs::remove_dir_all(whole.join("a/b"))?;
+    fs::remove_dir_all(root_mount.join("a/b"))?;
     let is_stale = |error: std::io::Error| error.raw_os_error() == Some(libc::ESTALE);
-    wait::within("the mount notices", wait::SEEN_WITHIN, || {
-        fs::metadata(part.path()).is_err_and(is_stale)
+    wait::within("the subtree mount returns ESTALE", wait::SEEN_WITHIN, || {
+        fs::metadata(subtree.path()).is_err_and(is_stale)
     })?;
-    cluster.finish([part, whole])
+    cluster.finish([subtree, root_mount])
 }
 
 /// The links that mount(8) needs. Missing ones are created and later removed.
 #[derive(Default)]
-struct Helpers(Vec<&'static str>);
+struct MountHelperLinks(Vec<&'static str>);
 
-impl Helpers {
+impl MountHelperLinks {
     fn install() -> Result<Self> {
         let mut made = Self::default();
         for path in HELPERS {
@@ -415,7 +415,7 @@ impl Helpers {
     }
 }
 
-impl Drop for Helpers {
+impl Drop for MountHelperLinks {
     fn drop(&mut self) {
         for path in &self.0 {
             let _ = fs::remove_file(path);
@@ -426,50 +426,50 @@ impl Drop for Helpers {
 #[test]
 fn mount_fstab_remount_and_umount_work() -> Result<()> {
     let cluster = Cluster::builder().start()?;
-    let _helpers = Helpers::install()?;
-    let place = cluster.dir().join("a place");
+    let _helpers = MountHelperLinks::install()?;
+    let mount_point = cluster.dir().join("a place");
     let source = format!("{}:/", cluster.meta_addresses());
-    fs::create_dir(&place)?;
-    let _unmount = Unmount(place.clone());
+    fs::create_dir(&mount_point)?;
+    let _unmount = UnmountGuard(mount_point.clone());
     files::run(
         "mount",
         &[
             "-t",
             "dfs",
             &source,
-            text(&place),
+            text(&mount_point),
             "-o",
             "rw,noatime,nofail,_netdev,x-systemd.automount",
         ],
     )?;
-    files::write(&place.join("f"), b"x")?;
-    let mountpoint = cluster::run(Path::new("mountpoint"), &["-q", text(&place)])?;
+    files::write(&mount_point.join("f"), b"x")?;
+    let mountpoint = cluster::run(Path::new("mountpoint"), &["-q", text(&mount_point)])?;
     ensure!(mountpoint.code == 0, "{mountpoint:?}");
-    files::run("mount", &["-o", "remount,ro", text(&place)])?;
-    ensure!(errno(File::create(place.join("g"))) == libc::EROFS);
+    files::run("mount", &["-o", "remount,ro", text(&mount_point)])?;
+    ensure!(errno(File::create(mount_point.join("g"))) == libc::EROFS);
     let program = bins::path("mount.dfs")?;
-    let own = cluster::run(&program, &[&source, text(&place), "-o", "remount,rw,nodev"])?;
+    let own = cluster::run(&program, &[&source, text(&mount_point), "-o", "remount,rw,nodev"])?;
     ensure!(own.code == 0, "{own:?}");
-    files::write(&place.join("g"), b"y")?;
-    files::run("umount", &[text(&place)])?;
+    files::write(&mount_point.join("g"), b"y")?;
+    files::run("umount", &[text(&mount_point)])?;
     // A line of fstab in a separate file. Spaces are written as \040 there.
     let fstab = cluster.dir().join("fstab");
     let options = "_netdev,nofail,user,noexec,x-systemd.automount,x-systemd.idle-timeout=60,attr_timeout=5,timeout=10s";
-    let blank = text(&place).replace(' ', "\\040");
-    fs::write(&fstab, format!("{source} {blank} dfs {options} 0 0\n"))?;
-    files::run("mount", &["-T", text(&fstab), text(&place)])?;
-    ensure!(fs::read(place.join("g"))? == b"y");
-    ensure!(mount_options(&place)?.contains("noexec"));
-    files::run("umount", &[text(&place)])?;
+    let escaped_path = text(&mount_point).replace(' ', "\\040");
+    fs::write(&fstab, format!("{source} {escaped_path} dfs {options} 0 0\n"))?;
+    files::run("mount", &["-T", text(&fstab), text(&mount_point)])?;
+    ensure!(fs::read(mount_point.join("g"))? == b"y");
+    ensure!(mount_options(&mount_point)?.contains("noexec"));
+    files::run("umount", &[text(&mount_point)])?;
     let unknown = cluster::run(
         Path::new("mount"),
-        &["-t", "dfs", &source, text(&place), "-o", "colour=red"],
+        &["-t", "dfs", &source, text(&mount_point), "-o", "colour=red"],
     )?;
     ensure!(
         unknown.code != 0 && unknown.stderr.contains("colour=red"),
         "{unknown:?}"
     );
-    let none = cluster::run(&program, &[&source, text(&place), "-o", "remount,ro"])?;
+    let none = cluster::run(&program, &[&source, text(&mount_point), "-o", "remount,ro"])?;
     ensure!(
         none.code != 0 && none.stderr.contains("not a dfs mount"),
         "{none:?}"
@@ -481,17 +481,17 @@ fn mount_fstab_remount_and_umount_work() -> Result<()> {
 fn missing_prerequisites_are_reported() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let program = bins::path("mount.dfs")?;
-    let place = text(dir.path());
-    let away = cluster::run(&program, &["127.0.0.1:1:/x", place, "-o", "timeout=2s"])?;
+    let mount_point = text(dir.path());
+    let unreachable = cluster::run(&program, &["127.0.0.1:1:/x", mount_point, "-o", "timeout=2s"])?;
     ensure!(
-        away.code == 32 && away.stderr.contains("127.0.0.1:1") && away.stderr.contains("dfsctl"),
-        "{away:?}"
+        unreachable.code == 32 && unreachable.stderr.contains("127.0.0.1:1") && unreachable.stderr.contains("dfsctl"),
+        "{unreachable:?}"
     );
     // Without the device, in a mount namespace with an empty /dev.
     let cluster = Cluster::builder().start()?;
     let empty_dev = "mount -t tmpfs none /dev && mknod -m 666 /dev/null c 1 3";
     let without_device = format!(
-        "{empty_dev} && exec {} {} {place}",
+        "{empty_dev} && exec {} {} {mount_point}",
         text(&program),
         cluster.meta_addresses()
     );

@@ -101,7 +101,7 @@ fn errors_of_names() -> Result<()> {
     let mount = cluster.mount()?;
     fs::create_dir(mount.join("d"))?;
     files::write(&mount.join("d/f"), b"x")?;
-    for (what, errno, want) in [
+    for (what, errno, expected) in [
         (
             "mkdir over file",
             files::errno(fs::create_dir(mount.join("d/f"))),
@@ -143,7 +143,7 @@ fn errors_of_names() -> Result<()> {
             libc::EISDIR,
         ),
     ] {
-        ensure!(errno == want, "{what}: errno {errno}, want {want}");
+        ensure!(errno == expected, "{what}: errno {errno}, want {expected}");
     }
     cluster.finish([mount])
 }

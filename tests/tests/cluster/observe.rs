@@ -21,7 +21,7 @@ fn json(output: &Output) -> Result<Value> {
     serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))
 }
 
-fn expect(cluster: &Cluster, code: i32, args: &[&str]) -> Result<Output> {
+fn run_expecting_code(cluster: &Cluster, code: i32, args: &[&str]) -> Result<Output> {
     let output = cluster.dfsctl(args)?;
     ensure!(
         output.code == code,
@@ -44,7 +44,7 @@ fn upload(cluster: &Cluster, name: &str, seed: u64, bytes: usize) -> Result<()> 
 }
 
 fn events(cluster: &Cluster, kind: &str) -> Result<Vec<Value>> {
-    let output = expect(cluster, 0, &["events", "--json", "--kind", kind, "-n", "0"])?;
+    let output = run_expecting_code(cluster, 0, &["events", "--json", "--kind", kind, "-n", "0"])?;
     Ok(json(&output)?.as_array().context("an array")?.clone())
 }
 
@@ -73,15 +73,15 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
         })
     })?;
     // Two replicas are left, and there is no node for a third, so the next failure leaves one.
-    let output = expect(&cluster, 5, &["status", "--json"])?;
+    let output = run_expecting_code(&cluster, 5, &["status", "--json"])?;
     let status = json(&output)?;
     ensure!(
         status["replicas"][2]["chunks"] == 5 && status["replicas"][3]["chunks"] == 0,
         "{status}"
     );
-    let cost = &node(&status, "storage-2")?["failure_impact"];
+    let impact = &node(&status, "storage-2")?["failure_impact"];
     ensure!(
-        cost["endangered_chunks"] == 5 && cost["lost_chunks"] == 0,
+        impact["endangered_chunks"] == 5 && impact["lost_chunks"] == 0,
         "{status}"
     );
     let text = cluster.dfsctl(&["status"])?.stdout;
@@ -105,29 +105,29 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
     );
     cluster.start("storage-1")?;
     cluster.wait_healthy()?;
-    let restart_after_crash = wait::until_some("it is alive in the log", || {
+    let alive_event = wait::until_some("the node's return is in the event log", || {
         events(&cluster, "node-state")
             .ok()?
             .pop()
             .filter(|event| event["fields"]["to"] == "alive")
     })?;
     ensure!(
-        restart_after_crash["fields"]["from"] == "dead"
-            && restart_after_crash["severity"] == "info",
-        "{restart_after_crash}"
+        alive_event["fields"]["from"] == "dead"
+            && alive_event["severity"] == "info",
+        "{alive_event}"
     );
     cluster.finish([])
 }
 
 /// Waits until the reclaimable space in the status satisfies `is_expected`. The error contains the
 /// last value.
-fn until_held(cluster: &Cluster, what: &str, is_expected: impl Fn(&Value) -> bool) -> Result<()> {
-    let mut held = Value::Null;
+fn wait_reclaimable(cluster: &Cluster, what: &str, is_expected: impl Fn(&Value) -> bool) -> Result<()> {
+    let mut reclaimable = Value::Null;
     let waited = wait::until(what, || {
-        held = cluster.status().unwrap_or_default()["reclaimable"].clone();
-        is_expected(&held)
+        reclaimable = cluster.status().unwrap_or_default()["reclaimable"].clone();
+        is_expected(&reclaimable)
     });
-    waited.with_context(|| held.to_string())
+    waited.with_context(|| reclaimable.to_string())
 }
 
 #[test]
@@ -143,15 +143,15 @@ fn removed_file_shows_as_garbage_then_pending_delete() -> Result<()> {
     let mut cluster = builder.meta_flag("--gc-grace", "1h").start()?;
     upload(&cluster, "/f", 1, 2 * CHUNK)?;
     cluster.dfsctl_ok(&["rm", "/f"])?;
-    until_held(&cluster, "it is garbage and nothing else", |held| {
-        let garbage = &held["garbage"];
-        let is_all = garbage["chunks"] == 2
+    wait_reclaimable(&cluster, "the file's chunks count only as garbage", |reclaimable| {
+        let garbage = &reclaimable["garbage"];
+        let counts_match = garbage["chunks"] == 2
             && garbage["replicas"] == 6
             && garbage["replica_bytes"] == 6 * CHUNK;
-        is_all
-            && held["pending_deletes"] == serde_json::json!([])
-            && held["orphan_replicas"] == 0
-            && held["uncommitted_bytes"] == 0
+        counts_match
+            && reclaimable["pending_deletes"] == serde_json::json!([])
+            && reclaimable["orphan_replicas"] == 0
+            && reclaimable["uncommitted_bytes"] == 0
     })?;
     let text = cluster.dfsctl(&["status"])?.stdout;
     ensure!(
@@ -164,19 +164,19 @@ fn removed_file_shows_as_garbage_then_pending_delete() -> Result<()> {
     cluster.stop("meta-1")?;
     cluster.node("meta-1").set_flag("--gc-grace", "1s");
     cluster.start("meta-1")?;
-    until_held(
+    wait_reclaimable(
         &cluster,
-        "only the node that is away has copies to delete",
-        |held| {
-            let on = &held["pending_deletes"][0];
-            let is_all =
-                on["node"] == "storage-3" && on["replicas"] == 2 && on["bytes"] == 2 * CHUNK;
-            is_all && held["pending_deletes"][1].is_null() && held["garbage"]["chunks"] == 0
+        "only the killed node has pending deletes",
+        |reclaimable| {
+            let pending = &reclaimable["pending_deletes"][0];
+            let counts_match =
+                pending["node"] == "storage-3" && pending["replicas"] == 2 && pending["bytes"] == 2 * CHUNK;
+            counts_match && reclaimable["pending_deletes"][1].is_null() && reclaimable["garbage"]["chunks"] == 0
         },
     )?;
     cluster.start("storage-3")?;
-    until_held(&cluster, "it has deleted them", |held| {
-        held["pending_deletes"] == serde_json::json!([])
+    wait_reclaimable(&cluster, "no delete is pending", |reclaimable| {
+        reclaimable["pending_deletes"] == serde_json::json!([])
     })?;
     cluster.finish([])
 }
@@ -199,13 +199,13 @@ fn orphans_of_killed_writer_show_in_status() -> Result<()> {
     mount.kill()?;
     drop(input);
     writer.wait()?;
-    until_held(&cluster, "the copies belong to no file", |held| {
+    wait_reclaimable(&cluster, "the replicas count as orphans", |reclaimable| {
         // A slow upload may have been repeated, and the size of footers is only estimated.
-        let copies = cluster.count_chunk_files().unwrap_or(0);
-        let is_near = |bytes: u64| bytes.abs_diff((copies * CHUNK) as u64) < 1 << 20;
-        copies >= 9
-            && held["orphan_replicas"] == copies
-            && held["uncommitted_bytes"].as_u64().is_some_and(is_near)
+        let replicas = cluster.count_chunk_files().unwrap_or(0);
+        let is_near = |bytes: u64| bytes.abs_diff((replicas * CHUNK) as u64) < 1 << 20;
+        replicas >= 9
+            && reclaimable["orphan_replicas"] == replicas
+            && reclaimable["uncommitted_bytes"].as_u64().is_some_and(is_near)
     })?;
     let text = cluster.dfsctl(&["status"])?.stdout;
     ensure!(
@@ -220,7 +220,7 @@ fn fsck_probes_disks_and_triggers_repair() -> Result<()> {
     let mut cluster = Cluster::builder().faults().expect_log("corrupt").start()?;
     upload(&cluster, "/d/one", 1, 2 * CHUNK)?;
     upload(&cluster, "/d/two", 2, CHUNK + 1)?;
-    let clean = json(&expect(&cluster, 0, &["fsck", "--verify", "--json"])?)?;
+    let clean = json(&run_expecting_code(&cluster, 0, &["fsck", "--verify", "--json"])?)?;
     ensure!(
         clean["files"] == 2 && clean["chunks"] == 4 && clean["replicas"] == 12,
         "{clean}"
@@ -237,27 +237,27 @@ fn fsck_probes_disks_and_triggers_repair() -> Result<()> {
             .dfsctl(&["ls", "/d"])
             .is_ok_and(|output| output.stdout == "link\none\npipe\ntwo\n")
     })?;
-    let clean = json(&expect(&cluster, 0, &["fsck", "--json"])?)?;
+    let clean = json(&run_expecting_code(&cluster, 0, &["fsck", "--json"])?)?;
     ensure!(clean["files"] == 2 && clean["lost"] == 0, "{clean}");
-    let listed = json(&expect(&cluster, 0, &["list", "--json"])?)?;
+    let listed = json(&run_expecting_code(&cluster, 0, &["list", "--json"])?)?;
     ensure!(
         listed.as_array().is_some_and(|files| files.len() == 2),
         "{listed}"
     );
     ensure!(
-        expect(&cluster, 0, &["ls", "/d/one"])?.stdout == "/d/one\n",
-        "a path has its slash"
+        run_expecting_code(&cluster, 0, &["ls", "/d/one"])?.stdout == "/d/one\n",
+        "`ls` of a file prints its absolute path"
     );
     // A replica disappears without the node noticing, and a bit flips in another one.
-    let copies = cluster.chunk_files("storage-3")?;
-    fs::remove_file(&copies[0])?;
-    let mut bytes = fs::read(&copies[1])?;
+    let replicas = cluster.chunk_files("storage-3")?;
+    fs::remove_file(&replicas[0])?;
+    let mut bytes = fs::read(&replicas[1])?;
     bytes[0] ^= 1;
-    fs::write(&copies[1], bytes)?;
+    fs::write(&replicas[1], bytes)?;
     // A third replica cannot be read at all, as on a bad sector. The others must still be checked.
-    fs::remove_file(&copies[2])?;
-    fs::create_dir(&copies[2])?;
-    let found = json(&expect(&cluster, 5, &["fsck", "/d", "--verify", "--json"])?)?;
+    fs::remove_file(&replicas[2])?;
+    fs::create_dir(&replicas[2])?;
+    let found = json(&run_expecting_code(&cluster, 5, &["fsck", "/d", "--verify", "--json"])?)?;
     ensure!(
         found["missing_replicas"] == 1 && found["corrupt_replicas"] == 2 && found["lost"] == 0,
         "{found}"
@@ -276,12 +276,12 @@ fn fsck_probes_disks_and_triggers_repair() -> Result<()> {
         found["findings"].to_string().contains("storage-3"),
         "{found}"
     );
-    wait::until("they are replaced", || {
+    wait::until("the bad replicas are replaced", || {
         cluster
             .dfsctl(&["fsck", "--verify"])
             .is_ok_and(|output| output.code == 0)
     })?;
-    let corrupt = wait::until_some("it is in the log", || {
+    let corrupt = wait::until_some("the corruption is in the event log", || {
         events(&cluster, "replica-corrupt").ok()?.pop()
     })?;
     ensure!(
@@ -292,7 +292,7 @@ fn fsck_probes_disks_and_triggers_repair() -> Result<()> {
         events(&cluster, "repair-progress").ok()?.pop()
     })?;
     ensure!(repaired["fields"]["live"] == 2, "{repaired}");
-    let done = wait::until_some("and its end", || {
+    let done = wait::until_some("the end of the repair is in the event log", || {
         events(&cluster, "repair-done").ok()?.pop()
     })?;
     ensure!(
@@ -313,7 +313,7 @@ fn fsck_and_explain_name_file_without_intact_replica() -> Result<()> {
         .start()?;
     upload(&cluster, "/lost", 1, 1000)?;
     upload(&cluster, "/kept", 2, 1000)?;
-    let lost = expect(&cluster, 0, &["stat", "/lost", "--json"])?;
+    let lost = run_expecting_code(&cluster, 0, &["stat", "/lost", "--json"])?;
     let id = json(&lost)?["file_id"]
         .as_str()
         .context("an id")?
@@ -331,12 +331,12 @@ fn fsck_and_explain_name_file_without_intact_replica() -> Result<()> {
             }
         }
     }
-    let found = json(&expect(&cluster, 7, &["fsck", "--verify", "--json"])?)?;
+    let found = json(&run_expecting_code(&cluster, 7, &["fsck", "--verify", "--json"])?)?;
     ensure!(
         found["lost"] == 1 && found["findings"][0]["path"] == "/lost",
         "{found}"
     );
-    let text = expect(&cluster, 7, &["explain", "/lost", "--verify"])?.stdout;
+    let text = run_expecting_code(&cluster, 7, &["explain", "/lost", "--verify"])?.stdout;
     ensure!(
         text.starts_with("/lost: unavailable") && text.contains("NO GOOD REPLICA"),
         "{text}"
@@ -345,12 +345,12 @@ fn fsck_and_explain_name_file_without_intact_replica() -> Result<()> {
         !text.contains("being replaced"),
         "there is nothing to replace them with: {text}"
     );
-    let fine = expect(&cluster, 0, &["explain", "/kept", "--verify"])?.stdout;
+    let fine = run_expecting_code(&cluster, 0, &["explain", "/kept", "--verify"])?.stdout;
     ensure!(
         fine.starts_with("/kept: good") && fine.contains("3 good replicas"),
         "{fine}"
     );
-    let found = expect(&cluster, 0, &["explain", "/kept"])?.stdout;
+    let found = run_expecting_code(&cluster, 0, &["explain", "/kept"])?.stdout;
     ensure!(
         found.contains("3 replicas found") && !found.contains("3 good replicas"),
         "{found}"
@@ -359,7 +359,7 @@ fn fsck_and_explain_name_file_without_intact_replica() -> Result<()> {
 }
 
 #[test]
-fn fsck_finds_nothing_when_a_node_came_back_with_an_empty_disk() -> Result<()> {
+fn fsck_is_clean_after_node_returns_wiped() -> Result<()> {
     let mut cluster = Cluster::builder().storages(4).faults().start()?;
     upload(&cluster, "/f", 1, 3 * CHUNK)?;
     cluster.wait_healthy()?;
@@ -374,7 +374,7 @@ fn fsck_finds_nothing_when_a_node_came_back_with_an_empty_disk() -> Result<()> {
     cluster.kill(victim)?;
     fs::remove_dir_all(cluster.data_dir(victim))?;
     cluster.start(victim)?;
-    wait::until("the old identity is dead and a new one there", || {
+    wait::until("the old node id is dead and the new one is alive", || {
         let states = |nodes: &[Value]| -> Vec<String> {
             let named = nodes.iter().filter(|node| node["name"] == victim);
             named
@@ -388,14 +388,14 @@ fn fsck_finds_nothing_when_a_node_came_back_with_an_empty_disk() -> Result<()> {
         })
     })?;
     cluster.wait_healthy()?;
-    let found = json(&expect(&cluster, 0, &["fsck", "--verify", "--json"])?)?;
+    let found = json(&run_expecting_code(&cluster, 0, &["fsck", "--verify", "--json"])?)?;
     ensure!(
         found["missing_replicas"] == 0 && found["unreachable"] == Value::Array(vec![]),
         "{found}"
     );
-    expect(&cluster, 0, &["explain", "/f"])?;
-    let copies = &json(&expect(&cluster, 0, &["stat", "/f", "--json"])?)?["layout"]["replicas"];
-    ensure!(*copies == serde_json::json!({ "3": 3 }), "{copies}");
+    run_expecting_code(&cluster, 0, &["explain", "/f"])?;
+    let replicas = &json(&run_expecting_code(&cluster, 0, &["stat", "/f", "--json"])?)?["layout"]["replicas"];
+    ensure!(*replicas == serde_json::json!({ "3": 3 }), "{replicas}");
     cluster.finish([])
 }
 
@@ -408,12 +408,12 @@ fn fsck_reports_unreachable_nodes_and_never_hangs() -> Result<()> {
         .start()?;
     upload(&cluster, "/f", 1, 3 * CHUNK)?;
     cluster.node("storage-2").signal(libc::SIGSTOP)?;
-    let begun = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let output = cluster.dfsctl(&["--rpc-timeout", "1s", "fsck", "--json"])?;
     ensure!(
-        begun.elapsed() < wait::TIMEOUT,
+        started_at.elapsed() < wait::TIMEOUT,
         "it took {:?}",
-        begun.elapsed()
+        started_at.elapsed()
     );
     let found = json(&output)?;
     ensure!(found["unreachable"][0]["node"] == "storage-2", "{found}");
@@ -436,12 +436,12 @@ fn explain_names_the_node_that_readers_wait_for() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     upload(&cluster, "/f", 1, CHUNK)?;
     cluster.wait_healthy()?;
-    let pid = cluster.node("storage-2").pid().context("it runs")?;
-    let is_told = AtomicBool::new(false);
+    let pid = cluster.node("storage-2").pid().context("the node is running")?;
+    let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         // The node responds to all requests, but slowly.
-        let halting = scope.spawn(|| -> Result<()> {
-            while !is_told.load(Ordering::Relaxed) {
+        let pauser = scope.spawn(|| -> Result<()> {
+            while !stop.load(Ordering::Relaxed) {
                 process::send(pid, libc::SIGSTOP)?;
                 thread::sleep(Duration::from_millis(600));
                 process::send(pid, libc::SIGCONT)?;
@@ -449,7 +449,7 @@ fn explain_names_the_node_that_readers_wait_for() -> Result<()> {
             }
             Ok(())
         });
-        let response = wait::until("it is named", || {
+        let response = wait::until("`explain` names the slow node", || {
             let response = cluster.dfsctl(&["explain", "/f"]);
             response.is_ok_and(|response| {
                 response.code == 5
@@ -457,8 +457,8 @@ fn explain_names_the_node_that_readers_wait_for() -> Result<()> {
                     && response.stdout.contains("storage-2 took")
             })
         });
-        is_told.store(true, Ordering::Relaxed);
-        halting.join().expect("does not panic").and(response)
+        stop.store(true, Ordering::Relaxed);
+        pauser.join().expect("does not panic").and(response)
     })?;
     cluster.finish([])
 }
@@ -477,7 +477,7 @@ fn explain_names_the_writer() -> Result<()> {
         writers.len() == 1
             && writers[0]["client"]
                 .as_str()
-                .is_some_and(|who| !who.is_empty()),
+                .is_some_and(|client| !client.is_empty()),
         "{explained}"
     );
     files::close(writing)?;
@@ -485,11 +485,11 @@ fn explain_names_the_writer() -> Result<()> {
 }
 
 #[test]
-fn a_file_leads_to_its_chunks_and_a_chunk_to_its_file() -> Result<()> {
+fn explain_maps_between_files_and_chunks() -> Result<()> {
     let cluster = Cluster::builder().start()?;
     upload(&cluster, "f", 1, CHUNK + 5)?;
     upload(&cluster, "empty", 2, 0)?;
-    let explained = json(&expect(
+    let explained = json(&run_expecting_code(
         &cluster,
         0,
         &["explain", "/f", "--chunks", "--json"],
@@ -506,18 +506,18 @@ fn a_file_leads_to_its_chunks_and_a_chunk_to_its_file() -> Result<()> {
         "{explained}"
     );
     let id = layout[1]["chunk"].as_str().context("an id")?;
-    let chunk = json(&expect(&cluster, 0, &["explain", id, "--json"])?)?;
+    let chunk = json(&run_expecting_code(&cluster, 0, &["explain", id, "--json"])?)?;
     ensure!(
         chunk["path"] == "/f" && chunk["live"] == 3 && chunk["chunk_id"] == id,
         "{chunk}"
     );
-    ensure!(expect(&cluster, 0, &["explain", id])?.stdout.contains("/f"));
+    ensure!(run_expecting_code(&cluster, 0, &["explain", id])?.stdout.contains("/f"));
     // A chunk that no file references, and a file without chunks.
-    let nobodys = "7".repeat(64);
-    for command in [&["explain", &nobodys][..], &["repair", "now", &nobodys]] {
-        expect(&cluster, 3, command)?;
+    let unreferenced_id = "7".repeat(64);
+    for command in [&["explain", &unreferenced_id][..], &["repair", "now", &unreferenced_id]] {
+        run_expecting_code(&cluster, 3, command)?;
     }
-    expect(&cluster, 0, &["repair", "now", "/empty"])?;
+    run_expecting_code(&cluster, 0, &["repair", "now", "/empty"])?;
     cluster.finish([])
 }
 
@@ -531,7 +531,7 @@ fn explain_names_the_readers_and_the_earlier_versions() -> Result<()> {
     let current = fs::File::open(mount.join("f"))?;
     let explain = || json(&cluster.dfsctl(&["explain", "/f", "--json"])?);
     wait::until("the leader knows the readers", || {
-        let readers = |of: &Value| of.as_array().map_or(0, Vec::len);
+        let readers = |list: &Value| list.as_array().map_or(0, Vec::len);
         explain().is_ok_and(|response| {
             readers(&response["readers"]) == 1 && readers(&response["earlier"][0]["readers"]) == 1
         })
@@ -545,7 +545,7 @@ fn explain_names_the_readers_and_the_earlier_versions() -> Result<()> {
     ensure!(
         response["readers"][0]["client"]
             .as_str()
-            .is_some_and(|who| !who.is_empty()),
+            .is_some_and(|client| !client.is_empty()),
         "{response}"
     );
     let text = cluster.dfsctl(&["explain", "/f"])?.stdout;
@@ -558,7 +558,7 @@ fn explain_names_the_readers_and_the_earlier_versions() -> Result<()> {
 }
 
 #[test]
-fn events_survive_a_change_of_the_leader_and_can_be_followed() -> Result<()> {
+fn events_survive_failover_and_can_be_followed() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let log = cluster.dir().join("followed");
     let mut follow = process::command(&bins::path("dfsctl")?)
@@ -574,13 +574,13 @@ fn events_survive_a_change_of_the_leader_and_can_be_followed() -> Result<()> {
         .stdout(fs::File::create(&log)?)
         .stderr(Stdio::null())
         .spawn()?;
-    wait::until("the newest event", || {
+    wait::until("the newest event is printed", || {
         fs::read_to_string(&log).is_ok_and(|text| !text.is_empty())
     })?;
     let before = events(&cluster, "node-registered")?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || {
+    wait::until("a new leader is elected", || {
         cluster.leader().is_ok_and(|new| new != leader)
     })?;
     cluster.start(&leader)?;
@@ -608,6 +608,6 @@ fn events_survive_a_change_of_the_leader_and_can_be_followed() -> Result<()> {
         numbers.windows(2).all(|pair| pair[0] < pair[1]),
         "{numbers:?}"
     );
-    expect(&cluster, 2, &["events", "--kind", "no-such-kind"])?;
+    run_expecting_code(&cluster, 2, &["events", "--kind", "no-such-kind"])?;
     cluster.finish([])
 }

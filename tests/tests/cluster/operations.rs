@@ -58,10 +58,10 @@ use rustix::{
 };
 
 /// A user and group id other than those of root and of the owner.
-const STRANGER: u32 = 4711;
+const OTHER_USER_ID: u32 = 4711;
 
 /// A cluster with one mount.
-fn mounted() -> Result<(Cluster, Mount)> {
+fn start_with_mount() -> Result<(Cluster, Mount)> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     Ok((cluster, mount))
@@ -81,7 +81,7 @@ fn open(path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
 }
 
 /// Creates a file with this content and commits it.
-fn file(path: &Path, content: &[u8]) -> Result<()> {
+fn write_file(path: &Path, content: &[u8]) -> Result<()> {
     dfs_tests::files::write(path, content).with_context(|| path.display().to_string())
 }
 
@@ -95,7 +95,7 @@ fn write_all(file: &OwnedFd, content: &[u8], offset: u64) -> Result<()> {
 }
 
 /// Reads the whole content of an open file from its start.
-fn content(file: &OwnedFd) -> Result<Vec<u8>> {
+fn read_content(file: &OwnedFd) -> Result<Vec<u8>> {
     let mut all = Vec::new();
     let mut piece = vec![0; 1 << 20];
     loop {
@@ -106,9 +106,10 @@ fn content(file: &OwnedFd) -> Result<Vec<u8>> {
     }
 }
 
-/// Starts a shell script that waits for the end of its input, which `wait_with_output` sends. A
-/// process that is started later would commit the file being written, because it closes inherited
-/// descriptors.
+/// Starts a shell script that runs once `wait_with_output` closes its input.
+///
+/// Call this before opening a file for writing. A process started later would close its inherited
+/// descriptor and thereby commit the file.
 fn start_gated_script(script: &str, paths: &[&Path]) -> Result<Child> {
     let mut shell = Command::new("sh");
     shell
@@ -127,8 +128,8 @@ fn as_other_user(script: &str, path: &Path) -> Result<Output> {
     shell
         .args(["-c", script, "sh"])
         .arg(path)
-        .uid(STRANGER)
-        .gid(STRANGER)
+        .uid(OTHER_USER_ID)
+        .gid(OTHER_USER_ID)
         .current_dir("/");
     shell.output().context("sh")
 }

@@ -17,12 +17,12 @@ use dfs_tests::{
 use serde_json::Value;
 
 /// Large and small files with `chunks` chunks in total.
-struct Stored {
+struct StoredFiles {
     files: Vec<(String, Vec<u8>)>,
     chunks: usize,
 }
 
-fn store(mount: &Mount, large: u64, small: u64) -> Result<Stored> {
+fn store(mount: &Mount, large: u64, small: u64) -> Result<StoredFiles> {
     let mut files = Vec::new();
     for i in 0..large {
         files.push((format!("large-{i}"), files::noise(i, 2 * CHUNK + 777)));
@@ -34,14 +34,14 @@ fn store(mount: &Mount, large: u64, small: u64) -> Result<Stored> {
         files::write(&mount.join(name), bytes)?;
     }
     let chunks = usize::try_from(large * 3 + small)?;
-    Ok(Stored { files, chunks })
+    Ok(StoredFiles { files, chunks })
 }
 
-impl Stored {
+impl StoredFiles {
     fn read_all(&self, mount: &Mount) -> Result<()> {
         for (name, bytes) in &self.files {
-            let got = fs::read(mount.join(name)).with_context(|| name.clone())?;
-            ensure!(got == *bytes, "{name} differs");
+            let actual = fs::read(mount.join(name)).with_context(|| name.clone())?;
+            ensure!(actual == *bytes, "{name} differs");
         }
         Ok(())
     }
@@ -57,13 +57,13 @@ fn state_of(cluster: &Cluster, node: &str) -> Option<String> {
     states.next_back().map(str::to_owned)
 }
 
-fn until_state(cluster: &Cluster, node: &str, state: &str) -> Result<()> {
+fn wait_state(cluster: &Cluster, node: &str, state: &str) -> Result<()> {
     wait::until(&format!("{node} is {state}"), || {
         state_of(cluster, node).as_deref() == Some(state)
     })
 }
 
-fn repair(cluster: &Cluster) -> Result<Value> {
+fn repair_status(cluster: &Cluster) -> Result<Value> {
     Ok(serde_json::from_str(
         &cluster.dfsctl_ok(&["repair", "status", "--json"])?,
     )?)
@@ -84,7 +84,7 @@ fn excess_replicas_are_trimmed_when_node_returns() -> Result<()> {
     files::write(&mount.join("gone"), &files::noise(7, CHUNK))?;
     cluster.wait_healthy()?;
     cluster.kill("storage-1")?;
-    until_state(&cluster, "storage-1", "dead")?;
+    wait_state(&cluster, "storage-1", "dead")?;
     fs::remove_file(mount.join("gone"))?;
     cluster.wait_healthy()?;
     mount.remount()?;
@@ -109,11 +109,11 @@ fn excess_replicas_are_trimmed_when_node_returns() -> Result<()> {
         })();
         stop.store(true, Ordering::Relaxed);
         let rounds = reader.join().expect("reader does not panic")?;
-        ensure!(rounds > 0, "the loop never came round");
+        ensure!(rounds > 0, "the reader completed no round");
         trimmed
     })?;
     cluster.wait_healthy()?;
-    ensure!(repair(&cluster)?["over_replicated"] == 0);
+    ensure!(repair_status(&cluster)?["over_replicated"] == 0);
     mount.remount()?;
     stored.read_all(&mount)?;
     cluster.finish([mount])
@@ -135,13 +135,13 @@ fn an_emptied_disk_is_noticed_when_its_node_starts() -> Result<()> {
     cluster.kill("storage-1")?;
     let dir = cluster.data_dir("storage-1");
     files::sh("rm -rf \"$1\"/chunks/*", &[&dir])?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     cluster.start("storage-1")?;
     wait::until("noticed", || {
         cluster
             .status()
             .is_ok_and(|status| status["chunks"]["under_replicated"].as_u64() > Some(0))
-            || (begun.elapsed() > Duration::from_secs(1)
+            || (started_at.elapsed() > Duration::from_secs(1)
                 && cluster
                     .count_chunk_files()
                     .is_ok_and(|n| n == stored.chunks * 3))
@@ -174,7 +174,7 @@ fn an_emptied_disk_is_noticed_when_its_node_starts() -> Result<()> {
 }
 
 #[test]
-fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<()> {
+fn limits_change_at_runtime_and_survive_failover() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).storages(4).faults().start()?;
     let mount = cluster.mount()?;
     let stored = store(&mount, 12, 10)?;
@@ -182,7 +182,7 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "2M", "--streams", "2"])?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || {
+    wait::until("a new leader is elected", || {
         cluster.leader().is_ok_and(|new| new != leader)
     })?;
     cluster.start(&leader)?;
@@ -194,16 +194,16 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
 
     let mut fresh = cluster.mount()?;
     cluster.kill("storage-3")?;
-    until_state(&cluster, "storage-3", "dead")?;
-    let lacking = |status: &Value| status["missing_bytes"].as_u64().unwrap_or(0);
-    let begun = Instant::now();
-    let before = lacking(&repair(&cluster)?);
+    wait_state(&cluster, "storage-3", "dead")?;
+    let missing_bytes = |status: &Value| status["missing_bytes"].as_u64().unwrap_or(0);
+    let started_at = Instant::now();
+    let before = missing_bytes(&repair_status(&cluster)?);
     ensure!(
         before > 16 << 20,
         "{before} bytes to repair are too few for this test"
     );
-    wait::until("it has a rate", || {
-        repair(&cluster).is_ok_and(|status| {
+    wait::until("the repair reports a rate", || {
+        repair_status(&cluster).is_ok_and(|status| {
             status["eta_ms"].is_u64() && status["bytes_per_s"].as_f64() > Some(1.0)
         })
     })?;
@@ -211,9 +211,9 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
         "`status` has the rate, and a time left that fits the limit",
         || {
             cluster.status().is_ok_and(|status| {
-                let figure = |key: &str| status["repair"][key].as_u64().unwrap_or(0);
-                let at_limit_ms = figure("missing_bytes") * 1000 / (2 << 20);
-                figure("bytes_per_s") > 0 && at_limit_ms > 0 && figure("eta_ms") > at_limit_ms / 2
+                let repair_stat = |key: &str| status["repair"][key].as_u64().unwrap_or(0);
+                let at_limit_ms = repair_stat("missing_bytes") * 1000 / (2 << 20);
+                repair_stat("bytes_per_s") > 0 && at_limit_ms > 0 && repair_stat("eta_ms") > at_limit_ms / 2
             })
         },
     )?;
@@ -224,17 +224,17 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
     })?;
     // However long the requests take, the amount copied in the elapsed time must not exceed the limit.
     wait::until("some seconds pass", || {
-        begun.elapsed() > Duration::from_secs(4)
+        started_at.elapsed() > Duration::from_secs(4)
     })?;
-    let after = lacking(&repair(&cluster)?);
-    let allowed = begun.elapsed().as_secs_f64() * f64::from(2 << 20) + f64::from(3 * (4 << 20));
+    let after = missing_bytes(&repair_status(&cluster)?);
+    let allowed_bytes = started_at.elapsed().as_secs_f64() * f64::from(2 << 20) + f64::from(3 * (4 << 20));
     ensure!(
-        (before - after) as f64 <= allowed,
+        (before - after) as f64 <= allowed_bytes,
         "{} bytes in {:?}",
         before - after,
-        begun.elapsed()
+        started_at.elapsed()
     );
-    ensure!(after > 0, "it is over already");
+    ensure!(after > 0, "the repair finished too early");
     let queue: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "queue", "--json"])?)?;
     ensure!(
         queue["chunks"]
@@ -247,7 +247,7 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "16K"])?;
     stored.read_all(&fresh)?;
     ensure!(
-        lacking(&repair(&cluster)?) > 0,
+        missing_bytes(&repair_status(&cluster)?) > 0,
         "the repair was over before the reads"
     );
 
@@ -269,20 +269,20 @@ fn blocked_repair_reports_reason_and_resumes() -> Result<()> {
     let stored = store(&mount, 1, 3)?;
     cluster.wait_healthy()?;
     cluster.kill("storage-2")?;
-    until_state(&cluster, "storage-2", "dead")?;
+    wait_state(&cluster, "storage-2", "dead")?;
     let queue: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "queue", "--json"])?)?;
     let chunks = queue["chunks"].as_array().cloned().unwrap_or_default();
     ensure!(
         chunks.len() == stored.chunks && chunks.iter().all(|c| c["state"] == "no_target"),
         "{queue}"
     );
-    let words = cluster.dfsctl_ok(&["repair", "now", "/large-0"])?;
-    ensure!(words.contains("NO TARGET"), "{words}");
+    let stdout = cluster.dfsctl_ok(&["repair", "now", "/large-0"])?;
+    ensure!(stdout.contains("NO TARGET"), "{stdout}");
     let response: Value =
         serde_json::from_str(&cluster.dfsctl_ok(&["repair", "now", "/large-0", "--json"])?)?;
-    let of_it = response["chunks"].as_array().context("its chunks")?;
+    let file_chunks = response["chunks"].as_array().context("the response lists chunks")?;
     ensure!(
-        of_it.len() == 3 && of_it.iter().all(|chunk| chunk["state"] == "no_target"),
+        file_chunks.len() == 3 && file_chunks.iter().all(|chunk| chunk["state"] == "no_target"),
         "{response}"
     );
     ensure!(
@@ -302,7 +302,7 @@ fn blocked_repair_reports_reason_and_resumes() -> Result<()> {
     cluster.finish([mount])
 }
 
-/// The replica counts while two nodes die one after the other.
+/// Checks the repair order when two nodes die in succession.
 #[test]
 fn chunks_with_one_replica_are_repaired_first() -> Result<()> {
     let mut cluster = Cluster::builder().storages(5).faults().start()?;
@@ -312,13 +312,13 @@ fn chunks_with_one_replica_are_repaired_first() -> Result<()> {
     // Slow enough that much is left to copy when the second node dies. The limit does not apply to endangered chunks.
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "1M"])?;
     cluster.kill("storage-1")?;
-    until_state(&cluster, "storage-1", "dead")?;
+    wait_state(&cluster, "storage-1", "dead")?;
     cluster.kill("storage-2")?;
-    until_state(&cluster, "storage-2", "dead")?;
+    wait_state(&cluster, "storage-2", "dead")?;
     wait::until("nothing is endangered any more", || {
-        repair(&cluster).is_ok_and(|status| status["endangered"] == 0 && status["missing"] == 0)
+        repair_status(&cluster).is_ok_and(|status| status["endangered"] == 0 && status["missing"] == 0)
     })?;
-    let status = repair(&cluster)?;
+    let status = repair_status(&cluster)?;
     ensure!(
         status["under_replicated"].as_u64() > Some(0),
         "the others were not to be done yet: {status}"
@@ -328,11 +328,11 @@ fn chunks_with_one_replica_are_repaired_first() -> Result<()> {
     stored.read_all(&mount)?;
     // The event log also shows the order: for each number of live replicas, the last time that such
     // a chunk got another one.
-    let last = |events: &[Value], live: u64| {
-        let of_these = events
+    let last_repair_ns = |events: &[Value], live: u64| {
+        let matching = events
             .iter()
             .filter(|event| event["fields"]["live"] == live);
-        of_these
+        matching
             .filter_map(|event| event["fields"]["to_ns"].as_i64())
             .max()
     };
@@ -343,7 +343,7 @@ fn chunks_with_one_replica_are_repaired_first() -> Result<()> {
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok())
             .unwrap_or_default();
-        last(&events, 1).is_some() && last(&events, 1) < last(&events, 2)
+        last_repair_ns(&events, 1).is_some() && last_repair_ns(&events, 1) < last_repair_ns(&events, 2)
     })?;
     // The dead nodes are unreachable, but they are not needed either.
     cluster.dfsctl_ok(&["fsck"])?;

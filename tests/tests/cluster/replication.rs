@@ -21,7 +21,7 @@ fn replication_factor_can_be_raised_and_lowered() -> Result<()> {
         .meta_flag("--suspect-timeout", "5s")
         .meta_flag("--dead-timeout", "8s")
         .faults()
-        .describe()?;
+        .build()?;
     cluster.start("meta-1")?;
     cluster.start("storage-1")?;
     cluster.wait_alive(1)?;
@@ -58,14 +58,14 @@ fn replication_factor_can_be_raised_and_lowered() -> Result<()> {
     drop(input);
     ensure!(writer.wait()?.success(), "the file cannot be closed");
     cluster.wait_healthy()?;
-    let copies_of_each = |cluster: &Cluster, copies: usize| {
-        wait::until(&format!("copies of each chunk: {copies}"), || {
+    let wait_replica_count = |cluster: &Cluster, replicas: usize| {
+        wait::until(&format!("copies of each chunk: {replicas}"), || {
             cluster
                 .count_chunk_files()
-                .is_ok_and(|count| count == copies * CHUNKS)
+                .is_ok_and(|count| count == replicas * CHUNKS)
         })
     };
-    copies_of_each(&cluster, 3)?;
+    wait_replica_count(&cluster, 3)?;
 
     cluster.kill("storage-1")?;
     mount.remount()?;
@@ -77,7 +77,7 @@ fn replication_factor_can_be_raised_and_lowered() -> Result<()> {
     cluster.wait_alive(3)?;
 
     cluster.dfsctl_ok(&["replication", "set", "1", "--yes"])?;
-    copies_of_each(&cluster, 1)?;
+    wait_replica_count(&cluster, 1)?;
     files::write(&mount.join("new"), &old)?;
     mount.remount()?;
     ensure!(

@@ -53,14 +53,14 @@ fn check(mount: &Mount, stored: &BTreeMap<String, String>) -> Result<()> {
         "names: {found:?}"
     );
     for (name, sha256) in stored {
-        let got = fs::read(mount.join(name)).with_context(|| name.clone())?;
-        ensure!(files::sha256_of(&got) == *sha256, "{name} differs");
+        let actual = fs::read(mount.join(name)).with_context(|| name.clone())?;
+        ensure!(files::sha256_of(&actual) == *sha256, "{name} differs");
     }
     Ok(())
 }
 
 /// Runs `dfs-meta` until it dies at `point`.
-fn dies(args: &[&str], point: &str) -> Result<()> {
+fn run_until_crash_at(args: &[&str], point: &str) -> Result<()> {
     let mut program = process::command(&bins::path("dfs-meta")?);
     let output = program
         .args(args)
@@ -79,17 +79,17 @@ fn dfs_meta(args: &[&str]) -> Result<Output> {
 }
 
 /// Checks that no node starts on an incomplete directory, and that the error names the command to repeat.
-fn does_not_start(cluster: &mut Cluster, node: &str, verb: &str) -> Result<()> {
+fn ensure_start_fails(cluster: &mut Cluster, node: &str, verb: &str) -> Result<()> {
     cluster.start(node)?;
     let ended = cluster.node(node).wait_exit()?;
     let log = fs::read_to_string(cluster.log(node))?;
-    let why = format!("`dfs-meta {verb}` was interrupted");
-    ensure!(!ended.success() && log.contains(&why), "{ended}: {log}");
+    let reason = format!("`dfs-meta {verb}` was interrupted");
+    ensure!(!ended.success() && log.contains(&reason), "{ended}: {log}");
     Ok(())
 }
 
 #[test]
-fn a_restore_is_repeated_from_each_of_its_steps() -> Result<()> {
+fn restore_survives_each_crash_point() -> Result<()> {
     let mut cluster = builder().start()?;
     let mut mount = cluster.mount()?;
     let before = store(&mount, 0, 12)?;
@@ -114,8 +114,8 @@ fn a_restore_is_repeated_from_each_of_its_steps() -> Result<()> {
         &address,
     ];
     for step in STEPS {
-        dies(&args, step)?;
-        does_not_start(&mut cluster, "meta-1", "restore")?;
+        run_until_crash_at(&args, step)?;
+        ensure_start_fails(&mut cluster, "meta-1", "restore")?;
     }
     let done = dfs_meta(&args)?;
     ensure!(
@@ -133,18 +133,18 @@ fn a_restore_is_repeated_from_each_of_its_steps() -> Result<()> {
     cluster.wait_healthy()?;
     ensure!(
         cluster.count_chunk_files()? == 3 * (chunks(0, 12) + chunks(100, 6)),
-        "what was written since is kept"
+        "chunks written after the backup are kept"
     );
     cluster.dfsctl_ok(&["fsck", "--verify"])?;
     // The data written after the backup is not needed, so it is deleted.
-    let copies = format!("{} orphan replicas", 3 * chunks(100, 6));
+    let orphan_summary = format!("{} orphan replicas", 3 * chunks(100, 6));
     wait::until("the chunk reports list the orphans", || {
         let response = cluster.dfsctl_ok(&["meta", "restore-finish", "--dry-run"]);
-        response.is_ok_and(|response| response.contains(&copies) && response.contains("nothing was changed"))
+        response.is_ok_and(|response| response.contains(&orphan_summary) && response.contains("nothing was changed"))
     })?;
     let response = cluster.dfsctl_ok(&["meta", "restore-finish", "--yes"])?;
-    ensure!(response.contains(&copies), "{response}");
-    wait::until("what no file lists is gone", || {
+    ensure!(response.contains(&orphan_summary), "{response}");
+    wait::until("the orphan replicas are deleted", || {
         cluster
             .count_chunk_files()
             .is_ok_and(|count| count == 3 * chunks(0, 12))
@@ -159,7 +159,7 @@ fn rescue_after_quorum_loss_survives_each_crash_point() -> Result<()> {
     let mut mount = cluster.mount()?;
     let stored = store(&mount, 0, 12)?;
     cluster.wait_healthy()?;
-    wait::until("all have the whole log", || {
+    wait::until("all members have the complete log", || {
         let members = cluster
             .status()
             .map(|status| status["meta"]["members"].clone())
@@ -180,8 +180,8 @@ fn rescue_after_quorum_loss_survives_each_crash_point() -> Result<()> {
     let data = data.display().to_string();
     let args = ["rescue", "--data-dir", &data, "--confirm", &index];
     for step in STEPS {
-        dies(&args, step)?;
-        does_not_start(&mut cluster, "meta-2", "rescue")?;
+        run_until_crash_at(&args, step)?;
+        ensure_start_fails(&mut cluster, "meta-2", "rescue")?;
     }
     let done = dfs_meta(&args)?;
     ensure!(
@@ -219,7 +219,7 @@ fn check_rescue_preview(data: &Path) -> Result<String> {
     let data = data.display().to_string();
     let response = dfs_meta(&["rescue", "--data-dir", &data])?;
     ensure!(response.code != 0, "{response:?}");
-    for words in [
+    for fragment in [
         "metadata node meta-2 of cluster",
         "other metadata nodes: meta-1, meta-3",
         "its log ends with entry",
@@ -229,8 +229,8 @@ fn check_rescue_preview(data: &Path) -> Result<String> {
         "If another node can be brought back with its data, do that instead",
     ] {
         ensure!(
-            response.stdout.contains(words),
-            "{words:?} is not in {}",
+            response.stdout.contains(fragment),
+            "{fragment:?} is not in {}",
             response.stdout
         );
     }

@@ -34,7 +34,7 @@ fn check(mount: &Mount, rounds: usize, count: usize) -> Result<()> {
 }
 
 #[test]
-fn snapshots_and_logs_bring_everything_back() -> Result<()> {
+fn restart_recovers_from_snapshot_and_log() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--snapshot-threshold", "100")
         .start()?;
@@ -51,7 +51,7 @@ fn snapshots_and_logs_bring_everything_back() -> Result<()> {
 }
 
 #[test]
-fn three_metadata_nodes_restart_one_after_the_other_under_a_mount() -> Result<()> {
+fn mount_survives_rolling_metadata_restart() -> Result<()> {
     let mut cluster = Cluster::builder()
         .metas(3)
         .meta_flag("--snapshot-threshold", "200")
@@ -61,20 +61,20 @@ fn three_metadata_nodes_restart_one_after_the_other_under_a_mount() -> Result<()
     for (round, name) in ["meta-1", "meta-2", "meta-3"].into_iter().enumerate() {
         fill(&mount, round, 200)?;
         cluster.stop(name)?;
-        wait::until("a leader", || cluster.leader().is_ok())?;
+        wait::until("a leader is elected", || cluster.leader().is_ok())?;
         files::write(
             &mount.join(format!("r{round}-0/f")),
             format!("{round} 0").as_bytes(),
         )?;
         cluster.start(name)?;
-        all_follow(&cluster)?;
+        wait_followers_caught_up(&cluster)?;
     }
     check(&mount, 3, 200)?;
     cluster.finish([mount])
 }
 
 /// Waits until every metadata node has the leader's log.
-fn all_follow(cluster: &Cluster) -> Result<()> {
+fn wait_followers_caught_up(cluster: &Cluster) -> Result<()> {
     wait::until("all metadata nodes follow", || {
         cluster.status().is_ok_and(|status| {
             let members = status["meta"]["members"]
@@ -107,7 +107,7 @@ fn a_wiped_metadata_node_rejoins_and_can_lead() -> Result<()> {
     fs::remove_dir_all(cluster.data_dir(wiped))?;
     fill(&mount, 1, 300)?;
     cluster.start(wiped)?;
-    all_follow(&cluster)?;
+    wait_followers_caught_up(&cluster)?;
     // Now one of the others may die. The wiped node counts towards the majority, with everything that it received.
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
@@ -115,7 +115,7 @@ fn a_wiped_metadata_node_rejoins_and_can_lead() -> Result<()> {
     mount.remount()?;
     check(&mount, 2, 300)?;
     cluster.start(&leader)?;
-    all_follow(&cluster)?;
+    wait_followers_caught_up(&cluster)?;
     cluster.finish([mount])
 }
 

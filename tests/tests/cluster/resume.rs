@@ -22,13 +22,13 @@ const CHUNKS: u64 = 60;
 const IN_FLIGHT: u64 = 1;
 
 /// An upload of a file to `/big`, which can be interrupted.
-struct Case {
+struct UploadFixture {
     source: PathBuf,
     manifests: PathBuf,
     sha256: String,
 }
 
-impl Case {
+impl UploadFixture {
     fn new(cluster: &Cluster) -> Result<Self> {
         let dir = cluster.scratch()?;
         let source = dir.join("big");
@@ -80,7 +80,7 @@ impl Case {
 
     /// Starts the upload, which dies midway: its last chunk is stored but not recorded. Returns the number of recorded
     /// chunks.
-    fn cut_off(&self, cluster: &Cluster) -> Result<u64> {
+    fn run_until_crash(&self, cluster: &Cluster) -> Result<u64> {
         let point = "upload-stored:21";
         let mut upload = process::command(&bins::path("dfsctl")?);
         let output = upload
@@ -121,8 +121,8 @@ impl Case {
             "--out",
             &out.display().to_string(),
         ])?;
-        ensure!(files::sha256(&out)? == sha256, "another content");
-        ensure!(self.manifest().is_err(), "the manifest is left");
+        ensure!(files::sha256(&out)? == sha256, "the downloaded content differs");
+        ensure!(self.manifest().is_err(), "the manifest was not deleted");
         Ok(())
     }
 }
@@ -150,11 +150,11 @@ fn stored(cluster: &Cluster) -> Result<u64> {
 
 /// Checks that the nodes stored no more than the file and the chunks in flight when the client was killed.
 fn ensure_no_duplicates(cluster: &Cluster) -> Result<()> {
-    let copies = stored(cluster)? / CHUNK as u64;
-    let most = 3 * (CHUNKS + IN_FLIGHT) + 2;
+    let replicas = stored(cluster)? / CHUNK as u64;
+    let replicas_max = 3 * (CHUNKS + IN_FLIGHT) + 2;
     ensure!(
-        copies <= most,
-        "{copies} replicas on the disks, expected at most {most}"
+        replicas <= replicas_max,
+        "{replicas} replicas on the disks, expected at most {replicas_max}"
     );
     Ok(())
 }
@@ -162,15 +162,15 @@ fn ensure_no_duplicates(cluster: &Cluster) -> Result<()> {
 #[test]
 fn resumed_upload_sends_only_missing_chunks() -> Result<()> {
     let cluster = Cluster::builder().start()?;
-    let case = Case::new(&cluster)?;
-    let manifest_entries = case.cut_off(&cluster)?;
-    let done = case.resume_ok(&cluster)?;
+    let case = UploadFixture::new(&cluster)?;
+    let manifest_entries = case.run_until_crash(&cluster)?;
+    let summary = case.resume_ok(&cluster)?;
     ensure!(
-        done["reused_chunks"] == manifest_entries,
-        "{manifest_entries} were noted: {done}"
+        summary["reused_chunks"] == manifest_entries,
+        "{manifest_entries} were noted: {summary}"
     );
-    ensure!(done["sent_chunks"] == CHUNKS - manifest_entries, "{done}");
-    ensure!(done["warnings"] == serde_json::json!([]), "{done}");
+    ensure!(summary["sent_chunks"] == CHUNKS - manifest_entries, "{summary}");
+    ensure!(summary["warnings"] == serde_json::json!([]), "{summary}");
     ensure_no_duplicates(&cluster)?;
     case.check(&cluster, &case.sha256)?;
     cluster.finish([])
@@ -181,17 +181,17 @@ fn upload_resumes_after_session_expiry() -> Result<()> {
     let cluster = Cluster::builder()
         .meta_flag("--session-lease", "10s")
         .start()?;
-    let case = Case::new(&cluster)?;
-    let manifest_entries = case.cut_off(&cluster)?;
+    let case = UploadFixture::new(&cluster)?;
+    let manifest_entries = case.run_until_crash(&cluster)?;
     wait::until("the session ends", || {
         cluster
             .status()
             .is_ok_and(|status| status["write_leases"] == 0 && status["sessions"] == 0)
     })?;
-    let done = case.resume_ok(&cluster)?;
+    let summary = case.resume_ok(&cluster)?;
     ensure!(
-        done["reused_chunks"] == manifest_entries,
-        "{manifest_entries} were noted: {done}"
+        summary["reused_chunks"] == manifest_entries,
+        "{manifest_entries} were noted: {summary}"
     );
     ensure_no_duplicates(&cluster)?;
     case.check(&cluster, &case.sha256)?;
@@ -201,11 +201,11 @@ fn upload_resumes_after_session_expiry() -> Result<()> {
 #[test]
 fn upload_resumes_after_failover_and_full_restart() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
-    let case = Case::new(&cluster)?;
-    let manifest_entries = case.cut_off(&cluster)?;
+    let case = UploadFixture::new(&cluster)?;
+    let manifest_entries = case.run_until_crash(&cluster)?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || {
+    wait::until("a new leader is elected", || {
         cluster.leader().is_ok_and(|new| new != leader)
     })?;
     for name in ["meta-1", "meta-2", "meta-3"]
@@ -215,10 +215,10 @@ fn upload_resumes_after_failover_and_full_restart() -> Result<()> {
         cluster.kill(name)?;
     }
     cluster.start_all()?;
-    let done = case.resume_ok(&cluster)?;
+    let summary = case.resume_ok(&cluster)?;
     ensure!(
-        done["reused_chunks"] == manifest_entries,
-        "{manifest_entries} were noted: {done}"
+        summary["reused_chunks"] == manifest_entries,
+        "{manifest_entries} were noted: {summary}"
     );
     ensure_no_duplicates(&cluster)?;
     case.check(&cluster, &case.sha256)?;
@@ -226,12 +226,12 @@ fn upload_resumes_after_failover_and_full_restart() -> Result<()> {
 }
 
 #[test]
-fn an_upload_has_its_name_even_if_others_remove_or_replace_the_file_meanwhile() -> Result<()> {
+fn upload_commits_despite_concurrent_unlink_or_replace() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     files::write(&mount.join("big"), b"old")?;
     for is_replaced in [false, true] {
-        let case = Case::new(&cluster)?;
+        let case = UploadFixture::new(&cluster)?;
         let mut upload = process::command(&bins::path("dfsctl")?);
         let upload = upload
             .args(case.args(&cluster, false))
@@ -250,25 +250,25 @@ fn an_upload_has_its_name_even_if_others_remove_or_replace_the_file_meanwhile() 
         changed?;
         ensure!(
             (1..CHUNKS).contains(&manifest_entries),
-            "the upload was over before"
+            "the upload finished before it was paused"
         );
         let output = upload.wait_with_output()?;
-        let done: Value = serde_json::from_slice(&output.stdout)?;
+        let summary: Value = serde_json::from_slice(&output.stdout)?;
         ensure!(
-            output.status.success() && done["warnings"].to_string().contains("committed again"),
-            "{done}"
+            output.status.success() && summary["warnings"].to_string().contains("committed again"),
+            "{summary}"
         );
-        ensure!(done["sent_chunks"] == CHUNKS, "{done}");
+        ensure!(summary["sent_chunks"] == CHUNKS, "{summary}");
         case.check(&cluster, &case.sha256)?;
     }
     cluster.finish([mount])
 }
 
 #[test]
-fn a_source_that_changed_is_named_and_never_mixed() -> Result<()> {
+fn changed_source_is_reported_and_resent() -> Result<()> {
     let cluster = Cluster::builder().start()?;
-    let case = Case::new(&cluster)?;
-    let manifest_entries = case.cut_off(&cluster)?;
+    let case = UploadFixture::new(&cluster)?;
+    let manifest_entries = case.run_until_crash(&cluster)?;
     // Changes the first chunk and extends the file.
     let mut file = fs::OpenOptions::new()
         .write(true)
@@ -278,38 +278,38 @@ fn a_source_that_changed_is_named_and_never_mixed() -> Result<()> {
     std::io::Seek::seek(&mut file, std::io::SeekFrom::End(0))?;
     file.write_all(b"tail")?;
     drop(file);
-    let done = case.resume_ok(&cluster)?;
-    let remarks = done["warnings"].to_string();
+    let summary = case.resume_ok(&cluster)?;
+    let warnings = summary["warnings"].to_string();
     ensure!(
-        remarks.contains("changed since the interrupted upload"),
-        "{remarks}"
+        warnings.contains("changed since the interrupted upload"),
+        "{warnings}"
     );
     ensure!(
-        remarks.contains("1 chunk of") && remarks.contains("changed since the previous upload"),
-        "{remarks}"
+        warnings.contains("1 chunk of") && warnings.contains("changed since the previous upload"),
+        "{warnings}"
     );
-    ensure!(done["reused_chunks"] == manifest_entries - 1, "{done}");
+    ensure!(summary["reused_chunks"] == manifest_entries - 1, "{summary}");
     case.check(&cluster, &files::sha256(&case.source)?)?;
     cluster.finish([])
 }
 
 #[test]
-fn changed_bytes_behind_an_unchanged_time_are_found() -> Result<()> {
+fn source_change_is_detected_despite_same_mtime() -> Result<()> {
     let cluster = Cluster::builder().start()?;
-    let case = Case::new(&cluster)?;
-    let manifest_entries = case.cut_off(&cluster)?;
+    let case = UploadFixture::new(&cluster)?;
+    let manifest_entries = case.run_until_crash(&cluster)?;
     let before = fs::metadata(&case.source)?.modified()?;
     let file = fs::OpenOptions::new().write(true).open(&case.source)?;
     file.write_all_at(&[0x5a; 7], 1000)?;
     file.set_modified(before)?;
     drop(file);
-    let done = case.resume_ok(&cluster)?;
-    ensure!(done["reused_chunks"] == manifest_entries - 1, "{done}");
+    let summary = case.resume_ok(&cluster)?;
+    ensure!(summary["reused_chunks"] == manifest_entries - 1, "{summary}");
     ensure!(
-        done["warnings"]
+        summary["warnings"]
             .to_string()
             .contains("changed since the previous upload"),
-        "{done}"
+        "{summary}"
     );
     case.check(&cluster, &files::sha256(&case.source)?)?;
     cluster.finish([])
@@ -319,8 +319,8 @@ fn changed_bytes_behind_an_unchanged_time_are_found() -> Result<()> {
 fn foreign_or_torn_manifest_is_rejected() -> Result<()> {
     let one = Cluster::builder().start()?;
     let other = Cluster::builder().start()?;
-    let case = Case::new(&one)?;
-    case.cut_off(&one)?;
+    let case = UploadFixture::new(&one)?;
+    case.run_until_crash(&one)?;
     let rejected = case.resume(&other)?;
     ensure!(
         rejected.code == 1 && rejected.stderr.contains("wrong_cluster"),
@@ -334,14 +334,14 @@ fn foreign_or_torn_manifest_is_rejected() -> Result<()> {
     let path = case.manifest()?;
     let text = fs::read(&path)?;
     fs::write(&path, &text[..40])?;
-    let done = case.resume_ok(&one)?;
+    let summary = case.resume_ok(&one)?;
     ensure!(
-        done["warnings"].to_string().contains("is corrupt"),
-        "{done}"
+        summary["warnings"].to_string().contains("is corrupt"),
+        "{summary}"
     );
     ensure!(
-        done["reused_chunks"] == 0 && done["sent_chunks"] == CHUNKS,
-        "{done}"
+        summary["reused_chunks"] == 0 && summary["sent_chunks"] == CHUNKS,
+        "{summary}"
     );
     case.check(&one, &case.sha256)?;
     other.finish([])?;

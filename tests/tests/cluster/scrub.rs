@@ -42,7 +42,7 @@ fn list(dir: &Path, suffix: &str) -> Result<BTreeMap<String, PathBuf>> {
     Ok(named.collect())
 }
 
-fn flip(path: &Path, offset: u64) -> Result<()> {
+fn flip_bit(path: &Path, offset: u64) -> Result<()> {
     let file = fs::OpenOptions::new().read(true).write(true).open(path)?;
     let mut byte = [0];
     file.read_exact_at(&mut byte, offset)?;
@@ -57,7 +57,7 @@ fn events(cluster: &Cluster, kind: &str) -> Result<Vec<Value>> {
 }
 
 /// State of the only disk of a node according to `dfsctl scrub status`.
-fn scrub(cluster: &Cluster, node: &str) -> Result<Value> {
+fn scrub_status(cluster: &Cluster, node: &str) -> Result<Value> {
     let status: Value =
         serde_json::from_str(&cluster.dfsctl_ok(&["scrub", "status", node, "--json"])?)?;
     Ok(status["nodes"][0]["disks"][0].clone())
@@ -90,7 +90,7 @@ fn bit_flips_are_found_and_repaired_during_reads() -> Result<()>
         .zip(0..)
     {
         let path = &chunks(&cluster, node)?[id];
-        flip(path, place * 12_000)?;
+        flip_bit(path, place * 12_000)?;
         victims.entry(node).or_default().insert(id.clone());
     }
     // The scrub begins only after a reader has hit a corrupt replica and still read the right
@@ -106,20 +106,20 @@ fn bit_flips_are_found_and_repaired_during_reads() -> Result<()>
         Ok(fs::read_to_string(mount.process().log())?.contains("found a bad replica"))
     };
     wait::until_some("a reader hits a corrupt replica", || {
-        round().map(|has_met| has_met.then_some(())).transpose()
+        round().map(|hit_corruption| hit_corruption.then_some(())).transpose()
     })??;
     // Otherwise the reads during the scrub would come from the page cache.
     mount.remount()?;
     let stop = AtomicBool::new(false);
     let reads = AtomicU64::new(0);
-    let wrong = AtomicU64::new(0);
+    let bad_reads = AtomicU64::new(0);
     thread::scope(|scope| -> Result<()> {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
                 for (n, sum) in sums.iter().enumerate() {
-                    let got = files::sha256(&mount.join(format!("f{n}")));
-                    wrong.fetch_add(
-                        u64::from(!got.is_ok_and(|got| got == *sum)),
+                    let actual = files::sha256(&mount.join(format!("f{n}")));
+                    bad_reads.fetch_add(
+                        u64::from(!actual.is_ok_and(|actual| actual == *sum)),
                         Ordering::Relaxed,
                     );
                     reads.fetch_add(1, Ordering::Relaxed);
@@ -129,12 +129,12 @@ fn bit_flips_are_found_and_repaired_during_reads() -> Result<()>
         let done = (|| {
             cluster.dfsctl_ok(&["scrub", "start"])?;
             for (node, bad) in &victims {
-                wait::until(&format!("{node} has set its bad copies aside"), || {
+                wait::until(&format!("{node} has quarantined its corrupt replicas"), || {
                     quarantined(&cluster, node).is_ok_and(|found| found == *bad)
                 })?;
             }
             for (node, bad) in &victims {
-                wait::until(&format!("{node} has good copies again"), || {
+                wait::until(&format!("{node} has intact replicas again"), || {
                     chunks(&cluster, node)
                         .is_ok_and(|found| bad.iter().all(|id| found.contains_key(id)))
                 })?;
@@ -145,12 +145,12 @@ fn bit_flips_are_found_and_repaired_during_reads() -> Result<()>
         done
     })?;
     ensure!(
-        reads.load(Ordering::Relaxed) >= 24 && wrong.load(Ordering::Relaxed) == 0,
-        "{wrong:?} of {reads:?} reads"
+        reads.load(Ordering::Relaxed) >= 24 && bad_reads.load(Ordering::Relaxed) == 0,
+        "{bad_reads:?} of {reads:?} reads"
     );
     let all: BTreeSet<String> = ids.into_iter().collect();
     // The events are written once a second.
-    wait::until("the events name them all", || {
+    wait::until("every quarantined replica has an event", || {
         let named = |event: &Value| Some(event["fields"]["chunk"].as_str()?.to_owned());
         let response = events(&cluster, "replica-quarantined").unwrap_or_default();
         response.iter().filter_map(named).collect::<BTreeSet<_>>() == all
@@ -195,27 +195,27 @@ fn chunk_without_intact_replica_is_reported_and_kept() -> Result<()> {
             )?)
         })
         .collect::<Result<_>>()?;
-    let of_file = |path: &PathBuf| {
+    let belongs_to_file = |path: &PathBuf| {
         fs::read(path).is_ok_and(|bytes| bytes.windows(16).any(|window| window == file))
     };
     let found = chunks(&cluster, nodes[0])?
         .into_iter()
-        .find(|(_, path)| of_file(path));
+        .find(|(_, path)| belongs_to_file(path));
     let (id, _) = found.context("a chunk")?;
     // Corrupt the same position in all replicas. Otherwise a reader would combine the intact blocks
     // of different replicas.
     for node in nodes {
-        flip(&chunks(&cluster, node)?[&id], 100_000)?;
+        flip_bit(&chunks(&cluster, node)?[&id], 100_000)?;
     }
     mount.remount()?;
     let errno = files::errno(fs::read(mount.join("bad")));
     ensure!(errno == libc::EIO, "errno {errno}");
     for node in nodes {
-        wait::until("it is set aside", || {
+        wait::until("the replica is quarantined", || {
             quarantined(&cluster, node).is_ok_and(|found| found.contains(&id))
         })?;
     }
-    wait::until("it counts as missing", || {
+    wait::until("the chunk counts as missing", || {
         cluster
             .status()
             .is_ok_and(|status| status["chunks"]["missing"] == 1)
@@ -244,7 +244,7 @@ fn chunk_without_intact_replica_is_reported_and_kept() -> Result<()> {
     wait::until("passes are done", || {
         nodes
             .iter()
-            .all(|node| scrub(&cluster, node).is_ok_and(|disk| !disk["last"].is_null()))
+            .all(|node| scrub_status(&cluster, node).is_ok_and(|disk| !disk["last"].is_null()))
     })?;
     for node in nodes {
         ensure!(quarantined(&cluster, node)?.contains(&id), "{node}");
@@ -267,12 +267,12 @@ fn pass_resumes_from_checkpoint_after_sigkill() -> Result<()> {
     cluster.dfsctl_ok(&["scrub", "start", node])?;
     let file = cluster.data_dir(node).join("SCRUB");
     let cursor = || fs::read_to_string(&file).is_ok_and(|text| text.contains("cursor"));
-    wait::until("the pass is noted", cursor)?;
-    let before = scrub(&cluster, node)?;
+    wait::until("the pass is checkpointed", cursor)?;
+    let before = scrub_status(&cluster, node)?;
     cluster.kill(node)?;
-    let manifest_entries = fs::read_to_string(&file)?;
+    let checkpoint = fs::read_to_string(&file)?;
     let value = |key: &str| -> Result<u64> {
-        let line = manifest_entries
+        let line = checkpoint
             .lines()
             .rev()
             .find_map(|line| line.strip_prefix(&format!("{key} = ")))
@@ -283,64 +283,64 @@ fn pass_resumes_from_checkpoint_after_sigkill() -> Result<()> {
     let chunks = value("chunks")?;
     ensure!(
         chunks > 0 && chunks <= number(&before["chunks"]) + 64,
-        "{manifest_entries}\n{before}"
+        "{checkpoint}\n{before}"
     );
     // The leader shows the last report of the killed process until the new one reports.
-    let last = scrub(&cluster, node)?;
+    let last = scrub_status(&cluster, node)?;
     cluster.start(node)?;
     cluster.wait_alive(3)?;
     let after = wait::until_some("the scrub continues", || {
-        scrub(&cluster, node)
+        scrub_status(&cluster, node)
             .ok()
-            .filter(|now| now["scrub"] == "running" && *now != last)
+            .filter(|disk_status| disk_status["scrub"] == "running" && *disk_status != last)
     })?;
     ensure!(
         number(&after["started_ns"]) == started,
         "the pass restarted: {after}"
     );
-    ensure!(number(&after["chunks"]) >= chunks, "{after} behind {manifest_entries}");
+    ensure!(number(&after["chunks"]) >= chunks, "{after} behind {checkpoint}");
     // A paused scrub stays paused, even after a restart.
     cluster.dfsctl_ok(&["scrub", "pause", node])?;
-    wait::until("it stands still", || {
-        scrub(&cluster, node).is_ok_and(|now| now["scrub"] == "paused")
+    wait::until("the scrub is paused", || {
+        scrub_status(&cluster, node).is_ok_and(|disk_status| disk_status["scrub"] == "paused")
     })?;
-    wait::until("that is noted", || {
+    wait::until("the pause is checkpointed", || {
         fs::read_to_string(&file).is_ok_and(|text| text.contains("paused = true"))
     })?;
     cluster.kill(node)?;
     cluster.start(node)?;
     cluster.wait_alive(3)?;
-    wait::until("it is still paused", || {
-        scrub(&cluster, node).is_ok_and(|now| now["scrub"] == "paused")
+    wait::until("the scrub is still paused", || {
+        scrub_status(&cluster, node).is_ok_and(|disk_status| disk_status["scrub"] == "paused")
     })?;
-    let paused = scrub(&cluster, node)?;
+    let paused = scrub_status(&cluster, node)?;
     ensure!(
         number(&paused["chunks"]) >= chunks && number(&paused["started_ns"]) == started,
         "{paused}"
     );
     cluster.dfsctl_ok(&["scrub", "resume", node])?;
     wait::until("the scrub continues", || {
-        scrub(&cluster, node).is_ok_and(|now| number(&now["chunks"]) > number(&paused["chunks"]))
+        scrub_status(&cluster, node).is_ok_and(|disk_status| number(&disk_status["chunks"]) > number(&paused["chunks"]))
     })?;
     cluster.finish([mount])
 }
 
 /// The only metadata node restarts without an election, so it leads in the same term as before.
 #[test]
-fn a_scrub_is_resumed_by_a_leader_that_did_not_pause_it() -> Result<()> {
+fn paused_scrub_can_be_resumed_after_leader_restart() -> Result<()> {
     let mut cluster = Cluster::builder().metas(1).faults().start()?;
     let node = "storage-1";
     let is_paused =
-        |cluster: &Cluster| scrub(cluster, node).is_ok_and(|disk| disk["scrub"] == "paused");
+        |cluster: &Cluster| scrub_status(cluster, node).is_ok_and(|disk| disk["scrub"] == "paused");
     cluster.dfsctl_ok(&["scrub", "pause", node])?;
-    wait::until("it is paused", || is_paused(&cluster))?;
+    wait::until("the scrub is paused", || is_paused(&cluster))?;
     cluster.kill("meta-1")?;
     cluster.start("meta-1")?;
     cluster.wait_alive(3)?;
     wait::until("the node has reported to the new leader", || is_paused(&cluster))?;
     cluster.dfsctl_ok(&["scrub", "resume", node])?;
     wait::until("the scrub continues", || {
-        scrub(&cluster, node)
+        scrub_status(&cluster, node)
             .is_ok_and(|disk| disk["scrub"].is_string() && disk["scrub"] != "paused")
     })?;
     cluster.finish([])
@@ -360,7 +360,7 @@ fn a_truncated_chunk_file_is_replaced() -> Result<()> {
         .open(&path)?
         .set_len(size / 2)?;
     cluster.dfsctl_ok(&["scrub", "start", node])?;
-    wait::until("it is set aside", || {
+    wait::until("the replica is quarantined", || {
         quarantined(&cluster, node).is_ok_and(|found| found.contains(&id))
     })?;
     wait::until("the replica is intact again", || {
@@ -384,16 +384,16 @@ fn chunk_report_reveals_unreported_quarantine() -> Result<()> {
     cluster.kill(node)?;
     let (id, path) = chunks(&cluster, node)?.pop_first().context("a chunk")?;
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
-    let aside = cluster
+    let quarantine_path = cluster
         .data_dir(node)
         .join("quarantine")
         .join(format!("{id}-{now_ms:013}-00000000.bad"));
-    fs::rename(&path, &aside)?;
+    fs::rename(&path, &quarantine_path)?;
     cluster.start(node)?;
     cluster.wait_alive(3)?;
-    wait::until("it is replaced", || path.exists())?;
+    wait::until("the replica is replaced", || path.exists())?;
     cluster.wait_healthy()?;
-    ensure!(number(&scrub(&cluster, node)?["quarantined_replicas"]) == 1);
+    ensure!(number(&scrub_status(&cluster, node)?["quarantined_replicas"]) == 1);
     ensure!(files::sha256(&mount.join("f"))? == sum);
     cluster.finish([mount])
 }
@@ -407,7 +407,7 @@ fn commands_validate_nodes_and_report_pending_ones() -> Result<()> {
         "{unknown:?}"
     );
     cluster.kill("storage-2")?;
-    wait::until("it is dead", || {
+    wait::until("the node is declared dead", || {
         cluster.status().is_ok_and(|status| {
             status["nodes"]
                 .as_array()
@@ -420,21 +420,21 @@ fn commands_validate_nodes_and_report_pending_ones() -> Result<()> {
         "{partly:?}"
     );
     let response: Value = serde_json::from_str(&partly.stdout)?;
-    let taken: BTreeSet<&str> = response["accepted"]
+    let accepted: BTreeSet<&str> = response["accepted"]
         .as_array()
         .context("names")?
         .iter()
         .filter_map(Value::as_str)
         .collect();
     ensure!(
-        taken == BTreeSet::from(["storage-1", "storage-3"]),
+        accepted == BTreeSet::from(["storage-1", "storage-3"]),
         "{response}"
     );
     cluster.start("storage-2")?;
     cluster.wait_alive(3)?;
     // The command is still pending for this node.
     wait::until("the node receives the command", || {
-        scrub(&cluster, "storage-2").is_ok_and(|now| now["scrub"] == "paused")
+        scrub_status(&cluster, "storage-2").is_ok_and(|disk_status| disk_status["scrub"] == "paused")
     })?;
     cluster.finish([])
 }

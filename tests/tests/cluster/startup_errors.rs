@@ -58,7 +58,7 @@ fn contradictory_settings_are_rejected() -> Result<()> {
         "--peers",
         "meta-1=127.0.0.1:4001",
     ];
-    for (flags, named) in [
+    for (flags, expected_text) in [
         (
             &["--replication", "2", "--write-quorum", "3"][..],
             "write-quorum",
@@ -75,7 +75,7 @@ fn contradictory_settings_are_rejected() -> Result<()> {
         let output = run("dfs-meta", &args)?;
         ensure!(output.code == 2, "{flags:?}: {output:?}");
         ensure!(
-            output.stderr.contains(named),
+            output.stderr.contains(expected_text),
             "{flags:?} is not named: {output:?}"
         );
     }
@@ -120,7 +120,7 @@ fn startup_error(cluster: &mut Cluster, name: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&fs::read(cluster.log(name))?).into_owned())
 }
 
-fn contains_text(text: &str, words: &[&str]) -> Result<()> {
+fn ensure_contains_any(text: &str, words: &[&str]) -> Result<()> {
     let lower = text.to_lowercase();
     ensure!(
         words.iter().any(|word| lower.contains(word)),
@@ -130,14 +130,14 @@ fn contains_text(text: &str, words: &[&str]) -> Result<()> {
 }
 
 #[test]
-fn a_data_directory_of_another_cluster() -> Result<()> {
+fn data_directory_of_another_cluster_is_rejected() -> Result<()> {
     let mut one = Cluster::builder().faults().expect_log("cluster").start()?;
     let other = Cluster::builder().start()?;
     one.stop("storage-1")?;
     one.node("storage-1")
         .set_flag("--meta", &other.meta_addresses());
     let text = startup_error(&mut one, "storage-1")?;
-    contains_text(
+    ensure_contains_any(
         &text,
         &[
             "another cluster",
@@ -155,7 +155,7 @@ fn a_data_directory_of_another_cluster() -> Result<()> {
 }
 
 #[test]
-fn a_data_directory_in_use() -> Result<()> {
+fn locked_data_directory_is_rejected() -> Result<()> {
     let cluster = Cluster::builder()
         .faults()
         .expect_log("in use")
@@ -173,14 +173,14 @@ fn a_data_directory_in_use() -> Result<()> {
         let storage = ["--name", "second", "--data-dir", &data, "--meta", &meta];
         let peers = format!("meta-1={meta}");
         let metadata = ["--name", "meta-1", "--data-dir", &data, "--peers", &peers];
-        let own = if program == "dfs-meta" {
+        let role_args = if program == "dfs-meta" {
             &metadata
         } else {
             &storage
         };
-        let output = run(program, &[&listen[..], own].concat())?;
+        let output = run(program, &[&listen[..], role_args].concat())?;
         ensure!(output.code != 0, "{program} on a directory in use");
-        contains_text(&output.stderr, &["in use", "locked", "another process"])?;
+        ensure_contains_any(&output.stderr, &["in use", "locked", "another process"])?;
         ensure!(output.stderr.contains(&data), "{}", output.stderr);
     }
     cluster.finish([])
@@ -233,7 +233,7 @@ fn a_port_in_use_leaves_no_data_directory_behind() -> Result<()> {
 }
 
 #[test]
-fn a_data_directory_of_the_other_kind_of_node() -> Result<()> {
+fn data_directory_of_other_role_is_rejected() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     cluster.stop("storage-1")?;
     let meta = cluster.meta_addresses();
@@ -252,7 +252,7 @@ fn a_data_directory_of_the_other_kind_of_node() -> Result<()> {
     ];
     let as_meta = run("dfs-meta", &[&listen[..], &as_meta].concat())?;
     ensure!(as_meta.code != 0, "{as_meta:?}");
-    contains_text(&as_meta.stderr, &["storage"])?;
+    ensure_contains_any(&as_meta.stderr, &["storage"])?;
     cluster.stop("meta-1")?;
     let as_storage = [
         "--name",
@@ -264,7 +264,7 @@ fn a_data_directory_of_the_other_kind_of_node() -> Result<()> {
     ];
     let as_storage = run("dfs-storage", &[&listen[..], &as_storage].concat())?;
     ensure!(as_storage.code != 0, "{as_storage:?}");
-    contains_text(&as_storage.stderr, &["meta"])?;
+    ensure_contains_any(&as_storage.stderr, &["meta"])?;
     cluster.start_all()?;
     cluster.finish([])
 }
@@ -273,7 +273,7 @@ fn a_data_directory_of_the_other_kind_of_node() -> Result<()> {
 fn mount_rejects_invalid_arguments() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let here = dir.path().display().to_string();
-    for (args, named) in [
+    for (args, expected_text) in [
         (
             vec!["127.0.0.1:1", here.as_str(), "-f", "-o", "mem=lots"],
             "mem",
@@ -290,7 +290,7 @@ fn mount_rejects_invalid_arguments() -> Result<()> {
         let output = run("mount.dfs", &args)?;
         ensure!(output.code != 0, "{args:?}: {output:?}");
         ensure!(
-            output.stderr.contains(named),
+            output.stderr.contains(expected_text),
             "{args:?} is not named: {output:?}"
         );
     }

@@ -28,7 +28,7 @@ use rustix::{
 };
 
 /// Log messages about a server killed by a test, and about what was lost with it.
-const DIED: [&str; 4] = [
+const CRASH_LOG_LINES: [&str; 4] = [
     "the FUSE server died; restarting it",
     "data was lost when the FUSE server died",
     "uncommitted data was lost:",
@@ -36,12 +36,12 @@ const DIED: [&str; 4] = [
 ];
 
 /// How long `dfsctl mount status` waits for the next process before it reports a mount as dead.
-const DFSCTL_PATIENCE: Duration = Duration::from_secs(3);
+const DFSCTL_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn cluster() -> Result<Cluster> {
-    DIED.iter()
-        .fold(Cluster::builder(), |builder, words| {
-            builder.expect_log(words)
+    CRASH_LOG_LINES.iter()
+        .fold(Cluster::builder(), |builder, fragment| {
+            builder.expect_log(fragment)
         })
         .start()
 }
@@ -74,16 +74,16 @@ fn fcntl(file: &File, command: i32, kind: i32) -> io::Result<()> {
 
 /// Repeatedly creates, fills, renames, reads and removes files until stopped. Counts the rounds and
 /// returns the errors.
-fn busy(
+fn run_worker(
     dir: &Path,
-    me: usize,
+    worker_id: usize,
     stop: &AtomicBool,
     rounds: &AtomicU64,
 ) -> Vec<(&'static str, io::Error)> {
     let mut errors = Vec::new();
-    let one = dir.join(format!("a{me}"));
-    let two = dir.join(format!("b{me}"));
-    let sub = dir.join(format!("d{me}"));
+    let one = dir.join(format!("a{worker_id}"));
+    let two = dir.join(format!("b{worker_id}"));
+    let sub = dir.join(format!("d{worker_id}"));
     while !stop.load(Ordering::Relaxed) {
         let content = noise(rounds.load(Ordering::Relaxed), 10_000);
         let steps: [(&'static str, &dyn Fn() -> io::Result<()>); 6] = [
@@ -92,7 +92,7 @@ fn busy(
             ("read", &|| {
                 (fs::read(&two)? == content)
                     .then_some(())
-                    .ok_or_else(|| io::Error::other("other bytes"))
+                    .ok_or_else(|| io::Error::other("content differs"))
             }),
             ("remove", &|| fs::remove_file(&two)),
             ("mkdir", &|| fs::create_dir(&sub)),
@@ -116,7 +116,7 @@ fn busy(
 }
 
 /// Runs several busy programs on the mount during `event`, and returns their errors.
-fn during(
+fn run_under_load(
     mount: &DaemonMount,
     event: impl FnOnce() -> Result<()>,
 ) -> Result<Vec<(&'static str, io::Error)>> {
@@ -127,13 +127,13 @@ fn during(
         let stop = &stop;
         let rounds = &rounds;
         let all: Vec<_> = (0..PROGRAMS)
-            .map(|me| scope.spawn(move || busy(mount.path(), me, stop, rounds)))
+            .map(|worker_id| scope.spawn(move || run_worker(mount.path(), worker_id, stop, rounds)))
             .collect();
-        let until = |more: u64| {
+        let wait_rounds = |more: u64| {
             let goal = rounds.load(Ordering::Relaxed) + more;
             wait::until("the workers make progress", || rounds.load(Ordering::Relaxed) >= goal)
         };
-        let outcome = until(8).and_then(|()| event()).and_then(|()| until(16));
+        let outcome = wait_rounds(8).and_then(|()| event()).and_then(|()| wait_rounds(16));
         stop.store(true, Ordering::Relaxed);
         let errors = all
             .into_iter()
@@ -149,28 +149,28 @@ fn mount_survives_sigkill_of_its_process() -> Result<()> {
     let mount = DaemonMount::start(&cluster, "m", "")?;
     files::write(&mount.join("before"), &noise(1, 5_000_000))?;
     for round in 1..=3_u64 {
-        let errors = during(&mount, || {
-            let before = mount.kill_server()?;
+        let errors = run_under_load(&mount, || {
+            let old_pid = mount.kill_server()?;
             let killed = Instant::now();
             // A name that the kernel has not cached, so the next process must respond.
             ensure!(errno(fs::metadata(mount.join(format!("absent-{round}")))) == libc::ENOENT);
             eprintln!("answered {:?} after the kill", killed.elapsed());
-            mount.until_served_by_another(before).map(drop)
+            mount.until_served_by_another(old_pid).map(drop)
         })?;
         eprintln!("round {round}: {errors:?}");
         // Each program has at most one operation in flight. A request of the dead process may still take effect a
         // moment later, after the program has cleaned up.
-        let is = |error: &io::Error, errno| error.raw_os_error() == Some(errno);
+        let has_errno = |error: &io::Error, errno| error.raw_os_error() == Some(errno);
         ensure!(
             errors
                 .iter()
-                .all(|(_, error)| is(error, libc::EIO) || is(error, libc::EEXIST)),
+                .all(|(_, error)| has_errno(error, libc::EIO) || has_errno(error, libc::EEXIST)),
             "{errors:?}"
         );
         ensure!(
             errors
                 .iter()
-                .filter(|(_, error)| is(error, libc::EIO))
+                .filter(|(_, error)| has_errno(error, libc::EIO))
                 .count()
                 <= 4,
             "{errors:?}"
@@ -201,32 +201,32 @@ fn open_files_survive_crash_except_uncommitted_data() -> Result<()> {
         files::write(&mount.join(name), &old)?;
     }
     let mut readers = ["replaced", "removed", "kept"]
-        .map(|name| File::open(mount.join(name)).expect("it is there"));
+        .map(|name| File::open(mount.join(name)).expect("the file exists"));
     for reader in &mut readers {
         let mut head = vec![0; 1000];
         reader.read_exact(&mut head)?;
         ensure!(head == old[..1000]);
     }
     files::write(&mount.join("new"), &noise(2, 100))?;
-    let both = || OpenOptions::new().read(true).write(true).clone();
+    let read_write = || OpenOptions::new().read(true).write(true).clone();
     let unwritten =
-        ["replaced", "removed"].map(|name| both().open(mount.join(name)).expect("it is there"));
+        ["replaced", "removed"].map(|name| read_write().open(mount.join(name)).expect("the file exists"));
     fs::rename(mount.join("new"), mount.join("replaced"))?;
     fs::remove_file(mount.join("removed"))?;
     // Query before anything is written, because this starts a process. That process closes the
     // descriptors that it inherits, which would commit the files.
-    let before = mount.server()?;
+    let old_pid = mount.server()?;
     let mut append = OpenOptions::new()
         .append(true)
         .create(true)
         .open(mount.join("log"))?;
     append.write_all(b"one\n")?;
     append.sync_all()?;
-    let mut lost = both().create_new(true).open(mount.join("lost"))?;
+    let mut lost = read_write().create_new(true).open(mount.join("lost"))?;
     lost.write_all(&noise(3, 100_000))?;
-    let mut changed = both().open(mount.join("kept"))?;
+    let mut changed = read_write().open(mount.join("kept"))?;
     changed.write_all(b"not synced")?;
-    process::send(before, libc::SIGKILL)?;
+    process::send(old_pid, libc::SIGKILL)?;
     for (name, reader) in ["replaced", "removed", "kept"].iter().zip(&mut readers) {
         let mut rest = Vec::new();
         reader
@@ -269,7 +269,7 @@ fn open_files_survive_crash_except_uncommitted_data() -> Result<()> {
         ensure!(names == ["kept", "log", "replaced"], "{names:?}");
     }
     // A handle that has lost data keeps failing after the next crash.
-    let second = mount.until_served_by_another(before)?;
+    let second = mount.until_served_by_another(old_pid)?;
     let mut again = File::create(mount.join("again"))?;
     again.write_all(b"x")?;
     process::send(second, libc::SIGKILL)?;
@@ -283,52 +283,52 @@ fn open_files_survive_crash_except_uncommitted_data() -> Result<()> {
 }
 
 #[test]
-fn locks_survive_the_process() -> Result<()> {
+fn locks_survive_mount_takeover() -> Result<()> {
     let mut cluster = cluster()?;
     let mount = DaemonMount::start(&cluster, "m", "")?;
     let other = cluster.mount()?;
     for name in ["flocked", "recorded"] {
         files::write(&mount.join(name), &[0; 100])?;
-        wait::within("it is seen", wait::SEEN_WITHIN, || {
+        wait::within("the file is visible on the other mount", wait::SEEN_WITHIN, || {
             other.join(name).exists()
         })?;
     }
     let open = |path: &Path| OpenOptions::new().read(true).write(true).open(path);
     let held = open(&mount.join("flocked"))?;
-    let wanted = open(&other.join("flocked"))?;
+    let contender = open(&other.join("flocked"))?;
     flock(&held, libc::LOCK_EX)?;
     let record = |file: &File, kind: i32| fcntl(file, libc::F_SETLK, kind);
-    let held_part = open(&mount.join("recorded"))?;
-    let wanted_part = open(&other.join("recorded"))?;
-    record(&held_part, libc::F_WRLCK)?;
-    let before = mount.kill_server()?;
-    mount.until_served_by_another(before)?;
-    ensure!(errno(flock(&wanted, libc::LOCK_EX | libc::LOCK_NB)) == libc::EWOULDBLOCK);
-    ensure!(errno(record(&wanted_part, libc::F_WRLCK)) == libc::EAGAIN);
+    let range_holder = open(&mount.join("recorded"))?;
+    let range_contender = open(&other.join("recorded"))?;
+    record(&range_holder, libc::F_WRLCK)?;
+    let old_pid = mount.kill_server()?;
+    mount.until_served_by_another(old_pid)?;
+    ensure!(errno(flock(&contender, libc::LOCK_EX | libc::LOCK_NB)) == libc::EWOULDBLOCK);
+    ensure!(errno(record(&range_contender, libc::F_WRLCK)) == libc::EAGAIN);
     // A new leader learns of the locks from the new process.
     cluster.kill("meta-1")?;
     cluster.start("meta-1")?;
-    ensure!(errno(flock(&wanted, libc::LOCK_EX | libc::LOCK_NB)) == libc::EWOULDBLOCK);
-    record(&held_part, libc::F_UNLCK)?;
-    record(&wanted_part, libc::F_WRLCK)?;
+    ensure!(errno(flock(&contender, libc::LOCK_EX | libc::LOCK_NB)) == libc::EWOULDBLOCK);
+    record(&range_holder, libc::F_UNLCK)?;
+    record(&range_contender, libc::F_WRLCK)?;
     // Closing the file releases a lock that was taken through an earlier process of the mount.
     drop(held);
     wait::until("the lock is free", || {
-        flock(&wanted, libc::LOCK_EX | libc::LOCK_NB).is_ok()
+        flock(&contender, libc::LOCK_EX | libc::LOCK_NB).is_ok()
     })?;
-    drop((wanted, wanted_part, held_part));
+    drop((contender, range_contender, range_holder));
     mount.unmount()?;
     cluster.finish([other])
 }
 
 #[test]
-fn locks_of_an_earlier_process_end_with_their_files() -> Result<()> {
+fn close_releases_locks_taken_before_takeover() -> Result<()> {
     let mut cluster = cluster()?;
     let mount = DaemonMount::start(&cluster, "m", "")?;
     let other = cluster.mount()?;
     files::write(&mount.join("f"), &[0; 100])?;
-    wait::within("it is seen", wait::SEEN_WITHIN, || other.join("f").exists())?;
-    let wanted = File::options()
+    wait::within("the file is visible on the other mount", wait::SEEN_WITHIN, || other.join("f").exists())?;
+    let contender = File::options()
         .read(true)
         .write(true)
         .open(other.join("f"))?;
@@ -338,73 +338,73 @@ fn locks_of_an_earlier_process_end_with_their_files() -> Result<()> {
         (libc::F_SETLK, libc::F_RDLCK),
         (libc::F_OFD_SETLK, libc::F_WRLCK),
     ] {
-        for is_orderly in [true, false] {
+        for is_upgrade in [true, false] {
             let held = File::options()
                 .read(true)
                 .write(kind == libc::F_WRLCK)
                 .open(mount.join("f"))?;
             let another = File::open(mount.join("f"))?;
             fcntl(&held, command, kind)?;
-            if is_orderly {
+            if is_upgrade {
                 mount.upgrade()?;
             } else {
-                let before = mount.kill_server()?;
-                mount.until_served_by_another(before)?;
+                let old_pid = mount.kill_server()?;
+                mount.until_served_by_another(old_pid)?;
             }
             ensure!(
-                errno(fcntl(&wanted, libc::F_SETLK, libc::F_WRLCK)) == libc::EAGAIN,
+                errno(fcntl(&contender, libc::F_SETLK, libc::F_WRLCK)) == libc::EAGAIN,
                 "{command} is kept"
             );
             drop(held);
             wait::within("the lock is free", wait::SEEN_WITHIN, || {
-                fcntl(&wanted, libc::F_SETLK, libc::F_WRLCK).is_ok()
+                fcntl(&contender, libc::F_SETLK, libc::F_WRLCK).is_ok()
             })?;
-            fcntl(&wanted, libc::F_SETLK, libc::F_UNLCK)?;
+            fcntl(&contender, libc::F_SETLK, libc::F_UNLCK)?;
             drop(another);
         }
     }
-    drop(wanted);
+    drop(contender);
     mount.unmount()?;
     cluster.finish([other])
 }
 
 #[test]
-fn a_lock_ends_although_the_next_process_cannot_reach_the_cluster() -> Result<()> {
-    let mut cluster = DIED
+fn close_releases_lock_after_takeover_without_cluster() -> Result<()> {
+    let mut cluster = CRASH_LOG_LINES
         .iter()
-        .fold(Cluster::builder().faults(), |builder, words| {
-            builder.expect_log(words)
+        .fold(Cluster::builder().faults(), |builder, fragment| {
+            builder.expect_log(fragment)
         })
         .start()?;
     let mount = DaemonMount::start(&cluster, "m", "timeout=8s")?;
     let other = cluster.mount()?;
     files::write(&mount.join("f"), &[0; 100])?;
-    wait::within("it is seen", wait::SEEN_WITHIN, || other.join("f").exists())?;
+    wait::within("the file is visible on the other mount", wait::SEEN_WITHIN, || other.join("f").exists())?;
     let held = File::open(mount.join("f"))?;
-    let wanted = File::options()
+    let contender = File::options()
         .read(true)
         .write(true)
         .open(other.join("f"))?;
     fcntl(&held, libc::F_SETLK, libc::F_RDLCK)?;
     cluster.node("meta-1").signal(libc::SIGSTOP)?;
-    let before = mount.kill_server()?;
-    mount.until_served_by_another(before)?;
+    let old_pid = mount.kill_server()?;
+    mount.until_served_by_another(old_pid)?;
     drop(held);
     cluster.node("meta-1").signal(libc::SIGCONT)?;
     wait::until("the lock is free", || {
-        fcntl(&wanted, libc::F_SETLK, libc::F_WRLCK).is_ok()
+        fcntl(&contender, libc::F_SETLK, libc::F_WRLCK).is_ok()
     })?;
-    drop(wanted);
+    drop(contender);
     mount.unmount()?;
     cluster.finish([other])
 }
 
 #[test]
-fn a_directory_is_read_and_emptied_while_the_process_is_replaced() -> Result<()> {
+fn readdir_continues_across_takeover() -> Result<()> {
     // With such long names, one getdents(2) call returns about a hundred entries.
     const ENTRIES: usize = 600;
-    let cluster = DIED.iter().fold(Cluster::builder(), |builder, words| {
-        builder.expect_log(words)
+    let cluster = CRASH_LOG_LINES.iter().fold(Cluster::builder(), |builder, fragment| {
+        builder.expect_log(fragment)
     });
     let cluster = cluster.expect_log("the directory offset is no longer valid").start()?;
     let mount = DaemonMount::start(&cluster, "m", "")?;
@@ -429,15 +429,15 @@ fn a_directory_is_read_and_emptied_while_the_process_is_replaced() -> Result<()>
     );
     // After a crash the directory position is unknown. The reader gets an error, unless it has read
     // everything.
-    for (entries, is_told) in [(ENTRIES, true), (10, false)] {
+    for (entries, expects_error) in [(ENTRIES, true), (10, false)] {
         fill(entries)?;
         let mut listing = fs::read_dir(&dir)?;
         listing.by_ref().take(10).try_for_each(remove)?;
-        let before = mount.kill_server()?;
-        mount.until_served_by_another(before)?;
+        let old_pid = mount.kill_server()?;
+        mount.until_served_by_another(old_pid)?;
         let outcome = listing.try_for_each(remove);
         ensure!(
-            outcome.is_err() == is_told,
+            outcome.is_err() == expects_error,
             "{entries} entries: {outcome:?}"
         );
         fs::read_dir(&dir)?.try_for_each(remove)?;
@@ -451,7 +451,7 @@ fn appends_continue_after_crash_with_dirty_data() -> Result<()> {
     let cluster = cluster()?;
     let mount = DaemonMount::start(&cluster, "m", "commit_interval=0")?;
     // Queried before the log is open, because this starts a process.
-    let before = mount.server()?;
+    let old_pid = mount.server()?;
     let mut log = OpenOptions::new()
         .append(true)
         .create(true)
@@ -459,11 +459,11 @@ fn appends_continue_after_crash_with_dirty_data() -> Result<()> {
     log.write_all(b"one\n")?;
     log.sync_all()?;
     log.write_all(b"lost\n")?;
-    process::send(before, libc::SIGKILL)?;
+    process::send(old_pid, libc::SIGKILL)?;
     // Once the next process has responded, no request is pending on the dead one.
     ensure!(errno(fs::metadata(mount.join("absent"))) == libc::ENOENT);
     log.write_all(b"two\n")?;
-    ensure!(errno(log.sync_all()) == libc::EIO, "a line is missing");
+    ensure!(errno(log.sync_all()) == libc::EIO, "fsync reports the lost append");
     log.write_all(b"three\n")?;
     log.sync_all()?;
     files::close(log)?;
@@ -482,8 +482,8 @@ fn upgrade_is_transparent() -> Result<()> {
     let locked = File::create(mount.join("locked"))?;
     flock(&locked, libc::LOCK_EX)?;
     for _ in 0..3 {
-        let errors = during(&mount, || {
-            let before = mount.server()?;
+        let errors = run_under_load(&mount, || {
+            let old_pid = mount.server()?;
             let response = program::dfsctl(&[
                 "mount",
                 "upgrade",
@@ -493,7 +493,7 @@ fn upgrade_is_transparent() -> Result<()> {
             ensure!(response.code == 0, "{response:?}");
             let response: serde_json::Value = serde_json::from_str(&response.stdout)?;
             ensure!(
-                response["before"]["pid"] == before && response["now"]["pid"] == mount.server()?,
+                response["before"]["pid"] == old_pid && response["now"]["pid"] == mount.server()?,
                 "{response}"
             );
             Ok(())
@@ -543,7 +543,7 @@ fn lossy_upgrade_is_rejected() -> Result<()> {
     temporary.read_to_string(&mut content)?;
     ensure!(content == "only here");
     drop(temporary);
-    // The same applies to a published file that has not been written since it was opened.
+    // The same applies to a committed file that has not been written since it was opened.
     files::write(&path, b"published")?;
     let unwritten = OpenOptions::new().write(true).open(&path)?;
     fs::remove_file(&path)?;
@@ -582,12 +582,12 @@ fn upgrade_without_cluster_is_rejected_without_loss() -> Result<()> {
     cluster.node("meta-1").signal(libc::SIGSTOP)?;
     let rejected = upgrade.wait_with_output()?;
     cluster.node("meta-1").signal(libc::SIGCONT)?;
-    let why = String::from_utf8_lossy(&rejected.stderr);
+    let reason = String::from_utf8_lossy(&rejected.stderr);
     ensure!(
-        !rejected.status.success() && why.contains("the cluster is unreachable"),
-        "{why}"
+        !rejected.status.success() && reason.contains("the cluster is unreachable"),
+        "{reason}"
     );
-    wait::until("it works again", || fs::read_dir(mount.path()).is_ok())?;
+    wait::until("the mount works again", || fs::read_dir(mount.path()).is_ok())?;
     written.sync_all()?;
     files::close(written)?;
     ensure!(fs::read(mount.join("written"))? == b"not synced");
@@ -596,10 +596,10 @@ fn upgrade_without_cluster_is_rejected_without_loss() -> Result<()> {
 }
 
 #[test]
-fn the_status_of_a_mount_is_known_while_an_upgrade_is_in_progress() -> Result<()> {
+fn status_responds_during_upgrade() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = DaemonMount::start(&cluster, "m", "timeout=60s")?;
-    let before = mount.server()?;
+    let old_pid = mount.server()?;
     cluster.node("meta-1").signal(libc::SIGSTOP)?;
     let mut first = process::command(&bins::path("dfsctl")?)
         .args(["mount", "upgrade"])
@@ -618,7 +618,7 @@ fn the_status_of_a_mount_is_known_while_an_upgrade_is_in_progress() -> Result<()
     })?;
     cluster.node("meta-1").signal(libc::SIGCONT)?;
     ensure!(first.wait()?.success(), "the upgrade continues");
-    ensure!(mount.server()? != before);
+    ensure!(mount.server()? != old_pid);
     mount.unmount()?;
     cluster.finish([])
 }
@@ -637,7 +637,7 @@ fn upgrade_without_storage_is_rejected_without_loss() -> Result<()> {
         .spawn()?;
     let mut input = tee.stdin.take().context("a pipe")?;
     input.write_all(b"not synced")?;
-    wait::until("it is written", || {
+    wait::until("the data is written", || {
         fs::metadata(&path).is_ok_and(|written| written.len() == 10)
     })?;
     for node in 1..=3 {
@@ -660,16 +660,16 @@ fn upgrade_without_storage_is_rejected_without_loss() -> Result<()> {
 
 #[test]
 fn failed_upgrade_keeps_old_binary() -> Result<()> {
-    let output_text = [
+    let expected_logs = [
         "upgrade failed",
         "the FUSE server failed", "restart failed",
         "negotiates different FUSE features",
-        DIED[0],
+        CRASH_LOG_LINES[0],
     ];
-    let cluster = output_text
+    let cluster = expected_logs
         .iter()
-        .fold(Cluster::builder(), |builder, words| {
-            builder.expect_log(words)
+        .fold(Cluster::builder(), |builder, fragment| {
+            builder.expect_log(fragment)
         })
         .start()?;
     let mount_dfs = bins::path("mount.dfs")?;
@@ -683,16 +683,16 @@ fn failed_upgrade_keeps_old_binary() -> Result<()> {
     flock(&locked, libc::LOCK_EX)?;
     let upgrade = || program::dfsctl(&["mount", "upgrade", mount.path().to_str().context("text")?]);
     let wrapped = |more: &str| format!("#!/bin/sh\nexec {} \"$@\" {more}\n", mount_dfs.display());
-    let aside = cluster.dir().join("next");
+    let staging_path = cluster.dir().join("next");
     let install = |next: &str| {
-        fs::write(&aside, next)?;
-        fs::set_permissions(&aside, fs::Permissions::from_mode(0o755))?;
-        fs::rename(&aside, &installed)
+        fs::write(&staging_path, next)?;
+        fs::set_permissions(&staging_path, fs::Permissions::from_mode(0o755))?;
+        fs::rename(&staging_path, &installed)
     };
-    // A binary that exits at once; one that rejects its command line; one that opens all remaining
-    // files and then finds that the mount was created with other settings; and a file that is not
+    // The cases: a binary that exits at once, one that rejects its command line, one that restores
+    // the open files and then finds that the mount options differ, and a file that is not
     // executable.
-    for (next, why) in [
+    for (next, reason) in [
         ("#!/bin/sh\nexit 3\n", "without an error message"),
         (&wrapped("--unheard-of"), "unheard-of"),
         (
@@ -701,16 +701,16 @@ fn failed_upgrade_keeps_old_binary() -> Result<()> {
         ),
         ("no program", "cannot start"),
     ] {
-        let before = mount.server()?;
+        let old_pid = mount.server()?;
         install(next)?;
         let response = upgrade()?;
         ensure!(
-            response.code != 0 && response.stderr.contains(why) && response.stderr.contains("still served by"),
+            response.code != 0 && response.stderr.contains(reason) && response.stderr.contains("still served by"),
             "{response:?}"
         );
         ensure!(
-            mount.server()? != before,
-            "another process of the old program"
+            mount.server()? != old_pid,
+            "the old binary was restarted"
         );
         let status = program::dfsctl(&["mount", "status", mount.path().to_str().context("text")?])?;
         ensure!(status.stdout.contains("cannot take over"), "{status:?}");
@@ -721,7 +721,8 @@ fn failed_upgrade_keeps_old_binary() -> Result<()> {
     fs::copy(&mount_dfs, &installed)?;
     let response = upgrade()?;
     ensure!(response.code == 0, "{response:?}");
-    // A program that was installed after that is not needed to continue, neither after an upgrade nor after a crash.
+    // If a broken binary is installed later, the mount keeps using the working one, both after a
+    // failed upgrade and after a crash.
     install("no program")?;
     let response = upgrade()?;
     ensure!(
@@ -729,8 +730,8 @@ fn failed_upgrade_keeps_old_binary() -> Result<()> {
         "{response:?}"
     );
     files::close(written)?;
-    let before = mount.kill_server()?;
-    mount.until_served_by_another(before)?;
+    let old_pid = mount.kill_server()?;
+    mount.until_served_by_another(old_pid)?;
     let mut content = String::new();
     read.read_to_string(&mut content)?;
     ensure!(
@@ -745,13 +746,13 @@ fn failed_upgrade_keeps_old_binary() -> Result<()> {
 }
 
 #[test]
-fn a_mount_continues_although_its_configuration_and_its_log_cannot_be_used_any_more() -> Result<()>
+fn takeover_survives_invalid_config_and_missing_log_directory() -> Result<()>
 {
-    let output_text = ["upgrade failed", "the FUSE server failed", "restart failed", DIED[0]];
-    let cluster = output_text
+    let expected_logs = ["upgrade failed", "the FUSE server failed", "restart failed", CRASH_LOG_LINES[0]];
+    let cluster = expected_logs
         .iter()
-        .fold(Cluster::builder(), |builder, words| {
-            builder.expect_log(words)
+        .fold(Cluster::builder(), |builder, fragment| {
+            builder.expect_log(fragment)
         })
         .start()?;
     let config = cluster.dir().join("mount.toml");
@@ -766,14 +767,14 @@ fn a_mount_continues_although_its_configuration_and_its_log_cannot_be_used_any_m
     let mount = DaemonMount::start(&cluster, "m", &options)?;
     fs::write(&config, "no configuration")?;
     fs::remove_dir_all(&logs)?;
-    let before = mount.kill_server()?;
-    mount.until_served_by_another(before)?;
+    let old_pid = mount.kill_server()?;
+    mount.until_served_by_another(old_pid)?;
     files::write(&mount.join("f"), b"x")?;
     let report = mount.report()?;
     ensure!(
         report["log_error"]
             .as_str()
-            .is_some_and(|why| why.contains("logs of the mount")),
+            .is_some_and(|reason| reason.contains("logs of the mount")),
         "{report}"
     );
     // An upgrade also loads the current configuration, or reports why it cannot.
@@ -814,7 +815,7 @@ fn hold_connection(server: u32) -> Result<Vec<OwnedFd>> {
 }
 
 #[test]
-fn a_mount_ends_by_a_signal_that_reaches_no_serving_process() -> Result<()> {
+fn sigterm_during_takeover_unmounts() -> Result<()> {
     let cluster = cluster()?;
     let installed = cluster.dir().join("mount.dfs");
     fs::copy(bins::path("mount.dfs")?, &installed)?;
@@ -822,7 +823,7 @@ fn a_mount_ends_by_a_signal_that_reaches_no_serving_process() -> Result<()> {
     let held = hold_connection(mount.server()?)?;
     let dir = File::open(mount.path())?;
     // Looks up names that do not exist, until no process responds.
-    let asking = thread::spawn(move || {
+    let lookup_thread = thread::spawn(move || {
         let ask = |name: u64| rustix::fs::statat(&dir, name.to_string(), AtFlags::empty()).err();
         (0..).find_map(|name| ask(name).filter(|error| *error != Errno::NOENT))
     });
@@ -840,12 +841,12 @@ fn a_mount_ends_by_a_signal_that_reaches_no_serving_process() -> Result<()> {
     });
     upgrade.kill()?;
     upgrade.wait()?;
-    let answered = wait::until("the waiting program gets an error", || asking.is_finished());
+    let lookup_finished = wait::until("the waiting program gets an error", || lookup_thread.is_finished());
     // Otherwise the program could not even be killed.
     drop(held);
-    let error = asking.join().ok().flatten();
+    let error = lookup_thread.join().ok().flatten();
     ended?;
-    answered?;
+    lookup_finished?;
     ensure!(
         matches!(error, Some(Errno::NOTCONN | Errno::CONNABORTED)),
         "{error:?}"
@@ -856,25 +857,25 @@ fn a_mount_ends_by_a_signal_that_reaches_no_serving_process() -> Result<()> {
 
 #[test]
 fn takeover_works_while_cluster_is_down() -> Result<()> {
-    let builder = DIED.iter().fold(Cluster::builder(), |builder, words| {
-        builder.expect_log(words)
+    let builder = CRASH_LOG_LINES.iter().fold(Cluster::builder(), |builder, fragment| {
+        builder.expect_log(fragment)
     });
     let mut cluster = builder.faults().start()?;
     let mount = DaemonMount::start(&cluster, "m", "timeout=8s")?;
     files::write(&mount.join("f"), b"content")?;
     let mut open = File::open(mount.join("f"))?;
     cluster.kill("meta-1")?;
-    let before = mount.kill_server()?;
-    mount.until_served_by_another(before)?;
+    let old_pid = mount.kill_server()?;
+    mount.until_served_by_another(old_pid)?;
     // The statfs result is available although it was never requested before.
     ensure!(fs::metadata(mount.path())?.is_dir());
     ensure!(rustix::fs::statvfs(mount.path())?.f_blocks > 0);
     ensure!(
         errno(fs::metadata(mount.join("g"))) == libc::EIO,
-        "an error, in time"
+        "a lookup fails within the timeout"
     );
     cluster.start("meta-1")?;
-    wait::until("it works again", || fs::metadata(mount.join("f")).is_ok())?;
+    wait::until("the mount works again", || fs::metadata(mount.join("f")).is_ok())?;
     let mut content = String::new();
     open.read_to_string(&mut content)?;
     ensure!(content == "content");
@@ -884,25 +885,25 @@ fn takeover_works_while_cluster_is_down() -> Result<()> {
 }
 
 #[test]
-fn a_mount_between_two_processes_is_not_reported_as_dead() -> Result<()> {
+fn mount_is_not_reported_dead_during_takeover() -> Result<()> {
     let cluster = cluster()?;
     let mount = DaemonMount::start(&cluster, "m", "")?;
     process::send(mount.supervisor(), libc::SIGSTOP)?;
-    let before = mount.kill_server()?;
+    let old_pid = mount.kill_server()?;
     ensure!(mount.report().is_err(), "the supervisor cannot start another process");
     let now = thread::scope(|scope| {
         let status = scope.spawn(|| {
             wait::until_some("another process serves the mount", || {
-                let begun = Instant::now();
+                let started_at = Instant::now();
                 // On a busy machine, the next process may need longer than dfsctl waits for it.
                 Some(mount.server())
-                    .filter(|server| server.is_ok() || begun.elapsed() < DFSCTL_PATIENCE)
+                    .filter(|server| server.is_ok() || started_at.elapsed() < DFSCTL_TAKEOVER_TIMEOUT)
             })
         });
         process::send(mount.supervisor(), libc::SIGCONT)?;
         status.join().expect("no panic")?
     })?;
-    ensure!(now != before);
+    ensure!(now != old_pid);
     mount.unmount()?;
     cluster.finish([])
 }
@@ -912,7 +913,7 @@ fn the_supervisor_is_not_needed_while_the_mount_is_served() -> Result<()> {
     let cluster = cluster()?;
     let mount = DaemonMount::start(&cluster, "m", "")?;
     process::send(mount.supervisor(), libc::SIGKILL)?;
-    wait::until("it is gone", || !background::is_running(mount.supervisor()))?;
+    wait::until("the supervisor has exited", || !background::is_running(mount.supervisor()))?;
     files::write(&mount.join("f"), b"x")?;
     ensure!(fs::read(mount.join("f"))? == b"x");
     mount.unmount()?;
@@ -928,9 +929,9 @@ fn the_supervisor_is_not_needed_while_the_mount_is_served() -> Result<()> {
 }
 
 /// A cluster that allows the log messages about a process that dies at a crash point.
-fn cluster_that_dies() -> Result<Cluster> {
-    let builder = DIED.iter().fold(Cluster::builder(), |builder, words| {
-        builder.expect_log(words)
+fn cluster_expecting_crashes() -> Result<Cluster> {
+    let builder = CRASH_LOG_LINES.iter().fold(Cluster::builder(), |builder, fragment| {
+        builder.expect_log(fragment)
     });
     builder
         .expect_log("crash point")
@@ -940,24 +941,24 @@ fn cluster_that_dies() -> Result<Cluster> {
 
 #[test]
 fn crash_between_checkpoint_and_open() -> Result<()> {
-    let mut cluster = cluster_that_dies()?;
+    let mut cluster = cluster_expecting_crashes()?;
     let other = cluster.mount()?;
     files::write(&other.join("f"), &noise(1, 100_000))?;
     for round in 0..2 {
         let mount =
             DaemonMount::start_with_crash_point(&cluster, &format!("m{round}"), "", "handle-recorded")?;
-        let before = mount.server()?;
+        let old_pid = mount.server()?;
         match round {
             0 => ensure!(
                 fs::read(mount.join("f"))? == noise(1, 100_000),
-                "what may be done twice is done"
+                "an idempotent request is retried"
             ),
             _ => ensure!(
                 errno(File::create_new(mount.join("g"))) == libc::EIO,
-                "whether it was made is not known"
+                "a create with an unknown outcome fails"
             ),
         }
-        mount.until_served_by_another(before)?;
+        mount.until_served_by_another(old_pid)?;
         files::write(&mount.join("g"), b"x")?;
         ensure!(fs::read(mount.join("g"))? == b"x");
         fs::remove_file(mount.join("g"))?;
@@ -968,17 +969,17 @@ fn crash_between_checkpoint_and_open() -> Result<()> {
 
 #[test]
 fn crash_between_commit_and_checkpoint() -> Result<()> {
-    let cluster = cluster_that_dies()?;
+    let cluster = cluster_expecting_crashes()?;
     let mount = DaemonMount::start_with_crash_point(&cluster, "m", "", "commit-acknowledged")?;
-    let before = mount.server()?;
+    let old_pid = mount.server()?;
     let content = noise(1, 5_000_000);
     let mut file = File::create(mount.join("f"))?;
     file.write_all(&content)?;
     ensure!(
         errno(files::close(file)) == libc::EIO,
-        "an error too many, not one too few"
+        "a close with an unknown outcome fails"
     );
-    mount.until_served_by_another(before)?;
+    mount.until_served_by_another(old_pid)?;
     ensure!(fs::read(mount.join("f"))? == content, "the file is complete");
     mount.unmount()?;
     cluster.finish([])
@@ -986,21 +987,21 @@ fn crash_between_commit_and_checkpoint() -> Result<()> {
 
 #[test]
 fn crash_between_lock_grant_and_checkpoint() -> Result<()> {
-    let mut cluster = cluster_that_dies()?;
+    let mut cluster = cluster_expecting_crashes()?;
     let other = cluster.mount()?;
     files::write(&other.join("f"), b"x")?;
     let mount = DaemonMount::start_with_crash_point(&cluster, "m", "", "lock-granted")?;
-    let before = mount.server()?;
+    let old_pid = mount.server()?;
     let held = File::open(mount.join("f"))?;
-    let wanted = File::open(other.join("f"))?;
+    let contender = File::open(other.join("f"))?;
     flock(&held, libc::LOCK_EX)?;
-    mount.until_served_by_another(before)?;
-    ensure!(errno(flock(&wanted, libc::LOCK_EX | libc::LOCK_NB)) == libc::EWOULDBLOCK);
+    mount.until_served_by_another(old_pid)?;
+    ensure!(errno(flock(&contender, libc::LOCK_EX | libc::LOCK_NB)) == libc::EWOULDBLOCK);
     drop(held);
     wait::until("the lock is free", || {
-        flock(&wanted, libc::LOCK_EX | libc::LOCK_NB).is_ok()
+        flock(&contender, libc::LOCK_EX | libc::LOCK_NB).is_ok()
     })?;
-    drop(wanted);
+    drop(contender);
     mount.unmount()?;
     cluster.finish([other])
 }

@@ -33,7 +33,7 @@ fn start(programs: &[&str]) -> Result<Option<(Cluster, Mount)>> {
 }
 
 #[test]
-fn archives_come_out_as_they_went_in() -> Result<()> {
+fn tar_and_zip_round_trip() -> Result<()> {
     let Some((cluster, mut mount)) = start(&["tar", "zip", "unzip", "gzip"])? else {
         return Ok(());
     };

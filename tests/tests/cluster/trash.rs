@@ -35,7 +35,7 @@ fn listed(cluster: &Cluster, args: &[&str]) -> Result<Vec<(String, String)>> {
         .collect())
 }
 
-fn held(cluster: &Cluster, what: &str) -> Result<u64> {
+fn reclaimable_bytes(cluster: &Cluster, what: &str) -> Result<u64> {
     let status = cluster.status()?;
     status["reclaimable"][what]["bytes"]
         .as_u64()
@@ -53,7 +53,7 @@ fn event(cluster: &Cluster, kind: &str) -> Result<Value> {
 }
 
 #[test]
-fn removed_and_replaced_files_come_back() -> Result<()> {
+fn removed_and_replaced_files_are_restored() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount()?;
     fs::create_dir(mount.join("d"))?;
@@ -72,7 +72,7 @@ fn removed_and_replaced_files_come_back() -> Result<()> {
             && listed(&cluster, &["--prefix", "/x"])?.is_empty()
     );
     ensure!(listed(&cluster, &["--since", "1h"])?.len() == 2);
-    ensure!(held(&cluster, "trash")? == (4 * CHUNK + 7) as u64);
+    ensure!(reclaimable_bytes(&cluster, "trash")? == (4 * CHUNK + 7) as u64);
 
     // The trash is part of the replicated metadata, so it survives a restart.
     cluster.kill("meta-1")?;
@@ -95,12 +95,12 @@ fn removed_and_replaced_files_come_back() -> Result<()> {
     let restored = event(&cluster, "trash-restored")?;
     ensure!(restored["fields"]["name"] == "/d/old", "{restored}");
     trash(&cluster, 3, &["restore", "/d/f"])?;
-    ensure!(listed(&cluster, &[])?.is_empty() && held(&cluster, "trash")? == 0);
+    ensure!(listed(&cluster, &[])?.is_empty() && reclaimable_bytes(&cluster, "trash")? == 0);
     cluster.finish([mount])
 }
 
 #[test]
-fn a_removed_tree_comes_back_with_its_directories() -> Result<()> {
+fn removed_tree_is_restored_with_directories() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     fs::create_dir_all(mount.join("a/b/c"))?;
@@ -141,16 +141,16 @@ fn a_removed_tree_comes_back_with_its_directories() -> Result<()> {
     fs::create_dir(mount.join("many"))?;
     (0..300).try_for_each(|n| files::write(&mount.join(format!("many/{n}")), b"x"))?;
     fs::remove_dir_all(mount.join("many"))?;
-    let written = || -> Result<u64> {
+    let last_log_index = || -> Result<u64> {
         let status = cluster.dfsctl(&["meta", "status", "--json"])?;
         let status: Value = serde_json::from_str(&status.stdout)?;
         status[0]["last_log_index"]
             .as_u64()
             .with_context(|| format!("{status}"))
     };
-    let before = written()?;
+    let before = last_log_index()?;
     trash(&cluster, 0, &["restore", "--recursive", "/many"])?;
-    let entries = written()? - before;
+    let entries = last_log_index()? - before;
     ensure!(entries < 300, "{entries} log entries for 300 files");
     ensure!(files::names(&mount.join("many"))?.len() == 300);
     cluster.finish([mount])
@@ -196,8 +196,8 @@ fn restoring_a_file_still_being_written_reports_when_it_is_available() -> Result
             .dfsctl(&["trash", "restore", "/f"])
             .is_ok_and(|output| output.code == 0)
     };
-    wait::until("its content is in the trash", restore)?;
-    wait::within("it is back", wait::SEEN_WITHIN, || {
+    wait::until("the file can be restored", restore)?;
+    wait::within("the restored file is visible", wait::SEEN_WITHIN, || {
         fs::read(mount.join("f")).is_ok_and(|seen| seen == b"text")
     })?;
     cluster.finish([mount])
@@ -225,7 +225,7 @@ fn overwritten_content_is_found_by_each_name_of_its_file() -> Result<()> {
         );
     }
     trash(&cluster, 0, &["restore", "/work/f", "--to", "/back"])?;
-    wait::within("it is back", wait::SEEN_WITHIN, || {
+    wait::within("the restored file is visible", wait::SEEN_WITHIN, || {
         fs::read(mount.join("back")).is_ok_and(|seen| seen == b"golden")
     })?;
     cluster.finish([mount])
@@ -251,7 +251,7 @@ fn the_trash_is_emptied_on_demand_and_by_its_retention() -> Result<()> {
     );
     ensure!(listed(&cluster, &[])?.len() == 2);
     trash(&cluster, 0, &["empty", "--older-than", "1h", "--yes"])?;
-    ensure!(listed(&cluster, &[])?.len() == 2, "nothing is that old");
+    ensure!(listed(&cluster, &[])?.len() == 2, "no entry is older than an hour");
     let emptied = event(&cluster, "trash-emptied")?;
     ensure!(
         emptied["fields"]["versions"] == 1 && emptied["fields"]["bytes"] == CHUNK,
@@ -264,13 +264,13 @@ fn the_trash_is_emptied_on_demand_and_by_its_retention() -> Result<()> {
         "{changed}"
     );
     let is_empty = || listed(&cluster, &[]).is_ok_and(|list| list.is_empty());
-    wait::until("what was kept long enough is given up", is_empty)?;
+    wait::until("the expired entries are dropped", is_empty)?;
     let is_free = || {
         let status = cluster.status().unwrap_or_default();
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
         !nodes.is_empty() && nodes.iter().all(|node| node["chunk_count"] == 0)
     };
-    wait::until("its space is free", is_free)?;
+    wait::until("the space is freed", is_free)?;
     trash(&cluster, 0, &["retention", "0", "--yes"])?;
     files::write(&mount.join("gone"), b"gone")?;
     fs::remove_file(mount.join("gone"))?;
@@ -287,9 +287,9 @@ fn full_cluster_evicts_oldest_trash() -> Result<()> {
         .expect_log("space")
         .start()?;
     let mount = cluster.mount()?;
-    for turn in 0..6 {
-        let content = files::noise(turn, 6 * CHUNK);
-        files::write(&mount.join("f"), &content).with_context(|| format!("turn {turn}"))?;
+    for round in 0..6 {
+        let content = files::noise(round, 6 * CHUNK);
+        files::write(&mount.join("f"), &content).with_context(|| format!("turn {round}"))?;
         ensure!(fs::read(mount.join("f"))? == content);
         fs::remove_file(mount.join("f"))?;
     }
@@ -299,7 +299,7 @@ fn full_cluster_evicts_oldest_trash() -> Result<()> {
     trash(&cluster, 0, &["restore", "/f"])?;
     ensure!(
         fs::read(mount.join("f"))? == files::noise(5, 6 * CHUNK),
-        "the newest is the one that is left"
+        "the newest entry is not evicted"
     );
     cluster.finish([mount])
 }

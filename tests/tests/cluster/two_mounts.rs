@@ -143,7 +143,7 @@ fn close_to_open_consistency_for_readers() -> Result<()> {
     let one = cluster.mount()?;
     let other = cluster.mount()?;
     files::write(&one.join("f"), b"0")?;
-    wait::within("the file", wait::SEEN_WITHIN, || other.join("f").exists())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || other.join("f").exists())?;
     for round in 1..100 {
         let (writer, reader) = if round % 2 == 0 {
             (&one, &other)
@@ -216,7 +216,7 @@ fn overwrite_after_stale_read_fails() -> Result<()> {
         .start()?;
     let here = cluster.mount()?;
     let there = cluster.mount()?;
-    let both = || {
+    let open_read_write = || {
         File::options()
             .read(true)
             .write(true)
@@ -238,8 +238,8 @@ fn overwrite_after_stale_read_fails() -> Result<()> {
         fs::metadata(there.join("log")).is_ok()
     })?;
     // One program has written, synced and read the file, another one has only read it.
-    let daemon = both()?;
-    let reader = both()?;
+    let daemon = open_read_write()?;
+    let reader = open_read_write()?;
     daemon.write_all_at(b"A", 0)?;
     daemon.sync_all()?;
     ensure!(read(&daemon)? == "A\n" && read(&reader)? == "A\n");
@@ -278,7 +278,7 @@ fn writes_commit_after_remote_rename() -> Result<()> {
     log.write_all_at(b"two", 3)?;
     files::close(log)?;
     let seen = || fs::read(there.join("log.1")).is_ok_and(|bytes| bytes == b"onetwo");
-    wait::within("what was written is there", wait::SEEN_WITHIN, seen)?;
+    wait::within("the renamed file has both writes", wait::SEEN_WITHIN, seen)?;
     ensure!(fs::read(there.join("log"))? == b"new");
     cluster.finish([here, there])
 }
@@ -291,7 +291,7 @@ fn tail_follows_what_is_appended_on_any_mount() -> Result<()> {
     // Longer than a chunk, so that the file already has complete chunks and a partial one.
     let mut lines: String = (0..400_000).map(|n| format!("line {n:010}\n")).collect();
     files::write(&one.join("log"), lines.as_bytes())?;
-    wait::within("the file", wait::SEEN_WITHIN, || other.join("log").exists())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || other.join("log").exists())?;
     let mut tails = Vec::new();
     for (mount, out) in [(&one, "one"), (&other, "other")] {
         let out = cluster.scratch()?.join(out);
@@ -312,19 +312,19 @@ fn tail_follows_what_is_appended_on_any_mount() -> Result<()> {
         lines.push_str(&more);
         tails.iter().try_for_each(|(_, out)| {
             let length = lines.len() as u64;
-            wait::until("tail prints it", || {
+            wait::until("tail prints the appended data", || {
                 fs::metadata(out).is_ok_and(|meta| meta.len() >= length)
             })?;
-            let response = fs::read(out)?;
-            let first = response
+            let tail_output = fs::read(out)?;
+            let first = tail_output
                 .iter()
                 .zip(lines.as_bytes())
-                .position(|(response, line)| response != line);
+                .position(|(tail_output, line)| tail_output != line);
             ensure!(
-                response == lines.as_bytes(),
+                tail_output == lines.as_bytes(),
                 "round {round}: {} bytes of {length}, wrong from {first:?} on, {:?}",
-                response.len(),
-                first.map(|at| String::from_utf8_lossy(&response[at..response.len().min(at + 40)]))
+                tail_output.len(),
+                first.map(|at| String::from_utf8_lossy(&tail_output[at..tail_output.len().min(at + 40)]))
             );
             Ok(())
         })
@@ -348,7 +348,7 @@ fn reads_at_eof_during_appends_are_correct() -> Result<()> {
         let content = files::noise(u64::from(is_kept_open), 1 << 20);
         let name = format!("log {is_kept_open}");
         files::write(&one.join(&name), &content[..1000])?;
-        wait::within("the file", wait::SEEN_WITHIN, || other.join(&name).exists())?;
+        wait::within("the file is visible", wait::SEEN_WITHIN, || other.join(&name).exists())?;
         let read = |mount: &Mount| -> Result<()> {
             let mut file = File::open(mount.join(&name))?;
             let mut at = 0;
@@ -358,7 +358,7 @@ fn reads_at_eof_during_appends_are_correct() -> Result<()> {
                     file.read(&mut buffer)
                         .map_or_else(|error| Some(Err(error)), |n| (n > 0).then_some(Ok(n)))
                 };
-                let read = wait::until_some("more to read", more)??;
+                let read = wait::until_some("more data is readable", more)??;
                 let wrong = buffer[..read]
                     .iter()
                     .zip(&content[at..])
@@ -375,15 +375,15 @@ fn reads_at_eof_during_appends_are_correct() -> Result<()> {
         thread::scope(|scope| {
             let readers = [&one, &one, &other].map(|mount| scope.spawn(|| read(mount)));
             let append = || File::options().append(true).open(one.join(&name));
-            let mut kept = append()?;
+            let mut open_log = append()?;
             let mut at = 1000;
             for round in 0_usize.. {
                 let piece =
                     &content[at..(at + [7, 300, 5000, 60_000][round % 4]).min(content.len())];
                 if is_kept_open {
-                    kept.write_all(piece)?;
+                    open_log.write_all(piece)?;
                     if round % 16 == 0 {
-                        kept.sync_all()?;
+                        open_log.sync_all()?;
                     }
                 } else {
                     append()?.write_all(piece)?;
@@ -393,7 +393,7 @@ fn reads_at_eof_during_appends_are_correct() -> Result<()> {
                     break;
                 }
             }
-            files::close(kept)?;
+            files::close(open_log)?;
             readers
                 .into_iter()
                 .try_for_each(|reader| reader.join().expect("a reader panicked"))
@@ -430,10 +430,10 @@ fn last_commit_wins_atomically() -> Result<()> {
     second.sync_all()?;
     files::close(second)?;
     files::close(first)?;
-    let want = [&a[..], b"first"].concat();
+    let expected = [&a[..], b"first"].concat();
     for mount in [&one, &two] {
         wait::within("the last commit wins", wait::SEEN_WITHIN, || {
-            fs::read(mount.join("f")).is_ok_and(|seen| seen == want)
+            fs::read(mount.join("f")).is_ok_and(|seen| seen == expected)
         })?;
     }
     cluster.finish([one, two])
@@ -445,23 +445,23 @@ fn empty_new_file_does_not_replace_remote_commit() -> Result<()> {
     let one = cluster.mount()?;
     let other = cluster.mount()?;
     // Like `job 2>>errors.log` on two machines, one of which has nothing to report.
-    let silent = File::options()
+    let empty_log = File::options()
         .create(true)
         .append(true)
         .open(one.join("errors.log"))?;
     files::write(&other.join("errors.log"), b"disk full")?;
-    files::close(silent)?;
-    let all_read = |want: &[u8]| {
+    files::close(empty_log)?;
+    let all_read = |expected: &[u8]| {
         [&one, &other]
             .iter()
-            .all(|mount| fs::read(mount.join("errors.log")).is_ok_and(|seen| seen == want))
+            .all(|mount| fs::read(mount.join("errors.log")).is_ok_and(|seen| seen == expected))
     };
-    wait::within("the errors are there", wait::SEEN_WITHIN, || {
+    wait::within("both mounts see the committed content", wait::SEEN_WITHIN, || {
         all_read(b"disk full")
     })?;
     files::write(&one.join("errors.log"), b"")?;
     wait::within(
-        "whoever empties the file does so",
+        "both mounts see the explicit truncation",
         wait::SEEN_WITHIN,
         || all_read(b""),
     )?;
@@ -550,11 +550,11 @@ fn synced_open_file_stays_writable_after_session_expiry() -> Result<()> {
 #[test]
 fn getcwd_works_in_remotely_created_directory() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let maker = cluster.mount()?;
+    let creator = cluster.mount()?;
     let worker = cluster.mount()?;
     for round in 0..5 {
         let name = format!("d{round}");
-        fs::create_dir(maker.join(&name))?;
+        fs::create_dir(creator.join(&name))?;
         let dir = worker.join(&name);
         wait::within("the directory is visible", wait::SEEN_WITHIN, || {
             fs::metadata(&dir).is_ok()
@@ -572,5 +572,5 @@ fn getcwd_works_in_remotely_created_directory() -> Result<()> {
             String::from_utf8_lossy(&response.stderr)
         );
     }
-    cluster.finish([maker, worker])
+    cluster.finish([creator, worker])
 }

@@ -3,7 +3,7 @@
 use dfs_common::{
     NodeId,
     node::NodeState,
-    text::{self, counted},
+    text::{self, pluralize},
     units::format_utc,
 };
 
@@ -23,7 +23,7 @@ fn danger(endangered: u64, missing: u64) -> String {
     ];
     let observed_time = figures.into_iter().filter(|(chunks, _)| *chunks > 0);
     observed_time
-        .map(|(chunks, what)| format!(", {} {what}", counted(chunks, "chunk")))
+        .map(|(chunks, what)| format!(", {} {what}", pluralize(chunks, "chunk")))
         .collect()
 }
 
@@ -115,8 +115,8 @@ impl EventKind {
                 |node| node.name.clone(),
             )
         };
-        let copies = |n: &u64| counted(*n, "replica");
-        let chunks = |n: &u64| counted(*n, "chunk");
+        let copies = |n: &u64| pluralize(*n, "replica");
+        let chunks = |n: &u64| pluralize(*n, "chunk");
         match self {
             Self::ClusterCreated {
                 replication,
@@ -235,7 +235,7 @@ impl EventKind {
             } => {
                 format!(
                     "deleting {} ({}) on {}",
-                    counted(*gone, "excess replica"),
+                    pluralize(*gone, "excess replica"),
                     text::bytes(*bytes),
                     name(node)
                 )
@@ -266,7 +266,7 @@ impl EventKind {
             } => {
                 let more = match failures.saturating_sub(1) {
                     0 => String::new(),
-                    more => format!(" (and {})", counted(more, "similar failure")),
+                    more => format!(" (and {})", pluralize(more, "similar failure")),
                 };
                 format!(
                     "cannot replicate chunk {chunk} from {} to {}: {reason}{more}",
@@ -398,7 +398,7 @@ impl EventKind {
             Self::TrashEmptied { versions, bytes } => {
                 format!(
                     "deleted {} ({}) from the trash",
-                    counted(*versions, "version"),
+                    pluralize(*versions, "version"),
                     text::bytes(*bytes)
                 )
             }
@@ -413,7 +413,7 @@ impl EventKind {
                 bytes,
                 reason,
             } => {
-                let freed = counted(*versions, "version");
+                let freed = pluralize(*versions, "version");
                 format!(
                     "evicted {freed} ({}) from the trash early: {reason}",
                     text::bytes(*bytes)
@@ -465,7 +465,7 @@ impl EventKind {
             Self::EventsDropped { events } => {
                 format!(
                     "{} dropped because the event rate was too high",
-                    counted(*events, "more event")
+                    pluralize(*events, "more event")
                 )
             }
         }

@@ -31,7 +31,7 @@ const ID_PAGE_FACTOR: u32 = 8;
 /// use. It does not slow down four nodes, because each sends at most one page per 20 ms.
 const PAGE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The same for the larger ids-only pages. It does not slow down a single node.
+/// Like [`PAGE_INTERVAL`], but for the larger ids-only pages. A single node is not slowed down.
 const ID_PAGE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Burst size in full pages. The burst of ids-only pages is a quarter of this.
@@ -96,7 +96,7 @@ struct ReportProgress {
     after: Option<ChunkId>,
     outstanding: Option<OutstandingRequest>,
     /// When the next report is due, if earlier than the regular interval.
-    again_at: Option<Instant>,
+    next_report_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -110,52 +110,52 @@ struct OutstandingRequest {
 /// Full chunk reports that are scheduled or in progress.
 #[derive(Debug, Default)]
 pub struct ReportSchedule {
-    counter: u64,
+    last_request_id: u64,
     /// Start times of scheduled reports.
-    due: HashMap<NodeId, Instant>,
+    due_at: HashMap<NodeId, Instant>,
     /// A rescan preempts the full report of the same node, which resumes afterwards.
-    runs: HashMap<(NodeId, ReportPurpose), ReportProgress>,
+    in_progress: HashMap<(NodeId, ReportPurpose), ReportProgress>,
     /// Nodes that have lost a volume and have not completed a rescan since.
     rescan_pending: HashSet<NodeId>,
     /// Nodes that have completed a full report since they registered.
     completed: HashSet<NodeId>,
     /// Theoretical arrival time of the next page request (the rate limiter's state).
-    next_page: Option<Instant>,
+    next_page_at: Option<Instant>,
 }
 
 impl ReportSchedule {
-    /// Creates an empty schedule. Request ids start after `last`, so that two leaders never use the
-    /// same ids.
+    /// Creates an empty schedule. Request ids start after `last_request_id`, so that two leaders
+    /// never use the same ids.
     #[must_use]
-    pub fn new(last: u64) -> Self {
+    pub fn new(last_request_id: u64) -> Self {
         Self {
-            counter: last,
+            last_request_id: last_request_id,
             ..Self::default()
         }
     }
 
     /// Cancels the full report of `node`, if any, and schedules a new one at `at`.
     pub fn restart(&mut self, node: NodeId, at: Instant) {
-        self.runs.remove(&(node, ReportPurpose::Full));
-        self.due.insert(node, at);
+        self.in_progress.remove(&(node, ReportPurpose::Full));
+        self.due_at.insert(node, at);
     }
 
     /// Schedules another full report of `node`: now, or after the current one, which might never
     /// finish if it were restarted repeatedly.
     pub fn repeat(&mut self, node: NodeId, now: Instant) {
-        match self.runs.get_mut(&(node, ReportPurpose::Full)) {
-            Some(run) => run.again_at = Some(now),
-            None => drop(self.due.insert(node, now)),
+        match self.in_progress.get_mut(&(node, ReportPurpose::Full)) {
+            Some(run) => run.next_report_at = Some(now),
+            None => drop(self.due_at.insert(node, now)),
         }
     }
 
     /// Starts or restarts a rescan of `node`.
     pub fn rescan(&mut self, node: NodeId) {
-        self.runs
+        self.in_progress
             .insert((node, ReportPurpose::Rescan), ReportProgress::default());
         // The page that the node is preparing may list replicas that it deletes before the full
         // report resumes.
-        if let Some(full) = self.runs.get_mut(&(node, ReportPurpose::Full)) {
+        if let Some(full) = self.in_progress.get_mut(&(node, ReportPurpose::Full)) {
             full.outstanding = None;
         }
     }
@@ -176,28 +176,29 @@ impl ReportSchedule {
     /// Returns whether a rescan of `node` is in progress.
     #[must_use]
     pub fn is_rescanning(&self, node: NodeId) -> bool {
-        self.runs.contains_key(&(node, ReportPurpose::Rescan))
+        self.in_progress.contains_key(&(node, ReportPurpose::Rescan))
     }
 
     /// Schedules an immediate full report of a node that has registered.
-    pub fn registered(&mut self, node: NodeId, now: Instant) {
+    pub fn record_registration(&mut self, node: NodeId, now: Instant) {
         self.completed.remove(&node);
         self.restart(node, now);
     }
 
-    /// Returns whether `node` has completed a full report to this leader. If not, expedites it.
+    /// Returns whether `node` has completed a full report to this leader. If not, expedites the
+    /// report.
     pub fn ensure_reported(&mut self, node: NodeId, now: Instant) -> bool {
-        let is_known = self.completed.contains(&node);
-        if !is_known {
+        let has_reported = self.completed.contains(&node);
+        if !has_reported {
             self.expedite(node, now);
         }
-        is_known
+        has_reported
     }
 
     /// Moves the next full report of `node` forward to `now`. Does nothing while one is in
     /// progress.
     pub fn expedite(&mut self, node: NodeId, now: Instant) {
-        if let Some(due) = self.due.get_mut(&node) {
+        if let Some(due) = self.due_at.get_mut(&node) {
             *due = now.min(*due);
         }
     }
@@ -205,7 +206,7 @@ impl ReportSchedule {
     /// Schedules a full report at `at`, unless one is already scheduled or in progress.
     pub fn ensure_scheduled(&mut self, node: NodeId, at: Instant) {
         if !self.is_in_progress(node) {
-            self.due.entry(node).or_insert(at);
+            self.due_at.entry(node).or_insert(at);
         }
     }
 
@@ -216,16 +217,16 @@ impl ReportSchedule {
     ///
     /// A node that is rate-limited gets its request with a later heartbeat. The rescan after the
     /// loss of a volume is exempt.
-    pub fn request(
+    pub fn next_request(
         &mut self,
         node: NodeId,
         now: Instant,
         limit: u32,
         recorded: impl FnOnce(Option<ChunkId>, usize) -> Vec<ChunkId>,
     ) -> Option<PageRequest> {
-        let is_due = !self.is_rescanning(node) && self.due.get(&node).is_some_and(|at| *at <= now);
-        let names_only = self.is_rescanning(node) || is_due && !self.completed.contains(&node);
-        let (purpose, limit, interval) = if names_only {
+        let is_due = !self.is_rescanning(node) && self.due_at.get(&node).is_some_and(|at| *at <= now);
+        let ids_only = self.is_rescanning(node) || is_due && !self.completed.contains(&node);
+        let (purpose, limit, interval) = if ids_only {
             (
                 ReportPurpose::Rescan,
                 limit.saturating_mul(ID_PAGE_FACTOR),
@@ -234,24 +235,24 @@ impl ReportSchedule {
         } else {
             (ReportPurpose::Full, limit, PAGE_INTERVAL)
         };
-        let is_new = is_due || self.runs.get(&(node, purpose))?.outstanding.is_none();
-        if is_new && !self.is_rescan_pending(node) && !self.may_request(now, interval) {
+        let is_new = is_due || self.in_progress.get(&(node, purpose))?.outstanding.is_none();
+        if is_new && !self.is_rescan_pending(node) && !self.try_acquire_slot(now, interval) {
             return None;
         }
         if is_due {
-            self.due.remove(&node);
-            self.runs
+            self.due_at.remove(&node);
+            self.in_progress
                 .insert((node, ReportPurpose::Full), ReportProgress::default());
-            self.runs.insert((node, purpose), ReportProgress::default());
+            self.in_progress.insert((node, purpose), ReportProgress::default());
         }
-        let run = self.runs.get_mut(&(node, purpose))?;
+        let run = self.in_progress.get_mut(&(node, purpose))?;
         let after = run.after;
         let outstanding = run.outstanding.get_or_insert_with(|| {
-            self.counter += 1;
+            self.last_request_id += 1;
             let recorded = recorded(after, limit as usize);
             let truncated = recorded.len() >= limit as usize;
             OutstandingRequest {
-                id: self.counter,
+                id: self.last_request_id,
                 expected: recorded.into_iter().collect(),
                 truncated,
             }
@@ -260,31 +261,31 @@ impl ReportSchedule {
             after,
             limit,
             id: outstanding.id,
-            ids_only: names_only,
+            ids_only: ids_only,
         })
     }
 
     /// Takes a slot of length `interval` from the rate limiter. Limiting the page rate instead of
     /// the number of concurrent reports keeps slow nodes from blocking the others.
-    fn may_request(&mut self, now: Instant, interval: Duration) -> bool {
-        let next = self.next_page.map_or(now, |next| next.max(now));
-        let may = next < now + PAGE_INTERVAL * PAGE_BURST;
-        if may {
-            self.next_page = Some(next + interval);
+    fn try_acquire_slot(&mut self, now: Instant, interval: Duration) -> bool {
+        let next = self.next_page_at.map_or(now, |next| next.max(now));
+        let is_allowed = next < now + PAGE_INTERVAL * PAGE_BURST;
+        if is_allowed {
+            self.next_page_at = Some(next + interval);
         }
-        may
+        is_allowed
     }
 
     /// Returns the purpose of an outstanding request; `None` if the id is not outstanding.
-    fn purpose(&self, node: NodeId, number: u64) -> Option<ReportPurpose> {
+    fn purpose(&self, node: NodeId, request_id: u64) -> Option<ReportPurpose> {
         [ReportPurpose::Rescan, ReportPurpose::Full]
             .into_iter()
             .find(|purpose| {
-                let asked = self
-                    .runs
+                let outstanding = self
+                    .in_progress
                     .get(&(node, *purpose))
                     .and_then(|run| run.outstanding.as_ref());
-                asked.is_some_and(|asked| asked.id == number)
+                outstanding.is_some_and(|outstanding| outstanding.id == request_id)
             })
     }
 
@@ -298,24 +299,24 @@ impl ReportSchedule {
         &mut self,
         node: NodeId,
         page: ReportPage,
-        again_at: Instant,
+        next_report_at: Instant,
     ) -> Result<Option<PageDiff>, LeaderError> {
         let Some(purpose) = self.purpose(node, page.request_id) else {
             return Ok(None);
         };
-        let Some(run) = self.runs.get(&(node, purpose)) else {
+        let Some(run) = self.in_progress.get(&(node, purpose)) else {
             return Ok(None);
         };
-        let Some(asked) = run.outstanding.as_ref() else {
+        let Some(outstanding) = run.outstanding.as_ref() else {
             return Ok(None);
         };
-        let mut expected = asked.expected.clone();
-        let truncated = asked.truncated;
+        let mut expected = outstanding.expected.clone();
+        let truncated = outstanding.truncated;
         let after = run.after;
         if !is_ordered(&page, after) {
             match purpose {
                 ReportPurpose::Rescan => self.rescan(node),
-                ReportPurpose::Full => self.restart(node, again_at),
+                ReportPurpose::Full => self.restart(node, next_report_at),
             }
             return Err(LeaderError::MalformedReportPage { node });
         }
@@ -333,16 +334,16 @@ impl ReportSchedule {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
         };
-        let within = |chunk: &ChunkId| end.is_none_or(|end| *chunk <= end);
+        let is_in_range = |chunk: &ChunkId| end.is_none_or(|end| *chunk <= end);
         let present: Vec<_> = page
             .chunks
             .into_iter()
-            .filter(|replica| within(&replica.chunk))
+            .filter(|replica| is_in_range(&replica.chunk))
             .collect();
         for replica in &present {
             expected.remove(&replica.chunk);
         }
-        let missing = expected.into_iter().filter(within).collect();
+        let missing = expected.into_iter().filter(is_in_range).collect();
         // Unrecorded replicas cannot be classified without their footers. The full report does
         // that.
         let present = if purpose == ReportPurpose::Full {
@@ -362,26 +363,26 @@ impl ReportSchedule {
     pub fn complete_page(
         &mut self,
         node: NodeId,
-        run: u64,
+        request_id: u64,
         end: Option<ChunkId>,
-        again_at: Instant,
+        next_report_at: Instant,
     ) {
-        let Some(purpose) = self.purpose(node, run) else {
+        let Some(purpose) = self.purpose(node, request_id) else {
             return;
         };
-        let Some(of) = self.runs.get_mut(&(node, purpose)) else {
+        let Some(progress) = self.in_progress.get_mut(&(node, purpose)) else {
             return;
         };
         match (end, purpose) {
-            (Some(end), _) => (of.after, of.outstanding) = (Some(end), None),
+            (Some(end), _) => (progress.after, progress.outstanding) = (Some(end), None),
             (None, ReportPurpose::Rescan) => {
-                self.runs.remove(&(node, purpose));
+                self.in_progress.remove(&(node, purpose));
                 self.rescan_pending.remove(&node);
             }
             (None, ReportPurpose::Full) => {
-                let again_at = of.again_at.unwrap_or(again_at);
+                let next_report_at = progress.next_report_at.unwrap_or(next_report_at);
                 self.completed.insert(node);
-                self.restart(node, again_at);
+                self.restart(node, next_report_at);
             }
         }
     }
@@ -389,12 +390,12 @@ impl ReportSchedule {
     /// Returns whether a full report of `node` is in progress.
     #[must_use]
     pub fn is_in_progress(&self, node: NodeId) -> bool {
-        self.runs.contains_key(&(node, ReportPurpose::Full))
+        self.in_progress.contains_key(&(node, ReportPurpose::Full))
     }
 
     /// Returns the nodes whose full report is in progress, in no particular order.
     pub fn nodes_in_progress(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.runs
+        self.in_progress
             .keys()
             .filter(|(_, purpose)| *purpose == ReportPurpose::Full)
             .map(|(node, _)| *node)
@@ -402,9 +403,9 @@ impl ReportSchedule {
 
     /// Forgets nodes that are no longer registered.
     pub fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
-        self.runs.retain(|(node, _), _| keep(*node));
+        self.in_progress.retain(|(node, _), _| keep(*node));
         self.rescan_pending.retain(|node| keep(*node));
-        self.due.retain(|node, _| keep(*node));
+        self.due_at.retain(|node, _| keep(*node));
         self.completed.retain(|node| keep(*node));
     }
 }
@@ -421,11 +422,11 @@ fn is_ordered(page: &ReportPage, after: Option<ChunkId>) -> bool {
         .chunks
         .windows(2)
         .all(|pair| pair[0].chunk < pair[1].chunk);
-    let behind = page
+    let follows_cursor = page
         .chunks
         .first()
         .is_none_or(|first| after.is_none_or(|after| first.chunk > after));
-    ascending && behind && (page.last || !page.chunks.is_empty())
+    ascending && follows_cursor && (page.last || !page.chunks.is_empty())
 }
 
 #[cfg(test)]
@@ -486,7 +487,7 @@ mod tests {
                     prop_assert!(round < 200, "ends");
                     let now = now + PAGE_INTERVAL * round;
                     let ask = |schedule: &mut ReportSchedule| {
-                        schedule.request(NODE, now, limit, |after, limit| behind(&record, after, limit))
+                        schedule.next_request(NODE, now, limit, |after, limit| behind(&record, after, limit))
                     };
                     let Some(request) = ask(&mut schedule) else { break };
                     let again = ask(&mut schedule);
@@ -506,7 +507,7 @@ mod tests {
                     let number = page.request_id;
                     let diff = schedule.compare_page(NODE, page.clone(), later).expect("well formed").expect("expected");
                     // Applying the differences was cancelled, so the node sends the page again.
-                    let unanswered = schedule.request(NODE, now, limit, |_, _| vec![]);
+                    let unanswered = schedule.next_request(NODE, now, limit, |_, _| vec![]);
                     prop_assert_eq!(unanswered.as_ref(), Some(&request));
                     prop_assert_eq!(schedule.compare_page(NODE, page, later).ok(), Some(Some(diff.clone())));
                     schedule.complete_page(NODE, number, diff.end, later);
@@ -517,23 +518,23 @@ mod tests {
                     }
                 }
                 for n in &missing {
-                    prop_assert!(record_before.contains(n) && !disk_before.contains(n), "{n} is not lost");
+                    prop_assert!(record_before.contains(n) && !disk_before.contains(n), "chunk {n} was wrongly reported missing");
                 }
                 for n in record_before.difference(&disk) {
-                    prop_assert!(missing.contains(n), "{n} was lost");
+                    prop_assert!(missing.contains(n), "the loss of chunk {n} was not detected");
                 }
                 for n in &disk_before {
-                    prop_assert!(present.contains(n), "{n} was there");
+                    prop_assert!(present.contains(n), "stored chunk {n} was not reported present");
                 }
             }
         }
 
-    fn asked(
+    fn poll_request(
         schedule: &mut ReportSchedule,
         now: Instant,
         recorded: &[ChunkId],
     ) -> Option<PageRequest> {
-        schedule.request(NODE, now, 10, |_, _| recorded.to_vec())
+        schedule.next_request(NODE, now, 10, |_, _| recorded.to_vec())
     }
 
     #[test]
@@ -547,9 +548,9 @@ mod tests {
         ] {
             let mut schedule = after_first_report(0);
             schedule.ensure_scheduled(NODE, now);
-            let run = asked(&mut schedule, now, &[]).expect("due").id;
+            let request_id = poll_request(&mut schedule, now, &[]).expect("due").id;
             let first = ReportPage {
-                request_id: run,
+                request_id: request_id,
                 chunks: vec![h(7)],
                 last: false,
             };
@@ -558,14 +559,14 @@ mod tests {
                 .expect("well formed")
                 .expect("expected");
             assert_eq!(diff.end, Some(chunk(7)));
-            schedule.complete_page(NODE, run, diff.end, now);
-            let run = asked(&mut schedule, now, &[]).expect("in progress").id;
+            schedule.complete_page(NODE, request_id, diff.end, now);
+            let request_id = poll_request(&mut schedule, now, &[]).expect("a report is in progress").id;
             assert!(
                 schedule
                     .compare_page(
                         NODE,
                         ReportPage {
-                            request_id: run,
+                            request_id: request_id,
                             chunks,
                             last
                         },
@@ -574,7 +575,7 @@ mod tests {
                     .is_err()
             );
             assert_eq!(
-                asked(&mut schedule, now, &[]).expect("starts over").after,
+                poll_request(&mut schedule, now, &[]).expect("the report restarts").after,
                 None
             );
         }
@@ -585,12 +586,12 @@ mod tests {
         let now = Instant::now();
         let mut schedule = after_first_report(0);
         schedule.ensure_scheduled(NODE, now + Duration::from_secs(3600));
-        assert_eq!(asked(&mut schedule, now, &[]), None);
+        assert_eq!(poll_request(&mut schedule, now, &[]), None);
         schedule.expedite(NODE, now);
-        let request = asked(&mut schedule, now, &[]).expect("due");
+        let request = poll_request(&mut schedule, now, &[]).expect("due");
         schedule.expedite(NODE, now);
         assert_eq!(
-            asked(&mut schedule, now, &[]),
+            poll_request(&mut schedule, now, &[]),
             Some(request),
             "the report in progress continues"
         );
@@ -601,15 +602,15 @@ mod tests {
         let now = Instant::now();
         let mut schedule = after_first_report(0);
         schedule.ensure_scheduled(NODE, now);
-        let run = asked(&mut schedule, now, &[chunk(1)]).expect("due").id;
+        let request_id = poll_request(&mut schedule, now, &[chunk(1)]).expect("due").id;
         schedule.restart(NODE, now);
         let page = ReportPage {
-            request_id: run,
+            request_id: request_id,
             chunks: vec![],
             last: true,
         };
         assert_eq!(schedule.compare_page(NODE, page, now).ok(), Some(None));
-        assert!(asked(&mut schedule, now, &[]).is_some_and(|request| request.after.is_none()));
+        assert!(poll_request(&mut schedule, now, &[]).is_some_and(|request| request.after.is_none()));
     }
 
     #[test]
@@ -617,40 +618,40 @@ mod tests {
         let now = Instant::now();
         let mut schedule = after_first_report(0);
         schedule.ensure_scheduled(NODE, now);
-        let first = asked(&mut schedule, now, &[chunk(1)]).expect("due").id;
+        let first = poll_request(&mut schedule, now, &[chunk(1)]).expect("due").id;
         schedule.complete_page(NODE, first, Some(chunk(1)), now);
-        let full = asked(&mut schedule, now, &[chunk(2)]).expect("in progress");
+        let full = poll_request(&mut schedule, now, &[chunk(2)]).expect("a report is in progress");
         schedule.volume_lost(NODE);
         assert!(schedule.is_rescan_pending(NODE));
-        let search = asked(&mut schedule, now, &[chunk(1), chunk(2)]).expect("at once");
+        let rescan_request = poll_request(&mut schedule, now, &[chunk(1), chunk(2)]).expect("the rescan request is not delayed");
         assert_eq!(
-            (search.after, search.ids_only, search.limit),
+            (rescan_request.after, rescan_request.ids_only, rescan_request.limit),
             (None, true, 80)
         );
         let page = ReportPage {
-            request_id: search.id,
+            request_id: rescan_request.id,
             chunks: vec![replica(chunk(1)), replica(chunk(3))],
             last: true,
         };
-        let found = schedule
+        let diff = schedule
             .compare_page(NODE, page, now)
             .expect("well formed")
             .expect("expected");
         assert_eq!(
-            found,
+            diff,
             PageDiff {
                 missing: vec![chunk(2)],
                 present: vec![],
                 end: None
             }
         );
-        schedule.complete_page(NODE, search.id, None, now);
+        schedule.complete_page(NODE, rescan_request.id, None, now);
         assert!(!schedule.is_rescan_pending(NODE));
-        let next = asked(&mut schedule, now, &[]).expect("in progress");
+        let next = poll_request(&mut schedule, now, &[]).expect("a report is in progress");
         assert_eq!(
             (next.after, next.ids_only),
             (full.after, false),
-            "not from the start"
+            "the full report resumes at its cursor"
         );
         assert_ne!(
             next.id, full.id,
@@ -663,27 +664,27 @@ mod tests {
         let (now, later) = (Instant::now(), Instant::now() + Duration::from_secs(3600));
         let mut schedule = ReportSchedule::new(0);
         schedule.ensure_scheduled(NODE, now);
-        let search = asked(&mut schedule, now, &[chunk(1), chunk(2)]).expect("due");
+        let rescan_request = poll_request(&mut schedule, now, &[chunk(1), chunk(2)]).expect("due");
         assert!(
-            search.ids_only && schedule.is_in_progress(NODE) && !schedule.is_rescan_pending(NODE)
+            rescan_request.ids_only && schedule.is_in_progress(NODE) && !schedule.is_rescan_pending(NODE)
         );
         let page = ReportPage {
-            request_id: search.id,
+            request_id: rescan_request.id,
             chunks: vec![replica(chunk(2))],
             last: true,
         };
-        let found = schedule
+        let diff = schedule
             .compare_page(NODE, page, later)
             .expect("well formed")
             .expect("expected");
-        assert_eq!(found.missing, [chunk(1)]);
-        schedule.complete_page(NODE, search.id, None, later);
-        let full = asked(&mut schedule, now, &[chunk(2)]).expect("it follows at once");
+        assert_eq!(diff.missing, [chunk(1)]);
+        schedule.complete_page(NODE, rescan_request.id, None, later);
+        let full = poll_request(&mut schedule, now, &[chunk(2)]).expect("the full report follows the rescan immediately");
         assert_eq!((full.after, full.ids_only), (None, false));
         schedule.complete_page(NODE, full.id, None, later);
         assert!(
-            asked(&mut schedule, later, &[]).is_some_and(|next| !next.ids_only),
-            "only the first one"
+            poll_request(&mut schedule, later, &[]).is_some_and(|next| !next.ids_only),
+            "only the first report starts with a rescan"
         );
     }
 
@@ -692,17 +693,17 @@ mod tests {
         let (now, later) = (Instant::now(), Instant::now() + Duration::from_secs(3600));
         let mut schedule = after_first_report(0);
         schedule.ensure_scheduled(NODE, now);
-        let first = asked(&mut schedule, now, &[]).expect("due");
+        let first = poll_request(&mut schedule, now, &[]).expect("due");
         schedule.repeat(NODE, now);
         assert_eq!(
-            asked(&mut schedule, now, &[]),
+            poll_request(&mut schedule, now, &[]),
             Some(first.clone()),
             "the report in progress continues"
         );
         schedule.complete_page(NODE, first.id, None, later);
-        let second = asked(&mut schedule, now, &[]).expect("due at once");
+        let second = poll_request(&mut schedule, now, &[]).expect("the repeated report is due immediately");
         schedule.complete_page(NODE, second.id, None, later);
-        assert_eq!(asked(&mut schedule, now, &[]), None, "once");
+        assert_eq!(poll_request(&mut schedule, now, &[]), None, "once");
     }
 
     /// Lets `nodes` poll for full pages every 20 ms for one second. A node that gets no request
@@ -716,19 +717,19 @@ mod tests {
         };
         (0..nodes).for_each(|node| schedule.ensure_scheduled(NodeId(node), start));
         let mut pages = vec![0; nodes as usize];
-        let mut away = HashSet::new();
+        let mut stopped_polling = HashSet::new();
         for now in (0..50).map(|n| start + Duration::from_millis(20) * n) {
             for node in 0..nodes {
-                if away.contains(&node) {
+                if stopped_polling.contains(&node) {
                     continue;
                 }
-                match schedule.request(NodeId(node), now, 10, |_, _| vec![]) {
+                match schedule.next_request(NodeId(node), now, 10, |_, _| vec![]) {
                     Some(_) if is_stuck(node) => {}
                     Some(request) => {
                         pages[node as usize] += 1;
                         schedule.complete_page(NodeId(node), request.id, Some(chunk(1)), now);
                     }
-                    None => drop(away.insert(node)),
+                    None => drop(stopped_polling.insert(node)),
                 }
             }
         }
@@ -740,8 +741,8 @@ mod tests {
         assert_eq!(pages_in_a_second(4, |_| false), [50; 4]);
         let many: u32 = pages_in_a_second(60, |_| false).iter().sum();
         assert!((150..=220).contains(&many), "{many}");
-        let beside_stuck_ones = pages_in_a_second(14, |node| node < 10);
-        assert_eq!(beside_stuck_ones[10..], [50; 4]);
+        let pages_with_stuck_nodes = pages_in_a_second(14, |node| node < 10);
+        assert_eq!(pages_with_stuck_nodes[10..], [50; 4]);
     }
 
     #[test]
@@ -749,7 +750,7 @@ mod tests {
         let start = Instant::now();
         let mut schedule = ReportSchedule::new(0);
         (0..60).for_each(|node| schedule.ensure_scheduled(NodeId(node), start));
-        let mut ask = |node, now| schedule.request(NodeId(node), now, 10, |_, _| vec![]);
+        let mut ask = |node, now| schedule.next_request(NodeId(node), now, 10, |_, _| vec![]);
         let first: Vec<u32> = (0..60)
             .filter(|node| ask(*node, start).is_some_and(|page| page.ids_only))
             .collect();
@@ -760,9 +761,9 @@ mod tests {
         let mut schedule = ReportSchedule::new(0);
         schedule.ensure_scheduled(NODE, start);
         for now in (0..50).map(|n| start + Duration::from_millis(20) * n) {
-            let page = asked(&mut schedule, now, &[])
+            let page = poll_request(&mut schedule, now, &[])
                 .filter(|page| page.ids_only)
-                .expect("at once");
+                .expect("the rescan request is not delayed");
             schedule.complete_page(NODE, page.id, Some(chunk(1)), now);
         }
     }

@@ -59,21 +59,23 @@ pub struct TrimPlanner {
     requested: BTreeSet<(NodeId, ChunkId)>,
 }
 
-/// Chooses the worst-placed replica for deletion, provided that at least `wanted` others remain on
-/// live nodes in service. Replicas on draining nodes neither count nor are chosen: they stay
-/// readable until the node is removed, and count again if the drain is cancelled.
+/// Chooses the worst-placed replica for deletion, provided that at least `replication` others
+/// remain on live nodes in service.
+///
+/// Replicas on draining nodes are neither counted nor chosen. They stay readable until the node is
+/// removed, and count again if the drain is cancelled.
 #[must_use]
 pub fn victim(replicas: &[NodeId], candidates: &[Candidate], replication: usize) -> Option<NodeId> {
     let replicas: Vec<&Candidate> = replicas
         .iter()
         .filter_map(|id| placement::find(candidates, *id))
         .collect();
-    let stays = |c: &Candidate| c.state == NodeState::Alive;
-    let staying = replicas.iter().filter(|c| stays(c)).count();
+    let is_in_service = |c: &Candidate| c.state == NodeState::Alive;
+    let in_service_count = replicas.iter().filter(|c| is_in_service(c)).count();
     let score = |c: &Candidate| TrimScore {
         shared_domains: replicas
             .iter()
-            .filter(|o| o.id != c.id && stays(o))
+            .filter(|o| o.id != c.id && is_in_service(o))
             .map(|o| c.shared_domains(o))
             .sum(),
         recently_failed: c.recently_failed,
@@ -83,7 +85,7 @@ pub fn victim(replicas: &[NodeId], candidates: &[Candidate], replication: usize)
     replicas
         .iter()
         // A suspect or dead node cannot execute a deletion.
-        .filter(|c| stays(c) && staying > replication)
+        .filter(|c| is_in_service(c) && in_service_count > replication)
         .map(|c| score(c))
         .max()
         .map(|score| score.id)
@@ -98,7 +100,7 @@ impl TrimPlanner {
 
     /// Trims whose remaining replicas are being verified.
     #[must_use]
-    pub fn active(&self) -> usize {
+    pub fn active_trims(&self) -> usize {
         self.trims.len()
     }
 
@@ -116,12 +118,12 @@ impl TrimPlanner {
         if self.trims.contains_key(&chunk) || !self.has_capacity() {
             return false;
         }
-        let Some(worst) = victim(replicas, candidates, replication) else {
+        let Some(worst_placed) = victim(replicas, candidates, replication) else {
             return false;
         };
         let victim = moved_from
             .filter(|id| replicas.contains(id) && is_alive(candidates, *id))
-            .unwrap_or(worst);
+            .unwrap_or(worst_placed);
         let others: Replicas = replicas
             .iter()
             .copied()
@@ -142,13 +144,13 @@ impl TrimPlanner {
         true
     }
 
-    /// Returns the replicas that `node` should verify. The request is repeated in every heartbeat
-    /// response until it does.
+    /// Returns the replicas that `node` should verify. Each request is repeated in every heartbeat
+    /// response until the node reports the result.
     #[must_use]
     pub fn requests_for(&self, node: NodeId) -> Vec<ChunkId> {
-        let of_node = (node, ChunkId([0; 32]))..=(node, ChunkId([0xff; 32]));
+        let node_range = (node, ChunkId([0; 32]))..=(node, ChunkId([0xff; 32]));
         self.requested
-            .range(of_node)
+            .range(node_range)
             .take(REQUESTS_PER_RESPONSE_MAX)
             .map(|(_, chunk)| *chunk)
             .collect()
@@ -156,7 +158,7 @@ impl TrimPlanner {
 
     /// Records that `node` has verified its replicas of `chunks`. Removes and returns the trims
     /// that are now fully verified.
-    pub fn verified(&mut self, node: NodeId, chunks: &[ChunkId]) -> Vec<VerifiedTrim> {
+    pub fn record_verified(&mut self, node: NodeId, chunks: &[ChunkId]) -> Vec<VerifiedTrim> {
         let mut ready = Vec::new();
         for chunk in chunks {
             if !self.requested.remove(&(node, *chunk)) {
@@ -189,7 +191,7 @@ impl TrimPlanner {
 
     /// Cancels trims that have timed out or depend on a node that is no longer alive.
     pub fn expire(&mut self, candidates: &[Candidate], now: Instant) {
-        let over: Vec<ChunkId> = self
+        let expired_chunks: Vec<ChunkId> = self
             .trims
             .iter()
             .filter(|(_, trim)| {
@@ -198,7 +200,7 @@ impl TrimPlanner {
             })
             .map(|(chunk, _)| *chunk)
             .collect();
-        self.cancel_all(&over);
+        self.cancel_all(&expired_chunks);
     }
 
     fn cancel(&mut self, chunk: ChunkId) -> Option<PendingTrim> {
@@ -224,7 +226,7 @@ mod tests {
         Candidate {
             id: NodeId(id),
             state,
-            leaving: state == Draining,
+            draining: state == Draining,
             rack: rack.into(),
             host: String::new(),
             capacity_bytes: 1000,
@@ -257,10 +259,10 @@ mod tests {
         assert_eq!(
             victim(&all, &nodes, 3),
             Some(NodeId(4)),
-            "the fuller node of the shared rack"
+            "the victim is the fuller node of the shared rack"
         );
         nodes[3].rack = "d".into();
-        assert_eq!(victim(&all, &nodes, 3), Some(NodeId(2)), "the fullest");
+        assert_eq!(victim(&all, &nodes, 3), Some(NodeId(2)), "the victim is the fullest node");
         nodes[2].state = Draining;
         assert_eq!(
             victim(&all, &nodes, 3),
@@ -295,17 +297,17 @@ mod tests {
         );
         assert_eq!(trimmer.requests_for(NodeId(1)), [chunk(1)]);
         assert!(
-            trimmer.verified(NodeId(4), &[chunk(1)]).is_empty(),
+            trimmer.record_verified(NodeId(4), &[chunk(1)]).is_empty(),
             "unsolicited verification"
         );
         for n in [1, 1, 2] {
             assert!(
                 trimmer
-                    .verified(NodeId(n), &[chunk(1), chunk(9)])
+                    .record_verified(NodeId(n), &[chunk(1), chunk(9)])
                     .is_empty()
             );
         }
-        let ready = trimmer.verified(NodeId(3), &[chunk(1)]);
+        let ready = trimmer.record_verified(NodeId(3), &[chunk(1)]);
         let [
             VerifiedTrim {
                 victim, verified, ..
@@ -315,7 +317,7 @@ mod tests {
             panic!("{ready:?}")
         };
         assert_eq!((*victim, &verified[..]), (NodeId(4), &ids(&[1, 2, 3])[..]));
-        assert_eq!((trimmer.active(), trimmer.requested.len()), (0, 0));
+        assert_eq!((trimmer.active_trims(), trimmer.requested.len()), (0, 0));
     }
 
     #[test]
@@ -325,18 +327,18 @@ mod tests {
         let mut trimmer = TrimPlanner::default();
         let all = ids(&[1, 2, 3, 4]);
         assert!(trimmer.start(chunk(1), &all, &nodes, 3, now, None));
-        trimmer.verified(NodeId(1), &[chunk(1)]);
+        trimmer.record_verified(NodeId(1), &[chunk(1)]);
         trimmer.expire(&nodes, now + VERIFY_TIMEOUT + Duration::from_secs(1));
-        assert_eq!(trimmer.active(), 0, "timed out");
+        assert_eq!(trimmer.active_trims(), 0, "the trim has timed out");
         assert!(trimmer.start(chunk(1), &all, &nodes, 3, now, None));
         nodes[1].state = Suspect;
         trimmer.expire(&nodes, now);
-        assert_eq!(trimmer.active(), 0, "one of the others may be gone");
+        assert_eq!(trimmer.active_trims(), 0, "a remaining replica is on a suspect node");
         nodes[1].state = Alive;
         assert!(trimmer.start(chunk(1), &all, &nodes, 3, now, None));
         trimmer.cancel_all(&[chunk(1), chunk(2)]);
         assert_eq!(
-            (trimmer.active(), trimmer.requested.len()),
+            (trimmer.active_trims(), trimmer.requested.len()),
             (0, 0),
             "a replica was lost"
         );

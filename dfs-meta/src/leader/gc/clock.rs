@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::leader::{liveness::CLOCK_REPORT_TTL, nanos};
 
-/// Cluster time that gains more than this on the monotonic clock was stepped.
+/// Minimum gain of cluster time over the monotonic clock that counts as a forward step.
 const STEP_MIN_NS: i64 = 1_000_000_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -18,7 +18,7 @@ enum SkewState {
 #[derive(Debug)]
 pub(super) struct ClockMonitor {
     last_ns: i64,
-    last: Instant,
+    last_observed: Instant,
     steady_since: Instant,
     skew: SkewState,
 }
@@ -27,7 +27,7 @@ impl ClockMonitor {
     pub(super) fn new(now_ns: i64, now: Instant) -> Self {
         Self {
             last_ns: now_ns,
-            last: now,
+            last_observed: now,
             steady_since: now,
             skew: SkewState::InSync,
         }
@@ -36,21 +36,21 @@ impl ClockMonitor {
     /// Records a reading of the cluster time. After a forward step, a version that has just become
     /// unreferenced looks old enough to release, although clients have not reported their pins yet.
     pub(super) fn observe(&mut self, now_ns: i64, now: Instant) {
-        let elapsed_ns = nanos(now.saturating_duration_since(self.last));
+        let elapsed_ns = nanos(now.saturating_duration_since(self.last_observed));
         if now_ns.saturating_sub(self.last_ns) > elapsed_ns.saturating_add(STEP_MIN_NS) {
             self.steady_since = now;
         }
         self.last_ns = now_ns;
-        self.last = now;
+        self.last_observed = now;
     }
 
     /// Returns for how long, up to the last reading, the clock has run without a forward step.
     pub(super) fn steady_for(&self) -> Duration {
-        self.last.saturating_duration_since(self.steady_since)
+        self.last_observed.saturating_duration_since(self.steady_since)
     }
 
-    /// Returns true once when skew has lasted longer than a clock reading is used. A single delayed
-    /// heartbeat looks like a clock that is behind.
+    /// Returns true once, when the skew has lasted longer than [`CLOCK_REPORT_TTL`]. Shorter skew
+    /// is ignored, because a delayed heartbeat makes the node's clock appear to be behind.
     pub(super) fn should_warn_skew(&mut self, skew_ns: i64, now: Instant) -> bool {
         match self.skew {
             _ if skew_ns <= 0 => self.skew = SkewState::InSync,

@@ -15,13 +15,13 @@ pub struct GcPolicy {
     /// Minimum time since the version became unreferenced.
     pub grace: Duration,
     /// Time since this leader's term began or the cluster clock last jumped.
-    pub led_for: Duration,
+    pub steady_uptime: Duration,
     /// Minimum value of `led_for`: two renewal intervals, so that all clients have sent their pins.
     pub warm_up: Duration,
     /// Whether every live session has sent its full set of pins to this leader.
     pub all_pins_known: bool,
-    /// Age of the oldest pin report among live sessions. That session may have opened a version
-    /// that was replaced since.
+    /// Age of the oldest pin report among live sessions. A version that became unreferenced after
+    /// that report may be open without a known pin.
     pub pin_report_age: Duration,
 }
 
@@ -30,13 +30,13 @@ impl GcPolicy {
     /// while any session is late with its pin report.
     #[must_use]
     pub fn min_age_ns(self) -> i64 {
-        let kept = self.grace.max(self.pin_report_age + OPEN_DELAY_MAX);
-        i64::try_from(kept.as_nanos()).unwrap_or(i64::MAX)
+        let min_age = self.grace.max(self.pin_report_age + OPEN_DELAY_MAX);
+        i64::try_from(min_age.as_nanos()).unwrap_or(i64::MAX)
     }
 }
 
-/// An open response may still be in flight when the client renews, so that the version is missing
-/// from its pins.
+/// Maximum time that the response to an open request is assumed to be in flight. A session renewal
+/// sent meanwhile lacks the pin.
 const OPEN_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Unreferenced versions past their grace period that clients still have open.
@@ -75,14 +75,16 @@ impl From<i64> for ClusterTime {
 }
 
 impl ClusterTime {
-    /// Returns the age of a timestamp. One from before the clock jump is compared with the true
-    /// time, any other with cluster time.
+    /// Returns the age of a timestamp.
+    ///
+    /// Skew means that cluster time jumped forward. Timestamps from before the jump are compared
+    /// with `now_ns - skew_ns`, later timestamps with `now_ns`.
     fn age_ns(self, since_ns: i64) -> i64 {
         let true_ns = self.now_ns.saturating_sub(self.skew_ns);
         // A timestamp from right before the jump may be slightly ahead of the true time, which is
         // only an estimate.
-        let is_right = self.skew_ns == 0 || since_ns <= true_ns.saturating_add(SKEW_MIN_NS);
-        if is_right {
+        let predates_clock_jump = self.skew_ns == 0 || since_ns <= true_ns.saturating_add(SKEW_MIN_NS);
+        if predates_clock_jump {
             true_ns.saturating_sub(since_ns)
         } else {
             self.now_ns.saturating_sub(since_ns)
@@ -90,13 +92,13 @@ impl ClusterTime {
     }
 
     /// Filters the `entries`, sorted by timestamp, that are at least `age_ns` old.
-    fn older<T>(
+    fn filter_by_min_age<T>(
         self,
         entries: impl Iterator<Item = (i64, T)>,
         age_ns: i64,
     ) -> impl Iterator<Item = (i64, T)> {
-        // After a clock jump, old entries may follow younger ones, but no entry after `latest_ns`
-        // is old enough by either clock.
+        // After a clock jump, timestamp order is not age order, so check each entry. Entries after
+        // `latest_ns` are too young in any case.
         let latest_ns = self.now_ns.saturating_sub(age_ns);
         entries
             .take_while(move |(since_ns, _)| *since_ns <= latest_ns)
@@ -113,13 +115,13 @@ pub fn releasable(
     mut is_pinned: impl FnMut(i64, FileId) -> bool,
     limit: usize,
 ) -> Vec<FileId> {
-    if policy.led_for < policy.warm_up.max(policy.pin_report_age + OPEN_DELAY_MAX)
+    if policy.steady_uptime < policy.warm_up.max(policy.pin_report_age + OPEN_DELAY_MAX)
         || !policy.all_pins_known
     {
         return Vec::new();
     }
     time.into()
-        .older(garbage, policy.min_age_ns())
+        .filter_by_min_age(garbage, policy.min_age_ns())
         .filter(|(since, file)| !is_pinned(*since, *file))
         .map(|(_, file)| file)
         .take(limit)
@@ -135,7 +137,7 @@ pub fn expired(
     limit: usize,
 ) -> Vec<FileId> {
     time.into()
-        .older(trash, retention_ns)
+        .filter_by_min_age(trash, retention_ns)
         .map(|(_, file)| file)
         .take(limit)
         .collect()
@@ -145,13 +147,13 @@ pub fn expired(
 /// normal drift.
 const SKEW_MIN_NS: i64 = 10_000_000_000;
 
-/// Returns the median (the lower one for an even count) of the nanoseconds by which cluster time is
-/// ahead of each storage node's clock, or 0 if that is within the tolerance.
+/// Returns the lower median of `node_skews_ns`, or 0 if it is at most `SKEW_MIN_NS`. Each value is
+/// cluster time minus a storage node's clock.
 #[must_use]
-pub fn median_skew_ns(mut each_ns: Vec<i64>) -> i64 {
-    each_ns.sort_unstable();
-    let median_ns = each_ns
-        .get(each_ns.len().saturating_sub(1) / 2)
+pub fn median_skew_ns(mut node_skews_ns: Vec<i64>) -> i64 {
+    node_skews_ns.sort_unstable();
+    let median_ns = node_skews_ns
+        .get(node_skews_ns.len().saturating_sub(1) / 2)
         .copied()
         .unwrap_or(0);
     if median_ns > SKEW_MIN_NS {
@@ -161,11 +163,12 @@ pub fn median_skew_ns(mut each_ns: Vec<i64>) -> i64 {
     }
 }
 
-/// Returns the replica bytes that must be freed so that each of the `replication` emptiest writable
-/// nodes has `reserve` bytes plus `spare` thousandths of its capacity free. Missing nodes are not
-/// counted, because evicting trash cannot replace them.
+/// Returns the total free-space deficit, in bytes, of the `replication` emptiest writable nodes. A
+/// node needs `reserve_bytes` plus `headroom_per_mille` of its capacity.
+///
+/// Having fewer than `replication` nodes adds no deficit, because evicting trash would not help.
 #[must_use]
-pub fn shortage(candidates: &[Candidate], replication: usize, spare: u64, reserve: u64) -> u64 {
+pub fn bytes_to_free(candidates: &[Candidate], replication: usize, headroom_per_mille: u64, reserve_bytes: u64) -> u64 {
     let mut deficits: Vec<u64> = candidates
         .iter()
         // A node without a working volume has no capacity, which evicting trash does not change.
@@ -173,12 +176,12 @@ pub fn shortage(candidates: &[Candidate], replication: usize, spare: u64, reserv
             matches!(
                 c.state,
                 NodeState::Alive | NodeState::Suspect | NodeState::Maintenance
-            ) && !c.leaving
+            ) && !c.draining
         })
         .filter(|c| c.capacity_bytes > 0)
         .map(|c| {
-            let wanted = reserve.saturating_add(c.capacity_bytes / 1000 * spare);
-            wanted.saturating_sub(c.capacity_bytes.saturating_sub(c.used_bytes))
+            let required_free_bytes = reserve_bytes.saturating_add(c.capacity_bytes / 1000 * headroom_per_mille);
+            required_free_bytes.saturating_sub(c.capacity_bytes.saturating_sub(c.used_bytes))
         })
         .collect();
     deficits.sort_unstable();
@@ -197,7 +200,7 @@ mod tests {
     fn policy() -> GcPolicy {
         GcPolicy {
             grace: Duration::from_secs(60),
-            led_for: Duration::from_secs(100),
+            steady_uptime: Duration::from_secs(100),
             warm_up: Duration::from_secs(20),
             all_pins_known: true,
             pin_report_age: Duration::ZERO,
@@ -216,7 +219,7 @@ mod tests {
         assert_eq!(release(policy()), 1);
         assert_eq!(
             release(GcPolicy {
-                led_for: Duration::from_secs(19),
+                steady_uptime: Duration::from_secs(19),
                 ..policy()
             }),
             0
@@ -234,7 +237,7 @@ mod tests {
         Candidate {
             id: NodeId(n),
             state: NodeState::Alive,
-            leaving: false,
+            draining: false,
             rack: String::new(),
             host: String::new(),
             capacity_bytes,
@@ -246,29 +249,29 @@ mod tests {
     }
 
     #[test]
-    fn shortage_is_the_deficit_of_the_emptiest_nodes() {
+    fn bytes_to_free_is_deficit_of_emptiest_nodes() {
         let nodes = [
             candidate(1, 1000, 500),
             candidate(2, 1000, 990),
             candidate(3, 1000, 960),
             candidate(4, 1000, 999),
         ];
-        assert_eq!(shortage(&nodes, 1, 50, 0), 0);
-        assert_eq!(shortage(&nodes, 2, 50, 0), 10);
-        assert_eq!(shortage(&nodes, 3, 50, 0), 50);
-        assert_eq!(shortage(&nodes, 3, 50, 10), 70);
+        assert_eq!(bytes_to_free(&nodes, 1, 50, 0), 0);
+        assert_eq!(bytes_to_free(&nodes, 2, 50, 0), 10);
+        assert_eq!(bytes_to_free(&nodes, 3, 50, 0), 50);
+        assert_eq!(bytes_to_free(&nodes, 3, 50, 10), 70);
         let dead = nodes.map(|node| Candidate {
             state: NodeState::Dead,
             ..node
         });
-        assert_eq!(shortage(&dead, 3, 50, 0), 0);
+        assert_eq!(bytes_to_free(&dead, 3, 50, 0), 0);
         let broken = [
             candidate(1, 1000, 500),
             candidate(2, 1000, 500),
             candidate(3, 0, 0),
         ];
         assert_eq!(
-            shortage(&broken, 3, 50, 10),
+            bytes_to_free(&broken, 3, 50, 10),
             0,
             "evicting trash does not help a node without volumes"
         );
@@ -282,13 +285,13 @@ mod tests {
         assert_eq!(
             median_skew_ns(vec![DAY_NS, 5]),
             0,
-            "the other one has a wrong clock"
+            "one skewed node out of two is an outlier"
         );
         assert_eq!(median_skew_ns(vec![DAY_NS, 5, DAY_NS + 1]), DAY_NS);
         assert_eq!(
             median_skew_ns(vec![-DAY_NS, -DAY_NS, 5]),
             0,
-            "a clock that is behind ages nothing"
+            "negative skew is ignored"
         );
         assert_eq!(
             median_skew_ns(vec![3_000_000_000]),
@@ -298,14 +301,13 @@ mod tests {
     }
 
     #[test]
-    fn the_trash_expires_oldest_first() {
+    fn trash_expires_oldest_first() {
         let trash = || [(10, file(1)), (20, file(2)), (30, file(3))].into_iter();
         assert_eq!(expired(trash(), 100, 120, 10), [file(1), file(2)]);
         assert_eq!(expired(trash(), 100, 130, 1), [file(1)]);
         assert_eq!(expired(trash(), 100, 100, 10), []);
         assert_eq!(expired(trash(), 0, 25, 10), [file(1), file(2)]);
-        // The clock was set ahead by 1000 s after the second entry came in, and the third entry has
-        // a timestamp of that clock.
+        // The clock jumped forward by 1000 s between the second and the third entry.
         let s = 1_000_000_000;
         let trash = || [(10 * s, file(1)), (20 * s, file(2)), (1030 * s, file(3))].into_iter();
         let expired_at = |now_s: i64| {
@@ -337,13 +339,13 @@ mod tests {
             garbage.sort();
             let is_pinned = |f: FileId| pinned.contains(&f.0[0]);
             let released = releasable(garbage.iter().copied(), policy(), now, |_, f| is_pinned(f), limit);
-            let may: Vec<FileId> = garbage
+            let expected: Vec<FileId> = garbage
                 .iter()
                 .filter(|(since, f)| now - since >= 60 * SECOND_NS && !is_pinned(*f))
                 .map(|(_, f)| *f)
                 .take(limit)
                 .collect();
-            prop_assert_eq!(released, may);
+            prop_assert_eq!(released, expected);
         }
     }
 }

@@ -6,14 +6,14 @@ use super::*;
 
 /// The result of [`evaluate`], with the messages split by level.
 #[derive(Debug)]
-struct Verdict {
+struct HealthSummary {
     healthy: bool,
     problems: Vec<String>,
     warnings: Vec<String>,
     next_step: String,
 }
 
-impl Verdict {
+impl HealthSummary {
     fn of(status: ClusterStatusResponse) -> Self {
         let health = evaluate(&status);
         Self {
@@ -56,7 +56,7 @@ fn node(n: u32, state: v1::NodeState) -> v1::NodeStatus {
     }
 }
 
-fn good() -> v1::ClusterStatusResponse {
+fn healthy_status() -> v1::ClusterStatusResponse {
     v1::ClusterStatusResponse {
         cluster_id: vec![0xab; 16].into(),
         leader: "meta-1".into(),
@@ -82,17 +82,17 @@ fn good() -> v1::ClusterStatusResponse {
 
 #[test]
 fn level_is_that_of_the_worst_check() {
-    let mut wire = good();
-    let health = evaluate(&wire);
+    let mut response = healthy_status();
+    let health = evaluate(&response);
     assert_eq!(
         (health.level(), health.writable_nodes),
         (HealthLevel::Ok, 4)
     );
     assert!(health.checks.is_empty());
-    wire.nodes[3] = node(4, NodeState::Dead);
-    assert_eq!(evaluate(&wire).level(), HealthLevel::Warning);
-    wire.unreadable = 1;
-    let health = evaluate(&wire);
+    response.nodes[3] = node(4, NodeState::Dead);
+    assert_eq!(evaluate(&response).level(), HealthLevel::Warning);
+    response.unreadable = 1;
+    let health = evaluate(&response);
     assert_eq!(health.level(), HealthLevel::Unhealthy);
     let kinds: Vec<Kind> = health.checks.iter().map(HealthCheck::kind).collect();
     assert_eq!(kinds, [Kind::ChunksUnreadable, Kind::NodeDead]);
@@ -100,9 +100,9 @@ fn level_is_that_of_the_worst_check() {
 
 #[test]
 fn halted_gc_is_unhealthy() {
-    let mut wire = good();
-    wire.gc_halted = "the link count of inode 7 underflowed".into();
-    let status = Verdict::of(wire);
+    let mut response = healthy_status();
+    response.gc_halted = "the link count of inode 7 underflowed".into();
+    let status = HealthSummary::of(response);
     assert!(
         !status.healthy && status.next_step.contains("a bug in dfs"),
         "{status:?}"
@@ -132,71 +132,71 @@ fn nearly_full_metadata_disk_is_a_warning() {
 
 #[test]
 fn next_step_suggests_waiting_only_while_repair_progresses() {
-    let mut wire = good();
-    wire.repair = Some(v1::RepairProgress {
+    let mut response = healthy_status();
+    response.repair = Some(v1::RepairProgress {
         missing_replicas: 5,
         ..Default::default()
     });
     assert!(
-        Verdict::of(wire.clone())
+        HealthSummary::of(response.clone())
             .next_step
             .contains("`dfsctl repair queue`")
     );
-    wire.repair_active = 2;
+    response.repair_active = 2;
     assert!(
-        Verdict::of(wire.clone())
+        HealthSummary::of(response.clone())
             .next_step
             .contains("`dfsctl wait healthy`")
     );
-    wire.out_of_space = "0 of 4 live storage nodes have free space".into();
-    wire.nodes
+    response.out_of_space = "0 of 4 live storage nodes have free space".into();
+    response.nodes
         .iter_mut()
         .for_each(|node| (node.capacity_bytes, node.used_bytes) = (100, 99));
     assert!(
-        Verdict::of(wire.clone())
+        HealthSummary::of(response.clone())
             .next_step
             .contains("add storage nodes, or delete files")
     );
-    wire.nodes[0].used_bytes = 0;
+    response.nodes[0].used_bytes = 0;
     assert!(
-        Verdict::of(wire.clone())
+        HealthSummary::of(response.clone())
             .next_step
             .contains("`dfsctl rebalance start`"),
         "one node was added"
     );
-    wire.out_of_space.clear();
-    wire.nodes[1..]
+    response.out_of_space.clear();
+    response.nodes[1..]
         .iter_mut()
         .for_each(|node| node.state = v1::NodeState::Dead.into());
     assert!(
-        Verdict::of(wire.clone())
+        HealthSummary::of(response.clone())
             .next_step
             .contains("restart or add"),
         "one node is too few for a write"
     );
-    wire.chunks = Some(v1::ChunkCounts {
+    response.chunks = Some(v1::ChunkCounts {
         total: 5,
         missing: 1,
         ..Default::default()
     });
-    assert!(Verdict::of(wire).next_step.contains("`dfsctl fsck`"));
+    assert!(HealthSummary::of(response).next_step.contains("`dfsctl fsck`"));
 }
 
 #[test]
 fn stalled_drain_suggests_dry_run() {
-    let mut wire = good();
-    wire.nodes[0].admin = v1::AdminState::Draining.into();
-    wire.nodes[0].drain_remaining = Some(v1::ChunkTotals {
+    let mut response = healthy_status();
+    response.nodes[0].admin = v1::AdminState::Draining.into();
+    response.nodes[0].drain_remaining = Some(v1::ChunkTotals {
         chunks: 3,
         bytes: 30,
     });
-    let stuck = &Verdict::of(wire.clone()).warnings[0];
+    let stuck = &HealthSummary::of(response.clone()).warnings[0];
     assert!(
         stuck.contains("`dfsctl node drain storage-1 --dry-run`"),
         "{stuck}"
     );
-    wire.repair_active = 1;
-    let moving = &Verdict::of(wire).warnings[0];
+    response.repair_active = 1;
+    let moving = &HealthSummary::of(response).warnings[0];
     assert!(
         moving.contains("left to move") && !moving.contains("--dry-run"),
         "{moving}"
@@ -205,32 +205,32 @@ fn stalled_drain_suggests_dry_run() {
 
 #[test]
 fn failed_disk_is_a_warning() {
-    let mut wire = good();
+    let mut response = healthy_status();
     let disk = |failed| v1::DiskReport {
         path: "/d".into(),
         failed,
         reason: "EIO".into(),
         ..Default::default()
     };
-    wire.nodes[1].disks = vec![disk(false), disk(true)];
-    let status = Verdict::of(wire);
+    response.nodes[1].disks = vec![disk(false), disk(true)];
+    let status = HealthSummary::of(response);
     assert!(status.healthy, "health depends only on replication");
     assert_eq!(status.warnings, ["storage-2: disk /d has failed: EIO"]);
 }
 
 #[test]
 fn pending_rescan_is_unhealthy() {
-    let mut wire = good();
-    wire.nodes[1].rescan_pending = true;
-    let status = Verdict::of(wire.clone());
+    let mut response = healthy_status();
+    response.nodes[1].rescan_pending = true;
+    let status = HealthSummary::of(response.clone());
     assert!(!status.healthy && status.problems.len() == 1, "{status:?}");
     assert!(
         status.problems[0].starts_with("storage-2 has lost all or part of a disk"),
         "{status:?}"
     );
-    wire.nodes[1].state = v1::NodeState::Dead.into();
+    response.nodes[1].state = v1::NodeState::Dead.into();
     assert!(
-        Verdict::of(wire).healthy,
+        HealthSummary::of(response).healthy,
         "the replicas of a dead node are not live"
     );
 }
@@ -243,26 +243,26 @@ fn misplaced_chunks_warning_suggests_rebalance() {
             at_ns: 1_700_000_000_000_000_000,
         })
     };
-    let status = Verdict::of(v1::ClusterStatusResponse {
+    let status = HealthSummary::of(v1::ClusterStatusResponse {
         misplaced: count(2),
-        ..good()
+        ..healthy_status()
     });
     assert!(status.healthy, "no replica is missing");
-    let [remark] = &status.warnings[..] else {
+    let [warning_text] = &status.warnings[..] else {
         panic!("{status:?}")
     };
     assert!(
-        remark.starts_with("the replicas of 2 chunks share a failure domain"),
-        "{remark}"
+        warning_text.starts_with("the replicas of 2 chunks share a failure domain"),
+        "{warning_text}"
     );
     assert!(
-        remark.contains("as of 2023-11-14") && remark.contains("`dfsctl rebalance start`"),
-        "{remark}"
+        warning_text.contains("as of 2023-11-14") && warning_text.contains("`dfsctl rebalance start`"),
+        "{warning_text}"
     );
     assert!(
-        Verdict::of(v1::ClusterStatusResponse {
+        HealthSummary::of(v1::ClusterStatusResponse {
             misplaced: count(0),
-            ..good()
+            ..healthy_status()
         })
         .warnings
         .is_empty()
@@ -291,9 +291,9 @@ fn under_replicated_chunk_is_unhealthy() {
             ..Default::default()
         },
     ] {
-        let status = Verdict::of(v1::ClusterStatusResponse {
+        let status = HealthSummary::of(v1::ClusterStatusResponse {
             chunks: Some(counts),
-            ..good()
+            ..healthy_status()
         });
         assert!(!status.healthy && status.problems.len() == 1, "{status:?}");
     }
@@ -301,7 +301,7 @@ fn under_replicated_chunk_is_unhealthy() {
 
 #[test]
 fn replicating_chunks_are_healthy() {
-    let wire = |under_replicated, replicating| {
+    let response = |under_replicated, replicating| {
         let counts = v1::ChunkCounts {
             total: 5,
             full: 5 - under_replicated,
@@ -311,13 +311,13 @@ fn replicating_chunks_are_healthy() {
         v1::ClusterStatusResponse {
             chunks: Some(counts),
             replicating,
-            ..good()
+            ..healthy_status()
         }
     };
-    let status = Verdict::of(wire(2, 2));
+    let status = HealthSummary::of(response(2, 2));
     assert!(status.healthy, "{status:?}");
 
-    let status = Verdict::of(wire(3, 2));
+    let status = HealthSummary::of(response(3, 2));
     assert!(
         !status.healthy && status.problems[0].starts_with("1 chunk is under-replicated"),
         "{status:?}"
@@ -326,27 +326,27 @@ fn replicating_chunks_are_healthy() {
 
 #[test]
 fn dead_node_is_a_warning_when_fully_replicated() {
-    let mut wire = good();
-    wire.nodes[3] = node(4, v1::NodeState::Dead);
-    let status = Verdict::of(wire);
+    let mut response = healthy_status();
+    response.nodes[3] = node(4, v1::NodeState::Dead);
+    let status = HealthSummary::of(response);
     assert!(status.healthy);
     assert_eq!(status.warnings.len(), 1, "{status:?}");
 }
 
 #[test]
 fn suspect_node_with_chunks_is_unhealthy() {
-    let mut wire = good();
-    wire.nodes[3] = node(4, v1::NodeState::Suspect);
-    assert!(!Verdict::of(wire.clone()).healthy);
-    wire.nodes[3].chunk_count = 0;
-    assert!(Verdict::of(wire).healthy);
+    let mut response = healthy_status();
+    response.nodes[3] = node(4, v1::NodeState::Suspect);
+    assert!(!HealthSummary::of(response.clone()).healthy);
+    response.nodes[3].chunk_count = 0;
+    assert!(HealthSummary::of(response).healthy);
 }
 
 #[test]
 fn unreadable_chunks_are_unhealthy_during_maintenance() {
-    let status = Verdict::of(v1::ClusterStatusResponse {
+    let status = HealthSummary::of(v1::ClusterStatusResponse {
         unreadable: 2,
-        ..good()
+        ..healthy_status()
     });
     assert!(!status.healthy);
     assert_eq!(
@@ -362,8 +362,8 @@ fn unreadable_chunks_are_unhealthy_during_maintenance() {
 
 #[test]
 fn admin_states_are_warnings_with_progress() {
-    let mut wire = good();
-    wire.nodes[0] = v1::NodeStatus {
+    let mut response = healthy_status();
+    response.nodes[0] = v1::NodeStatus {
         admin: v1::AdminState::Draining.into(),
         drain_remaining: Some(v1::ChunkTotals {
             chunks: 3,
@@ -371,9 +371,9 @@ fn admin_states_are_warnings_with_progress() {
         }),
         ..node(1, v1::NodeState::Draining)
     };
-    wire.nodes[1].admin = v1::AdminState::Drained.into();
+    response.nodes[1].admin = v1::AdminState::Drained.into();
     // A node in maintenance is expected to be unresponsive.
-    wire.nodes[2] = v1::NodeStatus {
+    response.nodes[2] = v1::NodeStatus {
         admin: v1::AdminState::Maintenance.into(),
         maintenance_until_ns: 1_700_000_000_000_000_000,
         last_seen_ms: 60_000,
@@ -387,39 +387,39 @@ fn admin_states_are_warnings_with_progress() {
             ..Default::default()
         })
     };
-    wire.repair = progress(0);
-    let remarks = Verdict::of(wire.clone()).warnings.join("\n");
+    response.repair = progress(0);
+    let warning_text = HealthSummary::of(response.clone()).warnings.join("\n");
     assert!(
-        remarks.contains("1.0 KiB/s\n"),
-        "unlinked-open files have no ETA: {remarks}"
+        warning_text.contains("1.0 KiB/s\n"),
+        "unlinked-open files have no ETA: {warning_text}"
     );
-    wire.repair = progress(3);
-    let status = Verdict::of(wire);
+    response.repair = progress(3);
+    let status = HealthSummary::of(response);
     assert!(status.healthy, "{status:?}");
-    let remarks = status.warnings.join("\n");
-    for words in [
+    let warning_text = status.warnings.join("\n");
+    for fragment in [
         "storage-1 is being drained: 3 chunks (3.0 MiB) left to move at 1.0 KiB/s, done in \
          3.0 s",
         "storage-2 is drained; to remove it from the cluster, run `dfsctl node remove storage-2`",
         "storage-3 is in maintenance until 2023-11-14",
         "last seen 60 s ago",
     ] {
-        assert!(remarks.contains(words), "{words}: {remarks}");
+        assert!(warning_text.contains(fragment), "{fragment}: {warning_text}");
     }
 }
 
 #[test]
 fn metadata_is_healthy_with_a_leader_and_a_majority() {
-    let mut wire = good();
-    wire.members[2].reachable = false;
-    let status = Verdict::of(wire.clone());
+    let mut response = healthy_status();
+    response.members[2].reachable = false;
+    let status = HealthSummary::of(response.clone());
     assert!(status.healthy && status.warnings.len() == 1, "{status:?}");
-    wire.members[1].reachable = false;
-    assert!(!Verdict::of(wire.clone()).healthy);
+    response.members[1].reachable = false;
+    assert!(!HealthSummary::of(response.clone()).healthy);
     assert!(
-        !Verdict::of(v1::ClusterStatusResponse {
+        !HealthSummary::of(v1::ClusterStatusResponse {
             leader: String::new(),
-            ..good()
+            ..healthy_status()
         })
         .healthy
     );
@@ -427,13 +427,13 @@ fn metadata_is_healthy_with_a_leader_and_a_majority() {
 
 #[test]
 fn nearly_full_storage_node_is_a_warning() {
-    let mut wire = good();
-    for (node, used_bytes) in wire.nodes.iter_mut().zip([900, 901, 1000, 1000]) {
+    let mut response = healthy_status();
+    for (node, used_bytes) in response.nodes.iter_mut().zip([900, 901, 1000, 1000]) {
         node.used_bytes = used_bytes;
         node.capacity_bytes = 1000;
     }
-    wire.nodes[3].admin = v1::AdminState::Drained.into();
-    let status = Verdict::of(wire);
+    response.nodes[3].admin = v1::AdminState::Drained.into();
+    let status = HealthSummary::of(response);
     assert!(status.healthy, "every chunk is fully replicated");
     assert_eq!(
         status.warnings[0],
@@ -444,15 +444,15 @@ fn nearly_full_storage_node_is_a_warning() {
 
 #[test]
 fn too_few_live_nodes_are_reported() {
-    let mut wire = good();
-    wire.nodes.truncate(1);
-    let status = Verdict::of(wire);
+    let mut response = healthy_status();
+    response.nodes.truncate(1);
+    let status = HealthSummary::of(response);
     assert!(
         !status.healthy && status.problems[0].starts_with("writes fail: 1 storage node"),
         "{:?}",
         status.problems
     );
-    let mut wire = good();
-    wire.nodes.truncate(2);
-    assert!(Verdict::of(wire).warnings[0].contains("cannot have 3 replicas"));
+    let mut response = healthy_status();
+    response.nodes.truncate(2);
+    assert!(HealthSummary::of(response).warnings[0].contains("cannot have 3 replicas"));
 }

@@ -40,7 +40,7 @@ const REPORTERS_MAX: usize = 8;
 const FLAPS_TOLERATED: u32 = 1;
 /// Length of the first hold-down, as a multiple of [`DetectorTimeouts::suspect`]. It doubles with
 /// each further return.
-const HOLD_FACTOR_FIRST: u32 = 2;
+const HOLD_DOWN_FACTOR_FIRST: u32 = 2;
 /// Maximum hold-down period.
 const HOLD_MAX: Duration = Duration::from_secs(15 * 60);
 /// The return count of a node is reset if its last return is older than this.
@@ -74,10 +74,10 @@ struct NodeHistory {
     reporters: BTreeSet<FailureReporter>,
     /// Peers that this node recently reported unreachable, with the time of the last report.
     unreachable_peers: BTreeMap<NodeId, Instant>,
-    /// Whether it could not reach most of its peers at its last heartbeat.
+    /// Whether the node could not reach most of its peers at its last heartbeat.
     is_partitioned: bool,
-    /// When it was last reported unreachable. Placement avoids it for a while, even if it sends
-    /// heartbeats.
+    /// When the node was last reported unreachable. Placement then avoids the node for the suspect
+    /// timeout, even if it sends heartbeats.
     last_failure_report: Option<Instant>,
     /// Whether it announced a shutdown. It is suspect until its next heartbeat.
     is_shut_down: bool,
@@ -94,7 +94,7 @@ struct NodeHistory {
 /// Heartbeat times and failure reports of all storage nodes.
 #[derive(Debug)]
 pub struct FailureDetector {
-    timing: DetectorTimeouts,
+    timeouts: DetectorTimeouts,
     leader_since: Instant,
     nodes: BTreeMap<NodeId, NodeHistory>,
 }
@@ -102,9 +102,9 @@ pub struct FailureDetector {
 impl FailureDetector {
     /// Creates a detector whose timeouts start at `leader_since`.
     #[must_use]
-    pub fn new(timing: DetectorTimeouts, leader_since: Instant) -> Self {
+    pub fn new(timeouts: DetectorTimeouts, leader_since: Instant) -> Self {
         Self {
-            timing,
+            timeouts,
             leader_since,
             nodes: BTreeMap::new(),
         }
@@ -129,16 +129,17 @@ impl FailureDetector {
 
     /// Records the `peers` that `node` could not reach since its previous heartbeat.
     ///
-    /// `node` counts as partitioned if it recently failed to reach at least two, and most, of the
-    /// nodes that send heartbeats. Unresponsive peers are ignored, because no node can reach them.
+    /// `node` counts as partitioned if it recently failed to reach a majority of its responsive
+    /// peers, and at least two of them. Unresponsive peers are ignored, because no node can reach
+    /// them.
     pub fn record_unreachable_peers(&mut self, node: NodeId, peers: &[NodeId], now: Instant) {
-        let mut missed = std::mem::take(&mut self.nodes.entry(node).or_default().unreachable_peers);
-        missed.retain(|_, at| now.saturating_duration_since(*at) < self.timing.suspect);
-        missed.extend(peers.iter().map(|peer| (*peer, now)));
+        let mut unreachable_peers = std::mem::take(&mut self.nodes.entry(node).or_default().unreachable_peers);
+        unreachable_peers.retain(|_, at| now.saturating_duration_since(*at) < self.timeouts.suspect);
+        unreachable_peers.extend(peers.iter().map(|peer| (*peer, now)));
         let is_responsive_peer =
             |other: &&NodeId| **other != node && self.is_responsive(**other, now);
-        let count = missed.keys().filter(is_responsive_peer).count();
-        let is_cut_off = count > 1
+        let count = unreachable_peers.keys().filter(is_responsive_peer).count();
+        let lacks_majority = count > 1
             && self
                 .nodes
                 .keys()
@@ -146,8 +147,8 @@ impl FailureDetector {
                 .nth(2 * count - 1)
                 .is_none();
         let history = self.nodes.entry(node).or_default();
-        history.unreachable_peers = missed;
-        history.is_partitioned = is_cut_off;
+        history.unreachable_peers = unreachable_peers;
+        history.is_partitioned = lacks_majority;
         peers
             .iter()
             .for_each(|peer| self.report_failure(*peer, FailureReporter::Node(node), now));
@@ -182,7 +183,7 @@ impl FailureDetector {
     /// Records that a suspect or dead node is alive again. If the node is flapping, starts a
     /// hold-down and returns the number of recent returns.
     pub fn record_return(&mut self, node: NodeId, now: Instant) -> Option<u32> {
-        let suspect = self.timing.suspect;
+        let suspect = self.timeouts.suspect;
         let history = self.nodes.entry(node).or_default();
         let was_stable = history
             .last_return
@@ -194,10 +195,10 @@ impl FailureDetector {
         };
         history.last_return = Some(now);
         let flaps = history.returns.checked_sub(FLAPS_TOLERATED + 1)?;
-        let hold = (suspect * HOLD_FACTOR_FIRST)
+        let hold_down = (suspect * HOLD_DOWN_FACTOR_FIRST)
             .saturating_mul(1 << flaps.min(16))
             .min(HOLD_MAX);
-        history.held_until = Some(now + hold);
+        history.held_until = Some(now + hold_down);
         Some(history.returns)
     }
 
@@ -214,12 +215,12 @@ impl FailureDetector {
     /// if that is shorter.
     #[must_use]
     pub fn last_seen(&self, node: NodeId, now: Instant) -> Duration {
-        let heard = self
+        let last_heartbeat = self
             .nodes
             .get(&node)
             .and_then(|history| history.last_heartbeat);
         now.saturating_duration_since(
-            heard.map_or(self.leader_since, |heard| heard.max(self.leader_since)),
+            last_heartbeat.map_or(self.leader_since, |last_heartbeat| last_heartbeat.max(self.leader_since)),
         )
     }
 
@@ -235,21 +236,21 @@ impl FailureDetector {
     /// cannot reach it.
     #[must_use]
     pub fn is_responsive(&self, node: NodeId, now: Instant) -> bool {
-        let runs = self
+        let is_running = self
             .nodes
             .get(&node)
             .is_some_and(|history| history.last_heartbeat.is_some() && !history.is_shut_down);
-        runs && !self.has_missed_heartbeat(node, now)
+        is_running && !self.has_missed_heartbeat(node, now)
     }
 
     /// Returns whether `node` was reported unreachable within [`DetectorTimeouts::suspect`].
     #[must_use]
     pub fn has_recent_failure_report(&self, node: NodeId, now: Instant) -> bool {
-        let accused = self
+        let reported_at = self
             .nodes
             .get(&node)
             .and_then(|history| history.last_failure_report);
-        accused.is_some_and(|at| now.saturating_duration_since(at) < self.timing.suspect)
+        reported_at.is_some_and(|at| now.saturating_duration_since(at) < self.timeouts.suspect)
     }
 
     /// Returns the new health of `node` if it differs from the replicated one. A node in
@@ -267,10 +268,10 @@ impl FailureDetector {
             .nodes
             .get(&node)
             .and_then(|history| history.return_announced)
-            .is_some_and(|at| now.saturating_duration_since(at) <= self.timing.dead);
-        let next = if last_seen > self.timing.dead && !in_maintenance && !is_expected {
+            .is_some_and(|at| now.saturating_duration_since(at) <= self.timeouts.dead);
+        let next = if last_seen > self.timeouts.dead && !in_maintenance && !is_expected {
             NodeLiveness::Dead
-        } else if last_seen > self.timing.suspect
+        } else if last_seen > self.timeouts.suspect
             || self.is_reported_down(node, now)
             || (current == NodeLiveness::Suspect && self.is_unreachable(node, now))
         {
@@ -293,18 +294,18 @@ impl FailureDetector {
         self.nodes.retain(|node, _| keep(*node));
     }
 
-    /// Returns whether a flapping node was reported unreachable after its last return. Reports
-    /// expire quickly, because it may be the only node left.
+    /// Returns whether a flapping node was reported unreachable after its last return. Only recent
+    /// reports count, because the node may be the only one left.
     fn is_unreachable(&self, node: NodeId, now: Instant) -> bool {
-        let accused = self
+        let is_reported_since_return = self
             .nodes
             .get(&node)
             .is_some_and(|history| history.last_failure_report > history.last_return);
-        accused && self.has_recent_failure_report(node, now) && self.is_held_down(node, now)
+        is_reported_since_return && self.has_recent_failure_report(node, now) && self.is_held_down(node, now)
     }
 
     fn has_missed_heartbeat(&self, node: NodeId, now: Instant) -> bool {
-        self.last_seen(node, now) > self.timing.heartbeat + self.timing.heartbeat / 2
+        self.last_seen(node, now) > self.timeouts.heartbeat + self.timeouts.heartbeat / 2
     }
 
     fn is_partitioned(&self, node: NodeId) -> bool {
@@ -455,24 +456,24 @@ mod tests {
         [NodeId(6), NodeId(7)]
             .into_iter()
             .for_each(|dead| detector.record_heartbeat(dead, long_ago));
-        let lost = [NodeId(2), NodeId(3)];
-        let others = [N, NodeId(4), NodeId(5)];
-        lost.iter()
-            .chain(&others)
+        let minority = [NodeId(2), NodeId(3)];
+        let majority = [N, NodeId(4), NodeId(5)];
+        minority.iter()
+            .chain(&majority)
             .for_each(|node| detector.record_heartbeat(*node, t0));
-        lost.iter()
-            .for_each(|node| detector.record_unreachable_peers(*node, &others, t0));
-        others
+        minority.iter()
+            .for_each(|node| detector.record_unreachable_peers(*node, &majority, t0));
+        majority
             .iter()
-            .for_each(|node| detector.record_unreachable_peers(*node, &lost, t0));
+            .for_each(|node| detector.record_unreachable_peers(*node, &minority, t0));
         assert!(
             !detector.has_recent_failure_report(N, t0),
-            "placement does not avoid it either"
+            "reports from partitioned nodes do not affect placement"
         );
-        let judge =
+        let evaluate_node =
             |node: &NodeId| detector.evaluate(*node, NodeLiveness::Alive, false, t0 + secs(1));
-        assert_eq!(others.each_ref().map(judge), [None; 3]);
-        assert_eq!(lost.each_ref().map(judge), [Some(NodeLiveness::Suspect); 2]);
+        assert_eq!(majority.each_ref().map(evaluate_node), [None; 3]);
+        assert_eq!(minority.each_ref().map(evaluate_node), [Some(NodeLiveness::Suspect); 2]);
         assert_eq!(
             detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(5)),
             Some(NodeLiveness::Suspect),
@@ -480,15 +481,15 @@ mod tests {
         );
 
         let later = t0 + secs(20);
-        lost.iter()
-            .chain(&others)
+        minority.iter()
+            .chain(&majority)
             .for_each(|node| detector.record_heartbeat(*node, later));
-        lost.iter()
+        minority.iter()
             .for_each(|node| detector.record_unreachable_peers(*node, &[N], later));
         assert_eq!(
             detector.evaluate(N, NodeLiveness::Alive, false, later),
             Some(NodeLiveness::Suspect),
-            "their reports count again"
+            "reports count again after the partition ends"
         );
     }
 
@@ -497,16 +498,16 @@ mod tests {
         let long_ago = Instant::now();
         let mut detector = FailureDetector::new(TIMING, long_ago);
         let t0 = long_ago + secs(60);
-        let witnesses = [NodeId(2), NodeId(3)];
-        let silent = NodeId(4);
-        detector.record_heartbeat(silent, long_ago);
-        witnesses
+        let reporters = [NodeId(2), NodeId(3)];
+        let unresponsive = NodeId(4);
+        detector.record_heartbeat(unresponsive, long_ago);
+        reporters
             .iter()
             .chain([&N])
             .for_each(|node| detector.record_heartbeat(*node, t0));
-        witnesses
+        reporters
             .iter()
-            .for_each(|node| detector.record_unreachable_peers(*node, &[silent, N], t0));
+            .for_each(|node| detector.record_unreachable_peers(*node, &[unresponsive, N], t0));
         assert_eq!(
             detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(1)),
             Some(NodeLiveness::Suspect)
@@ -581,7 +582,7 @@ mod tests {
         assert_eq!(
             detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(1)),
             None,
-            "no heartbeat yet: unchanged"
+            "liveness is unchanged until the first heartbeat"
         );
     }
 
@@ -618,27 +619,27 @@ mod tests {
     fn hold_down_doubles_and_resets_after_stable_period() {
         let mut now = Instant::now();
         let mut detector = FailureDetector::new(TIMING, now);
-        let held = |detector: &FailureDetector, now: Instant| {
+        let hold_down_secs = |detector: &FailureDetector, now: Instant| {
             (0..2000)
                 .take_while(|s| detector.is_held_down(N, now + secs(*s)))
                 .count() as u64
         };
         detector.record_return(N, now);
         assert_eq!(
-            held(&detector, now),
+            hold_down_secs(&detector, now),
             0,
             "a single restart causes no hold-down"
         );
         for expected in [20, 40, 80, 160, 320, 640, 900, 900] {
             now += secs(60);
             detector.record_return(N, now);
-            assert_eq!(held(&detector, now), expected);
+            assert_eq!(hold_down_secs(&detector, now), expected);
         }
         now += FLAP_RESET_TIME + secs(1);
         detector.record_return(N, now);
-        assert_eq!(held(&detector, now), 0);
+        assert_eq!(hold_down_secs(&detector, now), 0);
         detector.record_return(N, now + secs(1));
-        assert_eq!(held(&detector, now + secs(1)), 20);
+        assert_eq!(hold_down_secs(&detector, now + secs(1)), 20);
     }
 
     #[test]
@@ -759,13 +760,13 @@ mod tests {
             let mut now = Instant::now();
             let mut detector = FailureDetector::new(TIMING, now);
             let mut since = now;
-            let mut agreed = [NodeLiveness::Alive; 4];
-            let mut heard = [now; 4];
+            let mut replicated_liveness = [NodeLiveness::Alive; 4];
+            let mut last_heartbeats = [now; 4];
             for event in events {
                 match event {
                     Event::Heartbeat(n) => {
                         detector.record_heartbeat(NodeId(n), now);
-                        heard[n as usize] = now;
+                        last_heartbeats[n as usize] = now;
                     }
                     Event::ReportFailure(n, by) => detector.report_failure(NodeId(n), FailureReporter::Node(NodeId(by)), now),
                     Event::Shutdown(n) => detector.record_shutdown(NodeId(n)),
@@ -777,23 +778,23 @@ mod tests {
                 }
                 for n in 0..4u32 {
                     let i = n as usize;
-                    if let Some(next) = detector.evaluate(NodeId(n), agreed[i], false, now) {
+                    if let Some(next) = detector.evaluate(NodeId(n), replicated_liveness[i], false, now) {
                         if next == NodeLiveness::Dead {
-                            prop_assert!(now - heard[i].max(since) > TIMING.dead);
+                            prop_assert!(now - last_heartbeats[i].max(since) > TIMING.dead);
                             prop_assert!(now - since > TIMING.dead, "dead within the grace period of a new leader");
                         }
                         if next == NodeLiveness::Alive {
-                            prop_assert!(now - heard[i] <= TIMING.suspect);
+                            prop_assert!(now - last_heartbeats[i] <= TIMING.suspect);
                             detector.record_return(NodeId(n), now);
                         }
-                        agreed[i] = next;
+                        replicated_liveness[i] = next;
                     }
-                    prop_assert_eq!(detector.evaluate(NodeId(n), agreed[i], false, now), None, "the result is stable");
-                    let silence = now - heard[i].max(since);
+                    prop_assert_eq!(detector.evaluate(NodeId(n), replicated_liveness[i], false, now), None, "the result is stable");
+                    let silence = now - last_heartbeats[i].max(since);
                     if silence > TIMING.dead {
-                        prop_assert_eq!(agreed[i], NodeLiveness::Dead, "the dead timeout always applies");
+                        prop_assert_eq!(replicated_liveness[i], NodeLiveness::Dead, "the dead timeout always applies");
                     } else if silence > TIMING.suspect {
-                        prop_assert!(agreed[i] != NodeLiveness::Alive, "the suspect timeout always applies");
+                        prop_assert!(replicated_liveness[i] != NodeLiveness::Alive, "the suspect timeout always applies");
                     }
                 }
             }

@@ -11,7 +11,7 @@ use lru::LruCache;
 
 /// Maximum number of ended write leases that are tracked. Chunks of an evicted lease wait for the
 /// full grace period, like those of a crashed writer.
-const ENDED_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
+const ENDED_LEASES_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
 
 /// Maximum number of (file, node) pairs with their own overflow counter. Further files share one
 /// counter per node.
@@ -36,7 +36,7 @@ struct Orphan {
     first_seen: Instant,
     /// When its write lease was last seen open. The grace period starts here.
     grace_start: Instant,
-    next: Instant,
+    next_lookup: Instant,
     delay: Duration,
 }
 
@@ -44,7 +44,7 @@ struct Orphan {
 #[derive(Debug)]
 pub struct OrphanTable {
     /// Maximum number of tracked replicas.
-    max: usize,
+    capacity: usize,
     chunks: HashMap<(NodeId, ChunkId), Orphan>,
     due: BTreeSet<(Instant, NodeId, ChunkId)>,
     /// Number of replicas per file and node that overflowed the table since the node's last full
@@ -72,16 +72,16 @@ pub struct DueOrphan {
 }
 
 impl OrphanTable {
-    /// Creates a table for at most `max` replicas.
+    /// Creates a table for at most `capacity` replicas.
     #[must_use]
-    pub fn new(max: usize) -> Self {
+    pub fn new(capacity: usize) -> Self {
         Self {
-            max,
+            capacity,
             chunks: HashMap::new(),
             due: BTreeSet::new(),
             overflow: BTreeMap::new(),
-            ended: LruCache::new(ENDED_MAX),
-            committed: LruCache::new(ENDED_MAX),
+            ended: LruCache::new(ENDED_LEASES_MAX),
+            committed: LruCache::new(ENDED_LEASES_MAX),
         }
     }
 
@@ -90,7 +90,7 @@ impl OrphanTable {
         if self.chunks.contains_key(&(node, chunk)) {
             return;
         }
-        if self.chunks.len() >= self.max {
+        if self.chunks.len() >= self.capacity {
             let has_own_counter = self.overflow.len() < OVERFLOW_KEYS_MAX
                 || self.overflow.contains_key(&(file, node));
             *self
@@ -99,18 +99,18 @@ impl OrphanTable {
                 .or_default() += 1;
             return;
         }
-        let next = now + RECHECK_DELAY_FIRST;
+        let next_lookup = now + RECHECK_DELAY_FIRST;
         self.chunks.insert(
             (node, chunk),
             Orphan {
                 file,
                 first_seen: now,
                 grace_start: now,
-                next,
+                next_lookup,
                 delay: RECHECK_DELAY_FIRST,
             },
         );
-        self.due.insert((next, node, chunk));
+        self.due.insert((next_lookup, node, chunk));
     }
 
     /// Returns whether the replica of `chunk` on `node` is tracked.
@@ -124,8 +124,8 @@ impl OrphanTable {
         let tracked = self
             .chunks
             .iter()
-            .filter(move |((of, _), orphan)| {
-                *of == node
+            .filter(move |((key_node, _), orphan)| {
+                *key_node == node
                     && self
                         .committed
                         .peek(&orphan.file)
@@ -135,7 +135,7 @@ impl OrphanTable {
         let overflowed = self
             .overflow
             .keys()
-            .filter(move |(_, of)| *of == node)
+            .filter(move |(_, key_node)| *key_node == node)
             .map(|(file, _)| *file);
         tracked.chain(overflowed)
     }
@@ -145,12 +145,12 @@ impl OrphanTable {
     /// regular report.
     pub fn committed(&mut self, file: FileId, now: Instant) {
         self.committed.put(file, now);
-        let nodes = self
+        let overflow_keys = self
             .overflow
             .range((file, NodeId(0))..)
             .map(|(key, _)| *key)
-            .take_while(|(of, _)| *of == file);
-        for key in nodes.collect::<Vec<_>>() {
+            .take_while(|(key_file, _)| *key_file == file);
+        for key in overflow_keys.collect::<Vec<_>>() {
             self.overflow.remove(&key);
         }
     }
@@ -164,14 +164,14 @@ impl OrphanTable {
     /// Removes a replica that was deleted or is now referenced.
     pub fn remove(&mut self, node: NodeId, chunk: ChunkId) {
         if let Some(orphan) = self.chunks.remove(&(node, chunk)) {
-            self.due.remove(&(orphan.next, node, chunk));
+            self.due.remove(&(orphan.next_lookup, node, chunk));
         }
     }
 
     /// Clears the overflow counters of `node`, whose full chunk report is starting and will list
     /// those replicas again.
     pub fn clear_overflow(&mut self, node: NodeId) {
-        self.overflow.retain(|(_, of), _| *of != node);
+        self.overflow.retain(|(_, key_node), _| *key_node != node);
     }
 
     /// Returns the node whose full chunk report should be repeated because its orphans overflowed
@@ -182,17 +182,17 @@ impl OrphanTable {
     /// many orphans must be resolved between two repetitions, and long-lived orphans cause none.
     pub fn take_overflowed_node(
         &mut self,
-        may_list: impl Fn(NodeId) -> bool,
-        is_written: impl Fn(FileId) -> bool,
+        is_eligible: impl Fn(NodeId) -> bool,
+        is_being_written: impl Fn(FileId) -> bool,
     ) -> Option<NodeId> {
-        if self.chunks.len() > self.max / 2 {
+        if self.chunks.len() > self.capacity / 2 {
             return None;
         }
         let mut by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
         let counts = self
             .overflow
             .iter()
-            .filter(|((file, node), _)| may_list(*node) && !is_written(*file));
+            .filter(|((file, node), _)| is_eligible(*node) && !is_being_written(*file));
         for ((_, node), count) in counts {
             *by_node.entry(*node).or_default() += count;
         }
@@ -207,8 +207,8 @@ impl OrphanTable {
     /// Removes all orphans of `node`.
     pub fn remove_node(&mut self, node: NodeId) {
         self.clear_overflow(node);
-        self.chunks.retain(|(of, _), _| *of != node);
-        self.due.retain(|(_, of, _)| *of != node);
+        self.chunks.retain(|(key_node, _), _| *key_node != node);
+        self.due.retain(|(_, key_node, _)| *key_node != node);
     }
 
     /// Restarts the grace period of an orphan whose write lease is still open, so that an
@@ -221,8 +221,8 @@ impl OrphanTable {
 
     /// Returns up to `limit` orphans that are due for a lookup, and reschedules them.
     pub fn take_due(&mut self, grace: Duration, limit: usize, now: Instant) -> Vec<DueOrphan> {
-        let mut taken = Vec::new();
-        while taken.len() < limit {
+        let mut due_orphans = Vec::new();
+        while due_orphans.len() < limit {
             let Some((at, node, chunk)) = self.due.first().copied() else {
                 break;
             };
@@ -235,17 +235,17 @@ impl OrphanTable {
             };
             let age = now.saturating_duration_since(orphan.grace_start);
             orphan.delay = (orphan.delay * 2).min(RECHECK_DELAY_MAX);
-            orphan.next = now + orphan.delay;
-            self.due.insert((orphan.next, node, chunk));
+            orphan.next_lookup = now + orphan.delay;
+            self.due.insert((orphan.next_lookup, node, chunk));
             let overdue = age >= grace || self.ended.contains(&orphan.file);
-            taken.push(DueOrphan {
+            due_orphans.push(DueOrphan {
                 node,
                 chunk,
                 file: orphan.file,
                 overdue,
             });
         }
-        taken
+        due_orphans
     }
 
     /// Returns the number of tracked replicas.
@@ -287,7 +287,7 @@ mod tests {
         let mut lookups = 0;
         for second in 0..600 {
             for due in orphans.take_due(grace, 10, t0 + Duration::from_secs(second)) {
-                assert!(!due.overdue, "at {second}");
+                assert!(!due.overdue, "overdue too early, after {second} s");
                 lookups += 1;
             }
         }
@@ -315,7 +315,7 @@ mod tests {
         let due = due(&mut orphans, 1);
         assert!(
             due.iter().any(|due| due.file == file(2) && due.overdue),
-            "its writer has ended: {due:?}"
+            "an orphan is overdue once its write lease has ended: {due:?}"
         );
         orphans.remove(node, ChunkId([9; 32]));
         orphans.remove(node, chunk);
@@ -375,60 +375,60 @@ mod tests {
         assert_eq!(
             orphans.take_overflowed_node(|_| true, |_| false),
             None,
-            "once each"
+            "each node is returned once"
         );
         (0..3).for_each(|n| orphans.insert(NodeId(2), chunk(n), file(1), now));
         assert_eq!((orphans.len(), orphans.overflow()), (4, 1));
         orphans.clear_overflow(NodeId(2));
-        assert_eq!(orphans.overflow(), 0, "they are reported again");
+        assert_eq!(orphans.overflow(), 0, "a new full report resets the overflow counter");
     }
 
     #[test]
     fn only_overflow_of_abandoned_files_triggers_full_report() {
         let now = Instant::now();
         let mut orphans = OrphanTable::new(4);
-        let write = |orphans: &mut OrphanTable, of, first: u8| {
+        let write = |orphans: &mut OrphanTable, file_id, first: u8| {
             (0..8).for_each(|n| {
-                orphans.insert(NodeId(u32::from(n % 2)), ChunkId([first + n; 32]), of, now)
+                orphans.insert(NodeId(u32::from(n % 2)), ChunkId([first + n; 32]), file_id, now)
             });
         };
-        let settle = |orphans: &mut OrphanTable| {
+        let resolve_tracked = |orphans: &mut OrphanTable| {
             (0..4).for_each(|n| orphans.remove(NodeId(u32::from(n % 2)), ChunkId([n; 32])));
         };
         write(&mut orphans, file(1), 0);
         write(&mut orphans, file(2), 10);
         assert_eq!((orphans.len(), orphans.overflow()), (4, 12));
         orphans.committed(file(1), now);
-        settle(&mut orphans);
+        resolve_tracked(&mut orphans);
         assert_eq!(
-            orphans.take_overflowed_node(|_| true, |of| of == file(2)),
+            orphans.take_overflowed_node(|_| true, |file_id| file_id == file(2)),
             None,
             "one file is committed, the other is still being written"
         );
         assert!(
-            orphans.files_on(NodeId(0)).any(|of| of == file(2)),
-            "a drain waits for the one that is still written"
+            orphans.files_on(NodeId(0)).any(|file_id| file_id == file(2)),
+            "a drain waits for the file that is still being written"
         );
         orphans.ended(file(2));
         assert!(
             orphans.take_overflowed_node(|_| true, |_| false).is_some(),
-            "its writer aborted"
+            "the overflow of an aborted write triggers a report"
         );
 
         // Files beyond the limit share a counter, which only a full chunk report clears.
         let mut orphans = OrphanTable::new(0);
-        let many = |n: usize| {
+        let nth_file = |n: usize| {
             FileId(std::array::from_fn(|i| {
                 n.to_be_bytes().get(i).copied().unwrap_or(1)
             }))
         };
         (0..OVERFLOW_KEYS_MAX + 5)
-            .for_each(|n| orphans.insert(NodeId(1), ChunkId([1; 32]), many(n), now));
+            .for_each(|n| orphans.insert(NodeId(1), ChunkId([1; 32]), nth_file(n), now));
         assert_eq!(
             (orphans.overflow.len(), orphans.overflow()),
             (OVERFLOW_KEYS_MAX + 1, OVERFLOW_KEYS_MAX as u64 + 5)
         );
-        (0..OVERFLOW_KEYS_MAX + 5).for_each(|n| orphans.committed(many(n), now));
+        (0..OVERFLOW_KEYS_MAX + 5).for_each(|n| orphans.committed(nth_file(n), now));
         assert_eq!(orphans.overflow(), 5);
         assert_eq!(
             orphans.take_overflowed_node(|_| true, |_| false),

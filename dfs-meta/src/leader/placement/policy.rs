@@ -28,7 +28,7 @@ pub struct Candidate {
     pub state: NodeState,
     /// Whether it is being drained: its replicas can be read, but do not count towards the target
     /// replication.
-    pub leaving: bool,
+    pub draining: bool,
     /// Failure domain.
     pub rack: String,
     /// Host part of its address.
@@ -59,14 +59,14 @@ impl Candidate {
         matches!(self.state, NodeState::Dead | NodeState::Decommissioned)
     }
 
-    /// Returns whether a replica of `bytes` fits with `reserve` bytes to spare. Outstanding bytes
+    /// Returns whether a replica of `bytes` fits and leaves `reserve_bytes` free. Outstanding bytes
     /// are ignored: they greatly overestimate small files, and the node itself rejects what does
     /// not fit.
     #[must_use]
-    pub fn has_space(&self, bytes: u64, reserve: u64) -> bool {
+    pub fn has_space(&self, bytes: u64, reserve_bytes: u64) -> bool {
         self.capacity_bytes
             .saturating_sub(self.used_bytes)
-            .saturating_sub(reserve)
+            .saturating_sub(reserve_bytes)
             >= bytes
     }
 }
@@ -97,7 +97,7 @@ pub struct PlacementScore {
     /// Outstanding bytes and streams, so that equally full nodes take turns.
     pub load: u64,
     /// Random tie-breaker.
-    pub tie: u32,
+    pub tie_breaker: u32,
 }
 
 /// When a node can accept another replica.
@@ -144,7 +144,7 @@ pub fn place<R: Rng>(
     for _ in 0..count {
         let mut chosen: Vec<usize> = Vec::with_capacity(rules.replication);
         while chosen.len() < rules.replication {
-            let local = if chosen.is_empty() {
+            let local_host = if chosen.is_empty() {
                 rules.local_host
             } else {
                 ""
@@ -158,7 +158,7 @@ pub fn place<R: Rng>(
                         &candidates[*i],
                         chosen.iter().map(|c| &candidates[*c]),
                         false,
-                        local,
+                        local_host,
                         rng.random(),
                     )
                 });
@@ -183,30 +183,30 @@ pub fn has_space(candidates: &[Candidate], rules: PlacementRules<'_>) -> Result<
 
 /// Returns the best target for an additional replica of a chunk, with its availability. The
 /// callback can exclude candidates.
-pub fn target<'a, R: Rng>(
+pub fn choose_target<'a, R: Rng>(
     candidates: &'a [Candidate],
-    holders: &[NodeId],
+    replicas: &[NodeId],
     bytes: u64,
-    reserve: u64,
-    ready: &dyn Fn(NodeId) -> Availability,
+    reserve_bytes: u64,
+    availability: &dyn Fn(NodeId) -> Availability,
     rng: &mut R,
 ) -> Option<(&'a Candidate, Availability)> {
-    let (having, others): (Vec<&Candidate>, Vec<&Candidate>) =
-        candidates.iter().partition(|c| holders.contains(&c.id));
-    let living = having
+    let (replica_nodes, others): (Vec<&Candidate>, Vec<&Candidate>) =
+        candidates.iter().partition(|c| replicas.contains(&c.id));
+    let counted_replicas = replica_nodes
         .iter()
         .copied()
-        .filter(|h| h.state != NodeState::Dead && !h.leaving);
+        .filter(|h| h.state != NodeState::Dead && !h.draining);
     others
         .into_iter()
-        .filter(|c| c.state == NodeState::Alive && c.has_space(bytes, reserve))
-        .map(|c| (c, ready(c.id)))
-        .filter(|(_, ready)| *ready != Availability::No)
-        .min_by_key(|(c, ready)| {
+        .filter(|c| c.state == NodeState::Alive && c.has_space(bytes, reserve_bytes))
+        .map(|c| (c, availability(c.id)))
+        .filter(|(_, availability)| *availability != Availability::No)
+        .min_by_key(|(c, availability)| {
             score(
                 c,
-                living.clone(),
-                *ready == Availability::Soon,
+                counted_replicas.clone(),
+                *availability == Availability::Soon,
                 "",
                 rng.random(),
             )
@@ -217,23 +217,23 @@ pub fn target<'a, R: Rng>(
 fn score<'a>(
     candidate: &Candidate,
     others: impl Iterator<Item = &'a Candidate>,
-    later: bool,
-    local: &str,
-    tie: u32,
+    is_busy: bool,
+    local_host: &str,
+    tie_breaker: u32,
 ) -> PlacementScore {
     let bytes = u128::from(candidate.used_bytes) + u128::from(candidate.outstanding_bytes);
     let fill = bytes * UTILIZATION_STEPS / u128::from(candidate.capacity_bytes.max(1));
     PlacementScore {
-        remote: !local.is_empty() && candidate.host != local,
+        remote: !local_host.is_empty() && candidate.host != local_host,
         shared_domains: others.map(|other| candidate.shared_domains(other)).sum(),
-        busy: later,
+        busy: is_busy,
         recently_failed: candidate.recently_failed,
         utilization: u64::try_from(fill).unwrap_or(u64::MAX),
         // A stream counts as 1 MiB of outstanding bytes.
         load: candidate
             .outstanding_bytes
             .saturating_add(u64::from(candidate.active_streams) << 20),
-        tie,
+        tie_breaker,
     }
 }
 
@@ -241,8 +241,8 @@ fn eligible(
     candidates: &[Candidate],
     rules: PlacementRules<'_>,
 ) -> Result<Vec<usize>, LeaderError> {
-    let live = |c: &Candidate| c.state == NodeState::Alive;
-    let alive = candidates.iter().filter(|c| live(c)).count();
+    let is_alive = |c: &Candidate| c.state == NodeState::Alive;
+    let alive = candidates.iter().filter(|c| is_alive(c)).count();
     if alive < rules.write_quorum {
         return Err(LeaderError::NotEnoughNodes {
             alive,
@@ -252,7 +252,7 @@ fn eligible(
     }
     let usable: Vec<usize> = (0..candidates.len())
         .filter(|i| {
-            live(&candidates[*i])
+            is_alive(&candidates[*i])
                 && candidates[*i].has_space(rules.chunk_bytes, rules.reserve_bytes)
         })
         .collect();
@@ -264,15 +264,15 @@ fn eligible(
             write_quorum: rules.write_quorum,
         });
     }
-    let wanted: Vec<usize> = usable
+    let preferred: Vec<usize> = usable
         .iter()
         .copied()
         .filter(|i| !rules.avoid.contains(&candidates[*i].id))
         .collect();
-    Ok(if wanted.len() < rules.write_quorum {
+    Ok(if preferred.len() < rules.write_quorum {
         usable
     } else {
-        wanted
+        preferred
     })
 }
 
@@ -326,7 +326,7 @@ mod tests {
         Candidate {
             id: NodeId(id),
             state: NodeState::Alive,
-            leaving: false,
+            draining: false,
             rack: rack.into(),
             host: format!("h{id}"),
             capacity_bytes: 100 << 30,
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn the_emptiest_node_is_in_every_placement() {
+    fn emptiest_node_is_in_every_placement() {
         let mut nodes: Vec<_> = (1..=5)
             .map(|i| Candidate {
                 used_bytes: 10 << 30,
@@ -391,11 +391,11 @@ mod tests {
             },
         ];
         assert_eq!(
-            place(&mut nodes, rules(), 1, &mut rng()).expect("two live")[0].len(),
+            place(&mut nodes, rules(), 1, &mut rng()).expect("two live nodes form a quorum")[0].len(),
             2
         );
         nodes[0].state = NodeState::Dead;
-        let error = place(&mut nodes, rules(), 1, &mut rng()).expect_err("one live");
+        let error = place(&mut nodes, rules(), 1, &mut rng()).expect_err("one live node is not a quorum");
         assert_eq!(error.code(), ErrorCode::NotEnoughNodes);
         assert_eq!(
             error.to_string(),
@@ -419,12 +419,12 @@ mod tests {
         );
         nodes[0].used_bytes = 0;
         nodes[1].used_bytes = 0;
-        let placements = place(&mut nodes, rules(), 1, &mut rng()).expect("two have room");
+        let placements = place(&mut nodes, rules(), 1, &mut rng()).expect("two nodes have free space");
         assert!(!placements[0].contains(&NodeId(3)));
     }
 
     #[test]
-    fn avoided_nodes_are_used_only_when_nothing_else_makes_a_quorum() {
+    fn avoided_nodes_are_used_only_if_needed_for_quorum() {
         let mut nodes: Vec<_> = (1..=4).map(|i| node(i, "r")).collect();
         let avoid = [NodeId(1), NodeId(2)];
         let placements = place(
@@ -436,7 +436,7 @@ mod tests {
             8,
             &mut rng(),
         )
-        .expect("two left");
+        .expect("two nodes are not avoided");
         assert!(
             placements
                 .iter()
@@ -452,12 +452,12 @@ mod tests {
             1,
             &mut rng(),
         )
-        .expect("falls back");
+        .expect("avoided nodes complete the quorum");
         assert_eq!(placements[0].len(), 3);
     }
 
     #[test]
-    fn the_writer_gets_its_own_host_first() {
+    fn first_replica_is_on_writer_host() {
         let mut nodes: Vec<_> = (1..=4)
             .map(|i| Candidate {
                 used_bytes: u64::from(i) << 30,
@@ -488,16 +488,16 @@ mod tests {
                 ..node(4, "c")
             },
         ];
-        let best = |ready: &dyn Fn(NodeId) -> Availability| {
-            let best = target(&nodes, &[NodeId(1), NodeId(2)], CHUNK, 0, ready, &mut rng());
-            best.map(|(node, ready)| (node.id, ready))
-                .expect("a candidate")
+        let best = |availability: &dyn Fn(NodeId) -> Availability| {
+            let best = choose_target(&nodes, &[NodeId(1), NodeId(2)], CHUNK, 0, availability, &mut rng());
+            best.map(|(node, availability)| (node.id, availability))
+                .expect("a target exists")
         };
         assert_eq!(best(&|_| Availability::Now), (NodeId(4), Availability::Now));
-        let fourth = |ready| {
+        let fourth = |availability| {
             move |node: NodeId| {
                 if node == NodeId(4) {
-                    ready
+                    availability
                 } else {
                     Availability::Now
                 }
@@ -506,7 +506,7 @@ mod tests {
         assert_eq!(
             best(&fourth(Availability::Soon)),
             (NodeId(4), Availability::Soon),
-            "it is worth the wait"
+            "a busy node in an unused rack is preferred"
         );
         assert_eq!(
             best(&fourth(Availability::No)),

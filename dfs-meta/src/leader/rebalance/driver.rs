@@ -89,8 +89,9 @@ impl ClusterView {
         })
     }
 
-    /// Returns whether a replica of the chunk can be moved. Only chunks of current versions are
-    /// trimmed afterwards, and only fully replicated ones without a draining node can spare one.
+    /// Returns whether a replica of the chunk can be moved. The chunk must belong to a current
+    /// version, because no others are trimmed. It must also be fully replicated, with no replica on
+    /// a draining node.
     fn can_spare_replica(&self, record: &ChunkRecord) -> bool {
         record.is_current()
             && record.counted() == self.metadata.settings().replication
@@ -221,38 +222,38 @@ impl RebalanceDriver {
         }
         let usage = view.projected_usage(planner);
         let topology = Topology::new(&view.candidates, &usage, |node| self.has_space(&view, node));
-        let mut last = None;
+        let mut last_chunk = None;
         let mut scanned = 0;
-        for (chunk, record) in view.metadata.chunks(audit.last()).take(AUDIT_CHUNKS) {
+        for (chunk, record) in view.metadata.chunks(audit.cursor()).take(AUDIT_CHUNKS) {
             if view.can_spare_replica(record) && topology.improving_move(&record.replicas).is_some()
             {
                 audit.record_misplaced(chunk);
             }
-            last = Some(chunk);
+            last_chunk = Some(chunk);
             scanned += 1;
         }
         if scanned < AUDIT_CHUNKS {
             audit.end(self.term.now_ns(), now);
         } else {
-            audit.pause(last);
+            audit.pause(last_chunk);
         }
     }
 
     /// Returns whether a replica fits on `node` without causing trash to be evicted.
     fn has_space(&self, view: &ClusterView, node: &Candidate) -> bool {
         let settings = self.term.settings();
-        let spare = node.capacity_bytes / 1000 * settings.trash_spare;
+        let headroom_bytes = node.capacity_bytes / 1000 * settings.trash_headroom_per_mille;
         node.has_space(
             view.metadata.settings().chunk_size.into(),
-            settings.reserve_bytes.max(spare),
+            settings.reserve_bytes.max(headroom_bytes),
         )
     }
 
     /// Removes finished moves and plans new ones, unless repair needs the capacity.
     fn plan(&self) -> RoundOutcome {
         let mut state = self.state.lock();
-        // Before the snapshot: a job ends only after its replica is recorded, so every move is seen
-        // either as a job or as a new replica.
+        // Read the jobs before taking the snapshot. A job ends only after its replica is recorded,
+        // so every move is seen either as a job or as a new replica.
         let copying = self.repair.moving_chunks();
         let view = self.view();
         self.remove_finished_moves(&mut state.planner, &view, |chunk| copying.contains(&chunk));
@@ -273,8 +274,8 @@ impl RebalanceDriver {
         outcome
     }
 
-    /// Removes moves whose old replica is gone or that can no longer complete, and records the
-    /// former.
+    /// Removes moves that have completed or can no longer complete, and records an event for each
+    /// completed move.
     fn remove_finished_moves(
         &self,
         planner: &mut RebalancePlanner,
@@ -283,24 +284,24 @@ impl RebalanceDriver {
     ) {
         let replication = view.metadata.settings().replication;
         let completed = planner.remove_finished(
-            |chunk, moved| {
+            |chunk, replica_move| {
                 let awaits_trim = view.metadata.chunk(chunk).is_some_and(|record| {
-                    record.replicas.contains(&moved.to)
-                        && record.replicas.contains(&moved.from)
+                    record.replicas.contains(&replica_move.to)
+                        && record.replicas.contains(&replica_move.from)
                         && record.is_current()
                         && record.counted() > replication
                 });
                 is_copying(chunk) || awaits_trim
             },
-            |chunk, moved| {
-                view.has_replica(moved.to, chunk) && !view.has_replica(moved.from, chunk)
+            |chunk, replica_move| {
+                view.has_replica(replica_move.to, chunk) && !view.has_replica(replica_move.from, chunk)
             },
         );
         let now_ns = unix_now_ns();
-        for moved in completed {
+        for replica_move in completed {
             self.events.record(EventKind::RebalanceProgress {
                 chunks: 1,
-                bytes: moved.length.into(),
+                bytes: replica_move.length.into(),
                 from_ns: now_ns,
                 to_ns: now_ns,
             });
@@ -310,22 +311,22 @@ impl RebalanceDriver {
     fn plan_moves(&self, state: &mut DriverState, view: &ClusterView) -> RoundOutcome {
         // Nodes that are suspect or in maintenance are not counted. The others may be balanced or
         // stuck without them, so the rebalance continues until they are back.
-        let is_node_away = view
+        let has_unavailable_node = view
             .candidates
             .iter()
             .any(|node| matches!(node.state, NodeState::Suspect | NodeState::Maintenance));
-        let is_spread = state.audit.is_done();
+        let is_audit_clean = state.audit.is_done();
         let mut usage = view.projected_usage(&state.planner);
-        if usage.all_balanced() && is_spread && state.planner.active() == 0 {
-            return if is_node_away {
+        if usage.all_balanced() && is_audit_clean && state.planner.active() == 0 {
+            return if has_unavailable_node {
                 RoundOutcome::Continue
             } else {
                 RoundOutcome::Balanced
             };
         }
-        // Excess replicas from an earlier leader are trimmed first, because their source is
-        // unknown. That cannot happen while a node is away.
-        if !is_node_away && view.metadata.counters().over_replicated > state.planner.active() as u64
+        // Wait until excess replicas from an earlier leader are trimmed, because their move source
+        // is unknown. Do not wait while a node is unavailable, which blocks trimming.
+        if !has_unavailable_node && view.metadata.counters().over_replicated > state.planner.active() as u64
         {
             return RoundOutcome::Continue;
         }
@@ -339,18 +340,18 @@ impl RebalanceDriver {
             .sources()
             .iter()
             .all(|source| planner.is_exhausted(*source));
-        if !is_spread || !is_exhausted || planner.active() > 0 {
+        if !is_audit_clean || !is_exhausted || planner.active() > 0 {
             return RoundOutcome::Continue;
         }
 
         // Nodes that recently failed are not used as targets, and under-replicated chunks are not
         // moved. Both conditions are temporary.
-        let is_node_avoided = view
+        let has_recently_failed_node = view
             .candidates
             .iter()
             .any(|node| node.state == NodeState::Alive && node.recently_failed);
-        if is_node_away
-            || is_node_avoided
+        if has_unavailable_node
+            || has_recently_failed_node
             || view.metadata.is_reclassifying()
             || self.can_repair_progress(view)
         {
@@ -383,23 +384,23 @@ impl RebalanceDriver {
         view: &ClusterView,
         usage: &mut ClusterUsage,
     ) {
-        let reserve = self.term.settings().reserve_bytes;
+        let reserve_bytes = self.term.settings().reserve_bytes;
         let mut sources = usage.sources();
         sources.retain(|source| !planner.is_exhausted(*source));
-        // Each node gets a share of the scan, or one whose chunks cannot move would block the
-        // others.
+        // Split the scan window among the sources, so that a node with unmovable chunks does not
+        // starve the others.
         let window = (WINDOW_CHUNKS / sources.len().max(1)).max(1);
         for source in sources {
-            let mut last = planner.resume_scan(source);
+            let mut last_chunk = planner.resume_scan(source);
             let mut scanned = 0;
-            for chunk in view.metadata.chunks_on(source, last).take(window) {
+            for chunk in view.metadata.chunks_on(source, last_chunk).take(window) {
                 if !self.has_capacity(planner, usage) {
-                    planner.suspend_scan(source, last);
+                    planner.suspend_scan(source, last_chunk);
                     return;
                 }
-                last = Some(chunk);
+                last_chunk = Some(chunk);
                 scanned += 1;
-                let Some(record) = self.movable(view, chunk) else {
+                let Some(record) = self.movable_record(view, chunk) else {
                     continue;
                 };
                 let Some(to) = destination(
@@ -408,24 +409,25 @@ impl RebalanceDriver {
                     source,
                     usage,
                     &view.candidates,
-                    reserve,
+                    reserve_bytes,
                 ) else {
                     continue;
                 };
-                let moved = ReplicaMove {
+                let replica_move = ReplicaMove {
                     length: record.length,
                     from: source,
                     to,
                 };
-                if !self.start_move(planner, view, usage, chunk, moved) {
-                    // It may be possible later, for example after a pending delete on the target.
+                if !self.start_move(planner, view, usage, chunk, replica_move) {
+                    // The move may become possible later, for example after a pending delete on the
+                    // target.
                     planner.invalidate_scans();
                 }
             }
             if scanned < window {
                 planner.end_scan(source);
             } else {
-                planner.suspend_scan(source, last);
+                planner.suspend_scan(source, last_chunk);
             }
         }
     }
@@ -439,21 +441,21 @@ impl RebalanceDriver {
         let can_accept = |node: &Candidate| !node.recently_failed && self.has_space(view, node);
         let mut topology = Topology::new(&view.candidates, usage, can_accept);
         while self.has_capacity(&state.planner, usage) {
-            let Some(chunk) = state.audit.take_found() else {
+            let Some(chunk) = state.audit.take_misplaced() else {
                 return;
             };
-            let Some(record) = self.movable(view, chunk) else {
+            let Some(record) = self.movable_record(view, chunk) else {
                 continue;
             };
             let Some((from, to)) = topology.improving_move(&record.replicas) else {
                 continue;
             };
-            let moved = ReplicaMove {
+            let replica_move = ReplicaMove {
                 length: record.length,
                 from,
                 to,
             };
-            if self.start_move(&mut state.planner, view, usage, chunk, moved) {
+            if self.start_move(&mut state.planner, view, usage, chunk, replica_move) {
                 topology = Topology::new(&view.candidates, usage, can_accept);
             }
         }
@@ -467,7 +469,7 @@ impl RebalanceDriver {
     }
 
     /// Returns the chunk's record if one of its replicas can be moved now.
-    fn movable<'a>(&self, view: &'a ClusterView, chunk: ChunkId) -> Option<&'a ChunkRecord> {
+    fn movable_record<'a>(&self, view: &'a ClusterView, chunk: ChunkId) -> Option<&'a ChunkRecord> {
         view.metadata.chunk(chunk).filter(|record| {
             view.can_spare_replica(record)
                 && replica_states_known(&record.replicas, &view.candidates)
@@ -482,14 +484,14 @@ impl RebalanceDriver {
         view: &ClusterView,
         usage: &mut ClusterUsage,
         chunk: ChunkId,
-        moved: ReplicaMove,
+        replica_move: ReplicaMove,
     ) -> bool {
         let is_planned = self
             .repair
-            .plan_move(chunk, moved.to, &view.metadata, &view.candidates);
+            .plan_move(chunk, replica_move.to, &view.metadata, &view.candidates);
         if is_planned {
-            planner.begin(chunk, moved);
-            usage.apply_move(moved);
+            planner.begin(chunk, replica_move);
+            usage.apply_move(replica_move);
         }
         is_planned
     }

@@ -23,7 +23,7 @@ use crate::leader::placement::policy::Candidate;
 /// chunk was repaired while a rack was down.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(600);
 /// The scan pauses while this many misplaced chunks are waiting to be moved.
-const FOUND_MAX: usize = 1024;
+const MISPLACED_QUEUE_MAX: usize = 1024;
 
 /// The nodes in service, indexed by rack.
 #[derive(Debug)]
@@ -48,12 +48,12 @@ impl<'a> Topology<'a> {
         let mut ranks = vec![usize::MAX; candidates.len()];
         let mut racks: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (rank, node) in usage.emptiest_first().into_iter().enumerate() {
-            let Ok(at) = candidates.binary_search_by_key(&node, |c| c.id) else {
+            let Ok(index) = candidates.binary_search_by_key(&node, |c| c.id) else {
                 continue;
             };
-            ranks[at] = rank;
-            if candidates[at].state == NodeState::Alive && can_accept(&candidates[at]) {
-                racks.entry(&candidates[at].rack).or_default().push(at);
+            ranks[index] = rank;
+            if candidates[index].state == NodeState::Alive && can_accept(&candidates[index]) {
+                racks.entry(&candidates[index].rack).or_default().push(index);
             }
         }
         Self {
@@ -67,25 +67,25 @@ impl<'a> Topology<'a> {
     /// no move improves it. Replicas on dead nodes are ignored.
     #[must_use]
     pub fn improving_move(&self, replicas: &[NodeId]) -> Option<(NodeId, NodeId)> {
-        let at = |id: &NodeId| self.candidates.binary_search_by_key(id, |c| c.id).ok();
-        let held: Vec<usize> = replicas
+        let index = |id: &NodeId| self.candidates.binary_search_by_key(id, |c| c.id).ok();
+        let replica_indices: Vec<usize> = replicas
             .iter()
-            .filter_map(at)
+            .filter_map(index)
             .filter(|at| !self.candidates[*at].is_gone())
             .collect();
-        let moves = held.iter().filter_map(|from| {
-            let now = self.shared_domains(*from, *from, &held);
-            if now == 0 {
+        let moves = replica_indices.iter().filter_map(|from| {
+            let shared_before = self.shared_domains(*from, *from, &replica_indices);
+            if shared_before == 0 {
                 return None;
             }
-            let (then, rank, to) = self
+            let (shared_after, rank, to) = self
                 .racks
                 .iter()
-                .filter_map(|rack| self.best_in(rack, *from, &held))
+                .filter_map(|rack| self.best_target_in_rack(rack, *from, &replica_indices))
                 .min()?;
-            (then < now).then(|| {
+            (shared_after < shared_before).then(|| {
                 (
-                    Reverse(now - then),
+                    Reverse(shared_before - shared_after),
                     Reverse(self.ranks[*from]),
                     rank,
                     *from,
@@ -100,24 +100,24 @@ impl<'a> Topology<'a> {
 
     /// Returns the best node in a rack for the replica on `from`, as (shared failure domains, rank,
     /// index).
-    fn best_in(
+    fn best_target_in_rack(
         &self,
         rack: &[usize],
         from: usize,
-        held: &[usize],
+        replica_indices: &[usize],
     ) -> Option<(usize, usize, usize)> {
         let name = &self.candidates[*rack.first()?].rack;
-        let least = held
+        let shared_min = replica_indices
             .iter()
             .filter(|other| **other != from && self.candidates[**other].rack == *name)
             .count();
         let mut best: Option<(usize, usize, usize)> = None;
-        for at in rack.iter().copied().filter(|at| !held.contains(at)) {
-            let shared = self.shared_domains(at, from, held);
-            if best.is_none_or(|(known, ..)| shared < known) {
-                best = Some((shared, self.ranks[at], at));
+        for index in rack.iter().copied().filter(|index| !replica_indices.contains(index)) {
+            let shared = self.shared_domains(index, from, replica_indices);
+            if best.is_none_or(|(best_shared, ..)| shared < best_shared) {
+                best = Some((shared, self.ranks[index], index));
             }
-            if shared == least {
+            if shared == shared_min {
                 break;
             }
         }
@@ -126,8 +126,8 @@ impl<'a> Topology<'a> {
 
     /// Returns the failure domains that `node` shares with the replicas other than the one on
     /// `from`.
-    fn shared_domains(&self, node: usize, from: usize, held: &[usize]) -> usize {
-        let others = held.iter().filter(|other| **other != from);
+    fn shared_domains(&self, node: usize, from: usize, replica_indices: &[usize]) -> usize {
+        let others = replica_indices.iter().filter(|other| **other != from);
         others
             .map(|other| self.candidates[node].shared_domains(&self.candidates[*other]))
             .sum()
@@ -150,7 +150,7 @@ type NodeLocation = (NodeId, NodeState, String, String);
 #[derive(Clone, Copy, Debug, Default)]
 struct AuditScan {
     /// The last chunk scanned.
-    last: Option<ChunkId>,
+    cursor: Option<ChunkId>,
     /// Misplaced chunks found so far.
     chunks: u64,
 }
@@ -166,20 +166,20 @@ pub struct PlacementAudit {
     /// Whether the nodes have changed since then.
     is_outdated: bool,
     /// Start time of the running rebalance.
-    rebalance_ns: Option<i64>,
+    rebalance_started_ns: Option<i64>,
     /// Whether a complete scan during that rebalance found no misplaced chunk.
     is_done: bool,
     /// Misplaced chunks that the rebalance has yet to process.
-    found: VecDeque<ChunkId>,
+    misplaced_queue: VecDeque<ChunkId>,
 }
 
 impl PlacementAudit {
     /// Starts a scan if one is due. Returns whether the caller should scan more chunks now.
-    /// `rebalance_ns` is the start time of the running rebalance, if any.
+    /// `rebalance_started_ns` is the start time of the running rebalance, if any.
     pub fn resume(
         &mut self,
         candidates: &[Candidate],
-        rebalance_ns: Option<i64>,
+        rebalance_started_ns: Option<i64>,
         now: Instant,
     ) -> bool {
         let nodes: Vec<NodeLocation> = candidates
@@ -187,34 +187,34 @@ impl PlacementAudit {
             .map(|c| (c.id, c.state, c.rack.clone(), c.host.clone()))
             .collect();
         self.is_outdated = nodes != self.nodes;
-        if self.rebalance_ns != rebalance_ns {
-            self.rebalance_ns = rebalance_ns;
-            self.found.clear();
+        if self.rebalance_started_ns != rebalance_started_ns {
+            self.rebalance_started_ns = rebalance_started_ns;
+            self.misplaced_queue.clear();
             // A rebalance does not rely on results from before it began.
-            self.scan = self.scan.filter(|_| rebalance_ns.is_none());
+            self.scan = self.scan.filter(|_| rebalance_started_ns.is_none());
             self.is_done = false;
         }
         self.is_done &= !self.is_outdated;
         if self.scan.is_none() {
             let is_due = self.is_outdated
-                || (rebalance_ns.is_some() && !self.is_done)
+                || (rebalance_started_ns.is_some() && !self.is_done)
                 || self.result.is_none_or(|(_, ended)| {
                     now.saturating_duration_since(ended) >= AUDIT_INTERVAL
                 });
-            if !is_due || !self.found.is_empty() {
+            if !is_due || !self.misplaced_queue.is_empty() {
                 return false;
             }
             self.nodes = nodes;
             self.is_outdated = false;
             self.scan = Some(AuditScan::default());
         }
-        self.found.len() < FOUND_MAX
+        self.misplaced_queue.len() < MISPLACED_QUEUE_MAX
     }
 
     /// Returns the chunk after which the scan resumes; `None` for the beginning.
     #[must_use]
-    pub fn last(&self) -> Option<ChunkId> {
-        self.scan.and_then(|scan| scan.last)
+    pub fn cursor(&self) -> Option<ChunkId> {
+        self.scan.and_then(|scan| scan.cursor)
     }
 
     /// Records a misplaced chunk.
@@ -224,15 +224,15 @@ impl PlacementAudit {
         };
         scan.chunks += 1;
         self.is_done = false;
-        if self.rebalance_ns.is_some() {
-            self.found.push_back(chunk);
+        if self.rebalance_started_ns.is_some() {
+            self.misplaced_queue.push_back(chunk);
         }
     }
 
     /// Suspends the scan after `last`.
     pub fn pause(&mut self, last: Option<ChunkId>) {
         if let Some(scan) = &mut self.scan {
-            scan.last = last;
+            scan.cursor = last;
         }
     }
 
@@ -248,12 +248,12 @@ impl PlacementAudit {
             },
             now,
         ));
-        self.is_done = self.rebalance_ns.is_some() && chunks == 0 && !self.is_outdated;
+        self.is_done = self.rebalance_started_ns.is_some() && chunks == 0 && !self.is_outdated;
     }
 
     /// Takes the next misplaced chunk for the rebalance.
-    pub fn take_found(&mut self) -> Option<ChunkId> {
-        self.found.pop_front()
+    pub fn take_misplaced(&mut self) -> Option<ChunkId> {
+        self.misplaced_queue.pop_front()
     }
 
     /// Returns whether the running rebalance has no misplaced chunks left.

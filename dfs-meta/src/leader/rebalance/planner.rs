@@ -57,11 +57,11 @@ pub struct ClusterUsage {
     /// moved.
     chunk_size: u128,
     /// Capacity of the smallest node.
-    smallest: u128,
+    smallest_capacity: u128,
 }
 
 impl ClusterUsage {
-    /// Creates the summary, ignoring nodes without capacity. `grain` is the chunk size in bytes.
+    /// Creates the summary, ignoring nodes without capacity. `chunk_size` is in bytes.
     #[must_use]
     pub fn new(nodes: Vec<NodeUsage>, chunk_size: u32) -> Self {
         let nodes: Vec<NodeUsage> = nodes
@@ -73,7 +73,7 @@ impl ClusterUsage {
             .iter()
             .map(|node| u128::from(node.capacity_bytes))
             .sum();
-        let smallest = nodes
+        let smallest_capacity = nodes
             .iter()
             .map(|node| u128::from(node.capacity_bytes))
             .min()
@@ -83,7 +83,7 @@ impl ClusterUsage {
             bytes,
             capacity,
             chunk_size: chunk_size.into(),
-            smallest,
+            smallest_capacity,
         }
     }
 
@@ -94,13 +94,13 @@ impl ClusterUsage {
     }
 
     /// Returns the bytes that `node` would hold at the mean utilization.
-    fn share(&self, node: &NodeUsage) -> u128 {
+    fn fair_share_bytes(&self, node: &NodeUsage) -> u128 {
         self.bytes * u128::from(node.capacity_bytes) / self.capacity.max(1)
     }
 
     /// Returns the bytes above (positive) or below the mean utilization.
     fn excess(&self, node: &NodeUsage) -> i128 {
-        i128::from(node.bytes) - i128::try_from(self.share(node)).unwrap_or(i128::MAX)
+        i128::from(node.bytes) - i128::try_from(self.fair_share_bytes(node)).unwrap_or(i128::MAX)
     }
 
     /// Whether a node is within the tolerance.
@@ -108,9 +108,9 @@ impl ClusterUsage {
     pub fn is_balanced(&self, node: &NodeUsage) -> bool {
         // Only whole chunks can be moved. So a node may be off by one chunk, and a larger node by
         // the same share of its capacity.
-        let allowed = (self.share(node) * TOLERANCE_PER_MILLE / 1000)
-            .max(self.chunk_size * u128::from(node.capacity_bytes) / self.smallest);
-        self.excess(node).unsigned_abs() <= allowed
+        let tolerance_bytes = (self.fair_share_bytes(node) * TOLERANCE_PER_MILLE / 1000)
+            .max(self.chunk_size * u128::from(node.capacity_bytes) / self.smallest_capacity);
+        self.excess(node).unsigned_abs() <= tolerance_bytes
     }
 
     /// Whether all nodes are within the tolerance.
@@ -120,7 +120,7 @@ impl ClusterUsage {
     }
 
     /// Excess in billionths of the capacity, so that nodes of different sizes can be compared.
-    fn level(&self, node: &NodeUsage) -> i128 {
+    fn relative_excess(&self, node: &NodeUsage) -> i128 {
         self.excess(node).saturating_mul(1_000_000_000) / i128::from(node.capacity_bytes.max(1))
     }
 
@@ -130,7 +130,7 @@ impl ClusterUsage {
         let mut nodes: Vec<(i128, NodeId)> = self
             .nodes
             .iter()
-            .map(|node| (self.level(node), node.node))
+            .map(|node| (self.relative_excess(node), node.node))
             .collect();
         nodes.sort_unstable();
         nodes.into_iter().map(|(_, node)| node).collect()
@@ -144,45 +144,47 @@ impl ClusterUsage {
             .iter()
             .filter(|node| self.excess(node) > 0)
             .collect();
-        sources.sort_by_key(|node| (std::cmp::Reverse(self.level(node)), node.node));
+        sources.sort_by_key(|node| (std::cmp::Reverse(self.relative_excess(node)), node.node));
         sources.into_iter().map(|node| node.node).collect()
     }
 
     /// Returns the nodes below the mean that may receive `length` bytes from `from`, emptiest
-    /// first. One of the two nodes must be outside the tolerance, and the move must reduce the sum
-    /// over all nodes of excess² / capacity, which guarantees termination.
+    /// first.
+    ///
+    /// The source or the target must be outside the tolerance. The move must also reduce the sum of
+    /// excess² / capacity over all nodes, which guarantees termination.
     #[must_use]
     pub fn targets(&self, from: NodeId, length: u32) -> Vec<NodeId> {
         let Some(source) = self.find(from) else {
             return Vec::new();
         };
         let length = i128::from(length);
-        let given = 2 * self.excess(source) - length;
+        let source_gain = 2 * self.excess(source) - length;
         let mut targets: Vec<&NodeUsage> = self
             .nodes
             .iter()
             .filter(|node| {
-                let taken = 2 * self.excess(node) + length;
-                let lessens = given.saturating_mul(node.capacity_bytes.into())
-                    > taken.saturating_mul(source.capacity_bytes.into());
+                let target_cost = 2 * self.excess(node) + length;
+                let reduces_imbalance = source_gain.saturating_mul(node.capacity_bytes.into())
+                    > target_cost.saturating_mul(source.capacity_bytes.into());
                 let is_below = self.excess(node) < 0;
                 node.node != from
                     && is_below
-                    && lessens
+                    && reduces_imbalance
                     && !(self.is_balanced(source) && self.is_balanced(node))
             })
             .collect();
-        targets.sort_by_key(|node| (self.level(node), node.node));
+        targets.sort_by_key(|node| (self.relative_excess(node), node.node));
         targets.into_iter().map(|node| node.node).collect()
     }
 
     /// Accounts for a planned move as if it were complete.
-    pub fn apply_move(&mut self, moved: ReplicaMove) {
+    pub fn apply_move(&mut self, replica_move: ReplicaMove) {
         for node in &mut self.nodes {
-            if node.node == moved.from {
-                node.bytes = node.bytes.saturating_sub(moved.length.into());
-            } else if node.node == moved.to {
-                node.bytes = node.bytes.saturating_add(moved.length.into());
+            if node.node == replica_move.from {
+                node.bytes = node.bytes.saturating_sub(replica_move.length.into());
+            } else if node.node == replica_move.to {
+                node.bytes = node.bytes.saturating_add(replica_move.length.into());
             }
         }
     }
@@ -208,9 +210,9 @@ pub struct RebalancePlanner {
 #[derive(Clone, Copy, Debug)]
 struct SourceScan {
     /// The last chunk scanned.
-    last: Option<ChunkId>,
+    cursor: Option<ChunkId>,
     /// Value of [`RebalancePlanner::changes`] when the scan began.
-    since: u64,
+    changes_at_start: u64,
 }
 
 impl RebalancePlanner {
@@ -231,13 +233,13 @@ impl RebalancePlanner {
     pub fn move_sources(&self) -> BTreeMap<ChunkId, NodeId> {
         self.moves
             .iter()
-            .map(|(chunk, moved)| (*chunk, moved.from))
+            .map(|(chunk, replica_move)| (*chunk, replica_move.from))
             .collect()
     }
 
     /// Adds a move.
-    pub fn begin(&mut self, chunk: ChunkId, moved: ReplicaMove) {
-        self.moves.insert(chunk, moved);
+    pub fn begin(&mut self, chunk: ChunkId, replica_move: ReplicaMove) {
+        self.moves.insert(chunk, replica_move);
         self.invalidate_scans();
     }
 
@@ -258,16 +260,16 @@ impl RebalancePlanner {
         self.scans
             .entry(source)
             .or_insert(SourceScan {
-                last: None,
-                since: self.changes,
+                cursor: None,
+                changes_at_start: self.changes,
             })
-            .last
+            .cursor
     }
 
     /// Suspends the node's scan after `last`.
     pub fn suspend_scan(&mut self, source: NodeId, last: Option<ChunkId>) {
         if let Some(scan) = self.scans.get_mut(&source) {
-            scan.last = last;
+            scan.cursor = last;
         }
     }
 
@@ -276,34 +278,34 @@ impl RebalancePlanner {
         if self
             .scans
             .remove(&source)
-            .is_some_and(|scan| scan.since == self.changes)
+            .is_some_and(|scan| scan.changes_at_start == self.changes)
         {
             self.exhausted.insert(source);
         }
     }
 
-    /// Removes the moves for which `goes_on` returns false, and returns those among them for which
+    /// Removes the moves for which `is_active` returns false. Returns the removed moves for which
     /// `is_done` returns true.
     pub fn remove_finished(
         &mut self,
         is_active: impl Fn(ChunkId, ReplicaMove) -> bool,
         is_done: impl Fn(ChunkId, ReplicaMove) -> bool,
     ) -> Vec<ReplicaMove> {
-        let over: Vec<(ChunkId, ReplicaMove)> = self
+        let finished: Vec<(ChunkId, ReplicaMove)> = self
             .moves
             .iter()
-            .map(|(chunk, moved)| (*chunk, *moved))
+            .map(|(chunk, replica_move)| (*chunk, *replica_move))
             .filter(|(c, m)| !is_active(*c, *m))
             .collect();
-        for (chunk, _) in &over {
+        for (chunk, _) in &finished {
             self.moves.remove(chunk);
         }
-        if !over.is_empty() {
+        if !finished.is_empty() {
             self.invalidate_scans();
         }
-        over.into_iter()
-            .filter(|(chunk, moved)| is_done(*chunk, *moved))
-            .map(|(_, moved)| moved)
+        finished.into_iter()
+            .filter(|(chunk, replica_move)| is_done(*chunk, *replica_move))
+            .map(|(_, replica_move)| replica_move)
             .collect()
     }
 
@@ -314,16 +316,16 @@ impl RebalancePlanner {
         &self,
         nodes: impl Iterator<Item = NodeUsage>,
         chunk_size: u32,
-        holds: impl Fn(NodeId, ChunkId) -> bool,
+        has_replica: impl Fn(NodeId, ChunkId) -> bool,
     ) -> ClusterUsage {
         let mut usage: Vec<NodeUsage> = nodes.collect();
-        for (chunk, moved) in &self.moves {
+        for (chunk, replica_move) in &self.moves {
             for node_usage in &mut usage {
-                let length = u64::from(moved.length);
-                if node_usage.node == moved.from && holds(moved.from, *chunk) {
+                let length = u64::from(replica_move.length);
+                if node_usage.node == replica_move.from && has_replica(replica_move.from, *chunk) {
                     node_usage.bytes = node_usage.bytes.saturating_sub(length);
                 }
-                if node_usage.node == moved.to && !holds(moved.to, *chunk) {
+                if node_usage.node == replica_move.to && !has_replica(replica_move.to, *chunk) {
                     node_usage.bytes = node_usage.bytes.saturating_add(length);
                 }
             }
@@ -332,7 +334,7 @@ impl RebalancePlanner {
     }
 }
 
-/// Returns whether every replica is on a node that is either alive or definitely gone.
+/// Returns whether every replica is on a node that is alive, dead or decommissioned.
 #[must_use]
 pub fn replica_states_known(replicas: &[NodeId], candidates: &[Candidate]) -> bool {
     let mut replicas = replicas
@@ -341,9 +343,11 @@ pub fn replica_states_known(replicas: &[NodeId], candidates: &[Candidate]) -> bo
     replicas.all(|node| node.state == NodeState::Alive || node.is_gone())
 }
 
-/// Chooses the target for the replica on `from`: the emptiest node that has no replica, has free
-/// space, and shares no more failure domains with the other replicas than `from`. Returns `None` if
-/// there is none, or if any replica is on a node that is neither alive nor gone.
+/// Chooses the target for the replica on `from`: the emptiest node that has free space and no
+/// replica. The target must not share more failure domains with the other replicas than `from`
+/// does.
+///
+/// Returns `None` if no node qualifies, or if [`replica_states_known`] is false.
 #[must_use]
 pub fn destination(
     replicas: &[NodeId],
@@ -351,32 +355,32 @@ pub fn destination(
     from: NodeId,
     usage: &ClusterUsage,
     candidates: &[Candidate],
-    reserve: u64,
+    reserve_bytes: u64,
 ) -> Option<NodeId> {
     if !replica_states_known(replicas, candidates) {
         return None;
     }
-    let sure = |id: NodeId| placement::find(candidates, id).filter(|c| c.state == NodeState::Alive);
+    let find_alive = |id: NodeId| placement::find(candidates, id).filter(|c| c.state == NodeState::Alive);
     let others: Vec<&Candidate> = replicas
         .iter()
         .filter(|id| **id != from)
-        .filter_map(|id| sure(*id))
+        .filter_map(|id| find_alive(*id))
         .collect();
-    let source = sure(from)?;
-    let shared_domains = |of: &Candidate| {
+    let source = find_alive(from)?;
+    let shared_domains = |candidate: &Candidate| {
         others
             .iter()
-            .map(|other| of.shared_domains(other))
+            .map(|other| candidate.shared_domains(other))
             .sum::<usize>()
     };
     usage
         .targets(from, length)
         .into_iter()
-        .filter_map(sure)
+        .filter_map(find_alive)
         .find(|target| {
             !replicas.contains(&target.id)
                 && !target.recently_failed
-                && target.has_space(length.into(), reserve)
+                && target.has_space(length.into(), reserve_bytes)
                 && shared_domains(target) <= shared_domains(source)
         })
         .map(|target| target.id)

@@ -109,7 +109,7 @@ pub(crate) fn stats(leader: &Leader, counters: &ClusterCounters) -> RepairStats 
         missing_bytes: counters.missing_bytes,
         out_of_space: counters.missing_replicas > 0 && is_out_of_space(leader),
         over_replicated: counters.over_replicated,
-        trimming: leader.trimmer.active() as u64,
+        trimming: leader.trimmer.active_trims() as u64,
         ..RepairStats::default()
     };
     let now = Instant::now();

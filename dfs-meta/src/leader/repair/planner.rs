@@ -6,7 +6,7 @@
 //!     │ plan: choose source and target within the limits
 //!     ▼
 //!   queued ──► issued in the source's heartbeat response ──► result ──► replica recorded, job removed
-//!     │             │ lease expired                            │ failed
+//!     │             │ timed out                                │ failed
 //!     └─────────────┴────────► job removed; backoff for ◄──────┘
 //!                              that chunk and node
 //! ```
@@ -18,9 +18,9 @@
 //! never idles until the next heartbeat. Chunks with one replica left are *urgent*: they have their
 //! own queue and streams and bypass the throttle.
 //!
-//! If only busy nodes would keep a chunk's replicas in different failure domains, the chunk waits
-//! for one of them as long as they make progress and have free space. An urgent chunk does not
-//! wait.
+//! If every target in an unused failure domain is busy, repair of the chunk is deferred. It stays
+//! deferred while such a target completes jobs and has free space. Urgent chunks are never
+//! deferred.
 
 mod load;
 mod redundancy;
@@ -49,24 +49,23 @@ use crate::leader::{
 /// Maximum number of backoff entries. Beyond that, the one that expires first is evicted.
 const BACKOFFS_MAX: usize = 16_384;
 /// Maximum number of chunks whose grace period is tracked. Further chunks get no grace period.
-const FIRST_SEEN_MAX: usize = 65_536;
+const GRACE_PERIODS_MAX: usize = 65_536;
 /// Rebalance moves get 1/N of the streams and bandwidth allowed for repair.
-const MOVE_DIVISOR: u32 = 4;
+const REBALANCE_SHARE_DIVISOR: u32 = 4;
 /// Bandwidth for moves if repair is unthrottled. Moves are not urgent, so most of the network is
 /// left to applications.
 const MOVE_BYTES_PER_S: u64 = 100 << 20;
-/// Maximum number of times that a job's lease is doubled. A chunk of the default size then still
-/// completes at 35 KB/s.
-const LEASE_DOUBLINGS_MAX: u32 = 2;
-/// A chunk waits for a busy target until that node has completed nothing for 1/N of a job's lease.
-/// A node that accepts jobs but completes none is therefore skipped for most of the time that they
-/// take to expire.
-const WAIT_DIVISOR: u32 = 3;
-/// Chunks stop waiting for busy targets once a repair has run this long. Redundancy matters more
-/// than spread, which a rebalance can restore.
-const WAIT_MAX: Duration = Duration::from_secs(600);
+/// Maximum number of times that a job's timeout is doubled. The longest timeout allows a 4 MiB
+/// chunk to be copied over a 35 KB/s link.
+const TIMEOUT_DOUBLINGS_MAX: u32 = 2;
+/// Fraction (1/N) of the job timeout without a completed job after which a busy target is
+/// considered stalled. Repair thus skips a stalled target long before its jobs time out.
+const TARGET_STALL_DIVISOR: u32 = 3;
+/// Duration of a repair run after which chunks no longer wait for busy targets. Redundancy matters
+/// more than spread, which a rebalance can restore.
+const TARGET_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Maximum length of a stored error message, in characters.
-const CAUSE_MAX: usize = 200;
+const CAUSE_CHARS_MAX: usize = 200;
 
 /// A chunk that may be under-replicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,7 +104,7 @@ pub struct RepairJob {
     pub source: NodeId,
     /// The node that receives it.
     pub target: NodeId,
-    /// Number of replicas that counted when the job was planned.
+    /// Number of replicas at planning time, excluding those on dead or draining nodes.
     pub replicas: usize,
     /// Whether only one live replica is left.
     pub urgent: bool,
@@ -116,7 +115,7 @@ pub struct RepairJob {
     /// When it was planned or issued.
     since: Instant,
     /// Time after `since` within which the job must complete.
-    pub lease: Duration,
+    pub timeout: Duration,
 }
 
 /// Why a job failed.
@@ -132,7 +131,7 @@ pub struct FailureCause {
 struct Backoff {
     until: Instant,
     failures: u32,
-    last: Instant,
+    last_failure: Instant,
     /// Whether the node was the source of the last failed job.
     was_source: bool,
     cause: FailureCause,
@@ -172,9 +171,9 @@ pub enum PlanOutcome {
     NoSource,
     /// No live node without a replica has free space.
     NoTarget,
-    /// Every possible target, or the one in the best failure domain, is in backoff for this chunk.
+    /// The preferred target is in backoff for this chunk, or all targets are.
     Backoff,
-    /// All sources, all targets, or the target in the best failure domain are at their job limit.
+    /// The preferred target is at its job limit, or all sources or all targets are.
     Busy,
     /// The bandwidth limit is exhausted.
     Throttled,
@@ -196,7 +195,7 @@ pub struct RepairPlanner {
     settings: RepairSettings,
     limits: RepairLimits,
     /// Id of the last job.
-    counter: u64,
+    last_job_id: u64,
     jobs: BTreeMap<u64, RepairJob>,
     /// Number of jobs that are moves.
     moves: usize,
@@ -206,7 +205,7 @@ pub struct RepairPlanner {
     /// Throttle for moves, at a fraction of the repair limit.
     move_throttle: Throttle,
     move_meter: ThroughputMeter,
-    first_seen: HashMap<ChunkId, (Instant, Instant)>,
+    grace_periods: HashMap<ChunkId, (Instant, Instant)>,
     backoffs: BTreeMap<(ChunkId, NodeId), Backoff>,
     /// When each node last rejected a replica for lack of space. Heartbeats report the sum over all
     /// volumes, so a node may appear to have space for a chunk that fits on none of them.
@@ -215,21 +214,21 @@ pub struct RepairPlanner {
 }
 
 impl RepairPlanner {
-    /// Creates a planner without jobs. Job ids start after `last`.
+    /// Creates a planner without jobs. Job ids start after `last_job_id`.
     #[must_use]
-    pub fn new(settings: RepairSettings, last: u64, now: Instant) -> Self {
+    pub fn new(settings: RepairSettings, last_job_id: u64, now: Instant) -> Self {
         Self {
             loads: LoadTable::new(settings.queue_jobs, settings.queue_bytes),
             settings,
             limits: RepairLimits::default(),
-            counter: last,
+            last_job_id: last_job_id,
             jobs: BTreeMap::new(),
             moves: 0,
             by_chunk: HashMap::new(),
             throttle: Throttle::new(now),
             move_throttle: Throttle::new(now),
             move_meter: ThroughputMeter::default(),
-            first_seen: HashMap::new(),
+            grace_periods: HashMap::new(),
             backoffs: BTreeMap::new(),
             no_space: BTreeMap::new(),
             repair_meter: ThroughputMeter::default(),
@@ -241,11 +240,11 @@ impl RepairPlanner {
         self.limits = limits;
         self.throttle.refill(limits.bytes_per_s, now);
         // A small limit must not be rounded down to 0, which would mean no limit.
-        let share = match limits.bytes_per_s {
+        let move_bytes_per_s = match limits.bytes_per_s {
             0 => MOVE_BYTES_PER_S,
-            rate => rate.div_ceil(MOVE_DIVISOR.into()),
+            rate => rate.div_ceil(REBALANCE_SHARE_DIVISOR.into()),
         };
-        self.move_throttle.refill(share, now);
+        self.move_throttle.refill(move_bytes_per_s, now);
     }
 
     /// Returns the number of jobs in progress.
@@ -307,7 +306,7 @@ impl RepairPlanner {
             .unwrap_or(usize::MAX)
             .saturating_mul(nodes);
         let streams = streams.min(usize::try_from(self.limits.streams_total).unwrap_or(usize::MAX));
-        self.moves < (streams / MOVE_DIVISOR as usize).max(1)
+        self.moves < (streams / REBALANCE_SHARE_DIVISOR as usize).max(1)
             && !self.move_throttle.is_empty()
             && self.has_capacity()
     }
@@ -330,12 +329,12 @@ impl RepairPlanner {
         rng: &mut R,
     ) -> bool {
         let redundancy = Redundancy::of(request, candidates, policy);
-        let is_free = self.loads.can_receive(target, false)
+        let has_job_slot = self.loads.can_receive(target, false)
             && !self.is_backed_off(request.chunk, target, now);
-        if self.has_job(request.chunk) || !is_free {
+        if self.has_job(request.chunk) || !has_job_slot {
             return false;
         }
-        let Some(source) = self.source(request.chunk, &redundancy, rng) else {
+        let Some(source) = self.choose_source(request.chunk, &redundancy, rng) else {
             return false;
         };
         self.move_throttle.spend(request.length);
@@ -353,9 +352,9 @@ impl RepairPlanner {
         true
     }
 
-    /// Ends the current repair and returns its summary, once. Call this when no repairable chunk is
+    /// Ends the current repair run and takes its summary. Call this when no repairable chunk is
     /// under-replicated.
-    pub fn end_of_repair(&mut self) -> Option<RepairSummary> {
+    pub fn take_summary(&mut self) -> Option<RepairSummary> {
         if self.is_repairing() {
             None
         } else {
@@ -366,7 +365,7 @@ impl RepairPlanner {
     /// Returns whether the total job limit allows another job.
     #[must_use]
     pub fn has_capacity(&self) -> bool {
-        self.jobs.len() < self.settings.total
+        self.jobs.len() < self.settings.jobs_max
     }
 
     /// Returns whether a job for `chunk` is in progress.
@@ -383,51 +382,51 @@ impl RepairPlanner {
 
     /// Whether `source` has jobs, issued or not.
     #[must_use]
-    pub fn has_jobs(&self, source: NodeId) -> bool {
+    pub fn source_has_jobs(&self, source: NodeId) -> bool {
         self.loads.has_jobs(source)
     }
 
     /// Returns how many jobs of each priority a source may run concurrently: its share of the
     /// total.
     #[must_use]
-    pub fn streams(&self) -> u32 {
+    pub fn streams_per_source(&self) -> u32 {
         let sources = u32::try_from(self.loads.sources().max(1)).unwrap_or(u32::MAX);
         (self.limits.streams_total / sources).clamp(1, self.limits.streams_per_node)
     }
 
-    /// Removes jobs whose lease has expired or whose source or target is no longer alive, so that
-    /// they are planned again. Returns the jobs that timed out.
+    /// Removes jobs that have timed out or whose source or target is no longer alive, so that they
+    /// are planned again. Returns the jobs that timed out.
     pub fn expire(&mut self, now: Instant, candidates: &[Candidate]) -> Vec<RepairJob> {
-        let gone: Vec<(u64, bool)> = self
+        let to_remove: Vec<(u64, bool)> = self
             .jobs
             .values()
             .filter_map(|job| {
-                let late = now.saturating_duration_since(job.since) > job.lease;
-                (late || !has_usable_nodes(job, candidates)).then_some((job.id, late && job.issued))
+                let is_overdue = now.saturating_duration_since(job.since) > job.timeout;
+                (is_overdue || !has_usable_nodes(job, candidates)).then_some((job.id, is_overdue && job.issued))
             })
             .collect();
-        let mut late = Vec::new();
-        for (id, timed_out) in gone {
+        let mut timed_out_jobs = Vec::new();
+        for (id, timed_out) in to_remove {
             let Some(job) = self.remove(id) else { continue };
             if timed_out {
-                let message = format!("no result within {:?}", job.lease);
+                let message = format!("no result within {:?}", job.timeout);
                 let cause = FailureCause {
                     code: ErrorCode::TimedOut,
                     message,
                 };
-                self.loads.shrink(job.source, job.length);
+                self.loads.halve_byte_limit(job.source, job.length);
                 self.loads.record_target_failure(job.target, now);
                 self.back_off(job.chunk, job.target, &cause, now);
                 self.back_off(job.chunk, job.source, &cause, now);
-                late.push(job);
+                timed_out_jobs.push(job);
             }
         }
         self.backoffs
             .retain(|_, backoff| backoff.until + self.settings.backoff_max > now);
-        let forget = self.settings.grace * 12;
-        self.first_seen
-            .retain(|_, (_, last)| now.saturating_duration_since(*last) <= forget);
-        late
+        let retention = self.settings.grace * 12;
+        self.grace_periods
+            .retain(|_, (_, last_seen)| now.saturating_duration_since(*last_seen) <= retention);
+        timed_out_jobs
     }
 
     /// Plans a job for one chunk if it needs one and the limits allow it.
@@ -439,7 +438,7 @@ impl RepairPlanner {
         now: Instant,
         rng: &mut R,
     ) -> PlanOutcome {
-        match self.route(request, candidates, policy, now, rng) {
+        match self.choose_route(request, candidates, policy, now, rng) {
             Ok(route) => {
                 if !route.urgent {
                     self.throttle.spend(request.length);
@@ -471,7 +470,7 @@ impl RepairPlanner {
         now: Instant,
         rng: &mut R,
     ) -> PlanOutcome {
-        self.route(request, candidates, policy, now, rng)
+        self.choose_route(request, candidates, policy, now, rng)
             .err()
             .unwrap_or(PlanOutcome::Planned)
     }
@@ -479,13 +478,13 @@ impl RepairPlanner {
     /// The latest failure to copy `chunk`.
     #[must_use]
     pub fn failure(&self, chunk: ChunkId, now: Instant) -> Option<RepairFailure> {
-        let of_chunk = self
+        let chunk_backoffs = self
             .backoffs
             .range((chunk, NodeId(0))..=(chunk, NodeId(u32::MAX)));
-        // A failed job backs off both nodes. Prefer the target's entry, because there are other
-        // sources.
-        of_chunk
-            .max_by_key(|(_, backoff)| (backoff.last, !backoff.was_source))
+        // A failed job backs off both nodes. Report the target's entry: another source can be
+        // chosen, so the target is what delays the repair.
+        chunk_backoffs
+            .max_by_key(|(_, backoff)| (backoff.last_failure, !backoff.was_source))
             .map(|(key, backoff)| failure(*key, backoff, now))
     }
 
@@ -497,7 +496,7 @@ impl RepairPlanner {
             .iter()
             .filter(|(_, backoff)| backoff.until > now)
             .collect();
-        all.sort_unstable_by_key(|(key, backoff)| (std::cmp::Reverse(backoff.last), **key));
+        all.sort_unstable_by_key(|(key, backoff)| (std::cmp::Reverse(backoff.last_failure), **key));
         all.into_iter()
             .take(limit)
             .map(|(key, backoff)| failure(*key, backoff, now))
@@ -529,11 +528,11 @@ impl RepairPlanner {
 
     /// Ends the grace period of `chunks`, because each has lost a replica.
     pub fn end_grace(&mut self, chunks: &[ChunkId], now: Instant) {
-        let Some(long_ago) = now.checked_sub(self.settings.grace) else {
+        let Some(expired_start) = now.checked_sub(self.settings.grace) else {
             return;
         };
         for chunk in chunks {
-            self.record_under_replicated(*chunk, long_ago, now);
+            self.record_under_replicated(*chunk, expired_start, now);
         }
     }
 
@@ -571,9 +570,9 @@ impl RepairPlanner {
     ) -> Option<RepairJob> {
         let job = self.remove(id)?;
         if let Some(cause) = failure {
-            // The source aborts a job when its lease expires, usually before the leader notices.
-            if now.saturating_duration_since(job.since) >= job.lease {
-                self.loads.shrink(job.source, job.length);
+            // The source aborts a job when it times out, usually before the leader notices.
+            if now.saturating_duration_since(job.since) >= job.timeout {
+                self.loads.halve_byte_limit(job.source, job.length);
             }
             // These errors concern the source replica, not the target.
             if !matches!(cause.code, ErrorCode::Corrupt | ErrorCode::ChunkMissing) {
@@ -588,8 +587,8 @@ impl RepairPlanner {
                 backoff.was_source = true;
             }
         } else {
-            self.loads.grow(job.source, job.length);
-            self.loads.received(job.target, now);
+            self.loads.raise_byte_limit(job.source, job.length);
+            self.loads.record_received(job.target, now);
             let meter = if job.is_move {
                 &mut self.move_meter
             } else {
@@ -647,7 +646,7 @@ impl RepairPlanner {
     }
 
     /// Chooses source and target, or returns why the chunk must wait.
-    fn route<R: Rng>(
+    fn choose_route<R: Rng>(
         &self,
         request: &RepairRequest,
         candidates: &[Candidate],
@@ -679,9 +678,9 @@ impl RepairPlanner {
             return Err(PlanOutcome::Busy);
         }
         let source = self
-            .source(request.chunk, &redundancy, rng)
+            .choose_source(request.chunk, &redundancy, rng)
             .ok_or(PlanOutcome::Busy)?;
-        let target = self.target(request, candidates, policy, urgent, now, rng)?;
+        let target = self.choose_target(request, candidates, policy, urgent, now, rng)?;
         Ok(Route {
             source,
             target,
@@ -692,7 +691,7 @@ impl RepairPlanner {
     }
 
     /// Chooses the best target, or returns why there is none.
-    fn target<R: Rng>(
+    fn choose_target<R: Rng>(
         &self,
         request: &RepairRequest,
         candidates: &[Candidate],
@@ -702,27 +701,27 @@ impl RepairPlanner {
         rng: &mut R,
     ) -> Result<NodeId, PlanOutcome> {
         let bytes = u64::from(request.length);
-        let mut find = |ready: &dyn Fn(NodeId) -> Availability| {
-            let best = placement::target(
+        let mut find = |availability: &dyn Fn(NodeId) -> Availability| {
+            let best = placement::choose_target(
                 candidates,
                 &request.replicas,
                 bytes,
                 policy.reserve_bytes,
-                ready,
+                availability,
                 rng,
             );
-            best.map(|(node, ready)| (node.id, ready))
+            best.map(|(node, availability)| (node.id, availability))
         };
-        let is_free = |node: NodeId| self.loads.can_receive(node, urgent);
+        let has_job_slot = |node: NodeId| self.loads.can_receive(node, urgent);
         let best = find(
-            &|node| match is_free(node) && !self.is_backed_off(request.chunk, node, now) {
+            &|node| match has_job_slot(node) && !self.is_backed_off(request.chunk, node, now) {
                 true => Availability::Now,
                 false if !urgent && self.is_soon_ready(request, node, now) => Availability::Soon,
                 false => Availability::No,
             },
         );
-        let free = |node| {
-            if is_free(node) {
+        let slot_availability = |node| {
+            if has_job_slot(node) {
                 Availability::Now
             } else {
                 Availability::No
@@ -730,9 +729,9 @@ impl RepairPlanner {
         };
         match best {
             Some((target, Availability::Now)) => Ok(target),
-            Some((target, _)) if is_free(target) => Err(PlanOutcome::Backoff),
+            Some((target, _)) if has_job_slot(target) => Err(PlanOutcome::Backoff),
             Some(_) => Err(PlanOutcome::Busy),
-            None if find(&free).is_some() => Err(PlanOutcome::Backoff),
+            None if find(&slot_availability).is_some() => Err(PlanOutcome::Backoff),
             None if find(&|_| Availability::Now).is_some() => Err(PlanOutcome::Busy),
             None => Err(PlanOutcome::NoTarget),
         }
@@ -761,8 +760,8 @@ impl RepairPlanner {
     }
 
     fn insert(&mut self, request: &RepairRequest, route: Route, now: Instant) {
-        self.counter += 1;
-        let id = self.counter;
+        self.last_job_id += 1;
+        let id = self.last_job_id;
         let RepairRequest {
             chunk,
             length,
@@ -777,7 +776,7 @@ impl RepairPlanner {
             is_move,
         } = route;
         let issued = false;
-        let lease = self.lease(request, target);
+        let timeout = self.job_timeout(request, target);
         let job = RepairJob {
             id,
             chunk,
@@ -790,12 +789,12 @@ impl RepairPlanner {
             is_move,
             issued,
             since: now,
-            lease,
+            timeout,
         };
         self.loads.add(&job);
         self.jobs.insert(id, job);
         self.by_chunk.insert(chunk, id);
-        self.first_seen.remove(&chunk);
+        self.grace_periods.remove(&chunk);
         self.moves += usize::from(is_move);
         let meter = if is_move {
             &mut self.move_meter
@@ -805,15 +804,15 @@ impl RepairPlanner {
         meter.job_started(now);
     }
 
-    /// Returns the lease for a job to `target`. It doubles with each timeout, because the only
-    /// route may be a slow link between sites.
-    fn lease(&self, request: &RepairRequest, target: NodeId) -> Duration {
-        let too_slow = self
+    /// Returns the timeout for a job to `target`. It doubles each time a job times out, because the
+    /// only route may be a slow link between sites.
+    fn job_timeout(&self, request: &RepairRequest, target: NodeId) -> Duration {
+        let timeout_backoff = self
             .backoffs
             .get(&(request.chunk, target))
             .filter(|backoff| backoff.cause.code == ErrorCode::TimedOut);
-        let doublings = too_slow.map_or(0, |backoff| backoff.failures.min(LEASE_DOUBLINGS_MAX));
-        self.settings.lease_of(request.length) * (1 << doublings)
+        let doublings = timeout_backoff.map_or(0, |backoff| backoff.failures.min(TIMEOUT_DOUBLINGS_MAX));
+        self.settings.job_timeout_for(request.length) * (1 << doublings)
     }
 
     fn remove(&mut self, id: u64) -> Option<RepairJob> {
@@ -825,22 +824,24 @@ impl RepairPlanner {
     }
 
     /// Chooses the source with the fewest failures for this chunk, then with the fewest queued
-    /// bytes. Failures count beyond their backoff, because the link from one source to the only
-    /// target may be down permanently. When all streams are in use, only urgent jobs may add a
-    /// source.
-    fn source<R: Rng>(
+    /// bytes.
+    ///
+    /// Failures are considered even after their backoff has expired, because the link from one
+    /// source to the only target may be down permanently. When all streams are in use, only urgent
+    /// jobs may use a source that has no jobs yet.
+    fn choose_source<R: Rng>(
         &self,
         chunk: ChunkId,
         redundancy: &Redundancy<'_>,
         rng: &mut R,
     ) -> Option<NodeId> {
         let urgent = redundancy.urgent;
-        let no_more = !urgent && self.loads.sources() >= self.limits.streams_total as usize;
+        let at_stream_limit = !urgent && self.loads.sources() >= self.limits.streams_total as usize;
         redundancy
             .sources
             .iter()
             .filter(|c| {
-                self.loads.can_send(c.id, urgent) && (!no_more || self.loads.has_jobs(c.id))
+                self.loads.can_send(c.id, urgent) && (!at_stream_limit || self.loads.has_jobs(c.id))
             })
             .map(|c| {
                 let failures = self
@@ -849,7 +850,7 @@ impl RepairPlanner {
                     .map_or(0, |backoff| backoff.failures);
                 (
                     failures,
-                    self.loads.sending(c.id),
+                    self.loads.queued_bytes(c.id),
                     rng.random::<u32>(),
                     c.id,
                 )
@@ -859,17 +860,17 @@ impl RepairPlanner {
     }
 
     fn is_in_grace(&self, chunk: ChunkId, now: Instant) -> bool {
-        match self.first_seen.get(&chunk) {
-            Some((first, _)) => now.saturating_duration_since(*first) < self.settings.grace,
-            None => self.first_seen.len() < FIRST_SEEN_MAX,
+        match self.grace_periods.get(&chunk) {
+            Some((first_seen, _)) => now.saturating_duration_since(*first_seen) < self.settings.grace,
+            None => self.grace_periods.len() < GRACE_PERIODS_MAX,
         }
     }
 
     fn record_under_replicated(&mut self, chunk: ChunkId, since: Instant, now: Instant) {
-        if self.first_seen.len() < FIRST_SEEN_MAX || self.first_seen.contains_key(&chunk) {
-            let (first, last) = self.first_seen.entry(chunk).or_insert((since, now));
-            *first = (*first).min(since);
-            *last = now;
+        if self.grace_periods.len() < GRACE_PERIODS_MAX || self.grace_periods.contains_key(&chunk) {
+            let (first_seen, last_seen) = self.grace_periods.entry(chunk).or_insert((since, now));
+            *first_seen = (*first_seen).min(since);
+            *last_seen = now;
         }
     }
 
@@ -879,20 +880,20 @@ impl RepairPlanner {
             .is_some_and(|backoff| backoff.until > now)
     }
 
-    /// Returns whether a busy or backed-off `node` will probably accept this chunk soon: it is
-    /// completing other jobs, has not run out of space recently, and has failed for this chunk at
-    /// most once, just now.
+    /// Returns whether a busy or backed-off `node` will probably accept this chunk soon. The node
+    /// must be completing other jobs and must not have run out of space recently. Any backoff for
+    /// this chunk must be from a single recent failure.
     fn is_soon_ready(&self, request: &RepairRequest, node: NodeId, now: Instant) -> bool {
-        let wait_max = self.settings.lease_of(request.length) / WAIT_DIVISOR;
+        let wait_max = self.settings.job_timeout_for(request.length) / TARGET_STALL_DIVISOR;
         let is_recent = |at: Instant| now.saturating_duration_since(at) < wait_max;
         let backoff = self
             .backoffs
             .get(&(request.chunk, node))
             .filter(|backoff| backoff.until > now);
-        self.repair_meter.elapsed(now) < WAIT_MAX
+        self.repair_meter.elapsed(now) < TARGET_WAIT_MAX
             && !self.no_space.get(&node).copied().is_some_and(is_recent)
-            && self.loads.receives_since(node).is_none_or(is_recent)
-            && backoff.is_none_or(|backoff| backoff.failures == 1 && is_recent(backoff.last))
+            && self.loads.stalled_since(node).is_none_or(is_recent)
+            && backoff.is_none_or(|backoff| backoff.failures == 1 && is_recent(backoff.last_failure))
     }
 
     fn back_off(&mut self, chunk: ChunkId, node: NodeId, cause: &FailureCause, now: Instant) {
@@ -907,7 +908,7 @@ impl RepairPlanner {
         }
         let cause = FailureCause {
             code: cause.code,
-            message: cause.message.chars().take(CAUSE_MAX).collect(),
+            message: cause.message.chars().take(CAUSE_CHARS_MAX).collect(),
         };
         let backoff = self
             .backoffs
@@ -915,7 +916,7 @@ impl RepairPlanner {
             .or_insert_with(|| Backoff {
                 until: now,
                 failures: 0,
-                last: now,
+                last_failure: now,
                 was_source: false,
                 cause: cause.clone(),
             });
@@ -925,7 +926,7 @@ impl RepairPlanner {
             .saturating_mul(1 << backoff.failures.min(16));
         backoff.failures += 1;
         backoff.until = now + wait.min(self.settings.backoff_max);
-        backoff.last = now;
+        backoff.last_failure = now;
         backoff.was_source = false;
         backoff.cause = cause;
     }
@@ -943,7 +944,7 @@ fn failure((chunk, node): (ChunkId, NodeId), backoff: &Backoff, now: Instant) ->
         node,
         was_source: backoff.was_source,
         failures: backoff.failures,
-        ago: now.saturating_duration_since(backoff.last),
+        ago: now.saturating_duration_since(backoff.last_failure),
         retry_in: backoff.until.saturating_duration_since(now),
         cause: backoff.cause.clone(),
     }

@@ -10,11 +10,11 @@ use std::{
 const WINDOW: Duration = Duration::from_secs(10);
 /// Results within this time share a bucket.
 const BUCKET: Duration = Duration::from_millis(100);
-/// A repair has stopped if no job completes for this long, or for twice the duration of the last
-/// job if that is longer.
+/// Time without a completed job after which a repair run has stopped. Twice the duration of the
+/// last job applies if that is longer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The totals of one repair.
+/// The totals of one repair run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairSummary {
     /// Number of replicas created.
@@ -41,28 +41,28 @@ struct Bucket {
     bytes: u64,
 }
 
-/// A period in which jobs complete without long gaps.
+/// A repair run: a period in which jobs complete without long gaps.
 #[derive(Debug)]
-struct ActiveRepair {
+struct RepairRun {
     started: Instant,
     last_result: Instant,
-    last_job_took: Duration,
-    /// The buckets cover the time since then.
+    last_job_duration: Duration,
+    /// Start of the period that `buckets` covers.
     window_start: Instant,
     buckets: VecDeque<Bucket>,
     summary: RepairSummary,
 }
 
-impl ActiveRepair {
+impl RepairRun {
     fn is_idle(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.last_result) > IDLE_TIMEOUT.max(self.last_job_took * 2)
+        now.saturating_duration_since(self.last_result) > IDLE_TIMEOUT.max(self.last_job_duration * 2)
     }
 }
 
 /// Measures completed jobs.
 #[derive(Debug, Default)]
 pub struct ThroughputMeter {
-    current: Option<ActiveRepair>,
+    current: Option<RepairRun>,
     total_chunks: u64,
     total_bytes: u64,
 }
@@ -92,46 +92,46 @@ impl ThroughputMeter {
         }
     }
 
-    /// Returns whether there is no repair, or it has stopped.
+    /// Returns whether there is no repair run, or the run has stopped.
     pub(super) fn is_idle(&self, now: Instant) -> bool {
         self.current
             .as_ref()
             .is_none_or(|repair| repair.is_idle(now))
     }
 
-    /// Returns the time since the current repair started; zero if there is none.
+    /// Returns the time since the current repair run started; zero if there is none.
     pub(super) fn elapsed(&self, now: Instant) -> Duration {
         self.current.as_ref().map_or(Duration::ZERO, |repair| {
             now.saturating_duration_since(repair.started)
         })
     }
 
-    /// Records that a job was planned. This starts a new repair if the meter is idle.
+    /// Records that a job was planned. This starts a new repair run if the meter is idle.
     pub(super) fn job_started(&mut self, now: Instant) {
-        self.active_repair(now);
+        self.current_or_new_run(now);
     }
 
-    fn active_repair(&mut self, now: Instant) -> &mut ActiveRepair {
+    fn current_or_new_run(&mut self, now: Instant) -> &mut RepairRun {
         self.current.take_if(|repair| repair.is_idle(now));
-        self.current.get_or_insert_with(|| ActiveRepair {
+        self.current.get_or_insert_with(|| RepairRun {
             started: now,
             last_result: now,
-            last_job_took: Duration::ZERO,
+            last_job_duration: Duration::ZERO,
             window_start: now,
             buckets: VecDeque::new(),
             summary: RepairSummary::default(),
         })
     }
 
-    /// Records a job that has copied `bytes` and completed `took` after it was issued.
-    pub(super) fn job_completed(&mut self, bytes: u32, took: Duration, now: Instant) {
+    /// Records a job that has copied `bytes` and completed `duration` after it was issued.
+    pub(super) fn job_completed(&mut self, bytes: u32, duration: Duration, now: Instant) {
         let bytes = u64::from(bytes);
         self.total_chunks += 1;
         self.total_bytes += bytes;
 
-        let repair = self.active_repair(now.checked_sub(took).unwrap_or(now));
+        let repair = self.current_or_new_run(now.checked_sub(duration).unwrap_or(now));
         repair.last_result = now;
-        repair.last_job_took = took;
+        repair.last_job_duration = duration;
         repair.summary.chunks += 1;
         repair.summary.bytes += bytes;
         repair.summary.took = now.saturating_duration_since(repair.started);
@@ -154,7 +154,7 @@ impl ThroughputMeter {
         }
     }
 
-    /// Ends the current repair and returns its summary, if it has created any replica.
+    /// Ends the current repair run and returns its summary, if the run has created any replica.
     pub(super) fn finish(&mut self) -> Option<RepairSummary> {
         let repair = self.current.take_if(|repair| repair.summary.chunks > 0)?;
         Some(repair.summary)
@@ -165,7 +165,7 @@ impl ThroughputMeter {
 mod tests {
     use super::*;
 
-    const TOOK: Duration = Duration::from_millis(20);
+    const JOB_DURATION: Duration = Duration::from_millis(20);
 
     #[test]
     fn rate_follows_a_change_within_the_window() {
@@ -175,7 +175,7 @@ mod tests {
         for (interval_ms, expected) in [(10, 100.0), (500, 2.0)] {
             for _ in 0..15_000 / interval_ms {
                 now += Duration::from_millis(interval_ms);
-                meter.job_completed(1000, TOOK, now);
+                meter.job_completed(1000, JOB_DURATION, now);
             }
             let rate = meter.rate(now);
             assert!(
@@ -198,7 +198,7 @@ mod tests {
         for quarter in 1..200_u64 {
             let now = start + Duration::from_millis(250 * quarter);
             if quarter % 16 == 0 {
-                meter.job_completed(4 << 20, TOOK, now);
+                meter.job_completed(4 << 20, JOB_DURATION, now);
             }
             if quarter > 16 {
                 let rate = meter.rate(now).chunks_per_s;
@@ -236,8 +236,8 @@ mod tests {
         assert_eq!(meter.finish(), None);
         meter.job_started(start);
         assert_eq!(meter.finish(), None, "no replica was created");
-        meter.job_completed(5, TOOK, start + Duration::from_secs(1));
-        meter.job_completed(7, TOOK, start + Duration::from_secs(2));
+        meter.job_completed(5, JOB_DURATION, start + Duration::from_secs(1));
+        meter.job_completed(7, JOB_DURATION, start + Duration::from_secs(2));
         assert_eq!(
             meter.finish(),
             Some(RepairSummary {
@@ -247,7 +247,7 @@ mod tests {
             })
         );
         assert_eq!(meter.finish(), None);
-        meter.job_completed(1, TOOK, start + Duration::from_secs(3));
+        meter.job_completed(1, JOB_DURATION, start + Duration::from_secs(3));
         assert_eq!(meter.finish().map(|summary| summary.chunks), Some(1));
         assert_eq!(meter.totals(), (3, 13));
     }
@@ -258,7 +258,7 @@ mod tests {
         let mut meter = ThroughputMeter::default();
         assert_eq!(meter.rate(start), Throughput::default());
         meter.job_started(start);
-        meter.job_completed(1 << 20, TOOK, start + Duration::from_secs(1));
+        meter.job_completed(1 << 20, JOB_DURATION, start + Duration::from_secs(1));
         assert!(meter.rate(start + Duration::from_secs(2)).bytes_per_s > 0.0);
         assert_eq!(
             meter.rate(start + Duration::from_secs(8)),

@@ -18,9 +18,9 @@ const PINS_MAX: usize = 1 << 20;
 
 #[derive(Debug)]
 struct SessionEntry {
-    renewed: Instant,
+    renewed_at: Instant,
     /// When the client captured its last pin report.
-    reported: Instant,
+    reported_at: Instant,
     /// Whether this leader has received its full set of pins.
     has_full_pins: bool,
     pins: HashSet<FileId>,
@@ -123,16 +123,16 @@ impl SessionTable {
         .map(drop)
     }
 
-    /// Renews a session that a new client process has resumed, but only if its pins are known.
-    /// Garbage collection and locks wait for them, so the lease must expire if no process lives
-    /// long enough to report them.
+    /// Renews a session that a new client process has resumed, but only if the session's pins are
+    /// known. Garbage collection and locking wait for the pin report, so a session whose processes
+    /// all crash before reporting must expire.
     pub fn resumed(&mut self, session: SessionId, now: Instant) {
         if let Some(entry) = self
             .sessions
             .get_mut(&session)
             .filter(|entry| entry.has_full_pins)
         {
-            entry.renewed = now;
+            entry.renewed_at = now;
         }
     }
 
@@ -147,17 +147,17 @@ impl SessionTable {
         now: Instant,
     ) -> Result<bool, LeaderError> {
         let entry = self.sessions.entry(session).or_insert(SessionEntry {
-            renewed: now,
-            reported: now,
+            renewed_at: now,
+            reported_at: now,
             has_full_pins: false,
             pins: HashSet::new(),
         });
-        let kept = if report.full { 0 } else { entry.pins.len() };
-        if kept + report.pins.len() > PINS_MAX {
+        let retained_pins = if report.full { 0 } else { entry.pins.len() };
+        if retained_pins + report.pins.len() > PINS_MAX {
             return Err(LeaderError::TooManyPins { limit: PINS_MAX });
         }
-        entry.renewed = now;
-        entry.reported = now.checked_sub(report.age).unwrap_or(now);
+        entry.renewed_at = now;
+        entry.reported_at = now.checked_sub(report.age).unwrap_or(now);
         if report.full {
             entry.has_full_pins = true;
             for file in std::mem::take(&mut entry.pins) {
@@ -223,7 +223,7 @@ impl SessionTable {
                 let renewed = self
                     .sessions
                     .get(session)
-                    .map_or(self.leader_since, |entry| entry.renewed);
+                    .map_or(self.leader_since, |entry| entry.renewed_at);
                 now.saturating_duration_since(renewed.max(self.leader_since)) > self.lease
             })
             .collect()
@@ -246,7 +246,7 @@ impl SessionTable {
             .map(|id| {
                 self.sessions
                     .get(id)
-                    .map_or(self.leader_since, |entry| entry.reported)
+                    .map_or(self.leader_since, |entry| entry.reported_at)
             })
             .min();
         PinSnapshot {
@@ -258,13 +258,13 @@ impl SessionTable {
 
     /// Forgets sessions that are not in the replicated state.
     pub fn retain(&mut self, keep: impl Fn(SessionId) -> bool) {
-        let gone: Vec<SessionId> = self
+        let ended_sessions: Vec<SessionId> = self
             .sessions
             .keys()
             .copied()
             .filter(|session| !keep(*session))
             .collect();
-        gone.into_iter().for_each(|session| self.closed(session));
+        ended_sessions.into_iter().for_each(|session| self.closed(session));
     }
 }
 
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_asks_for_the_full_set() {
+    fn new_leader_requests_full_pin_set() {
         let t0 = Instant::now();
         let mut sessions = SessionTable::new(LEASE, t0);
         let s = SessionId(1);
@@ -309,7 +309,7 @@ mod tests {
             sessions
                 .renew(s, pins(false, &[1], &[]), t0)
                 .expect("small"),
-            "needs the full set"
+            "the leader requests the full pin set"
         );
         assert!(
             sessions.is_pinned(file(1)),
@@ -341,7 +341,7 @@ mod tests {
         assert_eq!(
             sessions.expired(known(), later),
             [SessionId(2)],
-            "it has not reported its pins"
+            "resuming does not renew a session without a pin report"
         );
         sessions
             .renew(SessionId(2), pins(true, &[], &[]), t0)
@@ -350,7 +350,7 @@ mod tests {
         sessions.resumed(SessionId(2), later);
         assert!(
             sessions.expired(known(), later).is_empty(),
-            "a new client process resumed it"
+            "resuming renews a session with known pins"
         );
         sessions.reset_timers(later);
         assert!(
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_ends_pins_nothing() {
+    fn ended_session_releases_its_pins() {
         let t0 = Instant::now();
         let mut sessions = SessionTable::new(LEASE, t0);
         sessions.opened(SessionId(1), vec![], t0).expect("small");

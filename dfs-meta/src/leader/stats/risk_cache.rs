@@ -20,13 +20,13 @@ use tokio::{
 
 /// A result is cached for this long, or for ten times the scan duration if that is longer.
 const CACHE_TTL_MIN: Duration = Duration::from_millis(200);
-/// How long a request waits for a scan. It then gets the previous result or, if there is none, one
-/// that counts the replicas on unresponsive nodes as live.
+/// Maximum time that a request waits for a scan. On timeout, the previous result is returned.
+/// Without a previous result, replicas on unresponsive nodes are counted as live.
 const SCAN_WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 struct CachedRisks {
-    until: Instant,
+    expires_at: Instant,
     /// The nodes that were unresponsive, and since when.
     unresponsive: Vec<(NodeId, i64)>,
     risks: ClusterRisks,
@@ -60,7 +60,7 @@ impl RiskCache {
         let is_fresh = |cached: &Option<CachedRisks>| {
             cached
                 .as_ref()
-                .is_some_and(|cached| Instant::now() < cached.until)
+                .is_some_and(|cached| Instant::now() < cached.expires_at)
         };
         let mut last = self.last.subscribe();
         if !is_fresh(&last.borrow()) && !self.is_scanning.swap(true, Ordering::AcqRel) {
@@ -70,7 +70,7 @@ impl RiskCache {
                 let risks = state.scan_risks();
                 let until = Instant::now() + CACHE_TTL_MIN.max(started.elapsed() * 10);
                 cache.last.send_replace(Some(CachedRisks {
-                    until,
+                    expires_at: until,
                     unresponsive: unresponsive_nodes(&state),
                     risks,
                 }));

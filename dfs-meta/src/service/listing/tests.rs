@@ -61,11 +61,11 @@ impl Tree {
     }
 
     /// Creates a file and its ancestors. Returns `false` if a component is taken by something else.
-    fn file(&mut self, path: &[u8]) -> bool {
+    fn create_file(&mut self, path: &[u8]) -> bool {
         let parts: Vec<&[u8]> = path[1..].split(|b| *b == b'/').collect();
-        let (name, above) = parts.split_last().expect("a path has a name");
+        let (name, ancestors) = parts.split_last().expect("a path has a name");
         let mut parent = InodeId::ROOT;
-        for part in above {
+        for part in ancestors {
             parent = match self.state.lookup(None, parent, part) {
                 Ok(attr) if attr.kind == FileKind::Directory => attr.ino,
                 Ok(_) => return false,
@@ -99,7 +99,7 @@ impl Tree {
 }
 
 /// Returns the concatenation of all pages.
-fn all(state: &MetaState, prefix: &[u8], limit: usize, budget: usize) -> Vec<Vec<u8>> {
+fn list_all_pages(state: &MetaState, prefix: &[u8], limit: usize, budget: usize) -> Vec<Vec<u8>> {
     let mut after = Vec::new();
     let mut found: Vec<Vec<u8>> = Vec::new();
     for _ in 0..10_000 {
@@ -135,21 +135,21 @@ proptest! {
         budget in 1..20usize,
     ) {
         let mut tree = Tree::new();
-        let model: BTreeSet<Vec<u8>> = paths.into_iter().filter(|path| tree.file(path)).collect();
+        let model: BTreeSet<Vec<u8>> = paths.into_iter().filter(|path| tree.create_file(path)).collect();
         let expected: Vec<_> = model.iter().filter(|path| path.starts_with(&prefix)).cloned().collect();
-        prop_assert_eq!(all(&tree.state, &prefix, limit, budget), expected);
+        prop_assert_eq!(list_all_pages(&tree.state, &prefix, limit, budget), expected);
     }
 }
 
 #[test]
-fn a_directory_of_many_names_takes_several_pages() {
+fn large_directory_is_paginated() {
     let mut tree = Tree::new();
     let mut expected: Vec<Vec<u8>> = (0..700).map(|n| format!("/d/{n}").into_bytes()).collect();
-    expected.iter().for_each(|path| assert!(tree.file(path)));
+    expected.iter().for_each(|path| assert!(tree.create_file(path)));
     expected.sort();
-    assert_eq!(all(&tree.state, b"/", 100, 10), expected);
-    assert_eq!(all(&tree.state, b"/d/69", 4096, ENTRIES_PER_READ).len(), 11);
-    assert!(all(&tree.state, b"/nothing/here", 10, 10).is_empty());
+    assert_eq!(list_all_pages(&tree.state, b"/", 100, 10), expected);
+    assert_eq!(list_all_pages(&tree.state, b"/d/69", 4096, ENTRIES_PER_READ).len(), 11);
+    assert!(list_all_pages(&tree.state, b"/nothing/here", 10, 10).is_empty());
 }
 
 #[test]
@@ -165,8 +165,8 @@ fn empty_directories_are_walked_within_the_budget() {
         };
         tree.run(op).expect("free");
     }
-    assert!(tree.file(b"/zzz"));
+    assert!(tree.create_file(b"/zzz"));
     let first = list(&tree.state, b"/", b"", 10, 50).expect("lists");
     assert!(first.files.is_empty() && first.resume.is_some());
-    assert_eq!(all(&tree.state, b"/", 10, 50), [b"/zzz".to_vec()]);
+    assert_eq!(list_all_pages(&tree.state, b"/", 10, 50), [b"/zzz".to_vec()]);
 }

@@ -17,8 +17,8 @@ async fn backed_up_version_of_open_file_goes_to_trash() {
     };
     raft.propose(keep)
         .await
-        .expect("is applied")
-        .expect("is set");
+        .expect("command is committed")
+        .expect("retention is set");
     let mut client = TestClient::open(&cluster, 1).await;
     let file = client.create("log").await;
     for n in 1..=2 {
@@ -29,10 +29,10 @@ async fn backed_up_version_of_open_file_goes_to_trash() {
     }
 
     let bytes = cluster.backup().await;
-    backup::verify(&bytes[..]).expect("is intact");
+    backup::verify(&bytes[..]).expect("backup is valid");
     let mut source = &bytes[..];
-    backup::skip_header(&mut source).expect("has a head");
-    let saved = MetaState::read_snapshot(&mut source).expect("has a state");
+    backup::skip_header(&mut source).expect("backup has a header");
+    let saved = MetaState::read_snapshot(&mut source).expect("backup contains a snapshot");
 
     client
         .commit_chunks(file, &[ChunkId([3; 32])], &[1, 2], false)
@@ -40,12 +40,12 @@ async fn backed_up_version_of_open_file_goes_to_trash() {
         .expect("commits");
     let version = saved
         .lookup(None, InodeId::ROOT, b"log")
-        .expect("is in the backup")
+        .expect("file is in the backup")
         .file_id
-        .expect("has content");
+        .expect("file has a committed version");
     assert!(
         raft.read_local(|state| state.trashed(version).is_some()),
-        "its chunks are deleted"
+        "the backed-up version must be in the trash"
     );
     cluster.stop().await;
 }

@@ -31,7 +31,7 @@ pub(super) const CHUNK_SIZE: u32 = 64 << 10;
 
 /// Settings with short intervals. The failure detector's timeouts stay long, because fake storage
 /// nodes only send heartbeats on demand.
-pub(super) fn quick() -> LeaderSettings {
+pub(super) fn fast_settings() -> LeaderSettings {
     LeaderSettings {
         tick: Duration::from_millis(20),
         heartbeat: Duration::from_millis(200),
@@ -44,7 +44,7 @@ pub(super) fn quick() -> LeaderSettings {
         trim_grace: Duration::from_millis(50),
         repair: RepairSettings {
             grace: Duration::from_millis(100),
-            lease: Duration::from_millis(400),
+            job_timeout: Duration::from_millis(400),
             backoff: Duration::from_millis(50),
             ..RepairSettings::default()
         },
@@ -57,7 +57,7 @@ pub(super) fn fast_failure_detection() -> LeaderSettings {
     LeaderSettings {
         suspect: Duration::from_millis(700),
         dead: Duration::from_millis(1500),
-        ..quick()
+        ..fast_settings()
     }
 }
 
@@ -79,9 +79,9 @@ impl TestCluster {
 
     /// Restores a backup first, if there is one.
     pub(super) async fn start_from(backup: Option<&Path>, settings: LeaderSettings) -> Self {
-        let temp = tempfile::tempdir().expect("a temporary directory");
+        let temp = tempfile::tempdir().expect("temporary directory is created");
         let dir = temp.path().to_owned();
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener binds");
         let address = listener.local_addr().expect("bound");
         let me = Member {
             raft_id: 1,
@@ -91,7 +91,7 @@ impl TestCluster {
         if let Some(backup) = backup {
             raft::restore(backup, &dir, &me, None)
                 .await
-                .expect("is restored");
+                .expect("backup is restored");
         }
         let node = RaftNode::start(raft::RaftSettings {
             me: me.clone(),
@@ -133,7 +133,7 @@ impl TestCluster {
             tokio::spawn(leader::run(controller.clone(), cancel.clone())),
         ];
         let cluster = Self {
-            controller: controller,
+            controller,
             node,
             address,
             cancel,
@@ -177,13 +177,13 @@ impl TestCluster {
             self.raft()
                 .propose(register)
                 .await
-                .expect("is applied")
+                .expect("command is committed")
                 .expect("registers");
         }
     }
 
     pub(super) fn channel(&self) -> Channel {
-        transport::connect(&self.address.to_string(), Duration::from_secs(1)).expect("an address")
+        transport::connect(&self.address.to_string(), Duration::from_secs(1)).expect("address is valid")
     }
 
     pub(super) fn meta(&self) -> MetadataServiceClient<Channel> {
@@ -203,7 +203,7 @@ impl TestCluster {
             .expect("begins")
             .into_inner();
         let mut bytes = Vec::new();
-        while let Some(part) = parts.message().await.expect("goes on") {
+        while let Some(part) = parts.message().await.expect("backup stream does not fail") {
             bytes.extend_from_slice(&part.data);
         }
         bytes
@@ -219,7 +219,7 @@ impl TestCluster {
     }
 
     /// Waits until a storage node is in the given state.
-    pub(super) async fn until_node(&self, id: u32, state: v1::NodeState) {
+    pub(super) async fn wait_for_node_state(&self, id: u32, state: v1::NodeState) {
         for _ in 0..12_000 {
             let nodes = self.status().await.nodes;
             if nodes
@@ -230,7 +230,7 @@ impl TestCluster {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("node {id} is never {state:?}: {:?}", self.status().await);
+        panic!("timed out waiting for node {id} to be {state:?}: {:?}", self.status().await);
     }
 
     pub(super) async fn meta_status(&self) -> v1::MetaStatusResponse {
@@ -247,8 +247,8 @@ impl TestCluster {
         for task in self.tasks {
             tokio::time::timeout(Duration::from_secs(5), task)
                 .await
-                .expect("ends in time")
-                .expect("ends well");
+                .expect("task stops within the timeout")
+                .expect("task does not panic");
         }
         self.node.stop().await;
         assert!(self.dir.exists());
@@ -257,7 +257,7 @@ impl TestCluster {
 
 /// Returns the error code of a request that must fail.
 pub(super) fn code<T: std::fmt::Debug>(result: Result<Response<T>, Status>) -> ErrorCode {
-    RpcError::from(result.expect_err("is rejected")).code
+    RpcError::from(result.expect_err("request is rejected")).code
 }
 
 /// A client of the cluster.
@@ -340,14 +340,14 @@ impl TestClient {
         self.commit_chunks(file, &[chunk], replicas, true).await
     }
 
-    /// Commits a file with the given chunks and replicas. The write lease is kept unless `done` is
-    /// set.
+    /// Commits a file with the given chunks and replicas. The write lease is kept unless
+    /// `release_lease` is set.
     pub(super) async fn commit_chunks(
         &mut self,
         file: FileId,
         chunks: &[ChunkId],
         replicas: &[u32],
-        done: bool,
+        release_lease: bool,
     ) -> Result<(), RpcError> {
         let committed = |chunk: &ChunkId| v1::CommittedChunk {
             chunk_id: id_bytes(chunk.as_bytes()),
@@ -361,7 +361,7 @@ impl TestClient {
             size: (chunks.len() as u64 - 1) * u64::from(CHUNK_SIZE) + 100,
             chunks: chunks.iter().map(committed).collect(),
             attrs: None,
-            release_lease: done,
+            release_lease,
         };
         self.mutate(mutate_request::Op::CommitFile(commit))
             .await

@@ -37,7 +37,7 @@ async fn large_file_does_not_block_runtime() {
     );
 
     // A large layout waits while all permits are taken.
-    let turns = service
+    let permits = service
         .large_layouts
         .clone()
         .acquire_many_owned(LARGE_LAYOUTS_MAX as u32)
@@ -58,13 +58,13 @@ async fn large_file_does_not_block_runtime() {
         .await
         .expect("a small file needs no permit");
     assert!(poll!(first.as_mut()).is_pending() && poll!(second.as_mut()).is_pending());
-    drop(turns);
+    drop(permits);
     for response in [first.await, second.await] {
         let layout = response
-            .expect("is there")
+            .expect("file exists")
             .layout
             .expect("a file has a layout");
-        let (Layout::Replicated { chunks, .. }, nodes) = convert::layout(layout).expect("is valid");
+        let (Layout::Replicated { chunks, .. }, nodes) = convert::layout(layout).expect("layout is valid");
         assert!(chunks.iter().map(|chunk| chunk.id).eq(ids.iter().copied()));
         assert_eq!(
             nodes.iter().map(|node| node.id.0).collect::<Vec<_>>(),
@@ -148,7 +148,7 @@ async fn incremental_commit_sends_only_changed_chunks() {
         .expect("responds")
         .into_inner();
     let (Layout::Replicated { chunks, .. }, _) =
-        convert::layout(response.layout.expect("committed")).expect("is valid");
+        convert::layout(response.layout.expect("committed")).expect("layout is valid");
     assert!(chunks.iter().map(|chunk| chunk.id).eq(ids));
     client
         .mutate(Op::CommitChanges(changes.clone()))

@@ -5,7 +5,7 @@ use std::{sync::mpsc, thread, time::Duration};
 use dfs_common::{ChunkId, ErrorCode};
 use dfs_proto::v1;
 
-use super::cluster::{TestClient, TestCluster, code, quick, unlink};
+use super::cluster::{TestClient, TestCluster, code, fast_settings, unlink};
 use crate::leader::LeaderSettings;
 
 fn exclusive_lock(client: &TestClient) -> v1::LockRequest {
@@ -72,7 +72,7 @@ async fn client_requests_do_not_wait_for_planners() {
 
 #[tokio::test]
 async fn ended_term_rejects_requests_and_its_successor_starts_empty() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     assert!(!client.renew(false, &[], &[]).await.need_full);
     let old = cluster.controller().try_leader().expect("leads");

@@ -23,7 +23,7 @@ fn lock(client: &TestClient, action: v1::LockAction, exclusive: bool) -> v1::Loc
     }
 }
 
-async fn ask(
+async fn send_lock(
     client: &mut TestClient,
     action: v1::LockAction,
     exclusive: bool,
@@ -33,7 +33,7 @@ async fn ask(
         .meta
         .lock(request)
         .await
-        .expect("is answered")
+        .expect("lock request succeeds")
         .into_inner()
         .conflict
 }
@@ -43,32 +43,32 @@ async fn exclusive_lock_blocks_until_released() {
     let cluster = TestCluster::start(LeaderSettings::default()).await;
     let mut a = TestClient::open(&cluster, 1).await;
     let mut b = TestClient::open(&cluster, 2).await;
-    assert_eq!(ask(&mut a, v1::LockAction::TryLock, true).await, None);
+    assert_eq!(send_lock(&mut a, v1::LockAction::TryLock, true).await, None);
     assert_eq!(
-        ask(&mut a, v1::LockAction::TryLock, true).await,
+        send_lock(&mut a, v1::LockAction::TryLock, true).await,
         None,
         "locking is idempotent"
     );
     assert!(
-        ask(&mut b, v1::LockAction::Test, false)
+        send_lock(&mut b, v1::LockAction::Test, false)
             .await
             .is_some_and(|found| found.exclusive && found.pid == 5)
     );
     assert!(
-        ask(&mut b, v1::LockAction::Wait, false).await.is_some(),
+        send_lock(&mut b, v1::LockAction::Wait, false).await.is_some(),
         "the wait times out with the conflict"
     );
     let request = lock(&b, v1::LockAction::Wait, true);
     let mut meta = b.meta.clone();
     let waiting = tokio::spawn(async move { meta.lock(request).await });
-    assert_eq!(ask(&mut a, v1::LockAction::Unlock, true).await, None);
+    assert_eq!(send_lock(&mut a, v1::LockAction::Unlock, true).await, None);
     let granted = waiting
         .await
         .expect("does not panic")
-        .expect("is answered")
+        .expect("lock request succeeds")
         .into_inner();
     assert_eq!(granted.conflict, None);
-    assert!(ask(&mut a, v1::LockAction::TryLock, false).await.is_some());
+    assert!(send_lock(&mut a, v1::LockAction::TryLock, false).await.is_some());
     // Locks end with their session.
     b.meta
         .close_session(v1::CloseSessionRequest {
@@ -76,7 +76,7 @@ async fn exclusive_lock_blocks_until_released() {
         })
         .await
         .expect("closes");
-    assert_eq!(ask(&mut a, v1::LockAction::TryLock, false).await, None);
+    assert_eq!(send_lock(&mut a, v1::LockAction::TryLock, false).await, None);
     cluster.stop().await;
 }
 
@@ -86,7 +86,7 @@ async fn invalid_lock_requests_are_rejected() {
     let mut client = TestClient::open(&cluster, 1).await;
     let good = lock(&client, v1::LockAction::TryLock, true);
     let mut backwards = good;
-    backwards.lock.as_mut().expect("is there").start = 100;
+    backwards.lock.as_mut().expect("request has a lock").start = 100;
     for (request, code) in [
         (
             v1::LockRequest { lock: None, ..good },

@@ -11,7 +11,7 @@ use dfs_proto::{
 };
 use dfs_rpc::transport::Channel;
 
-use super::cluster::{TestClient, TestCluster, code, fast_failure_detection, quick, unlink};
+use super::cluster::{TestClient, TestCluster, code, fast_failure_detection, fast_settings, unlink};
 use crate::leader::{LeaderSettings, RepairSettings};
 
 mod losses;
@@ -50,7 +50,7 @@ struct FakeStorageNode {
     /// Whether it ignores delete commands.
     ignores_deletes: bool,
     /// Whether it accepts repair jobs but never reports a result.
-    loses_jobs: bool,
+    ignores_repair_jobs: bool,
     jobs: Vec<v1::RepairJob>,
 }
 
@@ -75,7 +75,7 @@ impl FakeStorageNode {
             has_failed: false,
             scrub_seq: 0,
             ignores_deletes: false,
-            loses_jobs: false,
+            ignores_repair_jobs: false,
             jobs: vec![],
         }
     }
@@ -133,7 +133,7 @@ impl FakeStorageNode {
 
     /// Executes a verify command.
     fn verify(&mut self, id: &Bytes) {
-        let chunk = chunk_id(id).expect("a chunk id");
+        let chunk = chunk_id(id).expect("chunk id is valid");
         if !self.stored.contains(&chunk) {
             self.removed
                 .extend(self.reports_missing.then(|| id.clone()));
@@ -186,15 +186,15 @@ impl FakeStorageNode {
             .expect("responds")
             .into_inner();
         for id in response.delete.iter().filter(|_| !self.ignores_deletes) {
-            self.stored.remove(&chunk_id(id).expect("a chunk id"));
+            self.stored.remove(&chunk_id(id).expect("chunk id is valid"));
             self.deleted.push(id.clone());
         }
         self.jobs.extend(response.repair.clone());
         self.verify_commands += response.verify.len();
-        self.scrub_seq = response.scrub.map_or(self.scrub_seq, |order| order.seq);
+        self.scrub_seq = response.scrub.map_or(self.scrub_seq, |command| command.seq);
         response.verify.iter().for_each(|id| self.verify(id));
-        if let Some(asked) = &response.full_report {
-            let after = chunk_id(&asked.after).ok();
+        if let Some(report_request) = &response.full_report {
+            let after = chunk_id(&report_request.after).ok();
             let rest: Vec<_> = self
                 .stored
                 .iter()
@@ -202,15 +202,15 @@ impl FakeStorageNode {
                 .collect();
             let chunks = rest
                 .iter()
-                .take(asked.limit as usize)
+                .take(report_request.limit as usize)
                 .map(|c| Self::chunk_entry(c))
                 .collect();
-            let last = rest.len() <= asked.limit as usize;
+            let last = rest.len() <= report_request.limit as usize;
             self.page = Some(v1::ChunkReportPage {
-                after: asked.after.clone(),
+                after: report_request.after.clone(),
                 chunks,
                 last,
-                report_id: asked.report_id,
+                report_id: report_request.report_id,
             });
         }
         response
@@ -229,25 +229,26 @@ impl FakeStorageNodes {
         let mut nodes = Self(nodes);
         // After registration, the leader requests an ids-only chunk report and then a full one.
         for _ in 0..3 {
-            nodes.round(&[]).await;
+            nodes.heartbeat_round(&[]).await;
         }
         nodes
     }
 
-    /// One heartbeat from each node except the `silent` ones. Repair jobs are done at once.
-    async fn round(&mut self, silent: &[u32]) {
+    /// Sends one heartbeat from each node that is not listed as unresponsive. Repair jobs complete
+    /// immediately.
+    async fn heartbeat_round(&mut self, unresponsive: &[u32]) {
         for i in 0..self.0.len() {
-            if silent.contains(&self.0[i].id) {
+            if unresponsive.contains(&self.0[i].id) {
                 continue;
             }
             let response = self.0[i].heartbeat().await;
             assert!(!response.register_again);
             assert_eq!(response.acked_seq, 9);
-            if self.0[i].loses_jobs {
+            if self.0[i].ignores_repair_jobs {
                 continue;
             }
             for job in response.repair {
-                let chunk = chunk_id(&job.chunk_id).expect("a chunk id");
+                let chunk = chunk_id(&job.chunk_id).expect("chunk id is valid");
                 assert!(
                     self.0[i].stored.contains(&chunk),
                     "the repair source has a replica"
@@ -276,17 +277,17 @@ impl FakeStorageNodes {
         self.0
             .iter_mut()
             .find(|node| node.id == id)
-            .expect("a node")
+            .expect("node exists")
     }
 
     /// Runs rounds until `done` returns true.
     async fn until(
         &mut self,
         cluster: &TestCluster,
-        silent: &[u32],
+        unresponsive: &[u32],
         done: impl Fn(&v1::ClusterStatusResponse) -> bool,
     ) {
-        self.until_with(cluster, None, silent, done).await;
+        self.until_with(cluster, None, unresponsive, done).await;
     }
 
     /// Runs rounds until only `chunks` chunks are garbage. The client keeps renewing, because
@@ -307,7 +308,7 @@ impl FakeStorageNodes {
         &mut self,
         cluster: &TestCluster,
         mut client: Option<&mut TestClient>,
-        silent: &[u32],
+        unresponsive: &[u32],
         done: impl Fn(&v1::ClusterStatusResponse) -> bool,
     ) {
         for _ in 0..300 {
@@ -317,22 +318,22 @@ impl FakeStorageNodes {
             if let Some(client) = &mut client {
                 client.renew(false, &[], &[]).await;
             }
-            self.round(silent).await;
+            self.heartbeat_round(unresponsive).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        panic!("never: {:?}", cluster.status().await);
+        panic!("timed out waiting for the cluster status: {:?}", cluster.status().await);
     }
 
-    /// Commits a single-chunk file with replicas on the first `copies` nodes.
+    /// Commits a single-chunk file with replicas on the first `replica_count` nodes.
     async fn store(
         &mut self,
         client: &mut TestClient,
         name: &str,
-        copies: usize,
+        replica_count: usize,
     ) -> (FileId, ChunkId) {
         let file = client.create(name).await;
         let chunk = ChunkId::derive(file, 0, 0);
-        let replica_nodes: Vec<u32> = self.0.iter_mut().take(copies).map(|node| node.id).collect();
+        let replica_nodes: Vec<u32> = self.0.iter_mut().take(replica_count).map(|node| node.id).collect();
         for id in &replica_nodes {
             self.node(*id).stored.insert(chunk);
         }
@@ -341,18 +342,18 @@ impl FakeStorageNodes {
         (file, chunk)
     }
 
-    /// Commits a single-chunk file. If its nodes are considered dead, all but the `silent` nodes
-    /// send heartbeats first.
+    /// Commits a single-chunk file. While the commit is rejected because its nodes are considered
+    /// dead, the responsive nodes send heartbeats.
     async fn commit(
         &mut self,
         client: &mut TestClient,
         (file, chunk): (FileId, ChunkId),
         replica_nodes: &[u32],
-        silent: &[u32],
+        unresponsive: &[u32],
     ) {
         while let Err(error) = client.try_commit(file, chunk, replica_nodes).await {
             assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
-            self.round(silent).await;
+            self.heartbeat_round(unresponsive).await;
         }
     }
 }
@@ -367,7 +368,7 @@ fn full(count: u64) -> impl Fn(&v1::ClusterStatusResponse) -> bool {
 
 /// Waits for an event of this kind, and returns the texts of all such events.
 async fn events(cluster: &TestCluster, kind: &str) -> Vec<String> {
-    let mut ask = v1::ListEventsRequest {
+    let mut request = v1::ListEventsRequest {
         wait_ms: 1000,
         kinds: vec![kind.to_owned()],
         ..Default::default()
@@ -375,7 +376,7 @@ async fn events(cluster: &TestCluster, kind: &str) -> Vec<String> {
     for _ in 0..20 {
         let response = cluster
             .admin()
-            .list_events(ask.clone())
+            .list_events(request.clone())
             .await
             .expect("responds")
             .into_inner();
@@ -386,14 +387,14 @@ async fn events(cluster: &TestCluster, kind: &str) -> Vec<String> {
                 .map(|event| event.text)
                 .collect();
         }
-        ask.after = response.next;
+        request.after = response.next;
     }
     panic!("timed out waiting for a {kind} event");
 }
 
 #[tokio::test]
 async fn space_low_event_is_recorded_once() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut node = FakeStorageNode::start(&cluster, 1).await;
     for used_bytes in [
         CAPACITY / 2,
@@ -418,12 +419,12 @@ async fn space_low_event_is_recorded_once() {
 
 #[tokio::test]
 async fn flapping_node_is_recorded() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut node = FakeStorageNode::start(&cluster, 1).await;
     for _ in 0..8 {
         node.heartbeat().await;
         node.deregister().await;
-        cluster.until_node(node.id, v1::NodeState::Suspect).await;
+        cluster.wait_for_node_state(node.id, v1::NodeState::Suspect).await;
         node.incarnation += 1;
         node.register().await;
     }
@@ -434,21 +435,21 @@ async fn flapping_node_is_recorded() {
 
 #[tokio::test]
 async fn placements_use_only_live_nodes() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
-    let ask = v1::AllocateChunksRequest {
+    let request = v1::AllocateChunksRequest {
         session_id: client.session,
         count: 8,
         ..Default::default()
     };
     assert_eq!(
-        code(client.meta.allocate_chunks(ask.clone()).await),
+        code(client.meta.allocate_chunks(request.clone()).await),
         ErrorCode::NotEnoughNodes
     );
     let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
     let response = client
         .meta
-        .allocate_chunks(ask.clone())
+        .allocate_chunks(request.clone())
         .await
         .expect("four nodes")
         .into_inner();
@@ -461,10 +462,10 @@ async fn placements_use_only_live_nodes() {
     );
     let first = nodes.0[0].id;
     nodes.0[0].deregister().await;
-    cluster.until_node(first, v1::NodeState::Suspect).await;
+    cluster.wait_for_node_state(first, v1::NodeState::Suspect).await;
     let response = client
         .meta
-        .allocate_chunks(ask.clone())
+        .allocate_chunks(request.clone())
         .await
         .expect("three nodes")
         .into_inner();
@@ -474,19 +475,19 @@ async fn placements_use_only_live_nodes() {
             .iter()
             .all(|p| !p.nodes.contains(&first))
     );
-    let room = client
+    let fs_stats = client
         .meta
         .stat_fs(v1::StatFsRequest {})
         .await
         .expect("responds")
         .into_inner();
-    assert_eq!((room.capacity_bytes, room.replication), (4 * CAPACITY, 3));
-    let nobody = v1::AllocateChunksRequest {
+    assert_eq!((fs_stats.capacity_bytes, fs_stats.replication), (4 * CAPACITY, 3));
+    let invalid_request = v1::AllocateChunksRequest {
         session_id: 999,
-        ..ask
+        ..request
     };
     assert_eq!(
-        code(client.meta.allocate_chunks(nobody).await),
+        code(client.meta.allocate_chunks(invalid_request).await),
         ErrorCode::SessionExpired
     );
     cluster.stop().await;
@@ -494,7 +495,7 @@ async fn placements_use_only_live_nodes() {
 
 #[tokio::test]
 async fn unknown_incarnation_reregisters_and_foreign_node_is_rejected() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 1).await;
     let node = &mut nodes.0[0];
     node.incarnation = 2;
@@ -524,7 +525,7 @@ async fn unknown_incarnation_reregisters_and_foreign_node_is_rejected() {
 
 #[tokio::test]
 async fn replica_lost_before_recheck_is_not_recorded() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let file = client.create("f").await;
@@ -543,22 +544,22 @@ async fn replica_lost_before_recheck_is_not_recorded() {
     let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     client.commit(file, chunk, &replica_nodes).await;
     assert!(full(1)(&cluster.status().await));
-    // Its node restarts without the replica, and repair is blocked.
+    // The first node restarts without the replica, and repair is blocked.
     for node in &mut nodes.0 {
-        node.loses_jobs = true;
+        node.ignores_repair_jobs = true;
     }
     nodes.0[1].stored.insert(chunk);
     nodes.0[2].stored.insert(chunk);
     nodes.0[0].incarnation = 2;
     nodes.0[0].register().await;
-    let lacks_one = |status: &v1::ClusterStatusResponse| {
+    let is_under_replicated = |status: &v1::ClusterStatusResponse| {
         status.chunks.is_some_and(|c| c.full == 0 && c.total == 1)
     };
-    nodes.until(&cluster, &[], lacks_one).await;
+    nodes.until(&cluster, &[], is_under_replicated).await;
     for _ in 0..75 {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
         assert!(
-            lacks_one(&cluster.status().await),
+            is_under_replicated(&cluster.status().await),
             "a missing replica was recorded"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -576,7 +577,7 @@ async fn missing_and_dead_replicas_are_repaired() {
     }
     nodes.until(&cluster, &[], full(10)).await;
     let first = nodes.0[0].id;
-    // Its replicas may be replaced in the same round in which it is declared dead.
+    // The node's replicas may be replaced in the same round in which it is declared dead.
     nodes
         .until(&cluster, &[first], |status| {
             status.nodes[0].state == v1::NodeState::Dead as i32
@@ -590,7 +591,7 @@ async fn missing_and_dead_replicas_are_repaired() {
         .await;
     // The chunks are now over-replicated, and the excess replicas are deleted.
     for _ in 0..300 {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
         if nodes.0.iter().map(|node| node.stored.len()).sum::<usize>() == 30 {
             break;
         }
@@ -615,13 +616,13 @@ async fn missing_and_dead_replicas_are_repaired() {
 
 #[tokio::test]
 async fn expired_repair_job_is_reassigned() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
-    nodes.0.iter_mut().for_each(|node| node.loses_jobs = true);
+    nodes.0.iter_mut().for_each(|node| node.ignores_repair_jobs = true);
     nodes.store(&mut client, "f", 2).await;
     for _ in 0..300 {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
         if nodes.0.iter().map(|node| node.jobs.len()).sum::<usize>() >= 2 {
             break;
         }
@@ -637,20 +638,20 @@ async fn expired_repair_job_is_reassigned() {
         jobs.len() >= 2 && jobs.iter().collect::<BTreeSet<_>>().len() == jobs.len(),
         "{jobs:?}"
     );
-    nodes.0.iter_mut().for_each(|node| node.loses_jobs = false);
+    nodes.0.iter_mut().for_each(|node| node.ignores_repair_jobs = false);
     nodes.until(&cluster, &[], full(1)).await;
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn unlinked_files_are_collected_unless_pinned() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     // The third replica is repaired although the file is unlinked.
     let (kept, kept_chunk) = nodes.store(&mut client, "kept", 2).await;
     nodes.store(&mut client, "gone", 3).await;
-    // The client has it open, loses its session, and opens a new one.
+    // The client has the file open, loses its session, and opens a new session.
     client.renew(true, &[kept], &[]).await;
     client
         .meta
@@ -660,11 +661,11 @@ async fn unlinked_files_are_collected_unless_pinned() {
         .await
         .expect("closes");
     let mut client = TestClient::open_with(&cluster, 1, &[kept]).await;
-    client.mutate(unlink("kept")).await.expect("is there");
-    client.mutate(unlink("gone")).await.expect("is there");
+    client.mutate(unlink("kept")).await.expect("file exists");
+    client.mutate(unlink("gone")).await.expect("file exists");
     nodes.until_released(&cluster, &mut client, 1).await;
     for _ in 0..20 {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
     }
     assert!(
         nodes
@@ -675,7 +676,7 @@ async fn unlinked_files_are_collected_unless_pinned() {
     client.renew(false, &[], &[kept]).await;
     nodes.until_released(&cluster, &mut client, 0).await;
     for _ in 0..3 {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
     }
     assert!(nodes.0.iter().all(|node| node.stored.is_empty()));
     assert!(
@@ -696,7 +697,7 @@ fn corruption(chunk: ChunkId, node_id: u32, missing: bool) -> v1::ReportCorrupti
 
 #[tokio::test]
 async fn corruption_report_needs_verification_by_node() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 3).await;
@@ -718,7 +719,7 @@ async fn corruption_report_needs_verification_by_node() {
             .expect("accepted");
     }
     for _ in 0..3 {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
         let found = client
             .meta
             .get_chunk_locations(locate.clone())
@@ -760,14 +761,14 @@ async fn corruption_report_needs_verification_by_node() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let corrupt = events(&cluster, "replica-corrupt").await;
-    let aside = events(&cluster, "replica-quarantined").await;
+    let quarantined = events(&cluster, "replica-quarantined").await;
     assert!(
         corrupt.len() == 1 && corrupt[0].contains("block 3"),
         "{corrupt:?}"
     );
     assert!(
-        aside.len() == 1 && aside[0].contains("/disk-1"),
-        "{aside:?}"
+        quarantined.len() == 1 && quarantined[0].contains("/disk-1"),
+        "{quarantined:?}"
     );
     // Another replica is missing altogether.
     nodes.0[1].stored.clear();
@@ -792,7 +793,7 @@ async fn corruption_report_needs_verification_by_node() {
 
 #[tokio::test]
 async fn fully_corrupt_chunk_is_missing_but_keeps_its_record() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 3).await;
@@ -805,7 +806,7 @@ async fn fully_corrupt_chunk_is_missing_but_keeps_its_record() {
             .await
             .expect("accepted");
         // A real node would not send a corrupt replica.
-        nodes.0[at].loses_jobs = true;
+        nodes.0[at].ignores_repair_jobs = true;
     }
     nodes
         .until(&cluster, &[], |status| {
@@ -831,12 +832,12 @@ async fn fully_corrupt_chunk_is_missing_but_keeps_its_record() {
 
 #[tokio::test]
 async fn scrub_commands_and_results_use_heartbeats() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut admin = cluster.admin();
     let mut nodes = FakeStorageNodes::start(&cluster, 2).await;
-    let verb = v1::ScrubAction::Start.into();
+    let action = v1::ScrubAction::Start.into();
     let unknown = v1::ControlScrubRequest {
-        action: verb,
+        action,
         node_ids: vec![99],
     };
     assert_eq!(
@@ -853,18 +854,18 @@ async fn scrub_commands_and_results_use_heartbeats() {
     );
     let second = nodes.0[1].id;
     let one = v1::ControlScrubRequest {
-        action: verb,
+        action,
         node_ids: vec![second],
     };
-    let given = admin
+    let command_response = admin
         .control_scrub(one)
         .await
         .expect("accepted")
         .into_inner();
-    assert_eq!(given.node_ids, [second]);
+    assert_eq!(command_response.node_ids, [second]);
     assert!(nodes.0[0].heartbeat().await.scrub.is_none());
-    let order = nodes.0[1].heartbeat().await.scrub.expect("present");
-    assert_eq!((order.seq, order.action), (given.seq, verb));
+    let command = nodes.0[1].heartbeat().await.scrub.expect("present");
+    assert_eq!((command.seq, command.action), (command_response.seq, action));
     assert!(
         nodes.0[1].heartbeat().await.scrub.is_none(),
         "the command was acknowledged"
@@ -877,13 +878,13 @@ async fn scrub_commands_and_results_use_heartbeats() {
         corrupt: 1,
     };
     let what = Some(v1::disk_event::Kind::ScrubPass(pass));
-    let notice = v1::DiskEvent {
+    let disk_event = v1::DiskEvent {
         disk_id: vec![2; 16].into(),
         disk: "/disk-2".into(),
         kind: what,
     };
     for _ in 0..2 {
-        nodes.0[1].disk_events.push(notice.clone());
+        nodes.0[1].disk_events.push(disk_event.clone());
         nodes.0[1].heartbeat().await;
     }
     let status = admin
@@ -896,7 +897,7 @@ async fn scrub_commands_and_results_use_heartbeats() {
         .iter()
         .find(|node| node.node_id == second)
         .expect("listed");
-    assert_eq!((node.applied_command, node.disks.len()), (given.seq, 1));
+    assert_eq!((node.applied_command, node.disks.len()), (command_response.seq, 1));
     for _ in 0..100 {
         if !events(&cluster, "scrub-pass").await.is_empty() {
             break;
@@ -917,16 +918,16 @@ async fn scrub_commands_and_results_use_heartbeats() {
 async fn full_report_reconciles_replicas_and_deletes_orphans() {
     let cluster = TestCluster::start(LeaderSettings {
         orphans_max: 10,
-        ..quick()
+        ..fast_settings()
     })
     .await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 3).await;
     // More orphans than the leader tracks at once.
-    let strays: BTreeSet<ChunkId> = (1..=18).map(|n| ChunkId([n; 32])).collect();
+    let orphans: BTreeSet<ChunkId> = (1..=18).map(|n| ChunkId([n; 32])).collect();
     let node = &mut nodes.0[2];
-    node.stored = strays.clone();
+    node.stored = orphans.clone();
     node.incarnation = 5;
     node.register().await;
     nodes
@@ -938,8 +939,8 @@ async fn full_report_reconciles_replicas_and_deletes_orphans() {
         .await;
     nodes.until(&cluster, &[], full(1)).await;
     for _ in 0..300 {
-        nodes.round(&[]).await;
-        if nodes.0[2].stored.is_disjoint(&strays) {
+        nodes.heartbeat_round(&[]).await;
+        if nodes.0[2].stored.is_disjoint(&orphans) {
             break;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -954,15 +955,15 @@ async fn commit_fails_when_all_replicas_on_dead_nodes() {
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
     let file = client.create("f").await;
-    let published = client.create("published").await;
+    let committed = client.create("published").await;
     let [first, second, third] = [0, 1, 2].map(|n| nodes.0[n].id);
     let chunk = ChunkId::derive(file, 0, 0);
-    let old = ChunkId::derive(published, 0, 0);
+    let old = ChunkId::derive(committed, 0, 0);
     for node in [first, second] {
         nodes.node(node).stored.extend([chunk, old]);
     }
     nodes
-        .commit(&mut client, (published, old), &[first, second], &[])
+        .commit(&mut client, (committed, old), &[first, second], &[])
         .await;
     let both_dead = |status: &v1::ClusterStatusResponse| {
         status
@@ -977,7 +978,7 @@ async fn commit_fails_when_all_replicas_on_dead_nodes() {
     let error = client
         .try_commit(file, chunk, &[first, second])
         .await
-        .expect_err("it may be lost");
+        .expect_err("all replicas are on dead nodes");
     assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
     assert!(error.message.contains(&chunk.to_string()), "{error}");
     let mut other = TestClient::open(&cluster, 2).await;
@@ -988,13 +989,13 @@ async fn commit_fails_when_all_replicas_on_dead_nodes() {
 
     // One replica on a live node suffices, and the first file can be committed once its nodes
     // return.
-    let third_has_it = client.create("g").await;
-    let there = ChunkId::derive(third_has_it, 0, 0);
-    nodes.node(third).stored.insert(there);
+    let file_on_third = client.create("g").await;
+    let chunk_on_third = ChunkId::derive(file_on_third, 0, 0);
+    nodes.node(third).stored.insert(chunk_on_third);
     nodes
         .commit(
             &mut client,
-            (third_has_it, there),
+            (file_on_third, chunk_on_third),
             &[first, third],
             &[first, second],
         )
@@ -1015,7 +1016,7 @@ async fn commit_fails_when_all_replicas_on_dead_nodes() {
 
 #[tokio::test]
 async fn excess_replica_is_kept_until_others_are_verified() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
     let (_, chunk) = nodes.store(&mut client, "f", 4).await;
@@ -1023,7 +1024,7 @@ async fn excess_replica_is_kept_until_others_are_verified() {
     let second = nodes.0[1].id;
     nodes.node(second).stored.clear();
     for _ in 0..30 {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(
@@ -1042,7 +1043,7 @@ async fn excess_replica_is_kept_until_others_are_verified() {
             .filter(|node| node.stored.contains(&chunk))
             .count(),
         3,
-        "none was deleted"
+        "no replica was deleted"
     );
     let status = cluster.status().await.repair.expect("present");
     assert_eq!((status.over_replicated, status.trimming), (1, 1));
@@ -1051,7 +1052,7 @@ async fn excess_replica_is_kept_until_others_are_verified() {
 
 #[tokio::test]
 async fn wiped_node_replaces_its_predecessor_immediately() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
     nodes.store(&mut client, "f", 3).await;
@@ -1071,7 +1072,7 @@ async fn wiped_node_replaces_its_predecessor_immediately() {
         ErrorCode::AlreadyExists
     );
     for _ in 0..5 {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert!(
             client.meta.register_node(request.clone()).await.is_err(),
@@ -1112,7 +1113,7 @@ async fn wiped_node_replaces_its_predecessor_immediately() {
 
 #[tokio::test]
 async fn repair_reports_out_of_space() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 2).await;
     nodes.store(&mut client, "f", 2).await;
@@ -1122,10 +1123,10 @@ async fn repair_reports_out_of_space() {
     };
     full.register().await;
     nodes.0.push(full);
-    let no_room = |status: &v1::ClusterStatusResponse| {
+    let is_out_of_space = |status: &v1::ClusterStatusResponse| {
         status.repair.is_some_and(|repair| repair.out_of_space)
     };
-    nodes.until(&cluster, &[], no_room).await;
+    nodes.until(&cluster, &[], is_out_of_space).await;
     assert_eq!(
         cluster
             .status()
@@ -1139,7 +1140,7 @@ async fn repair_reports_out_of_space() {
 
 #[tokio::test]
 async fn repair_admin_rpcs_report_and_control_repair() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut admin = cluster.admin();
     let mut nodes = FakeStorageNodes::start(&cluster, 2).await;
@@ -1188,16 +1189,16 @@ async fn repair_admin_rpcs_report_and_control_repair() {
         .limits
         .expect("present");
     assert_eq!((set.streams_per_node, set.bytes_per_s), (4, 1));
-    let nonsense = v1::SetRepairLimitsRequest {
+    let invalid_limits = v1::SetRepairLimitsRequest {
         streams_per_node: Some(0),
         ..Default::default()
     };
     assert_eq!(
-        code(admin.set_repair_limits(nonsense).await),
+        code(admin.set_repair_limits(invalid_limits).await),
         ErrorCode::InvalidArgument
     );
     nodes.0.push(FakeStorageNode::start(&cluster, 3).await);
-    nodes.0.iter_mut().for_each(|node| node.loses_jobs = true);
+    nodes.0.iter_mut().for_each(|node| node.ignores_repair_jobs = true);
     let status = admin
         .repair_status(v1::RepairStatusRequest { failures_limit: 9 })
         .await
@@ -1220,13 +1221,13 @@ async fn repair_admin_rpcs_report_and_control_repair() {
     );
     // The job fails, and the cause is remembered.
     while nodes.0.iter().all(|node| node.jobs.is_empty()) {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
     }
     let source = nodes
         .0
         .iter_mut()
         .find(|node| !node.jobs.is_empty())
-        .expect("waited for");
+        .expect("a node has received the job");
     let job = source.jobs.remove(0);
     let outcome = v1::RepairOutcome {
         job_id: job.job_id,
@@ -1263,7 +1264,7 @@ async fn repair_admin_rpcs_report_and_control_repair() {
         .expect("responds")
         .into_inner();
     assert!(response.chunks[0].failure.is_some(), "{response:?}");
-    nodes.0.iter_mut().for_each(|node| node.loses_jobs = false);
+    nodes.0.iter_mut().for_each(|node| node.ignores_repair_jobs = false);
     admin
         .repair_now(v1::RepairNowRequest::default())
         .await

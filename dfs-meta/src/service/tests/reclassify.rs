@@ -24,32 +24,32 @@ async fn leader_drives_reclassification_to_completion() {
         .await
         .expect("commits");
     let mut newest_event = raft.newest_event();
-    let dies = Command::SetNodeHealth {
+    let mark_dead = Command::SetNodeHealth {
         node: NodeId(1),
         health: NodeLiveness::Dead,
         from: NodeLiveness::Alive,
     };
-    let wants_fewer = Command::SetReplication {
+    let lower_replication = Command::SetReplication {
         replication: 2,
         write_quorum: 2,
     };
-    for (change, lacking) in [(dies, count), (wants_fewer, 0)] {
+    for (change, under_replicated) in [(mark_dead, count), (lower_replication, 0)] {
         raft.propose(change)
             .await
-            .expect("is applied")
-            .expect("is possible");
-        let recounted = async {
-            // The end of a recount is an event.
+            .expect("command is committed")
+            .expect("command succeeds");
+        let reclassified = async {
+            // The end of a reclassification records an event.
             while raft.read_local(MetaState::is_reclassifying) {
                 newest_event.changed().await.expect("the node runs");
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), recounted)
+        tokio::time::timeout(Duration::from_secs(20), reclassified)
             .await
-            .expect("it ends");
+            .expect("reclassification finishes");
         assert_eq!(
             raft.read_local(|state| state.counters().under_replicated),
-            lacking
+            under_replicated
         );
         assert_eq!(raft.read_local(check), Ok(()));
     }

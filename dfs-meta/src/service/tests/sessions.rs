@@ -6,7 +6,7 @@ use dfs_proto::{
     v1::{self, get_file_request::By, mutate_request::Op},
 };
 
-use super::cluster::{CHUNK_SIZE, TestClient, TestCluster, code, create, quick, unlink};
+use super::cluster::{CHUNK_SIZE, TestClient, TestCluster, code, create, fast_settings, unlink};
 use crate::leader::LeaderSettings;
 
 #[tokio::test]
@@ -14,7 +14,7 @@ async fn retried_mutation_is_applied_once() {
     let cluster = TestCluster::start(LeaderSettings::default()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let first = client.send(1, create("f")).await.expect("creates");
-    let again = client.send(1, create("f")).await.expect("is remembered");
+    let again = client.send(1, create("f")).await.expect("retry returns the cached response");
     assert_eq!(
         first,
         v1::MutateResponse {
@@ -23,7 +23,7 @@ async fn retried_mutation_is_applied_once() {
         }
     );
     assert!(
-        first.attr.as_ref().expect("of the file").ctime_ns <= first.now_ns
+        first.attr.as_ref().expect("response has attributes").ctime_ns <= first.now_ns
             && first.now_ns <= again.now_ns
     );
     assert_eq!(
@@ -38,7 +38,7 @@ async fn retried_mutation_is_applied_once() {
         client
             .send(2, create("f"))
             .await
-            .expect_err("remembered too")
+            .expect_err("retry returns the cached error")
             .code,
         ErrorCode::AlreadyExists
     );
@@ -46,7 +46,7 @@ async fn retried_mutation_is_applied_once() {
         client
             .send(0, create("g"))
             .await
-            .expect_err("starts at 1")
+            .expect_err("sequence number 0 is invalid")
             .code,
         ErrorCode::InvalidArgument
     );
@@ -102,9 +102,9 @@ async fn file_becomes_visible_at_commit() {
             by: Some(By::Ino(attr.ino)),
         })
         .await
-        .expect("a layout")
+        .expect("file has a layout")
         .into_inner();
-    assert_eq!(found.layout.expect("a layout").chunk_size, CHUNK_SIZE);
+    assert_eq!(found.layout.expect("file has a layout").chunk_size, CHUNK_SIZE);
     let listed = b
         .meta
         .list_files(v1::ListFilesRequest::default())
@@ -123,9 +123,9 @@ async fn file_becomes_visible_at_commit() {
         session_id: a.session,
     };
     a.meta.close_session(close).await.expect("closes");
-    a.meta.close_session(close).await.expect("closes again");
+    a.meta.close_session(close).await.expect("closing is idempotent");
     assert_eq!(
-        a.mutate(unlink("f")).await.expect_err("is closed").code,
+        a.mutate(unlink("f")).await.expect_err("session is closed").code,
         ErrorCode::SessionExpired
     );
     cluster.stop().await;
@@ -163,8 +163,8 @@ async fn responses_include_parent_attributes() {
         ..Default::default()
     };
     let first = dir_generation(&mut a, created).await;
-    let published = a.mutate(Op::CommitFile(commit)).await.expect("commits");
-    let second = dir_generation(&mut a, published).await;
+    let committed = a.mutate(Op::CommitFile(commit)).await.expect("commits");
+    let second = dir_generation(&mut a, committed).await;
     let removed = a
         .mutate(Op::Unlink(v1::Unlink {
             parent,
@@ -175,16 +175,16 @@ async fn responses_include_parent_attributes() {
     let third = dir_generation(&mut a, removed).await;
     assert!(
         first < second && second < third,
-        "each of them changes the directory"
+        "create, commit and unlink each change the directory"
     );
     cluster.stop().await;
 }
 
 /// Checks that a response has the current attributes of a directory, and returns their generation.
 async fn dir_generation(client: &mut TestClient, response: v1::MutateResponse) -> u64 {
-    let told = response.dir.expect("of the directory");
+    let dir_attr = response.dir.expect("response has the directory's attributes");
     let request = v1::GetAttrRequest {
-        ino: told.ino,
+        ino: dir_attr.ino,
         session_id: client.session,
     };
     let current = client
@@ -194,15 +194,15 @@ async fn dir_generation(client: &mut TestClient, response: v1::MutateResponse) -
         .expect("exists")
         .into_inner()
         .attr;
-    assert_eq!(current.as_ref(), Some(&told));
-    told.generation
+    assert_eq!(current.as_ref(), Some(&dir_attr));
+    dir_attr.generation
 }
 
 #[tokio::test]
 async fn expired_session_loses_its_reservations() {
     let settings = LeaderSettings {
         session_lease: std::time::Duration::from_millis(300),
-        ..quick()
+        ..fast_settings()
     };
     let cluster = TestCluster::start(settings).await;
     let mut a = TestClient::open(&cluster, 1).await;
@@ -229,12 +229,12 @@ async fn expired_session_loses_its_reservations() {
 
 #[tokio::test]
 async fn new_session_needs_no_full_renewal() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut a = TestClient::open(&cluster, 1).await;
     let response = a.renew(false, &[FileId([1; 16])], &[]).await;
     assert!(
         !response.need_full,
-        "a session that was opened here has no other pins"
+        "this leader opened the session, so it knows all pins"
     );
     assert_eq!(response.leader_term, cluster.meta_status().await.term);
     cluster.stop().await;
@@ -291,18 +291,18 @@ async fn malformed_requests_are_rejected() {
         ),
         ErrorCode::InvalidArgument
     );
-    let nobody = v1::RegisterNodeRequest {
+    let invalid_request = v1::RegisterNodeRequest {
         wire_version: dfs_proto::WIRE_VERSION,
         ..Default::default()
     };
     assert_eq!(
-        code(meta.register_node(nobody).await),
+        code(meta.register_node(invalid_request).await),
         ErrorCode::InvalidArgument
     );
     let long = a
         .mutate(create(&"x".repeat(256)))
         .await
-        .expect_err("too long");
+        .expect_err("name is too long");
     assert_eq!(long.code, ErrorCode::NameTooLong);
     cluster.stop().await;
 }

@@ -6,23 +6,23 @@ use dfs_common::{FileId, FileKind, InodeId, SessionId};
 use dfs_fsm::{Command, FsOp, MetaState};
 use dfs_proto::v1;
 
-use super::cluster::{TestClient, TestCluster, quick};
+use super::cluster::{TestClient, TestCluster, fast_settings};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn clock_jump_does_not_expire_trash() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let raft = cluster.raft();
-    let must = async |command| {
+    let apply_command = async |command| {
         drop(
             raft.propose(command)
                 .await
-                .expect("is applied")
-                .expect("is right"),
+                .expect("command is committed")
+                .expect("command succeeds"),
         )
     };
-    must(Command::SetTrashRetention {
+    apply_command(Command::SetTrashRetention {
         retention_ns: 600_000_000_000,
     })
     .await;
@@ -42,7 +42,7 @@ async fn clock_jump_does_not_expire_trash() {
         file_id,
     };
     for (seq, op) in (1..).zip([make, FsOp::Unlink { parent, name }]) {
-        must(Command::Mutate {
+        apply_command(Command::Mutate {
             session,
             seq,
             acked: 0,
@@ -58,7 +58,7 @@ async fn clock_jump_does_not_expire_trash() {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("{what}: never");
+        panic!("timed out waiting until {what}");
     };
     // Once the leader has seen the new time, the round that saw the previous time has finished.
     let pass = async |time: Duration| {
@@ -87,14 +87,14 @@ async fn clock_jump_does_not_expire_trash() {
         .admin()
         .empty_trash(request)
         .await
-        .expect("a response")
+        .expect("dry run succeeds")
         .into_inner();
-    assert_eq!(older.versions, 0, "it was not removed twelve hours ago");
+    assert_eq!(older.versions, 0, "the clock jump must not age the entry");
     for _ in 0..2 {
         pass(MINUTE * 4).await;
         assert_eq!(kept(), 1);
     }
     pass(MINUTE * 4).await;
-    until("it was kept for ten minutes", &|| kept() == 0).await;
+    until("the entry expires after ten minutes", &|| kept() == 0).await;
     cluster.stop().await;
 }

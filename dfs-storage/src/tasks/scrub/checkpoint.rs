@@ -49,7 +49,7 @@ impl PassProgress {
     /// Returns the completed fraction, 0 to 1. Ids are hashes, so this is the cursor's position in
     /// the id space.
     #[must_use]
-    pub fn done(&self) -> f64 {
+    pub fn done_fraction(&self) -> f64 {
         let head = self.cursor.map_or(0, |id| {
             u64::from_be_bytes(*id.0.first_chunk().expect("an id has 32 bytes"))
         });
@@ -270,10 +270,10 @@ mod tests {
                 cursor: Some(ChunkId([head; 32])),
                 ..PassProgress::default()
             }
-            .done()
+            .done_fraction()
         };
         assert!(
-            PassProgress::default().done() == 0.0
+            PassProgress::default().done_fraction() == 0.0
                 && (done(0x80) - 0.5).abs() < 0.01
                 && (done(0xff) - 1.0).abs() < 0.01
         );

@@ -9,11 +9,11 @@ use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
 /// Weight of the newest step in the exponential moving average.
-const WEIGHT: f64 = 0.125;
+const AVERAGE_WEIGHT: f64 = 0.125;
 /// Factor applied to the delay when the I/O pool is fully busy.
 const BUSY_FACTOR: f64 = 8.0;
 /// Fraction of the remaining time to plan for. The rest is a margin for interruptions.
-const PLANNED: f64 = 0.8;
+const PLANNED_TIME_FRACTION: f64 = 0.8;
 /// Maximum delay, which bounds the age of the reported progress.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Window over which the rate is measured.
@@ -52,7 +52,7 @@ impl ScrubRate {
 pub(super) struct ScrubPacer {
     tranquility: f64,
     /// Average time of a step in seconds.
-    average: Option<f64>,
+    average_step_s: Option<f64>,
     samples: VecDeque<(Instant, u64, f64)>,
 }
 
@@ -60,35 +60,35 @@ impl ScrubPacer {
     pub(super) fn new(tranquility: f64) -> Self {
         Self {
             tranquility,
-            average: None,
+            average_step_s: None,
             samples: VecDeque::new(),
         }
     }
 
     /// Records the duration of a step.
-    pub(super) fn step(&mut self, took: Duration) {
-        let took = took.as_secs_f64();
-        self.average = Some(
-            self.average
-                .map_or(took, |average| average + (took - average) * WEIGHT),
+    pub(super) fn record_step(&mut self, duration: Duration) {
+        let duration = duration.as_secs_f64();
+        self.average_step_s = Some(
+            self.average_step_s
+                .map_or(duration, |average| average + (duration - average) * AVERAGE_WEIGHT),
         );
     }
 
     /// Returns the delay before the next step. `busy` is the utilization of the I/O pool, 0 to 1.
-    pub(super) fn pause(&self, busy: f64, left: RemainingWork) -> Duration {
-        let average = self.average.unwrap_or(0.0);
-        let wanted =
+    pub(super) fn next_delay(&self, busy: f64, remaining: RemainingWork) -> Duration {
+        let average = self.average_step_s.unwrap_or(0.0);
+        let preferred_s =
             average * self.tranquility * (1.0 + (BUSY_FACTOR - 1.0) * busy.clamp(0.0, 1.0));
-        let allowed = left.time.map_or(f64::INFINITY, |time| {
-            (time.as_secs_f64() * PLANNED / left.chunks.max(1.0) - average).max(0.0)
+        let max_s = remaining.time.map_or(f64::INFINITY, |time| {
+            (time.as_secs_f64() * PLANNED_TIME_FRACTION / remaining.chunks.max(1.0) - average).max(0.0)
         });
-        Duration::try_from_secs_f64(wanted.min(allowed))
+        Duration::try_from_secs_f64(preferred_s.min(max_s))
             .unwrap_or(PAUSE_MAX)
             .min(PAUSE_MAX)
     }
 
     /// Records the progress of the pass.
-    pub(super) fn sample(&mut self, now: Instant, bytes: u64, done: f64) {
+    pub(super) fn record_progress(&mut self, now: Instant, bytes: u64, done: f64) {
         let is_new = self
             .samples
             .back()
@@ -129,29 +129,29 @@ mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
-    const FREE: RemainingWork = RemainingWork {
+    const NO_DEADLINE: RemainingWork = RemainingWork {
         chunks: 1000.0,
         time: None,
     };
 
     fn paced(step: Duration) -> ScrubPacer {
         let mut pace = ScrubPacer::new(4.0);
-        (0..50).for_each(|_| pace.step(step));
+        (0..50).for_each(|_| pace.record_step(step));
         pace
     }
 
     #[test]
     fn delay_scales_with_step_time_and_load() {
         assert_eq!(
-            ScrubPacer::new(4.0).pause(0.0, FREE),
+            ScrubPacer::new(4.0).next_delay(0.0, NO_DEADLINE),
             Duration::ZERO,
             "no step was recorded"
         );
         let pace = paced(10 * MS);
-        assert_eq!(pace.pause(0.0, FREE).as_millis(), 40);
-        assert_eq!(pace.pause(1.0, FREE).as_millis(), 320);
-        assert!(pace.pause(0.5, FREE) > pace.pause(0.25, FREE));
-        assert_eq!(paced(Duration::from_secs(100)).pause(0.0, FREE), PAUSE_MAX);
+        assert_eq!(pace.next_delay(0.0, NO_DEADLINE).as_millis(), 40);
+        assert_eq!(pace.next_delay(1.0, NO_DEADLINE).as_millis(), 320);
+        assert!(pace.next_delay(0.5, NO_DEADLINE) > pace.next_delay(0.25, NO_DEADLINE));
+        assert_eq!(paced(Duration::from_secs(100)).next_delay(0.0, NO_DEADLINE), PAUSE_MAX);
     }
 
     #[test]
@@ -162,17 +162,17 @@ mod tests {
             time: Some(Duration::from_secs(seconds)),
         };
         assert_eq!(
-            pace.pause(0.0, left(1000)).as_millis(),
+            pace.next_delay(0.0, left(1000)).as_millis(),
             40,
             "the deadline is far away"
         );
         assert_eq!(
-            pace.pause(1.0, left(25)).as_millis(),
+            pace.next_delay(1.0, left(25)).as_millis(),
             10,
             "20 ms per chunk, even under load"
         );
-        assert_eq!(pace.pause(0.0, left(10)), Duration::ZERO);
-        assert_eq!(pace.pause(0.0, left(0)), Duration::ZERO, "overdue");
+        assert_eq!(pace.next_delay(0.0, left(10)), Duration::ZERO);
+        assert_eq!(pace.next_delay(0.0, left(0)), Duration::ZERO, "overdue");
     }
 
     /// If the disk is fast enough, a pass meets its deadline under any foreground load.
@@ -187,13 +187,13 @@ mod tests {
             let mut pace = ScrubPacer::new(4.0);
             let mut left = Duration::from_secs(seconds);
             for n in 0..chunks {
-                pace.step(10 * MS);
+                pace.record_step(10 * MS);
                 let rest = RemainingWork {
                     chunks: f64::from(chunks - n),
                     time: Some(left),
                 };
                 left = left
-                    .checked_sub(10 * MS + pace.pause(busy, rest))
+                    .checked_sub(10 * MS + pace.next_delay(busy, rest))
                     .expect("in time");
             }
         }
@@ -207,17 +207,17 @@ mod tests {
         for second in 0..200_u32 {
             let factor = if second < 100 { 1 } else { 10 };
             let bytes = u64::from(second.min(100) + second.saturating_sub(100) * factor);
-            pace.sample(
+            pace.record_progress(
                 t0 + Duration::from_secs(second.into()),
                 bytes,
                 bytes as f64 / 2000.0,
             );
         }
-        let rate = pace.rate(t0 + Duration::from_secs(199)).expect("there");
+        let rate = pace.rate(t0 + Duration::from_secs(199)).expect("the value is present");
         assert!((rate.bytes_per_s - 10.0).abs() < 0.5, "{rate:?}");
         let eta = rate.eta(0.5).expect("has an ETA").as_secs();
         assert!((98..=102).contains(&eta), "{eta}");
-        let still = pace.rate(t0 + Duration::from_secs(400)).expect("there");
+        let still = pace.rate(t0 + Duration::from_secs(400)).expect("the value is present");
         assert!(still.bytes_per_s < 3.0, "the rate decays: {still:?}");
     }
 }

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Number of ids per listing.
-const IDS: usize = 512;
+const IDS_PER_LISTING: usize = 512;
 /// Retry delay after the volume could not be listed.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Retry delay after a failed checkpoint write. It spans several health windows, so that one bad
@@ -34,7 +34,7 @@ const SAVE_RETRY_DELAY: Duration = Duration::from_secs(60);
 #[derive(Default)]
 struct PrefetchedIds {
     ids: VecDeque<ChunkId>,
-    /// The id that precedes them.
+    /// The chunk id that precedes `ids`.
     after: Option<ChunkId>,
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn run(scrubber: &Arc<Scrubber>, node: &Arc<StorageNode>) {
             unsaved_chunks = 0;
             failed = error.map(|_| Instant::now());
         }
-        let delay = match scrubber.next(unix_now_ns()) {
+        let delay = match scrubber.next_step(unix_now_ns()) {
             ScrubStep::Sleep(delay) => delay,
             ScrubStep::Read(cursor) => match step(scrubber, node, cursor, &mut prefetched).await {
                 Ok(pause) => {
@@ -81,7 +81,8 @@ pub(super) async fn run(scrubber: &Arc<Scrubber>, node: &Arc<StorageNode>) {
         // Yields to other tasks even if the delay is zero.
         tokio::select! {
             () = sleep(delay) => {}
-            // Try to persist a command immediately, because its sender waits for that.
+            // Retry the save immediately after a command, because the leader waits until the
+            // command is persisted.
             () = scrubber.wake.notified() => failed = None,
         }
     }
@@ -115,9 +116,9 @@ pub(super) async fn save(scrubber: &Arc<Scrubber>, node: &StorageNode) -> Result
         })
         .await
         .inspect_err(|_| scrubber.state().unsaved = true)?;
-    let before = std::mem::replace(&mut scrubber.state().saved, checkpoint.last_command);
-    if before != checkpoint.last_command {
-        // The sender of the command waits until it is persisted.
+    let previous_command = std::mem::replace(&mut scrubber.state().saved_command, checkpoint.last_command);
+    if previous_command != checkpoint.last_command {
+        // The leader waits until the command is persisted.
         node.changes().wake();
     }
     Ok(())
@@ -142,7 +143,7 @@ async fn step(
         let ids = node
             .pool()
             .try_run(move || {
-                let ids = volume.with_engine(|engine| engine.ids(cursor, IDS))?;
+                let ids = volume.with_engine(|engine| engine.ids(cursor, IDS_PER_LISTING))?;
                 // An empty list ends the pass, unless the disk was unmounted or replaced.
                 if ids.is_empty() {
                     volume.check_mounted()?;
@@ -168,7 +169,7 @@ async fn step(
             volume.with_engine(|engine| engine.verify_or_quarantine(id, OnUnreadable::Fail))
         })
         .await?;
-    let took = started.elapsed();
+    let duration = started.elapsed();
     let bytes = match outcome {
         Ok(VerifyOutcome::Intact(info)) => Some(info.length),
         Ok(VerifyOutcome::Missing) => None,
@@ -187,7 +188,7 @@ async fn step(
             None
         }
     };
-    Ok(advance_cursor(scrubber, node, (cursor, id), bytes, took))
+    Ok(advance_cursor(scrubber, node, (cursor, id), bytes, duration))
 }
 
 /// Advances the cursor from `from` to `id`. Returns the delay before the next step.
@@ -196,10 +197,10 @@ fn advance_cursor(
     node: &StorageNode,
     (from, id): (Option<ChunkId>, ChunkId),
     bytes: Option<u32>,
-    took: Duration,
+    duration: Duration,
 ) -> Duration {
     let mut state = scrubber.state();
-    state.pace.step(took);
+    state.pace.record_step(duration);
     let Some(pass) = state
         .checkpoint
         .pass
@@ -214,7 +215,7 @@ fn advance_cursor(
         pass.bytes += u64::from(bytes);
     }
     let pass = *pass;
-    state.pace.sample(Instant::now(), pass.bytes, pass.done());
+    state.pace.record_progress(Instant::now(), pass.bytes, pass.done_fraction());
     let time = scrubber.deadline_ns(pass).map(|deadline| {
         Duration::from_nanos(u64::try_from(deadline.saturating_sub(unix_now_ns())).unwrap_or(0))
     });
@@ -222,10 +223,10 @@ fn advance_cursor(
         .volume
         .with_engine(|engine| Ok(engine.counts().0))
         .unwrap_or(0) as f64
-        * (1.0 - pass.done());
+        * (1.0 - pass.done_fraction());
     state
         .pace
-        .pause(node.pool().utilization(), RemainingWork { chunks, time })
+        .next_delay(node.pool().utilization(), RemainingWork { chunks, time })
 }
 
 /// Finishes the pass and schedules the next one.
@@ -292,7 +293,7 @@ mod tests {
         fs::remove_dir(&obstacle).expect("rmdir");
         let is_saved = async {
             while !scrubber.has_saved(1) {
-                node.changes().woken().await;
+                node.changes().wait_for_wake().await;
             }
         };
         tokio::select! {

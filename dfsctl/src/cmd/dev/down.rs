@@ -17,33 +17,33 @@ use super::{
     spec::{ClusterSpec, ProcessName},
     status::DevStatus,
 };
-use crate::{context::Context, error::CliError, format::counted, output::Output};
+use crate::{context::Context, error::CliError, format::pluralize, output::Output};
 
 /// How long a process may take to exit cleanly.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a killed process may take to disappear. Only an uninterruptible disk wait takes longer.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn run(context: &Context, place: &ClusterDirArgs) -> Result<(), CliError> {
-    let layout = ClusterDir::open(&place.dir)?;
+pub(super) fn run(context: &Context, dir_args: &ClusterDirArgs) -> Result<(), CliError> {
+    let layout = ClusterDir::open(&dir_args.dir)?;
     let _lock = layout.lock(context.out)?;
     let (layout, spec) = ClusterDir::open_existing(layout.dir())?;
-    let mut ended = 0;
+    let mut stopped_count = 0;
     for group in [vec![ProcessName::Mount], spec.storages(), spec.metas()] {
         let group: Vec<_> = group.into_iter().filter(|name| spec.has(*name)).collect();
-        ended += stop_all(&layout, &spec, &group, context.out)?;
+        stopped_count += stop_all(&layout, &spec, &group, context.out)?;
     }
     if context.out.json {
         return context
             .out
             .print_json(&DevStatus::new(context, &layout, &spec)?);
     }
-    match ended {
+    match stopped_count {
         _ if context.out.quiet => Ok(()),
         0 => context.out.line("no process was running"),
         n => context.out.line(format!(
             "stopped {}; the data is kept in {}",
-            counted(n, "process"),
+            pluralize(n, "process"),
             layout.dir().display()
         )),
     }
@@ -78,7 +78,7 @@ pub(super) fn stop_all(
         .iter()
         .flat_map(|(name, all)| all.iter().map(move |running| (name, running)))
     {
-        if !running.wait_gone(deadline) {
+        if !running.wait_for_exit(deadline) {
             out.warn(format!(
                 "{name} (pid {}) did not exit within {} s and was killed",
                 running.pid,
@@ -102,7 +102,7 @@ pub(super) fn stop_all(
 /// Kills a process and waits until it is gone.
 pub(super) fn kill(name: ProcessName, running: &RunningProcess) -> Result<(), CliError> {
     send(name, running, Signal::Kill)?;
-    if running.wait_gone(Instant::now() + KILL_TIMEOUT) {
+    if running.wait_for_exit(Instant::now() + KILL_TIMEOUT) {
         return Ok(());
     }
     Err(CliError::local(format!(
@@ -132,10 +132,10 @@ fn unmount(spec: &ClusterSpec) -> Result<(), CliError> {
         return Ok(());
     };
     let point = Path::new(point);
-    let left =
-        mounts::at(point).map_err(|error| CliError::io("cannot read the mount table", &error))?;
+    let remaining_mounts =
+        mounts::mounts_at(point).map_err(|error| CliError::io("cannot read the mount table", &error))?;
     // Another cluster may have been mounted there in the meantime.
-    if left.last().is_some_and(Mount::is_dfs) && mounts::is_dead(point, MOUNT_TIMEOUT) {
+    if remaining_mounts.last().is_some_and(Mount::is_dfs) && mounts::is_dead(point, MOUNT_TIMEOUT) {
         mounts::detach(point)
             .map_err(|error| CliError::io(format!("cannot unmount {}", point.display()), &error))?;
     }

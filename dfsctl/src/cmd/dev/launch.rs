@@ -27,7 +27,7 @@ pub(super) const MOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 const TAIL_LINES: usize = 20;
 /// How long a process may take to exit during a rollback.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Without a leader, a storage node counts as started once it has been responding for this long.
+/// Time for which a storage node must respond before it counts as started when there is no leader.
 const LEADERLESS_TIME: Duration = Duration::from_secs(3);
 
 /// Tracks the processes started by one command.
@@ -66,7 +66,7 @@ impl<'a> Launcher<'a> {
     }
 
     /// Starts the process if it is not running, and resumes it if it is paused.
-    pub(super) fn ensure(&mut self, spec: &ClusterSpec, name: ProcessName) -> Result<(), CliError> {
+    pub(super) fn ensure_running(&mut self, spec: &ClusterSpec, name: ProcessName) -> Result<(), CliError> {
         let running = spec
             .matcher(name, self.layout)
             .find_all(&self.layout.pid_file(name));
@@ -108,22 +108,22 @@ impl<'a> Launcher<'a> {
         }
     }
 
-    /// Polls `ready` until it returns true. `what` starts the error message, for example `mount did
-    /// not respond`.
+    /// Polls `ready` until it returns true. `timeout_message` starts the error message, for example
+    /// `mount did not respond`.
     fn wait_until(
         &mut self,
-        what: &str,
+        timeout_message: &str,
         mut ready: impl FnMut(Duration) -> bool,
     ) -> Result<(), CliError> {
-        let begin = Instant::now();
+        let start_time = Instant::now();
         loop {
-            let is_ready = ready(begin.elapsed());
+            let is_ready = ready(start_time.elapsed());
             // A process that is about to exit, for example because its node was removed, may
             // respond first.
             for (name, started) in &mut self.started {
-                if let Some(ended) = started.exit_status() {
-                    return Err(failed(
-                        format!("{name} exited during startup ({ended})"),
+                if let Some(exit_status) = started.exit_status() {
+                    return Err(startup_error(
+                        format!("{name} exited during startup ({exit_status})"),
                         *name,
                         started,
                     ));
@@ -133,14 +133,14 @@ impl<'a> Launcher<'a> {
                 return Ok(());
             }
             if Instant::now() >= self.deadline {
-                let message = format!("{what} before the timeout");
-                let waited_for = what.split(' ').next().unwrap_or_default();
+                let message = format!("{timeout_message} before the timeout");
+                let waited_for = timeout_message.split(' ').next().unwrap_or_default();
                 let started = self
                     .started
                     .iter()
                     .find(|(name, _)| name.to_string() == waited_for);
                 let mut failure = match started.or(self.started.last()) {
-                    Some((name, started)) => failed(message, *name, started),
+                    Some((name, started)) => startup_error(message, *name, started),
                     None => CliError::local(message),
                 };
                 failure.exit = ExitStatus::Unreachable;
@@ -230,10 +230,10 @@ impl<'a> Launcher<'a> {
 
 /// Whether a dfs file system is mounted at `point`.
 pub(super) fn is_mounted(point: &Path) -> bool {
-    mounts::at(point).is_ok_and(|mounts| mounts.last().is_some_and(Mount::is_dfs))
+    mounts::mounts_at(point).is_ok_and(|mounts| mounts.last().is_some_and(Mount::is_dfs))
 }
 
-fn failed(message: String, name: ProcessName, started: &ChildProcess) -> CliError {
+fn startup_error(message: String, name: ProcessName, started: &ChildProcess) -> CliError {
     let tail = started.log_tail(TAIL_LINES);
     let log = started.log.display();
     let tail = if tail.is_empty() {
@@ -249,7 +249,7 @@ fn failed(message: String, name: ProcessName, started: &ChildProcess) -> CliErro
 ///
 /// Returns the ports of all processes that will be started, reserved against other dfsctl
 /// processes.
-pub(super) fn check_ports(
+pub(super) fn reserve_ports(
     spec: &mut ClusterSpec,
     layout: &ClusterDir,
     names: &[ProcessName],
@@ -267,8 +267,8 @@ pub(super) fn check_ports(
         {
             continue;
         }
-        if let Some(own) = ReservedPort::take(port) {
-            reserved.push(own);
+        if let Some(reservation) = ReservedPort::try_reserve(port) {
+            reserved.push(reservation);
             continue;
         }
         let ProcessName::Storage(n) = *name else {
@@ -277,13 +277,13 @@ pub(super) fn check_ports(
                  -ltnp 'sport = :{port}'`, stop it, and try again"
             )));
         };
-        let taken: Vec<u16> = spec
+        let used_ports: Vec<u16> = spec
             .meta_ports
             .iter()
             .chain(&spec.storage_ports)
             .copied()
             .collect();
-        let fresh = ports::choose(1, &taken)
+        let fresh = ports::choose(1, &used_ports)
             .map_err(|error| CliError::io("cannot choose a port", &error))?;
         for fresh in fresh {
             out.warn(format!(
@@ -305,43 +305,43 @@ fn clear_mount_point(spec: &ClusterSpec, out: Output) -> Result<(), CliError> {
         return Ok(());
     };
     let point = Path::new(point);
-    let shown = point.display();
+    let display_path = point.display();
     let table =
-        mounts::at(point).map_err(|error| CliError::io("cannot read the mount table", &error))?;
+        mounts::mounts_at(point).map_err(|error| CliError::io("cannot read the mount table", &error))?;
     if let Some(other) = table.last() {
         if !other.is_dfs() {
             return Err(CliError::local(format!(
-                "{shown} has another file system mounted ({})",
+                "{display_path} has another file system mounted ({})",
                 other.kind
             ))
-            .hint(format!("run `umount {shown}`, or choose another --mount")));
+            .hint(format!("run `umount {display_path}`, or choose another --mount")));
         }
         if !mounts::is_dead(point, MOUNT_TIMEOUT) {
             return Err(
-                CliError::local(format!("another cluster is mounted at {shown}"))
-                    .hint(format!("run `umount {shown}`, or choose another --mount")),
+                CliError::local(format!("another cluster is mounted at {display_path}"))
+                    .hint(format!("run `umount {display_path}`, or choose another --mount")),
             );
         }
-        out.note(format!("unmounting {shown}, whose process has died"));
+        out.note(format!("unmounting {display_path}, whose process has died"));
         // A live mount may be below the dead one.
-        while mounts::at(point).is_ok_and(|left| left.last().is_some_and(Mount::is_dfs))
+        while mounts::mounts_at(point).is_ok_and(|remaining_mounts| remaining_mounts.last().is_some_and(Mount::is_dfs))
             && mounts::is_dead(point, MOUNT_TIMEOUT)
         {
             mounts::detach(point).map_err(|error| {
                 CliError::io(
-                    format!("cannot unmount {shown}, whose process has died"),
+                    format!("cannot unmount {display_path}, whose process has died"),
                     &error,
                 )
-                .hint(format!("run `umount -l {shown}` as root"))
+                .hint(format!("run `umount -l {display_path}` as root"))
             })?;
         }
     }
     match fs::create_dir_all(point) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(CliError::io(
-            format!("cannot create the mount point {shown}"),
+            format!("cannot create the mount point {display_path}"),
             &error,
         )),
-        _ if !point.is_dir() => Err(CliError::usage(format!("{shown} is not a directory"))),
+        _ if !point.is_dir() => Err(CliError::usage(format!("{display_path} is not a directory"))),
         _ => Ok(()),
     }
 }

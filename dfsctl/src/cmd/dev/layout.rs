@@ -82,14 +82,14 @@ pub(super) struct ClusterDir {
 impl ClusterDir {
     /// Opens the directory and creates it if it is missing.
     pub(super) fn create(dir: &Path) -> Result<Self, CliError> {
-        let shown = dir.display();
+        let display_path = dir.display();
         atomic_file::create_dir_all(dir)
-            .map_err(|error| CliError::io(format!("cannot create {shown}"), &error))?;
+            .map_err(|error| CliError::io(format!("cannot create {display_path}"), &error))?;
         let layout = Self::open(dir)?;
         for sub in ["data", "log", "run"] {
             let path = layout.dir.join(sub);
-            let made = atomic_file::create_dir_all(&path);
-            made.map_err(|error| {
+            let result = atomic_file::create_dir_all(&path);
+            result.map_err(|error| {
                 CliError::io(format!("cannot create {}", path.display()), &error)
             })?;
         }
@@ -112,7 +112,7 @@ impl ClusterDir {
         Ok(Self { dir })
     }
 
-    /// Opens the directory of an existing cluster and loads its plan.
+    /// Opens the directory of an existing cluster and loads its specification.
     pub(super) fn open_existing(dir: &Path) -> Result<(Self, ClusterSpec), CliError> {
         let layout = Self::open(dir)?;
         let spec =
@@ -235,7 +235,7 @@ mod tests {
     use crate::cmd::dev::spec::tests::spec;
 
     /// Sources the file in a real shell and returns the output of `script`.
-    fn sourced(spec: &ClusterSpec, programs: &Path, script: &str) -> String {
+    fn run_with_env_file(spec: &ClusterSpec, programs: &Path, script: &str) -> String {
         let dir = tempfile::tempdir().expect("tmp");
         let file = dir.path().join("env");
         fs::write(&file, env_text(spec, Some(programs))).expect("write");
@@ -256,15 +256,15 @@ mod tests {
         spec.mount = Some("/mnt/it's here".into());
         let programs = Path::new("/opt/my dfs");
         assert_eq!(
-            sourced(&spec, programs, "printf %s \"$DFS_META_ADDRS\""),
+            run_with_env_file(&spec, programs, "printf %s \"$DFS_META_ADDRS\""),
             "127.0.0.1:11001,127.0.0.1:11002"
         );
         assert_eq!(
-            sourced(&spec, programs, "printf %s \"$DFS_MOUNT\""),
+            run_with_env_file(&spec, programs, "printf %s \"$DFS_MOUNT\""),
             "/mnt/it's here"
         );
         assert_eq!(
-            sourced(&spec, programs, "printf %s \"$PATH\""),
+            run_with_env_file(&spec, programs, "printf %s \"$PATH\""),
             "/opt/my dfs:/bin:/usr/bin"
         );
     }
@@ -272,7 +272,7 @@ mod tests {
     #[test]
     fn env_file_unsets_stale_mount() {
         assert_eq!(
-            sourced(&spec(), Path::new("/x"), "printf %s \"${DFS_MOUNT-unset}\""),
+            run_with_env_file(&spec(), Path::new("/x"), "printf %s \"${DFS_MOUNT-unset}\""),
             "unset"
         );
     }

@@ -21,7 +21,7 @@ use dfs_daemon::mount_table::{self, Mount};
 ///
 /// # Errors
 /// The mount table cannot be read.
-pub(super) fn at(point: &Path) -> io::Result<Vec<Mount>> {
+pub(super) fn mounts_at(point: &Path) -> io::Result<Vec<Mount>> {
     Ok(mount_table::read()?
         .into_iter()
         .filter(|mount| mount.path == point)
@@ -77,11 +77,11 @@ pub(super) fn is_dead(point: &Path, timeout: Duration) -> bool {
 }
 
 /// Runs `check` in a thread, because it may block forever. Returns `false` after `timeout`.
-fn run_with_timeout(point: &Path, timeout: Duration, request: fn(&Path) -> bool) -> bool {
+fn run_with_timeout(point: &Path, timeout: Duration, check: fn(&Path) -> bool) -> bool {
     let (sender, receiver) = mpsc::channel();
     let point = point.to_owned();
     // The thread may hang in the kernel, so it is not joined. It ends with the process.
-    thread::spawn(move || sender.send(request(&point)));
+    thread::spawn(move || sender.send(check(&point)));
     receiver.recv_timeout(timeout).unwrap_or(false)
 }
 
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn the_root_is_mounted() {
-        assert!(!at(Path::new("/")).expect("reads").is_empty());
+        assert!(!mounts_at(Path::new("/")).expect("reads").is_empty());
         assert!(responds(Path::new("/"), Duration::from_secs(5)));
         assert!(!is_dead(Path::new("/"), Duration::from_secs(5)));
     }

@@ -38,13 +38,13 @@ pub(super) struct ReservedPort {
 impl ReservedPort {
     /// Reserves `port`. Returns `None` if a process listens on it or another dfsctl has reserved
     /// it.
-    pub(super) fn take(port: u16) -> Option<Self> {
+    pub(super) fn try_reserve(port: u16) -> Option<Self> {
         let name = SocketAddr::from_abstract_name(format!("dfsctl-dev-port-{port}")).ok()?;
-        let mark = UnixListener::bind_addr(&name).ok()?;
+        let socket = UnixListener::bind_addr(&name).ok()?;
         TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?;
         Some(Self {
             port,
-            _socket: mark,
+            _socket: socket,
         })
     }
 
@@ -67,7 +67,7 @@ pub(super) fn choose(count: usize, taken: &[u16]) -> io::Result<Vec<ReservedPort
         }
         let port = rng.random_range(range.clone());
         if !taken.contains(&port) {
-            chosen.extend(ReservedPort::take(port));
+            chosen.extend(ReservedPort::try_reserve(port));
         }
     }
     Err(io::Error::new(
@@ -121,9 +121,9 @@ mod tests {
     fn a_port_is_reserved_while_the_value_lives() {
         let port = choose(1, &[]).expect("free port").remove(0);
         let number = port.port();
-        assert!(ReservedPort::take(number).is_none());
+        assert!(ReservedPort::try_reserve(number).is_none());
         drop(port);
-        assert!(ReservedPort::take(number).is_some());
+        assert!(ReservedPort::try_reserve(number).is_some());
     }
 
     #[test]
@@ -136,6 +136,6 @@ mod tests {
     #[test]
     fn a_bound_port_is_not_free() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind");
-        assert!(ReservedPort::take(listener.local_addr().expect("bound").port()).is_none());
+        assert!(ReservedPort::try_reserve(listener.local_addr().expect("bound").port()).is_none());
     }
 }

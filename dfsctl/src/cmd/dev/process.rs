@@ -71,8 +71,7 @@ impl Signal {
 }
 
 impl ProcessMatcher {
-    /// Whether a process with this command line is the one described. Each argument ends with a
-    /// NUL.
+    /// Whether `cmdline`, a list of NUL-terminated arguments, contains this matcher's arguments.
     fn matches(&self, cmdline: &[u8]) -> bool {
         let words: Vec<&[u8]> = cmdline.split(|b| *b == 0).collect();
         !self.arguments.is_empty()
@@ -90,7 +89,7 @@ impl ProcessMatcher {
             .ok()
             .and_then(|text| text.trim().parse().ok());
         hinted
-            .and_then(|pid| self.check(pid))
+            .and_then(|pid| self.match_pid(pid))
             .or_else(|| self.search())
     }
 
@@ -98,21 +97,21 @@ impl ProcessMatcher {
     /// supervisor and the serving process.
     pub(super) fn find_all(&self, pid_file: &Path) -> Vec<RunningProcess> {
         let mut all: Vec<RunningProcess> = self.find(pid_file).into_iter().collect();
-        let known = all.first().map(|first| first.pid);
+        let first_pid = all.first().map(|first| first.pid);
         for pid in pids() {
-            all.extend(self.check(pid).filter(|found| Some(found.pid) != known));
+            all.extend(self.match_pid(pid).filter(|found| Some(found.pid) != first_pid));
         }
         all
     }
 
     /// Searches all processes.
     fn search(&self) -> Option<RunningProcess> {
-        pids().find_map(|pid| self.check(pid))
+        pids().find_map(|pid| self.match_pid(pid))
     }
 
-    fn check(&self, pid: i32) -> Option<RunningProcess> {
-        let own = i32::try_from(std::process::id()).ok()?;
-        if pid <= 1 || pid == own {
+    fn match_pid(&self, pid: i32) -> Option<RunningProcess> {
+        let own_pid = i32::try_from(std::process::id()).ok()?;
+        if pid <= 1 || pid == own_pid {
             return None;
         }
         let pidfd = open_pidfd(pid);
@@ -158,7 +157,7 @@ impl RunningProcess {
     }
 
     /// Whether the process has ended. A zombie counts as ended.
-    pub(super) fn is_gone(&self) -> bool {
+    pub(super) fn has_exited(&self) -> bool {
         if let Some(fd) = &self.pidfd {
             let mut poll = libc::pollfd {
                 fd: fd.as_raw_fd(),
@@ -172,8 +171,8 @@ impl RunningProcess {
     }
 
     /// Waits until the process has ended. Returns `false` if it is still running at `deadline`.
-    pub(super) fn wait_gone(&self, deadline: Instant) -> bool {
-        while !self.is_gone() {
+    pub(super) fn wait_for_exit(&self, deadline: Instant) -> bool {
+        while !self.has_exited() {
             if Instant::now() >= deadline {
                 return false;
             }
@@ -328,11 +327,11 @@ fn tail(log: &Path, from: u64, count: usize) -> io::Result<Vec<String>> {
 
 /// Finds a program by one of its names, next to dfsctl or in `PATH`.
 pub(in crate::cmd) fn find_program(names: &[&str]) -> Option<PathBuf> {
-    let own = std::env::current_exe()
+    let exe_dir = std::env::current_exe()
         .ok()
         .and_then(|exe| exe.parent().map(Path::to_owned));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories: Vec<PathBuf> = own
+    let directories: Vec<PathBuf> = exe_dir
         .into_iter()
         .chain(std::env::split_paths(&path))
         .collect();
@@ -370,7 +369,7 @@ pub(super) fn shell_quote(word: &OsStr) -> OsString {
 mod tests {
     use super::*;
 
-    fn sleeper(dir: &Path, mark: &str) -> (ChildProcess, ProcessMatcher, PathBuf) {
+    fn start_sleeper(dir: &Path, mark: &str) -> (ChildProcess, ProcessMatcher, PathBuf) {
         // With `sh -c SCRIPT ARG0 ARG...`, the arguments appear in the command line but have no
         // effect.
         let arguments = ["-c", "sleep 60; :", "sh", "--data-dir", mark]
@@ -382,35 +381,35 @@ mod tests {
         };
         let pid_file = dir.join("x.pid");
         let started = start(&program, dir, &dir.join("x.log"), &pid_file).expect("starts");
-        let identity = ProcessMatcher {
+        let matcher = ProcessMatcher {
             arguments: vec!["--data-dir".into(), mark.into()],
         };
-        (started, identity, pid_file)
+        (started, matcher, pid_file)
     }
 
     #[test]
     fn a_process_is_found_by_its_pid_file_and_without_it() {
         let dir = tempfile::tempdir().expect("tmp");
         let mark = dir.path().join("d").display().to_string();
-        let (mut started, identity, pid_file) = sleeper(dir.path(), &mark);
+        let (mut started, matcher, pid_file) = start_sleeper(dir.path(), &mark);
         let pid = i32::try_from(started.child.id()).expect("small");
         // The command line changes only with exec, shortly after the fork.
         let deadline = Instant::now() + Duration::from_secs(5);
-        while identity.find(&pid_file).is_none() && Instant::now() < deadline {
+        while matcher.find(&pid_file).is_none() && Instant::now() < deadline {
             thread::sleep(POLL_INTERVAL);
         }
-        assert_eq!(identity.find(&pid_file).expect("by file").pid, pid);
+        assert_eq!(matcher.find(&pid_file).expect("found through the pid file").pid, pid);
         fs::remove_file(&pid_file).expect("remove");
-        assert_eq!(identity.find(&pid_file).expect("by search").pid, pid);
+        assert_eq!(matcher.find(&pid_file).expect("found by searching /proc").pid, pid);
         started.terminate();
         started.reap(Instant::now() + Duration::from_secs(5));
-        assert!(identity.find(&pid_file).is_none());
+        assert!(matcher.find(&pid_file).is_none());
     }
 
     #[test]
     fn reused_pid_does_not_match() {
         let dir = tempfile::tempdir().expect("tmp");
-        let (mut started, _, pid_file) = sleeper(dir.path(), "/somebody/else");
+        let (mut started, _, pid_file) = start_sleeper(dir.path(), "/somebody/else");
         let ours = ProcessMatcher {
             arguments: vec!["--data-dir".into(), "/ours".into()],
         };
@@ -419,7 +418,7 @@ mod tests {
             "the pid file names a process with other arguments"
         );
         fs::write(&pid_file, "1\n").expect("write");
-        assert!(ours.find(&pid_file).is_none(), "init is never ours");
+        assert!(ours.find(&pid_file).is_none(), "pid 1 never matches");
         fs::write(&pid_file, "-1\n").expect("write");
         assert!(
             ours.find(&pid_file).is_none(),
@@ -433,10 +432,10 @@ mod tests {
     fn pause_resume_and_kill() {
         let dir = tempfile::tempdir().expect("tmp");
         let mark = dir.path().join("p").display().to_string();
-        let (mut started, identity, pid_file) = sleeper(dir.path(), &mark);
+        let (mut started, matcher, pid_file) = start_sleeper(dir.path(), &mark);
         let until = |paused: bool| {
             let deadline = Instant::now() + Duration::from_secs(5);
-            while identity
+            while matcher
                 .find(&pid_file)
                 .is_none_or(|running| running.paused != paused)
             {
@@ -446,29 +445,29 @@ mod tests {
                 );
                 thread::sleep(POLL_INTERVAL);
             }
-            identity.find(&pid_file).expect("runs")
+            matcher.find(&pid_file).expect("runs")
         };
         until(false).signal(Signal::Pause).expect("signal");
         until(true).signal(Signal::Resume).expect("signal");
         let running = until(false);
         running.signal(Signal::Kill).expect("signal");
         assert!(
-            running.wait_gone(Instant::now() + Duration::from_secs(5)),
+            running.wait_for_exit(Instant::now() + Duration::from_secs(5)),
             "a zombie counts as gone"
         );
-        assert!(running.signal(Signal::Kill).is_ok(), "already exited");
+        assert!(running.signal(Signal::Kill).is_ok(), "signalling an exited process succeeds");
         assert!(started.exit_status().is_some());
     }
 
     #[test]
     fn part_of_an_argument_is_no_match() {
-        let identity = ProcessMatcher {
+        let matcher = ProcessMatcher {
             arguments: vec!["--data-dir".into(), "/d/storage-1".into()],
         };
-        assert!(identity.matches(b"dfs-storage\0--data-dir\0/d/storage-1\0--rack\0r\0"));
-        assert!(!identity.matches(b"dfs-storage\0--data-dir\0/d/storage-11\0"));
-        assert!(!identity.matches(b"dfs-storage\0--data-dir\0x\0/d/storage-1\0"));
-        assert!(!identity.matches(b""));
+        assert!(matcher.matches(b"dfs-storage\0--data-dir\0/d/storage-1\0--rack\0r\0"));
+        assert!(!matcher.matches(b"dfs-storage\0--data-dir\0/d/storage-11\0"));
+        assert!(!matcher.matches(b"dfs-storage\0--data-dir\0x\0/d/storage-1\0"));
+        assert!(!matcher.matches(b""));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use dfs_daemon::atomic_file::DirLock;
 use super::{
     ProcessArgs,
     down::{kill as kill_running, send, stop_all},
-    launch::{Launcher, check_ports},
+    launch::{Launcher, reserve_ports},
     layout::{ClusterDir, Executables},
     probe::Probe,
     process::{RunningProcess, Signal},
@@ -28,14 +28,14 @@ struct LockedProcess {
 }
 
 impl LockedProcess {
-    fn new(context: &Context, one: &ProcessArgs) -> Result<Self, CliError> {
-        let layout = ClusterDir::open(&one.cluster.dir)?;
+    fn new(context: &Context, args: &ProcessArgs) -> Result<Self, CliError> {
+        let layout = ClusterDir::open(&args.cluster.dir)?;
         let lock = layout.lock(context.out)?;
         let (layout, spec) = ClusterDir::open_existing(layout.dir())?;
-        if !spec.has(one.name) {
+        if !spec.has(args.name) {
             let names: Vec<_> = spec.names().iter().map(ToString::to_string).collect();
-            let error = CliError::not_found(format!("the cluster has no process {}", one.name));
-            return Err(match one.name {
+            let error = CliError::not_found(format!("the cluster has no process {}", args.name));
+            return Err(match args.name {
                 ProcessName::Mount => error.hint("run `dfsctl dev up --mount PATH` to add a mount"),
                 _ => error.hint(format!("its processes are {}", names.join(", "))),
             });
@@ -43,7 +43,7 @@ impl LockedProcess {
         Ok(Self {
             layout,
             spec,
-            name: one.name,
+            name: args.name,
             _lock: lock,
         })
     }
@@ -89,8 +89,8 @@ impl LockedProcess {
     }
 }
 
-pub(super) fn start(context: &Context, one: &ProcessArgs) -> Result<(), CliError> {
-    let mut target = LockedProcess::new(context, one)?;
+pub(super) fn start(context: &Context, args: &ProcessArgs) -> Result<(), CliError> {
+    let mut target = LockedProcess::new(context, args)?;
     let name = target.name;
     if let Some(running) = target.running().filter(|running| !running.paused) {
         return target.report(
@@ -98,7 +98,7 @@ pub(super) fn start(context: &Context, one: &ProcessArgs) -> Result<(), CliError
             format!("{name} is already running (pid {})", running.pid),
         );
     }
-    let reserved = check_ports(&mut target.spec, &target.layout, &[name], context.out)?;
+    let reserved = reserve_ports(&mut target.spec, &target.layout, &[name], context.out)?;
     target.spec.served = true;
     target.spec.save(&target.layout.spec_file())?;
     let programs = Executables::find(name == ProcessName::Mount)?;
@@ -125,11 +125,11 @@ fn start_and_wait(
     layout: &ClusterDir,
     name: ProcessName,
 ) -> Result<(), CliError> {
-    launch.ensure(spec, name)?;
+    launch.ensure_running(spec, name)?;
     let probe = Probe::new(context, spec)?;
     match name {
         ProcessName::Meta(_) => {
-            let up = spec
+            let running_count = spec
                 .metas()
                 .iter()
                 .filter(|n| {
@@ -138,7 +138,7 @@ fn start_and_wait(
                         .is_some()
                 })
                 .count();
-            if up * 2 > spec.meta_ports.len() {
+            if running_count * 2 > spec.meta_ports.len() {
                 launch.wait_for_leader(spec, &probe, &[name])
             } else {
                 context.out.note(
@@ -153,16 +153,16 @@ fn start_and_wait(
     }
 }
 
-pub(super) fn stop(context: &Context, one: &ProcessArgs) -> Result<(), CliError> {
-    let target = LockedProcess::new(context, one)?;
+pub(super) fn stop(context: &Context, args: &ProcessArgs) -> Result<(), CliError> {
+    let target = LockedProcess::new(context, args)?;
     match stop_all(&target.layout, &target.spec, &[target.name], context.out)? {
         0 => target.report(context, format!("{} was not running", target.name)),
         _ => target.report(context, format!("{} has stopped", target.name)),
     }
 }
 
-pub(super) fn kill(context: &Context, one: &ProcessArgs) -> Result<(), CliError> {
-    let target = LockedProcess::new(context, one)?;
+pub(super) fn kill(context: &Context, args: &ProcessArgs) -> Result<(), CliError> {
+    let target = LockedProcess::new(context, args)?;
     target.require_running()?;
     // For a mount, the supervisor is killed first, so that it cannot restart the serving process.
     for running in target.all_running() {
@@ -172,8 +172,8 @@ pub(super) fn kill(context: &Context, one: &ProcessArgs) -> Result<(), CliError>
     target.report(context, format!("{} was killed", target.name))
 }
 
-pub(super) fn pause(context: &Context, one: &ProcessArgs) -> Result<(), CliError> {
-    let target = LockedProcess::new(context, one)?;
+pub(super) fn pause(context: &Context, args: &ProcessArgs) -> Result<(), CliError> {
+    let target = LockedProcess::new(context, args)?;
     target.require_running()?;
     target
         .all_running()
@@ -182,8 +182,8 @@ pub(super) fn pause(context: &Context, one: &ProcessArgs) -> Result<(), CliError
     target.report(context, format!("{} is paused", target.name))
 }
 
-pub(super) fn resume(context: &Context, one: &ProcessArgs) -> Result<(), CliError> {
-    let target = LockedProcess::new(context, one)?;
+pub(super) fn resume(context: &Context, args: &ProcessArgs) -> Result<(), CliError> {
+    let target = LockedProcess::new(context, args)?;
     target.require_running()?;
     target
         .all_running()

@@ -18,7 +18,7 @@ use super::{
     ports::{self, ReservedPort},
     process::ProcessMatcher,
 };
-use crate::{error::CliError, format::counted, output::Output};
+use crate::{error::CliError, format::pluralize, output::Output};
 
 /// Version of the file format. Other versions are rejected.
 const VERSION: u32 = 1;
@@ -147,12 +147,12 @@ impl ProcessOptions {
                 .as_deref()
                 .map_or(Ok(default), str::parse::<HumanDuration>)
         };
-        let bad = |error| CliError::local(format!("cluster.json has an invalid time: {error}"));
+        let invalid_time_error = |error| CliError::local(format!("cluster.json has an invalid time: {error}"));
         // These are the defaults of dfs-meta.
         let heartbeat =
-            time(&self.heartbeat, HumanDuration(Duration::from_secs(3))).map_err(bad)?;
-        let suspect = time(&self.suspect, HumanDuration(Duration::from_secs(10))).map_err(bad)?;
-        let dead = time(&self.dead, HumanDuration(Duration::from_secs(30))).map_err(bad)?;
+            time(&self.heartbeat, HumanDuration(Duration::from_secs(3))).map_err(invalid_time_error)?;
+        let suspect = time(&self.suspect, HumanDuration(Duration::from_secs(10))).map_err(invalid_time_error)?;
+        let dead = time(&self.dead, HumanDuration(Duration::from_secs(30))).map_err(invalid_time_error)?;
         if heartbeat.0.is_zero() || suspect.0 < heartbeat.0 * 2 {
             let message = format!(
                 "--suspect-timeout {suspect} must be at least twice --heartbeat-interval {heartbeat}"
@@ -211,11 +211,11 @@ impl ClusterSpec {
     ) -> Result<(Self, Vec<ReservedPort>), CliError> {
         let metas = args.meta_nodes.unwrap_or(1) as usize;
         let storages = args.storage_nodes.unwrap_or(3);
-        let wanted = args.replication.unwrap_or(3);
-        if wanted > storages {
-            let nodes = counted(storages.into(), "storage node");
+        let requested_replication = args.replication.unwrap_or(3);
+        if requested_replication > storages {
+            let nodes = pluralize(storages.into(), "storage node");
             out.note(format!(
-                "the replication factor is {storages} instead of {wanted}, because the \
+                "the replication factor is {storages} instead of {requested_replication}, because the \
                  cluster has only {nodes}"
             ));
         }
@@ -235,13 +235,13 @@ impl ClusterSpec {
         options.check()?;
         let reserved = ports::choose(metas + storages as usize, &[]);
         let reserved = reserved.map_err(|error| CliError::io("cannot choose ports", &error))?;
-        let all: Vec<u16> = reserved.iter().map(ReservedPort::port).collect();
+        let port_numbers: Vec<u16> = reserved.iter().map(ReservedPort::port).collect();
         let spec = Self {
             version: VERSION,
             served: false,
-            replication: wanted.min(storages),
-            meta_ports: all[..metas].to_vec(),
-            storage_ports: all[metas..].to_vec(),
+            replication: requested_replication.min(storages),
+            meta_ports: port_numbers[..metas].to_vec(),
+            storage_ports: port_numbers[metas..].to_vec(),
             disks: args.disks.unwrap_or(1),
             mount: mount_point(args)?,
             options,
@@ -376,18 +376,18 @@ impl ClusterSpec {
         executable: PathBuf,
     ) -> CommandLine {
         let mut words: Vec<OsString> = vec![];
-        let mut pair = |key: &str, value: OsString| words.extend([key.into(), value]);
+        let mut push_flag = |key: &str, value: OsString| words.extend([key.into(), value]);
         let options = &self.options;
         match name {
             ProcessName::Meta(_) => {
-                self.node_arguments(name, layout, &mut pair);
+                self.node_arguments(name, layout, &mut push_flag);
                 let peers = self.metas().into_iter().zip(self.meta_addresses());
                 let peers: Vec<_> = peers
                     .map(|(peer, address)| format!("{peer}={address}"))
                     .collect();
-                pair("--peers", peers.join(",").into());
-                pair("--replication", self.replication.to_string().into());
-                pair(
+                push_flag("--peers", peers.join(",").into());
+                push_flag("--replication", self.replication.to_string().into());
+                push_flag(
                     "--write-quorum",
                     (self.replication / 2 + 1).to_string().into(),
                 );
@@ -398,16 +398,16 @@ impl ClusterSpec {
                 ];
                 for (key, time) in times {
                     if let Some(time) = time {
-                        pair(key, time.into());
+                        push_flag(key, time.into());
                     }
                 }
                 words.extend(options.meta_args.iter().map(Into::into));
             }
             ProcessName::Storage(_) => {
-                self.node_arguments(name, layout, &mut pair);
-                pair("--meta", self.meta_addresses().join(",").into());
+                self.node_arguments(name, layout, &mut push_flag);
+                push_flag("--meta", self.meta_addresses().join(",").into());
                 if let Some(capacity) = &options.capacity {
-                    pair("--capacity", capacity.into());
+                    push_flag("--capacity", capacity.into());
                 }
                 words.extend(options.storage_args.iter().map(Into::into));
             }
@@ -429,13 +429,13 @@ impl ClusterSpec {
         &self,
         name: ProcessName,
         layout: &ClusterDir,
-        pair: &mut impl FnMut(&str, OsString),
+        push_flag: &mut impl FnMut(&str, OsString),
     ) {
         let address = self.address(name).unwrap_or_default();
-        pair("--name", name.to_string().into());
-        pair("--listen", address.clone().into());
-        pair("--advertise", address.into());
-        pair("--data-dir", self.data_dirs(name, layout));
+        push_flag("--name", name.to_string().into());
+        push_flag("--listen", address.clone().into());
+        push_flag("--advertise", address.into());
+        push_flag("--data-dir", self.data_dirs(name, layout));
     }
 }
 
@@ -446,9 +446,9 @@ fn mount_point(args: &UpArgs) -> Result<Option<String>, CliError> {
     let Some(path) = &args.mount else {
         return Ok(None);
     };
-    let shown = path.display();
+    let display_path = path.display();
     let fail =
-        |error: &io::Error| CliError::io(format!("cannot use {shown} as mount point"), error);
+        |error: &io::Error| CliError::io(format!("cannot use {display_path} as mount point"), error);
     let absolute = std::path::absolute(path).map_err(|error| fail(&error))?;
     // readlink(2) on a mount point does not involve the mounted file system.
     let absolute = match fs::read_link(&absolute) {
@@ -468,7 +468,7 @@ fn mount_point(args: &UpArgs) -> Result<Option<String>, CliError> {
         .into_os_string()
         .into_string()
         .map(Some)
-        .map_err(|_| CliError::usage(format!("{shown}: the path must be UTF-8")))
+        .map_err(|_| CliError::usage(format!("{display_path}: the path must be UTF-8")))
 }
 
 #[cfg(test)]

@@ -76,7 +76,7 @@ impl DevStatus {
             .into_iter()
             .map(|name| ProcessStatus::new(layout, spec, name))
             .collect();
-        let runs = |name: &str| {
+        let is_running = |name: &str| {
             processes
                 .iter()
                 .any(|process| process.name == name && process.state == ProcessState::Running)
@@ -85,7 +85,7 @@ impl DevStatus {
             let mounted = is_mounted(Path::new(&path));
             // Without a running process, the probe would only time out.
             let responds = mounted
-                && runs("mount")
+                && is_running("mount")
                 && mounts::responds(Path::new(&path), Duration::from_secs(2));
             MountStatus {
                 path,
@@ -93,7 +93,7 @@ impl DevStatus {
                 responding: responds,
             }
         });
-        let any_meta = spec.metas().iter().any(|name| runs(&name.to_string()));
+        let any_meta = spec.metas().iter().any(|name| is_running(&name.to_string()));
         let leader = if any_meta {
             Probe::new(context, spec)?
                 .cluster()
@@ -125,11 +125,11 @@ impl DevStatus {
             ("LOG", Align::Left),
         ]);
         for process in &self.processes {
-            let leads = self.leader.as_ref() == Some(&process.name);
+            let is_leader = self.leader.as_ref() == Some(&process.name);
             table.row(vec![
                 process.name.clone(),
                 match process.state {
-                    ProcessState::Running if leads => "running, leader".into(),
+                    ProcessState::Running if is_leader => "running, leader".into(),
                     ProcessState::Running => "running".into(),
                     ProcessState::Paused => "PAUSED".into(),
                     ProcessState::Dead => "DEAD".into(),
@@ -180,8 +180,8 @@ impl ProcessStatus {
 
 /// # Errors
 /// Also fails if a process is not running, which sets the exit code.
-pub(super) fn run(context: &Context, place: &ClusterDirArgs) -> Result<(), CliError> {
-    let (layout, spec) = ClusterDir::open_existing(&place.dir)?;
+pub(super) fn run(context: &Context, dir_args: &ClusterDirArgs) -> Result<(), CliError> {
+    let (layout, spec) = ClusterDir::open_existing(&dir_args.dir)?;
     let report = DevStatus::new(context, &layout, &spec)?;
     if context.out.json {
         context.out.print_json(&report)?;

@@ -5,7 +5,7 @@ use std::{path::Path, time::Instant};
 
 use super::{
     UpArgs,
-    launch::{Launcher, check_ports},
+    launch::{Launcher, reserve_ports},
     layout::{ClusterDir, Executables},
     ports::ReservedPort,
     probe::Probe,
@@ -13,12 +13,12 @@ use super::{
     spec::{ClusterSpec, ProcessName},
     status::DevStatus,
 };
-use crate::{context::Context, error::CliError, format::counted, status::ClusterStatus};
+use crate::{context::Context, error::CliError, format::pluralize, status::ClusterStatus};
 
 /// # Errors
 /// The cluster did not start. All processes started by this call are stopped again.
 pub(super) fn run(context: &Context, args: &UpArgs) -> Result<(), CliError> {
-    let begin = Instant::now();
+    let start_time = Instant::now();
     let layout = ClusterDir::create(&args.cluster.dir)?;
     let _lock = layout.lock(context.out)?;
     let (mut spec, reserved) = spec(context, &layout, args)?;
@@ -36,12 +36,12 @@ pub(super) fn run(context: &Context, args: &UpArgs) -> Result<(), CliError> {
         Err(error) => {
             launch.roll_back();
             let logs = layout.dir().join("log");
-            let stopped = format!(
+            let rollback_hint = format!(
                 "the started processes were stopped again; their logs are in {}",
                 logs.display()
             );
             return Err(if error.hint.is_none() {
-                error.hint(stopped)
+                error.hint(rollback_hint)
             } else {
                 error
             });
@@ -57,7 +57,7 @@ pub(super) fn run(context: &Context, args: &UpArgs) -> Result<(), CliError> {
     }
     context
         .out
-        .lines(&summary_lines(&layout, &spec, &status, begin))
+        .lines(&summary_lines(&layout, &spec, &status, start_time))
 }
 
 /// Loads or creates the specification, and reserves the ports of the processes to start.
@@ -76,45 +76,45 @@ fn spec(
         }
         return ClusterSpec::create(args, context.out);
     };
-    let runs = |name: &ProcessName| {
+    let is_running = |name: &ProcessName| {
         spec.matcher(*name, layout)
             .find(&layout.pid_file(*name))
             .is_some()
     };
-    let any_runs = spec.names().iter().any(runs);
-    if !spec.served && !any_runs {
+    let any_running = spec.names().iter().any(is_running);
+    if !spec.served && !any_running {
         layout.clear_data()?;
         return ClusterSpec::create(args, context.out);
     }
     let mount = spec.mount.clone();
-    let mount_runs = mount.is_some() && runs(&ProcessName::Mount);
+    let mount_running = mount.is_some() && is_running(&ProcessName::Mount);
     let changed = spec.merge_args(args, layout.dir())?;
-    if mount_runs && spec.mount != mount {
+    if mount_running && spec.mount != mount {
         let mounted = mount.unwrap_or_default();
         return Err(
             CliError::local(format!("the cluster is mounted at {mounted}"))
                 .hint("run `dfsctl dev stop mount` first to mount it elsewhere"),
         );
     }
-    if changed && any_runs {
+    if changed && any_running {
         context.out.note(
             "the new options apply only to processes started from now on; run `dev down` and \
              `dev up` to apply them to all",
         );
     }
     let names = spec.names();
-    let reserved = check_ports(&mut spec, layout, &names, context.out)?;
+    let reserved = reserve_ports(&mut spec, layout, &names, context.out)?;
     Ok((spec, reserved))
 }
 
 /// Rejects a mount point that would hide the cluster's own files.
 fn check_mount_point(point: &Path, layout: &ClusterDir) -> Result<(), CliError> {
-    let own = [
+    let cluster_dirs = [
         layout.dir().join("data"),
         layout.dir().join("run"),
         layout.dir().join("log"),
     ];
-    if layout.dir().starts_with(point) || own.iter().any(|dir| point.starts_with(dir)) {
+    if layout.dir().starts_with(point) || cluster_dirs.iter().any(|dir| point.starts_with(dir)) {
         return Err(CliError::usage(format!(
             "a mount at {} would hide the cluster's own files",
             point.display()
@@ -132,7 +132,7 @@ fn bring_up(
     let metas = spec.metas();
     let storages = spec.storages();
     for name in &metas {
-        launch.ensure(spec, *name)?;
+        launch.ensure_running(spec, *name)?;
     }
     let probe = Probe::new(context, spec)?;
     launch.wait_for_leader(spec, &probe, &metas)?;
@@ -140,11 +140,11 @@ fn bring_up(
     // and their data must then be preserved.
     spec.mark_served(layout)?;
     for name in &storages {
-        launch.ensure(spec, *name)?;
+        launch.ensure_running(spec, *name)?;
     }
     launch.wait_for_storage_nodes(spec, &probe, &storages, true)?;
     if spec.mount.is_some() {
-        launch.ensure(spec, ProcessName::Mount)?;
+        launch.ensure_running(spec, ProcessName::Mount)?;
         launch.wait_for_mount(spec)?;
     }
     probe
@@ -156,17 +156,17 @@ fn summary_lines(
     layout: &ClusterDir,
     spec: &ClusterSpec,
     status: &ClusterStatus,
-    begin: Instant,
+    start_time: Instant,
 ) -> Vec<String> {
     let show = |path: &Path| shell_quote(path.as_os_str()).to_string_lossy().into_owned();
     let leader = status.meta.leader.as_deref().unwrap_or("unknown");
     let mut lines = vec![format!(
         "the cluster in {} is ready: {} (leader {leader}), {}, {} [{:.1} s]",
         show(layout.dir()),
-        counted(spec.meta_ports.len() as u64, "metadata node"),
-        counted(spec.storage_ports.len() as u64, "storage node"),
-        counted(spec.replication.into(), "replica"),
-        begin.elapsed().as_secs_f64()
+        pluralize(spec.meta_ports.len() as u64, "metadata node"),
+        pluralize(spec.storage_ports.len() as u64, "storage node"),
+        pluralize(spec.replication.into(), "replica"),
+        start_time.elapsed().as_secs_f64()
     )];
     if let Some(mount) = &spec.mount {
         lines.push(format!("it is mounted at {}", show(Path::new(mount))));
@@ -201,7 +201,7 @@ mod tests {
         let layout = ClusterDir::create(dir.path()).expect("home");
         let inside = layout.dir().to_owned();
         assert!(check_mount_point(&inside, &layout).is_err());
-        assert!(check_mount_point(inside.parent().expect("has one"), &layout).is_err());
+        assert!(check_mount_point(inside.parent().expect("the directory has a parent"), &layout).is_err());
         assert!(check_mount_point(&inside.join("data/x"), &layout).is_err());
         assert!(check_mount_point(&inside.join("mnt"), &layout).is_ok());
     }

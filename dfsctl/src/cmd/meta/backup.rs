@@ -22,14 +22,14 @@ use crate::{
     cmd::{dev::find_program, trash::confirm},
     context::Context,
     error::CliError,
-    format::{Align, Table, bytes, counted},
+    format::{Align, Table, bytes, pluralize},
     output::Output,
 };
 
 const BUFFER_BYTES: usize = 1 << 20;
 
 pub(super) fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
-    let named = |error: io::Error| CliError::io(format!("cannot write {}", file.display()), &error);
+    let write_error = |error: io::Error| CliError::io(format!("cannot write {}", file.display()), &error);
     if file.as_os_str() == "-" || is_stdout(file) {
         return stream(context, io::stdout().lock(), |error| {
             CliError::stdout(&error)
@@ -42,12 +42,12 @@ pub(super) fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
         Ok(meta) if !meta.is_file() => {
             return stream(
                 context,
-                File::options().write(true).open(file).map_err(named)?,
-                named,
+                File::options().write(true).open(file).map_err(write_error)?,
+                write_error,
             );
         }
         // Keep a symbolic link and replace its target.
-        Ok(_) => &fs::canonicalize(file).map_err(named)?,
+        Ok(_) => &fs::canonicalize(file).map_err(write_error)?,
         Err(_) => file,
     };
     let tmp = atomic_file::tmp_sibling(file);
@@ -62,37 +62,37 @@ pub(super) fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
         }
     };
     failpoint::hit(Failpoint::BackupWritten);
-    atomic_file::rename(&tmp, file).map_err(named)?;
+    atomic_file::rename(&tmp, file).map_err(write_error)?;
     print(context.out, file, &header, length)
 }
 
 fn stream(
     context: &Context,
     out: impl Write,
-    failed: impl Fn(io::Error) -> CliError,
+    map_error: impl Fn(io::Error) -> CliError,
 ) -> Result<(), CliError> {
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
     context.with_client(async |dfs| Ok(dfs.admin().backup(|part| out.write_all(part)).await?))?;
-    out.flush().map_err(failed)
+    out.flush().map_err(map_error)
 }
 
 fn write(context: &Context, path: &Path) -> Result<(), CliError> {
-    let named = |error: io::Error| CliError::io(format!("cannot write {}", path.display()), &error);
+    let write_error = |error: io::Error| CliError::io(format!("cannot write {}", path.display()), &error);
     // A backup lists every file name. A leftover temporary file is removed because it may have a
     // wider mode.
-    atomic_file::remove_file(path).map_err(named)?;
+    atomic_file::remove_file(path).map_err(write_error)?;
     let file = File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(path)
-        .map_err(named)?;
+        .map_err(write_error)?;
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
     context.with_client(async |dfs| Ok(dfs.admin().backup(|part| out.write_all(part)).await?))?;
     let file = out
         .into_inner()
-        .map_err(|error| named(error.into_error()))?;
-    file.sync_all().map_err(named)
+        .map_err(|error| write_error(error.into_error()))?;
+    file.sync_all().map_err(write_error)
 }
 
 fn read(path: &Path) -> Result<(BackupHeader, u64), CliError> {
@@ -138,9 +138,9 @@ fn print(out: Output, file: &Path, header: &BackupHeader, length: u64) -> Result
         "contents",
         format!(
             "{}, {}, {}",
-            counted(header.inodes, "inode"),
-            counted(header.chunks, "chunk"),
-            counted(header.nodes, "storage node")
+            pluralize(header.inodes, "inode"),
+            pluralize(header.chunks, "chunk"),
+            pluralize(header.nodes, "storage node")
         ),
     );
     row(
@@ -155,7 +155,7 @@ fn print(out: Output, file: &Path, header: &BackupHeader, length: u64) -> Result
     if header.pending > 0 {
         row(
             "excluded",
-            format!("{} open for writing", counted(header.pending, "file")),
+            format!("{} open for writing", pluralize(header.pending, "file")),
         );
     }
     out.lines(&details.lines())
@@ -186,13 +186,13 @@ pub(super) fn restore_finish(context: &Context, dry_run: bool, yes: bool) -> Res
     let restored = context.with_client(async |dfs| {
         if !dry_run
             && !yes
-            && let Some(restored) = dfs.admin().finish_restore(true).await?
+            && let Some(restored) = dfs.admin().finish_backup_restore(true).await?
         {
-            let replicas = counted(restored.orphan_chunks, "orphan replica");
-            let what = format!("at least {replicas} written after the backup");
-            confirm(context.out, &what).await?;
+            let replicas = pluralize(restored.orphan_chunks, "orphan replica");
+            let description = format!("at least {replicas} written after the backup");
+            confirm(context.out, &description).await?;
         }
-        Ok(dfs.admin().finish_restore(dry_run).await?)
+        Ok(dfs.admin().finish_backup_restore(dry_run).await?)
     })?;
     if context.out.json {
         return context.out.print_json(
@@ -205,7 +205,7 @@ pub(super) fn restore_finish(context: &Context, dry_run: bool, yes: bool) -> Res
             .line("no restore is in progress; nothing was changed");
     };
     let as_of = format_utc(restored.as_of_ns);
-    let replicas = counted(restored.orphan_chunks, "orphan replica");
+    let replicas = pluralize(restored.orphan_chunks, "orphan replica");
     context.out.lines(&[
         format!(
             "the metadata reflects the state of {as_of} UTC; data written later exists only as \

@@ -16,12 +16,12 @@ pub(super) fn add(
 ) -> Result<(), CliError> {
     let out = context.out;
     let bar = bar(context);
-    let last = RefCell::new(String::new());
+    let last_step = RefCell::new(String::new());
     let step = |change: &MembershipProgress| {
         bar.set_message(change.step.clone());
         bar.set_length(change.target_index.max(1));
         bar.set_position(change.matched_index);
-        if last.replace(change.step.clone()) == change.step {
+        if last_step.replace(change.step.clone()) == change.step {
             return;
         }
         if out.json {
@@ -32,14 +32,14 @@ pub(super) fn add(
         }
     };
     let replaced = replaces.map(String::as_str);
-    let done = context.with_client(async |dfs| {
+    let result = context.with_client(async |dfs| {
         Ok(dfs
             .admin()
             .add_meta_node(name, address, replaced, step)
             .await?)
     });
     bar.finish_and_clear();
-    done.map_err(|error| match error.hint {
+    result.map_err(|error| match error.hint {
         Some(_) => error
             .hint("`dfsctl meta status` shows the progress; run the same command again to resume"),
         None => error,

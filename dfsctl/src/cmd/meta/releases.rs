@@ -37,20 +37,20 @@ pub(super) fn lines(nodes: &[&MetaStatusResponse]) -> Vec<String> {
             .collect::<Vec<_>>()
             .join(", ")
     };
-    let runs = releases
+    let version_lines = releases
         .iter()
         .map(|(version, names)| format!("dfs-meta {version} runs on {}", list(names)));
-    let mut lines: Vec<String> = runs.collect();
+    let mut lines: Vec<String> = version_lines.collect();
     let newest = nodes
         .iter()
         .map(|node| node.feature_version_max)
         .max()
         .unwrap_or(view.feature_version);
-    let old = nodes
+    let outdated_nodes = nodes
         .iter()
         .filter(|node| node.feature_version_max < newest)
         .map(|node| node.name.as_str());
-    let waiting: BTreeSet<&str> = old.chain(unresponsive).collect();
+    let waiting: BTreeSet<&str> = outdated_nodes.chain(unresponsive).collect();
     if view.feature_version < newest && !waiting.is_empty() {
         let feature_version = view.feature_version;
         let names = list(&waiting);

@@ -8,12 +8,12 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use dfs_tests::{Cluster, Output, bins, cluster, crash, files, process, wait};
 
-use super::{Case, builder, content, name};
+use super::{CrashFixture, builder, content, name};
 use crate::handles::appender;
 
 #[test]
 fn mount_crash_leaves_complete_file_or_none() -> Result<()> {
-    let mut case = Case::start(builder())?;
+    let mut case = CrashFixture::start(builder())?;
     case.write_many(2)?;
     // The chunk is stored but never committed, so it is deleted. The leader dies during the
     // deletion too.
@@ -21,8 +21,8 @@ fn mount_crash_leaves_complete_file_or_none() -> Result<()> {
     case.cluster.wait_alive(3)?;
     for point in ["create-acknowledged", "commit-chunks-stored"] {
         case.mount.arm(point)?;
-        let number = case.next;
-        case.next += 1;
+        let number = case.next_file_number;
+        case.next_file_number += 1;
         ensure!(
             files::write(&case.mount.join(name(number)), &content(number)).is_err(),
             "{point}: its mount was gone"
@@ -35,15 +35,15 @@ fn mount_crash_leaves_complete_file_or_none() -> Result<()> {
     }
     case.restart_after_crash("meta-1", "orphan-delete-scheduled")?;
     case.mount.arm("commit-acknowledged")?;
-    let number = case.next;
-    case.next += 1;
+    let number = case.next_file_number;
+    case.next_file_number += 1;
     ensure!(
         files::write(&case.mount.join(name(number)), &content(number)).is_err(),
-        "its mount was gone"
+        "the write must fail when the mount crashes"
     );
     case.mount.await_crash("commit-acknowledged")?;
     // The writer received no response, but the file was committed, so it must exist.
-    case.stored.push(number);
+    case.acknowledged.push(number);
     case.finish()
 }
 
@@ -51,14 +51,14 @@ fn mount_crash_leaves_complete_file_or_none() -> Result<()> {
 fn background_commit_is_atomic_across_mount_crash()
 -> Result<()> {
     let mut cluster = builder().start()?;
-    let mut dying = cluster.mount_with("commit_interval=1")?;
+    let mut crashing_mount = cluster.mount_with("commit_interval=1")?;
     let other = cluster.mount()?;
     files::write(&other.join("log"), b"old ")?;
     for (point, left) in [("commit-chunks-stored", "old "), ("commit-acknowledged", "old new ")] {
-        dying.arm(point)?;
-        let (mut tee, mut log) = appender(&dying.join("log"))?;
+        crashing_mount.arm(point)?;
+        let (mut tee, mut log) = appender(&crashing_mount.join("log"))?;
         log.write_all(b"new ")?;
-        dying.await_crash(point)?;
+        crashing_mount.await_crash(point)?;
         drop(log);
         tee.wait()?;
         wait::within(point, wait::SEEN_WITHIN, || {
@@ -70,7 +70,7 @@ fn background_commit_is_atomic_across_mount_crash()
 
 #[test]
 fn lost_response_is_replayed() -> Result<()> {
-    let mut case = Case::start(builder())?;
+    let mut case = CrashFixture::start(builder())?;
     // Files are created with O_EXCL, so a create that took effect twice would fail.
     for point in ["create-applied:3", "commit-applied:3"] {
         case.crash_under_load("meta-1", point)?;
@@ -80,9 +80,9 @@ fn lost_response_is_replayed() -> Result<()> {
 
 #[test]
 fn trash_restore_is_idempotent_after_lost_response() -> Result<()> {
-    let mut case = Case::start(builder().meta_flag("--trash-retention", "1h"))?;
+    let mut case = CrashFixture::start(builder().meta_flag("--trash-retention", "1h"))?;
     case.write_many(2)?;
-    let number = *case.stored.last().context("a file")?;
+    let number = *case.acknowledged.last().context("a file")?;
     fs::remove_file(case.mount.join(name(number)))?;
     case.cluster.arm("meta-1", "restore-applied")?;
     case.cluster.wait_alive(3)?;
@@ -132,18 +132,18 @@ impl Upload {
     }
 
     /// Runs until it dies at `point`.
-    fn dies(&self, cluster: &Cluster, point: &str) -> Result<()> {
-        dfsctl_dies(&self.args(cluster), point)
+    fn run_until_crash_at(&self, cluster: &Cluster, point: &str) -> Result<()> {
+        run_dfsctl_until_crash(&self.args(cluster), point)
     }
 
     /// Resumes the upload and returns the number of chunks that were not sent again.
     fn resume(&self, cluster: &Cluster) -> Result<u64> {
-        self.is_done(cluster, &dfsctl(&self.args(cluster))?)
+        self.verify_upload(cluster, &dfsctl(&self.args(cluster))?)
     }
 
     /// Checks the file that `dfsctl` reports as uploaded, and returns the number of chunks that
     /// were not sent again.
-    fn is_done(&self, cluster: &Cluster, output: &Output) -> Result<u64> {
+    fn verify_upload(&self, cluster: &Cluster, output: &Output) -> Result<u64> {
         ensure!(output.code == 0, "{output:?}");
         let done: serde_json::Value = serde_json::from_str(&output.stdout)?;
         let out = cluster.scratch()?.join("out");
@@ -154,11 +154,11 @@ impl Upload {
             "--out",
             &out.display().to_string(),
         ])?;
-        ensure!(files::sha256(&out)? == self.sha256, "another content");
+        ensure!(files::sha256(&out)? == self.sha256, "the downloaded content differs");
         fs::remove_file(out)?;
         ensure!(
             fs::read_dir(&self.manifests)?.next().is_none(),
-            "the manifest is left"
+            "the manifest was not deleted"
         );
         done["reused_chunks"]
             .as_u64()
@@ -171,7 +171,7 @@ fn dfsctl(args: &[String]) -> Result<Output> {
 }
 
 /// Runs `dfsctl` until it dies at `point`.
-fn dfsctl_dies(args: &[String], point: &str) -> Result<()> {
+fn run_dfsctl_until_crash(args: &[String], point: &str) -> Result<()> {
     let mut dfsctl = process::command(&bins::path("dfsctl")?);
     let output = dfsctl
         .args(args)
@@ -187,8 +187,8 @@ fn dfsctl_dies(args: &[String], point: &str) -> Result<()> {
 }
 
 #[test]
-fn an_upload_is_resumed_from_each_of_its_steps() -> Result<()> {
-    let mut case = Case::start(builder().meta_flag("--chunk-size", "1M"))?;
+fn upload_resumes_after_each_crash_point() -> Result<()> {
+    let mut case = CrashFixture::start(builder().meta_flag("--chunk-size", "1M"))?;
     let upload = Upload::new(&case.cluster)?;
     // At the first crash point, the second chunk is stored but not recorded, so only the first one is reused.
     for (point, reused) in [
@@ -196,7 +196,7 @@ fn an_upload_is_resumed_from_each_of_its_steps() -> Result<()> {
         ("upload-recorded:2", 2),
         ("upload-committed", 5),
     ] {
-        upload.dies(&case.cluster, point)?;
+        upload.run_until_crash_at(&case.cluster, point)?;
         let again = upload.resume(&case.cluster)?;
         ensure!(
             again == reused,
@@ -217,7 +217,7 @@ fn upload_resumes_after_leader_crash() -> Result<()> {
         .meta_flag("--write-quorum", "3");
     let mut cluster = builder.start()?;
     let upload = Upload::new(&cluster)?;
-    upload.dies(&cluster, "upload-stored:2")?;
+    upload.run_until_crash_at(&cluster, "upload-stored:2")?;
     cluster.arm("meta-1", "replica-acks-applied")?;
     cluster.wait_alive(3)?;
     let args = upload.args(&cluster);
@@ -226,7 +226,7 @@ fn upload_resumes_after_leader_crash() -> Result<()> {
         cluster.await_crash("meta-1", "replica-acks-applied")?;
         resuming.join().expect("does not panic")
     })?;
-    let reused = upload.is_done(&cluster, &output)?;
+    let reused = upload.verify_upload(&cluster, &output)?;
     ensure!(reused == 1, "{reused} chunks were not sent again");
     cluster.wait_alive(3)?;
     cluster.finish([])
@@ -234,25 +234,25 @@ fn upload_resumes_after_leader_crash() -> Result<()> {
 
 #[test]
 fn backup_file_is_atomic() -> Result<()> {
-    let mut case = Case::start(builder())?;
+    let mut case = CrashFixture::start(builder())?;
     case.write_many(2)?;
     let file = case.cluster.scratch()?.join("backup");
-    let shown = file.display().to_string();
+    let backup_path = file.display().to_string();
     let args = [
         "--meta",
         &case.cluster.meta_addresses(),
         "meta",
         "backup",
-        &shown,
+        &backup_path,
     ]
     .map(str::to_owned);
-    dfsctl_dies(&args, "backup-written")?;
+    run_dfsctl_until_crash(&args, "backup-written")?;
     ensure!(
         !file.exists(),
-        "it has its name although it was not complete"
+        "an incomplete backup has its final name"
     );
-    case.cluster.dfsctl_ok(&["meta", "backup", &shown])?;
-    let verified = cluster::dfsctl(&["meta", "backup", "--verify", &shown])?;
+    case.cluster.dfsctl_ok(&["meta", "backup", &backup_path])?;
+    let verified = cluster::dfsctl(&["meta", "backup", "--verify", &backup_path])?;
     ensure!(verified.code == 0, "{verified:?}");
     ensure!(
         fs::read_dir(case.cluster.scratch()?)?.count() == 1,

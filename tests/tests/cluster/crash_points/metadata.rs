@@ -10,11 +10,11 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use dfs_tests::{Cluster, Mount, Output, cluster, wait};
 
-use super::{Case, builder, name};
+use super::{CrashFixture, builder, name};
 
 /// Keeps adding entries to the log until `done`. Uses two threads, so that new entries arrive while others are being
 /// synced.
-fn lengthen_log(mount: &Mount, done: &AtomicBool) -> Result<()> {
+fn append_log_entries(mount: &Mount, done: &AtomicBool) -> Result<()> {
     let touch = |number: u64| -> Result<()> {
         for mode in (0o600..0o700).cycle() {
             if done.load(Ordering::Relaxed) {
@@ -22,7 +22,7 @@ fn lengthen_log(mount: &Mount, done: &AtomicBool) -> Result<()> {
             }
             fs::set_permissions(mount.join(name(number)), fs::Permissions::from_mode(mode))?;
         }
-        unreachable!("it goes round and round")
+        unreachable!("the iterator is infinite")
     };
     thread::scope(|scope| {
         let other = scope.spawn(|| touch(1));
@@ -40,7 +40,7 @@ fn acknowledged_entries_survive_each_wal_crash_point() -> Result<()> {
     let builder = flags.into_iter().fold(builder(), |builder, (flag, value)| {
         builder.meta_flag(flag, value)
     });
-    let mut case = Case::start(builder)?;
+    let mut case = CrashFixture::start(builder)?;
     let points = [
         "log-written:20",
         "log-flushed:20",
@@ -64,7 +64,7 @@ fn follower(cluster: &Cluster) -> Result<String> {
     let others = (1..=3)
         .map(|i| format!("meta-{i}"))
         .find(|name| *name != leader);
-    others.context("three of them")
+    others.context("the cluster has a follower")
 }
 
 #[test]
@@ -73,20 +73,20 @@ fn purge_and_snapshot_install_survive_each_crash_point() -> Result<()> {
         .metas(3)
         .meta_flag("--snapshot-threshold", "100")
         .meta_flag("--log-retain-entries", "50");
-    let mut case = Case::start(builder)?;
+    let mut case = CrashFixture::start(builder)?;
     case.write_many(4)?;
     let purging = follower(&case.cluster)?;
     case.cluster.arm(&purging, "log-purged")?;
     let done = AtomicBool::new(false);
-    let Case { cluster, mount, .. } = &mut case;
+    let CrashFixture { cluster, mount, .. } = &mut case;
     thread::scope(|scope| {
-        let longer = scope.spawn(|| lengthen_log(mount, &done));
+        let appender = scope.spawn(|| append_log_entries(mount, &done));
         let crashed = cluster.await_crash(&purging, "log-purged");
         done.store(true, Ordering::Relaxed);
-        crashed.and(longer.join().expect("does not panic"))
+        crashed.and(appender.join().expect("does not panic"))
     })?;
     case.cluster.wait_alive(3)?;
-    let filled = follower(&case.cluster)?;
+    let wiped_node = follower(&case.cluster)?;
     for points in [
         &[
             "join-started",
@@ -96,18 +96,18 @@ fn purge_and_snapshot_install_survive_each_crash_point() -> Result<()> {
         ][..],
         &["snapshot-installed", "join-caught-up"],
     ] {
-        let node = case.cluster.node(&filled);
+        let node = case.cluster.node(&wiped_node);
         if node.pid().is_some() {
             node.kill()?;
         }
-        fs::remove_dir_all(case.cluster.data_dir(&filled))?;
+        fs::remove_dir_all(case.cluster.data_dir(&wiped_node))?;
         for point in points {
-            let node = case.cluster.node(&filled);
+            let node = case.cluster.node(&wiped_node);
             node.arm(point)?;
             node.await_crash(point)?;
         }
     }
-    case.cluster.start_joining(&filled)?;
+    case.cluster.start_joining(&wiped_node)?;
     case.write_many(2)?;
     // Without the leader, the majority includes the node that installed the snapshot, so that node
     // must have all entries.
@@ -120,27 +120,27 @@ fn purge_and_snapshot_install_survive_each_crash_point() -> Result<()> {
 
 #[test]
 fn unsent_vote_is_durable() -> Result<()> {
-    let mut case = Case::start(builder().metas(3))?;
+    let mut case = CrashFixture::start(builder().metas(3))?;
     case.write_many(2)?;
     for _ in 0..2 {
         let voter = follower(&case.cluster)?;
         case.cluster.arm(&voter, "vote-saved")?;
         // The voter has already died if there was an election for another reason.
-        wait::until("all have the whole log", || {
-            case.cluster.node(&voter).ended().is_some() || all_have_the_log(&case.cluster)
+        wait::until("all members have the complete log", || {
+            case.cluster.node(&voter).ended().is_some() || all_members_caught_up(&case.cluster)
         })?;
         let leader = case.cluster.leader()?;
         case.cluster.kill(&leader)?;
         case.cluster.await_crash(&voter, "vote-saved")?;
         case.write_many(2)?;
         case.cluster.start(&leader)?;
-        wait::until("all have the whole log", || all_have_the_log(&case.cluster))?;
+        wait::until("all members have the complete log", || all_members_caught_up(&case.cluster))?;
     }
     case.finish()
 }
 
 /// Whether all three metadata nodes have the leader's log.
-fn all_have_the_log(cluster: &Cluster) -> bool {
+fn all_members_caught_up(cluster: &Cluster) -> bool {
     let members = cluster
         .status()
         .map(|status| status["meta"]["members"].clone())
@@ -150,15 +150,15 @@ fn all_have_the_log(cluster: &Cluster) -> bool {
 }
 
 #[test]
-fn a_cluster_is_formed_once_although_its_founder_dies() -> Result<()> {
-    let mut cluster = builder().metas(3).describe()?;
+fn bootstrap_survives_crash_of_first_node() -> Result<()> {
+    let mut cluster = builder().metas(3).build()?;
     for node in ["meta-2", "meta-3"] {
         cluster.start(node)?;
     }
     cluster.arm("meta-1", "bootstrap-started")?;
     cluster.await_crash("meta-1", "bootstrap-started")?;
     cluster.start_all()?;
-    let mut case = Case::over(cluster)?;
+    let mut case = CrashFixture::with_cluster(cluster)?;
     case.write_many(2)?;
     case.finish()
 }
@@ -174,7 +174,7 @@ fn transfer_and_crash(cluster: &mut Cluster, node: &str, point: &str) -> Result<
 }
 
 /// Runs a membership change during which `node` dies at `point`. The result of the command does not matter.
-fn change_and_die(
+fn change_membership_and_crash(
     cluster: &mut Cluster,
     node: &str,
     point: &str,
@@ -196,12 +196,12 @@ fn membership_change_completes_or_rolls_back() -> Result<()> {
         .metas(3)
         .meta_flag("--election-timeout-min", "4s")
         .meta_flag("--election-timeout-max", "8s");
-    let mut case = Case::start(builder)?;
+    let mut case = CrashFixture::start(builder)?;
     case.write_many(2)?;
     let address = case.cluster.join_meta(4)?;
     for (node, point) in [("meta-2", "member-learner"), ("meta-1", "membership-joint")] {
         transfer_and_crash(&mut case.cluster, node, point)?;
-        let response = change_and_die(&mut case.cluster, node, point, &["add", "meta-4", &address])?;
+        let response = change_membership_and_crash(&mut case.cluster, node, point, &["add", "meta-4", &address])?;
         println!("{point}: {response:?}");
     }
     wait::until("the node is a voter", || {
@@ -223,7 +223,7 @@ fn membership_change_completes_or_rolls_back() -> Result<()> {
     // The node dies after it was removed, but before it records this. It must detect its removal
     // again after the restart.
     case.cluster.arm("meta-4", "removal-received")?;
-    wait::until("it can be removed", || {
+    wait::until("meta-4 is removed", || {
         case.cluster
             .dfsctl(&["meta", "remove", "meta-4"])
             .is_ok_and(|output| output.code == 0)

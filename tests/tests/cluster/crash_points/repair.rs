@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use dfs_tests::{Cluster, files, wait};
 
-use super::{Case, restart_after_crashes, builder, chunk_files};
+use super::{CrashFixture, restart_after_crashes, builder, count_chunk_and_temp_files};
 
 /// The chunk files of a node, sorted.
 fn chunks_of(cluster: &Cluster, node: &str) -> Result<Vec<PathBuf>> {
@@ -22,7 +22,7 @@ fn chunks_of(cluster: &Cluster, node: &str) -> Result<Vec<PathBuf>> {
 }
 
 /// Kills a node and deletes two of its chunk files.
-fn lose_two(cluster: &mut Cluster, node: &str) -> Result<()> {
+fn kill_and_delete_two_chunks(cluster: &mut Cluster, node: &str) -> Result<()> {
     cluster.kill(node)?;
     let chunks = chunks_of(cluster, node)?;
     ensure!(chunks.len() >= 2, "{node} has {} chunks", chunks.len());
@@ -34,15 +34,15 @@ fn lose_two(cluster: &mut Cluster, node: &str) -> Result<()> {
 
 #[test]
 fn interrupted_chunk_report_is_repeated() -> Result<()> {
-    let mut case = Case::start(builder())?;
+    let mut case = CrashFixture::start(builder())?;
     case.write_many(10)?;
     case.cluster.wait_healthy()?;
-    lose_two(&mut case.cluster, "storage-1")?;
+    kill_and_delete_two_chunks(&mut case.cluster, "storage-1")?;
     case.cluster.arm("storage-1", "chunk-report-sent")?;
     case.restart_after_crash("storage-1", "chunk-report-sent")?;
     case.check()?;
     for point in ["chunk-report-compared", "chunk-report-applied"] {
-        lose_two(&mut case.cluster, "storage-1")?;
+        kill_and_delete_two_chunks(&mut case.cluster, "storage-1")?;
         // With this delay, the returning node is the only one that sends a full chunk report to
         // this leader.
         case.cluster
@@ -66,7 +66,7 @@ fn repair_and_trim_survive_each_crash_point() -> Result<()> {
         .storages(4)
         .meta_flag("--suspect-timeout", "700ms")
         .meta_flag("--dead-timeout", "1500ms");
-    let mut case = Case::start(builder)?;
+    let mut case = CrashFixture::start(builder)?;
     case.write_many(40)?;
     case.cluster.wait_healthy()?;
     // A node is dead, so the others re-replicate its chunks.
@@ -106,7 +106,7 @@ fn repair_and_trim_survive_each_crash_point() -> Result<()> {
 /// Repeats a `dfsctl` command until it has made `node` die at `point`, and waits until all nodes
 /// are alive. On a slow machine, a command may time out before it reaches the node. Its result does
 /// not matter.
-fn run_until_crash(case: &mut Case, node: &str, point: &str, command: &[&str]) -> Result<()> {
+fn run_until_crash(case: &mut CrashFixture, node: &str, point: &str, command: &[&str]) -> Result<()> {
     let args = [&["--deadline", "2s"], command].concat();
     wait::until(&format!("{node} dies"), || {
         case.cluster.node(node).ended().is_some() || case.cluster.dfsctl(&args).is_err()
@@ -115,7 +115,7 @@ fn run_until_crash(case: &mut Case, node: &str, point: &str, command: &[&str]) -
 }
 
 /// Flips one bit in the middle of a chunk file.
-fn flip(path: &Path) -> Result<()> {
+fn flip_bit(path: &Path) -> Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let mut byte = [0];
     file.read_exact_at(&mut byte, 4000)?;
@@ -125,7 +125,7 @@ fn flip(path: &Path) -> Result<()> {
 
 #[test]
 fn quarantine_and_repair_survive_each_crash_point() -> Result<()> {
-    let mut case = Case::start(builder().expect_log("quarantined a corrupt replica"))?;
+    let mut case = CrashFixture::start(builder().expect_log("quarantined a corrupt replica"))?;
     for point in ["quarantine-renamed", "replica-quarantined"] {
         case.write_many(4)?;
         case.cluster.wait_healthy()?;
@@ -135,9 +135,9 @@ fn quarantine_and_repair_survive_each_crash_point() -> Result<()> {
             .context("a chunk")?;
         case.cluster.arm("storage-2", point)?;
         case.cluster.wait_alive(3)?;
-        flip(&bad)?;
+        flip_bit(&bad)?;
         run_until_crash(&mut case, "storage-2", point, &["fsck", "--verify"])?;
-        wait::until("it is replaced", || {
+        wait::until("the corrupt replica is replaced", || {
             case.cluster
                 .dfsctl(&["fsck", "--verify"])
                 .is_ok_and(|output| output.code == 0)
@@ -152,7 +152,7 @@ fn last_replica_leaves_quarantine_despite_crash() -> Result<()> {
         "quarantined a corrupt replica",
         "the last live replica of a chunk is corrupt",
     ];
-    let mut case = Case::start(
+    let mut case = CrashFixture::start(
         expected
             .into_iter()
             .fold(builder(), |builder, line| builder.expect_log(line)),
@@ -162,22 +162,22 @@ fn last_replica_leaves_quarantine_despite_crash() -> Result<()> {
     for node in ["storage-1", "storage-2", "storage-3"] {
         chunks_of(&case.cluster, node)?
             .iter()
-            .try_for_each(|path| flip(path))?;
+            .try_for_each(|path| flip_bit(path))?;
     }
     // The command reports the corrupt replicas. Its result does not matter.
     case.cluster.dfsctl(&["fsck", "--verify"])?;
-    let missing = |case: &Case, n| {
+    let missing = |case: &CrashFixture, n| {
         case.cluster
             .status()
             .is_ok_and(|status| status["chunks"]["missing"] == n)
     };
-    wait::until("all are set aside", || missing(&case, 1))?;
+    wait::until("all replicas are quarantined", || missing(&case, 1))?;
     // Simulates a transient error. The node verifies the replica again when it starts.
-    let kept = files::sh(
+    let quarantined_path = files::sh(
         "find \"$1/quarantine\" -name '*.bad'",
         &[&case.cluster.data_dir("storage-2")],
     )?;
-    flip(Path::new(kept.trim()))?;
+    flip_bit(Path::new(quarantined_path.trim()))?;
     case.cluster.arm("storage-2", "replica-reinstated")?;
     case.restart_after_crash("storage-2", "replica-reinstated")?;
     wait::until("the replica is live again", || missing(&case, 0))?;
@@ -186,7 +186,7 @@ fn last_replica_leaves_quarantine_despite_crash() -> Result<()> {
 
 #[test]
 fn scrub_resumes_after_crash() -> Result<()> {
-    let mut case = Case::start(builder())?;
+    let mut case = CrashFixture::start(builder())?;
     case.write_many(20)?;
     case.cluster.wait_healthy()?;
     // The node dies when it checkpoints the first pass, or while it handles the scrub command.
@@ -213,7 +213,7 @@ fn scrub_resumes_after_crash() -> Result<()> {
 
 #[test]
 fn corrupt_replica_is_replaced_despite_leader_crash() -> Result<()> {
-    let mut case = Case::start(builder().expect_log("quarantined a corrupt replica"))?;
+    let mut case = CrashFixture::start(builder().expect_log("quarantined a corrupt replica"))?;
     case.write_many(6)?;
     case.cluster.wait_healthy()?;
     let bad = chunks_of(&case.cluster, "storage-2")?
@@ -222,7 +222,7 @@ fn corrupt_replica_is_replaced_despite_leader_crash() -> Result<()> {
         .context("a chunk")?;
     case.cluster.arm("meta-1", "corrupt-replica-dropped")?;
     case.cluster.wait_alive(3)?;
-    flip(&bad)?;
+    flip_bit(&bad)?;
     // The command reports the corrupt replica.
     run_until_crash(
         &mut case,
@@ -230,11 +230,11 @@ fn corrupt_replica_is_replaced_despite_leader_crash() -> Result<()> {
         "corrupt-replica-dropped",
         &["fsck", "--verify"],
     )?;
-    wait::until("it is found again and replaced", || {
+    wait::until("the corrupt replica is detected again and replaced", || {
         case.cluster
             .dfsctl(&["fsck", "--verify"])
             .is_ok_and(|output| output.code == 0)
-            && chunk_files(&case.cluster).is_ok_and(|count| count == 3 * case.stored.len())
+            && count_chunk_and_temp_files(&case.cluster).is_ok_and(|count| count == 3 * case.acknowledged.len())
     })?;
     case.finish()
 }

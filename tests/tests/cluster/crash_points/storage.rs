@@ -5,11 +5,11 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use dfs_tests::{crash, wait};
 
-use super::{Case, restart_after_crashes, builder};
+use super::{CrashFixture, restart_after_crashes, builder};
 
 #[test]
 fn chunk_write_is_atomic() -> Result<()> {
-    let mut case = Case::start(builder())?;
+    let mut case = CrashFixture::start(builder())?;
     for (node, point) in [
         ("storage-1", "chunk-written"),
         ("storage-2", "chunk-synced"),
@@ -26,21 +26,21 @@ fn primary_crash_retries_upload_and_deletes_orphans() -> Result<()> {
         ("storage-1", "primary-stored"),
         ("storage-2", "quorum-stored"),
     ];
-    let mut cluster = builder().describe()?;
+    let mut cluster = builder().build()?;
     // Set before the first start, because a node that was down is not chosen as a primary for a
     // while.
     for (node, point) in armed {
         cluster.node(node).set_env(crash::VARIABLE, Some(point));
     }
     cluster.start_all()?;
-    let mut case = Case::over(cluster)?;
+    let mut case = CrashFixture::with_cluster(cluster)?;
     case.under_load(|cluster| restart_after_crashes(cluster, armed.to_vec()))?;
     case.finish()
 }
 
 #[test]
 fn replica_crash_before_ack_is_harmless() -> Result<()> {
-    let mut case = Case::start(builder())?;
+    let mut case = CrashFixture::start(builder())?;
     case.crash_while_writing("storage-3", "replica-stored")?;
     case.finish()
 }
@@ -51,7 +51,7 @@ fn late_replica_is_recorded_after_primary_crash() -> Result<()> {
     let builder = builder()
         .meta_flag("--suspect-timeout", "60s")
         .meta_flag("--dead-timeout", "120s");
-    let mut case = Case::start(builder)?;
+    let mut case = CrashFixture::start(builder)?;
     let armed = ["storage-1", "storage-2"];
     for node in armed {
         case.cluster.arm(node, "late-replica-stored")?;
@@ -88,7 +88,7 @@ fn late_replica_is_recorded_after_primary_crash() -> Result<()> {
 
 #[test]
 fn deletion_survives_each_crash_point() -> Result<()> {
-    let mut case = Case::start(builder().meta_flag("--trash-retention", "1s"))?;
+    let mut case = CrashFixture::start(builder().meta_flag("--trash-retention", "1s"))?;
     case.write_many(4)?;
     for (node, point) in [
         ("meta-1", "trash-dropped"),
@@ -110,7 +110,7 @@ fn deletion_survives_each_crash_point() -> Result<()> {
 
 #[test]
 fn crash_while_writing_identity_files_keeps_one_identity() -> Result<()> {
-    let mut cluster = builder().describe()?;
+    let mut cluster = builder().build()?;
     let dir = cluster.data_dir("storage-1");
     let disks = ["d1", "d2"]
         .map(|disk| dir.join(disk).display().to_string())
@@ -136,7 +136,7 @@ fn crash_while_writing_identity_files_keeps_one_identity() -> Result<()> {
 
 #[test]
 fn crash_during_registration_keeps_one_node_id() -> Result<()> {
-    let mut cluster = builder().describe()?;
+    let mut cluster = builder().build()?;
     for node in ["meta-1", "storage-1", "storage-2"] {
         cluster.start(node)?;
     }
@@ -152,7 +152,7 @@ fn crash_during_registration_keeps_one_node_id() -> Result<()> {
     cluster.wait_alive(3)?;
     let nodes = cluster.status()?["nodes"].as_array().map_or(0, Vec::len);
     ensure!(nodes == 3, "{nodes} nodes are known");
-    let mut case = Case::over(cluster)?;
+    let mut case = CrashFixture::with_cluster(cluster)?;
     case.write_many(4)?;
     case.finish()
 }

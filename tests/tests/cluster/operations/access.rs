@@ -8,13 +8,13 @@ use rustix::{
     io::Errno,
 };
 
-use super::{as_other_user, file, mounted, ensure_errno, ensure_denied_to_other_user};
+use super::{as_other_user, write_file, start_with_mount, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
 fn mode_bits_apply_to_non_root_users() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     for (mode, readable, writable, executable) in [
         (0o644, true, false, false),
         (0o600, false, false, false),
@@ -23,10 +23,10 @@ fn mode_bits_apply_to_non_root_users() -> Result<()> {
     ] {
         fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
         for (test, allowed) in [("-r", readable), ("-w", writable), ("-x", executable)] {
-            let response = as_other_user(&format!("test {test} \"$1\""), &path)?
+            let is_granted = as_other_user(&format!("test {test} \"$1\""), &path)?
                 .status
                 .success();
-            ensure!(response == allowed, "{test} with {mode:o}: {response}");
+            ensure!(is_granted == allowed, "{test} with {mode:o}: {is_granted}");
         }
     }
     cluster.finish([mount])
@@ -34,9 +34,9 @@ fn mode_bits_apply_to_non_root_users() -> Result<()> {
 
 #[test]
 fn root_needs_an_execute_bit() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     fs::set_permissions(&path, fs::Permissions::from_mode(0o000))?;
     access(&path, Access::READ_OK | Access::WRITE_OK)?;
     ensure_errno(Errno::ACCESS, access(&path, Access::EXEC_OK))?;
@@ -49,10 +49,10 @@ fn root_needs_an_execute_bit() -> Result<()> {
 
 #[test]
 fn directory_without_search_permission_hides_entries() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
-    file(&dir.join("f"), b"x")?;
+    write_file(&dir.join("f"), b"x")?;
     fs::set_permissions(&dir, fs::Permissions::from_mode(0o744))?;
     ensure_denied_to_other_user("Permission denied", "cat \"$1\"/f", &dir)?;
     fs::set_permissions(&dir, fs::Permissions::from_mode(0o711))?;
@@ -65,7 +65,7 @@ fn directory_without_search_permission_hides_entries() -> Result<()> {
 fn read_only_mount_returns_erofs() -> Result<()> {
     let mut cluster = dfs_tests::Cluster::builder().start()?;
     let mount = cluster.mount()?;
-    file(&mount.join("f"), b"x")?;
+    write_file(&mount.join("f"), b"x")?;
     let read_only = cluster.mount_with("ro")?;
     access(read_only.join("f"), Access::READ_OK)?;
     ensure_errno(Errno::ROFS, access(read_only.join("f"), Access::WRITE_OK))?;

@@ -12,15 +12,15 @@ use rustix::{
     io::Errno,
 };
 
-use super::{content, file, mounted, open, ensure_errno};
+use super::{read_content, write_file, start_with_mount, open, ensure_errno};
 
 #[test]
 fn invalid_copies_fail() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let from = mount.join("from");
     let to = mount.join("to");
-    file(&from, &files::noise(1, 100_000))?;
-    file(&to, b"old")?;
+    write_file(&from, &files::noise(1, 100_000))?;
+    write_file(&to, b"old")?;
     let source = open(&from, OFlags::RDONLY)?;
     let target = open(&to, OFlags::RDWR)?;
     let copy = |source: &OwnedFd, target: &OwnedFd, offset: u64, length: usize| {
@@ -30,7 +30,7 @@ fn invalid_copies_fail() -> Result<()> {
     ensure!(copy(&source, &target, 0, 0)? == 0);
     ensure!(copy(&source, &target, 100_000, 10)? == 0);
     ensure!(copy(&source, &target, 1 << 40, 10)? == 0);
-    ensure!(content(&target)? == b"old");
+    ensure!(read_content(&target)? == b"old");
     // A range beyond the end of the file is cut off.
     ensure!(copy(&source, &target, 99_990, 100)? == 10);
     ensure_errno(
@@ -50,51 +50,51 @@ fn invalid_copies_fail() -> Result<()> {
         copy(&open(mount.path(), OFlags::RDONLY)?, &target, 0, 10),
     )?;
     // Overlapping ranges of the same file.
-    let both = open(&from, OFlags::RDWR)?;
+    let read_write = open(&from, OFlags::RDWR)?;
     ensure_errno(
         Errno::INVAL,
-        copy_file_range(&both, Some(&mut 0), &both, Some(&mut 10), 100),
+        copy_file_range(&read_write, Some(&mut 0), &read_write, Some(&mut 10), 100),
     )?;
     cluster.finish([mount])
 }
 
 #[test]
 fn within_one_file_and_over_its_end() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    let mut want = files::noise(2, CHUNK + 1000);
-    file(&path, &want)?;
-    let both = open(&path, OFlags::RDWR)?;
-    let end = want.len() as u64;
+    let mut expected = files::noise(2, CHUNK + 1000);
+    write_file(&path, &expected)?;
+    let read_write = open(&path, OFlags::RDWR)?;
+    let end = expected.len() as u64;
     let mut copied = 0;
     while copied < 1000 {
         copied += copy_file_range(
-            &both,
+            &read_write,
             Some(&mut (copied as u64)),
-            &both,
+            &read_write,
             Some(&mut (end + copied as u64)),
             1000 - copied,
         )?;
     }
-    want.extend_from_within(..1000);
-    ensure!(content(&both)? == want, "before it is closed");
-    drop(both);
-    ensure!(fs::read(&path)? == want, "after it was closed");
+    expected.extend_from_within(..1000);
+    ensure!(read_content(&read_write)? == expected, "before it is closed");
+    drop(read_write);
+    ensure!(fs::read(&path)? == expected, "after it was closed");
     cluster.finish([mount])
 }
 
 #[test]
 fn to_and_from_another_file_system() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let here = tempfile::NamedTempFile::new()?;
-    let want = files::noise(3, 300_000);
-    fs::write(here.path(), &want)?;
+    let expected = files::noise(3, 300_000);
+    fs::write(here.path(), &expected)?;
     let path = mount.join("f");
     // The standard library copies within the kernel if possible, and otherwise by reading and writing.
     std::io::copy(&mut File::open(here.path())?, &mut File::create(&path)?)?;
-    ensure!(fs::read(&path)? == want);
-    let restart_after_crash = tempfile::NamedTempFile::new()?;
-    std::io::copy(&mut File::open(&path)?, &mut File::create(restart_after_crash.path())?)?;
-    ensure!(fs::read(restart_after_crash.path())? == want);
+    ensure!(fs::read(&path)? == expected);
+    let copied_back = tempfile::NamedTempFile::new()?;
+    std::io::copy(&mut File::open(&path)?, &mut File::create(copied_back.path())?)?;
+    ensure!(fs::read(copied_back.path())? == expected);
     cluster.finish([mount])
 }

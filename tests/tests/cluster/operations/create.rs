@@ -11,13 +11,13 @@ use rustix::{
     io::Errno,
 };
 
-use super::{STRANGER, as_other_user, content, mounted, open, ensure_errno, write_all};
+use super::{OTHER_USER_ID, as_other_user, read_content, start_with_mount, open, ensure_errno, write_all};
 
 const NEW: OFlags = OFlags::CREATE.union(OFlags::RDWR);
 
 #[test]
 fn owner_mode_and_umask() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     fs::set_permissions(&dir, Permissions::from_mode(0o777))?;
@@ -31,7 +31,7 @@ fn owner_mode_and_umask() -> Result<()> {
         ensure!(output.status.success(), "{output:?}");
         let attr = fs::metadata(dir.join(umask))?;
         ensure!(
-            (attr.mode() & 0o7777, attr.uid(), attr.gid()) == (mode, STRANGER, STRANGER),
+            (attr.mode() & 0o7777, attr.uid(), attr.gid()) == (mode, OTHER_USER_ID, OTHER_USER_ID),
             "{umask}: {attr:?}"
         );
         ensure!((attr.len(), attr.nlink()) == (0, 1), "{umask}: {attr:?}");
@@ -46,21 +46,21 @@ fn owner_mode_and_umask() -> Result<()> {
 
 #[test]
 fn creator_can_write_regardless_of_mode() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    let made = rustix::fs::open(&path, NEW | OFlags::EXCL, Mode::empty())?;
-    write_all(&made, b"mine", 0)?;
-    ensure!(content(&made)? == b"mine");
-    drop(made);
+    let created = rustix::fs::open(&path, NEW | OFlags::EXCL, Mode::empty())?;
+    write_all(&created, b"mine", 0)?;
+    ensure!(read_content(&created)? == b"mine");
+    drop(created);
     ensure!(fs::read(&path)? == b"mine" && fs::metadata(&path)?.mode() & 0o7777 == 0);
     cluster.finish([mount])
 }
 
 #[test]
 fn invalid_creations_fail() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     fs::create_dir(mount.join("d"))?;
-    super::file(&mount.join("f"), b"x")?;
+    super::write_file(&mount.join("f"), b"x")?;
     symlink("nowhere", mount.join("dangling"))?;
     for name in ["d", "f", "dangling"] {
         ensure_errno(Errno::EXIST, open(&mount.join(name), NEW | OFlags::EXCL))?;
@@ -74,10 +74,10 @@ fn invalid_creations_fail() -> Result<()> {
     drop(open(&mount.join("dangling"), NEW)?);
     ensure!(fs::symlink_metadata(mount.join("nowhere"))?.is_file());
     // In a directory that was removed.
-    let gone = mount.join("gone");
-    fs::create_dir(&gone)?;
-    let handle = open(&gone, OFlags::RDONLY | OFlags::DIRECTORY)?;
-    fs::remove_dir(&gone)?;
+    let removed = mount.join("gone");
+    fs::create_dir(&removed)?;
+    let handle = open(&removed, OFlags::RDONLY | OFlags::DIRECTORY)?;
+    fs::remove_dir(&removed)?;
     ensure_errno(
         Errno::NOENT,
         rustix::fs::openat(&handle, "f", NEW, Mode::RWXU),
@@ -87,12 +87,12 @@ fn invalid_creations_fail() -> Result<()> {
 
 #[test]
 fn an_existing_file_is_opened_and_keeps_its_mode() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    super::file(&path, b"old")?;
+    super::write_file(&path, b"old")?;
     fs::set_permissions(&path, Permissions::from_mode(0o640))?;
     let again = rustix::fs::open(&path, NEW, Mode::from_raw_mode(0o777))?;
-    ensure!(content(&again)? == b"old" && fs::metadata(&path)?.mode() & 0o7777 == 0o640);
+    ensure!(read_content(&again)? == b"old" && fs::metadata(&path)?.mode() & 0o7777 == 0o640);
     drop(again);
     cluster.finish([mount])
 }

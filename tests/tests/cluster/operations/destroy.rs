@@ -9,11 +9,11 @@ use dfs_tests::{
 };
 use std::io::Write as _;
 
-use super::{file, mounted};
+use super::{write_file, start_with_mount};
 
 #[test]
 fn busy_mount_survives_umount() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
     let mut open = File::create(&path)?;
     open.write_all(b"first ")?;
@@ -41,10 +41,10 @@ with open(sys.argv[1], 'r+b') as file:
     memory = mmap.mmap(file.fileno(), 0)
 memory[:] = b'x' * len(memory)
 memory.close()";
-    let (cluster, mut mount) = mounted()?;
+    let (cluster, mut mount) = start_with_mount()?;
     for round in 0..5 {
         let path = mount.join(round.to_string());
-        file(&path, &files::noise(round, 5 * CHUNK))?;
+        write_file(&path, &files::noise(round, 5 * CHUNK))?;
         files::run("python3", &["-c", PROGRAM, &path.display().to_string()])?;
         files::run("umount", &[&mount.path().display().to_string()])?;
         mount.process_mut().wait_exit()?;
@@ -59,8 +59,8 @@ memory.close()";
 
 #[test]
 fn sigterm_does_not_unmount_a_later_mount() -> Result<()> {
-    let (cluster, mut first) = mounted()?;
-    file(&first.join("f"), b"x")?;
+    let (cluster, mut first) = start_with_mount()?;
+    write_file(&first.join("f"), b"x")?;
     let open = File::open(first.join("f"))?;
     files::run("umount", &["-l", &first.path().display().to_string()])?;
     let meta = cluster.meta_addresses();
@@ -73,7 +73,7 @@ fn sigterm_does_not_unmount_a_later_mount() -> Result<()> {
     first.process_mut().stop()?;
     ensure!(
         files::names(second.path())? == ["f"],
-        "the second mount was taken away"
+        "the second mount was unmounted"
     );
     drop(open);
     cluster.finish([second])
@@ -81,8 +81,8 @@ fn sigterm_does_not_unmount_a_later_mount() -> Result<()> {
 
 #[test]
 fn umount_leaves_only_committed_data() -> Result<()> {
-    let (cluster, mut mount) = mounted()?;
-    file(&mount.join("f"), b"x")?;
+    let (cluster, mut mount) = start_with_mount()?;
+    write_file(&mount.join("f"), b"x")?;
     mount.stop()?;
     ensure!(
         files::names(mount.path())?.is_empty(),

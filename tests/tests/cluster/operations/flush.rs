@@ -5,19 +5,19 @@ use std::{fs, os::unix::fs::MetadataExt};
 use anyhow::{Result, ensure};
 use rustix::fs::OFlags;
 
-use super::{file, mounted, open, write_all};
+use super::{write_file, start_with_mount, open, write_all};
 
 #[test]
 fn each_close_commits_dirty_data() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let path = mount.join("f");
     let first = open(&path, OFlags::CREATE | OFlags::WRONLY)?;
     for round in 0..3_u8 {
         write_all(&first, &[round], u64::from(round))?;
         drop(rustix::io::dup(&first)?);
-        let want: Vec<u8> = (0..=round).collect();
-        ensure!(fs::read(other.join("f"))? == want, "round {round}");
+        let expected: Vec<u8> = (0..=round).collect();
+        ensure!(fs::read(other.join("f"))? == expected, "round {round}");
     }
     drop(first);
     cluster.finish([mount, other])
@@ -25,9 +25,9 @@ fn each_close_commits_dirty_data() -> Result<()> {
 
 #[test]
 fn closing_clean_file_changes_nothing() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"content")?;
+    write_file(&path, b"content")?;
     let before = fs::metadata(&path)?;
     for flags in [
         OFlags::RDONLY,
@@ -53,14 +53,14 @@ fn closing_clean_file_changes_nothing() -> Result<()> {
 
 #[test]
 fn two_writers_on_one_mount_share_what_they_write() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"........")?;
+    write_file(&path, b"........")?;
     let one = open(&path, OFlags::RDWR)?;
     let two = open(&path, OFlags::RDWR)?;
     write_all(&one, b"ab", 0)?;
     write_all(&two, b"cd", 4)?;
-    ensure!(super::content(&one)? == b"ab..cd..");
+    ensure!(super::read_content(&one)? == b"ab..cd..");
     drop(one);
     ensure!(fs::read(&path)? == b"ab..cd..");
     write_all(&two, b"ef", 6)?;

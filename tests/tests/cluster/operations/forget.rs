@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::MetadataExt};
 use anyhow::{Result, ensure};
 use rustix::fs::OFlags;
 
-use super::{content, file, mounted, open};
+use super::{read_content, write_file, start_with_mount, open};
 
 /// Makes the kernel drop all unused names and inodes.
 fn forget() -> Result<()> {
@@ -13,13 +13,13 @@ fn forget() -> Result<()> {
 }
 
 #[test]
-fn inodes_that_were_forgotten_are_the_same_again() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+fn inode_numbers_are_stable_after_forget() -> Result<()> {
+    let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     let paths: Vec<_> = (0..200).map(|i| dir.join(i.to_string())).collect();
     for path in &paths {
-        file(path, path.as_os_str().as_encoded_bytes())?;
+        write_file(path, path.as_os_str().as_encoded_bytes())?;
     }
     let inodes = || {
         paths
@@ -40,15 +40,15 @@ fn inodes_that_were_forgotten_are_the_same_again() -> Result<()> {
 
 #[test]
 fn an_open_file_stays_when_its_name_is_forgotten() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"kept")?;
+    write_file(&path, b"kept")?;
     let reader = open(&path, OFlags::RDONLY)?;
     let writer = open(&mount.join("new"), OFlags::CREATE | OFlags::RDWR)?;
     super::write_all(&writer, b"being written", 0)?;
     fs::remove_file(&path)?;
     forget()?;
-    ensure!(content(&reader)? == b"kept" && content(&writer)? == b"being written");
+    ensure!(read_content(&reader)? == b"kept" && read_content(&writer)? == b"being written");
     drop(writer);
     ensure!(fs::read(mount.join("new"))? == b"being written");
     drop(reader);

@@ -6,32 +6,32 @@ use anyhow::{Result, ensure};
 use dfs_tests::files::{self, CHUNK};
 use rustix::fs::{OFlags, fdatasync, fsync};
 
-use super::{file, mounted, open, write_all};
+use super::{write_file, start_with_mount, open, write_all};
 
 #[test]
 fn sync_commits_and_writes_continue() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
-    let mut want = files::noise(1, CHUNK + 100);
+    let mut expected = files::noise(1, CHUNK + 100);
     let writer = open(&mount.join("f"), OFlags::CREATE | OFlags::WRONLY)?;
-    write_all(&writer, &want, 0)?;
+    write_all(&writer, &expected, 0)?;
     fsync(&writer)?;
-    ensure!(fs::read(other.join("f"))? == want, "after fsync");
-    want[10] ^= 1;
-    write_all(&writer, &want[10..11], 10)?;
+    ensure!(fs::read(other.join("f"))? == expected, "after fsync");
+    expected[10] ^= 1;
+    write_all(&writer, &expected[10..11], 10)?;
     fdatasync(&writer)?;
-    ensure!(fs::read(other.join("f"))? == want, "after fdatasync");
+    ensure!(fs::read(other.join("f"))? == expected, "after fdatasync");
     // A second call without a write in between has nothing to do and is no error.
     fsync(&writer)?;
     fdatasync(&writer)?;
     drop(writer);
-    ensure!(fs::read(other.join("f"))? == want);
+    ensure!(fs::read(other.join("f"))? == expected);
     cluster.finish([mount, other])
 }
 
 #[test]
 fn o_sync_commits_each_write() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     for (name, flag) in [("sync", OFlags::SYNC), ("dsync", OFlags::DSYNC)] {
         let writer = open(&mount.join(name), OFlags::CREATE | OFlags::WRONLY | flag)?;
@@ -46,9 +46,9 @@ fn o_sync_commits_each_write() -> Result<()> {
 
 #[test]
 fn any_descriptor_can_be_synced() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     let reader = open(&path, OFlags::RDONLY)?;
     fsync(&reader)?;
     fdatasync(&reader)?;

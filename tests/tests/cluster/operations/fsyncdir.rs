@@ -6,16 +6,16 @@ use anyhow::{Result, ensure};
 use dfs_tests::files;
 use rustix::fs::{OFlags, fdatasync, fsync};
 
-use super::{file, mounted, open};
+use super::{write_file, start_with_mount, open};
 
 #[test]
-fn names_are_there_after_everything_was_killed() -> Result<()> {
-    let (mut cluster, mut mount) = mounted()?;
+fn entries_survive_kill_of_all_processes() -> Result<()> {
+    let (mut cluster, mut mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     let handle = open(&dir, OFlags::RDONLY | OFlags::DIRECTORY)?;
     // Like a database: write a new file, rename it, and sync the directory.
-    file(&dir.join("aside"), b"content")?;
+    write_file(&dir.join("aside"), b"content")?;
     fs::rename(dir.join("aside"), dir.join("f"))?;
     fs::create_dir(dir.join("sub"))?;
     fsync(&handle)?;

@@ -6,15 +6,15 @@ use anyhow::{Result, ensure};
 use dfs_tests::files::CHUNK;
 use rustix::fs::{FileType, Mode, OFlags, fstat, lstat, mknodat, stat};
 
-use super::{file, mounted, open, write_all};
+use super::{write_file, start_with_mount, open, write_all};
 
 #[test]
 fn every_file_type_is_reported() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let at = |name: &str| mount.join(name);
     fs::create_dir(at("dir"))?;
     fs::create_dir(at("dir/below"))?;
-    file(&at("file"), &[1; 1025])?;
+    write_file(&at("file"), &[1; 1025])?;
     symlink("some/target", at("link"))?;
     mknodat(rustix::fs::CWD, at("pipe"), FileType::Fifo, Mode::RUSR, 0)?;
     mknodat(
@@ -60,11 +60,11 @@ fn every_file_type_is_reported() -> Result<()> {
 }
 
 #[test]
-fn the_size_follows_the_writer_on_its_mount_only() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+fn uncommitted_size_is_visible_only_locally() -> Result<()> {
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let path = mount.join("f");
-    file(&path, b"old")?;
+    write_file(&path, b"old")?;
     ensure!(stat(other.join("f"))?.st_size == 3);
     let writer = open(&path, OFlags::WRONLY | OFlags::APPEND)?;
     for size in [3 + CHUNK, 3 + 2 * CHUNK] {
@@ -76,7 +76,7 @@ fn the_size_follows_the_writer_on_its_mount_only() -> Result<()> {
         ensure!(stat(&path)?.st_size == i64::try_from(size)?, "by name");
         ensure!(
             stat(other.join("f"))?.st_size == 3,
-            "elsewhere nothing is seen yet"
+            "the other mount sees the committed size"
         );
     }
     drop(writer);
@@ -87,9 +87,9 @@ fn the_size_follows_the_writer_on_its_mount_only() -> Result<()> {
 
 #[test]
 fn an_open_file_without_a_name_has_no_links() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"content")?;
+    write_file(&path, b"content")?;
     let reader = open(&path, OFlags::RDONLY)?;
     let inode = fstat(&reader)?.st_ino;
     fs::remove_file(&path)?;
@@ -99,7 +99,7 @@ fn an_open_file_without_a_name_has_no_links() -> Result<()> {
         "{attr:?}"
     );
     // The link count of a file with two names decreases when one is removed.
-    file(&path, b"again")?;
+    write_file(&path, b"again")?;
     fs::hard_link(&path, mount.join("g"))?;
     let again = open(&path, OFlags::RDONLY)?;
     ensure!(fstat(&again)?.st_nlink == 2);

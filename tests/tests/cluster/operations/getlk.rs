@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::fs::OFlags;
 use std::io::{BufRead, BufReader};
 
-use super::{file, mounted, open};
+use super::{write_file, start_with_mount, open};
 
 /// A Python program that locks ranges as `sqlite3` does, reports when it has them, and holds them until its standard
 /// input ends.
@@ -21,9 +21,9 @@ sys.stdin.read()
 
 #[test]
 fn lock_holder_and_range_are_reported() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, &[0; 1000])?;
+    write_file(&path, &[0; 1000])?;
     let mut holder = Command::new("python3")
         .args(["-c", HOLDER])
         .arg(&path)
@@ -34,8 +34,8 @@ fn lock_holder_and_range_are_reported() -> Result<()> {
     let mut line = String::new();
     BufReader::new(holder.stdout.take().context("piped")?).read_line(&mut line)?;
     ensure!(line == "held\n", "{line:?}");
-    let both = open(&path, OFlags::RDWR)?;
-    let ask = |kind: i32, start: i64, length: i64| -> Result<libc::flock> {
+    let read_write = open(&path, OFlags::RDWR)?;
+    let get_lock = |kind: i32, start: i64, length: i64| -> Result<libc::flock> {
         let mut lock = libc::flock {
             l_type: i16::try_from(kind)?,
             l_whence: i16::try_from(libc::SEEK_SET)?,
@@ -46,7 +46,7 @@ fn lock_holder_and_range_are_reported() -> Result<()> {
         // SAFETY: the descriptor is open, and F_GETLK reads and writes the structure that the pointer refers to.
         let code = unsafe {
             libc::fcntl(
-                std::os::fd::AsRawFd::as_raw_fd(&both),
+                std::os::fd::AsRawFd::as_raw_fd(&read_write),
                 libc::F_GETLK,
                 &raw mut lock,
             )
@@ -54,7 +54,7 @@ fn lock_holder_and_range_are_reported() -> Result<()> {
         ensure!(code == 0, "{}", std::io::Error::last_os_error());
         Ok(lock)
     };
-    let found = ask(libc::F_WRLCK, 0, 0)?;
+    let found = get_lock(libc::F_WRLCK, 0, 0)?;
     ensure!(
         (i32::from(found.l_type), found.l_start, found.l_len) == (libc::F_WRLCK, 100, 10),
         "{found:?}"
@@ -64,7 +64,7 @@ fn lock_holder_and_range_are_reported() -> Result<()> {
         "{found:?} of {}",
         holder.id()
     );
-    let found = ask(libc::F_WRLCK, 240, 1)?;
+    let found = get_lock(libc::F_WRLCK, 240, 1)?;
     ensure!(
         (i32::from(found.l_type), found.l_start, found.l_len) == (libc::F_RDLCK, 200, 50),
         "{found:?}"
@@ -77,15 +77,15 @@ fn lock_holder_and_range_are_reported() -> Result<()> {
         (libc::F_WRLCK, 110, 90),
     ] {
         ensure!(
-            i32::from(ask(kind, start, length)?.l_type) == libc::F_UNLCK,
+            i32::from(get_lock(kind, start, length)?.l_type) == libc::F_UNLCK,
             "{kind} at {start}"
         );
     }
     drop(holder.stdin.take());
     ensure!(holder.wait()?.success());
     ensure!(
-        i32::from(ask(libc::F_WRLCK, 0, 0)?.l_type) == libc::F_UNLCK,
-        "free when the holder has ended"
+        i32::from(get_lock(libc::F_WRLCK, 0, 0)?.l_type) == libc::F_UNLCK,
+        "the locks are released when the holder exits"
     );
     cluster.finish([mount])
 }

@@ -8,15 +8,15 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, ensure_errno, ensure_denied_to_other_user};
+use super::{write_file, start_with_mount, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
 fn sizes_and_buffers() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
-    let get = |name: &str, room: usize| {
-        let mut value = vec![0xEE; room];
+    write_file(&path, b"x")?;
+    let get = |name: &str, buffer: usize| {
+        let mut value = vec![0xEE; buffer];
         getxattr(&path, name, &mut value[..]).map(|size| {
             value.truncate(size);
             (size, value)
@@ -41,7 +41,7 @@ fn sizes_and_buffers() -> Result<()> {
 
 #[test]
 fn directories_symlinks_and_other_users() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     let link = mount.join("l");
     fs::create_dir(&dir)?;

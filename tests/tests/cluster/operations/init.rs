@@ -5,11 +5,11 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use dfs_tests::wait;
 
-use super::mounted;
+use super::start_with_mount;
 
 #[test]
 fn kernel_checks_permissions_and_sends_large_requests() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let read_only = cluster.mount_with("ro")?;
     for (at, is_read_only) in [(&mount, false), (&read_only, true)] {
         let table = fs::read_to_string("/proc/self/mountinfo")?;
@@ -17,7 +17,7 @@ fn kernel_checks_permissions_and_sends_large_requests() -> Result<()> {
         let line = table
             .lines()
             .find(|line| line.split(' ').nth(4) == Some(path))
-            .context("it is mounted")?;
+            .context("the mount is listed in mountinfo")?;
         let (place, file_system) = line.split_once(" - ").context("the two halves of a line")?;
         let fields: Vec<_> = file_system.split(' ').collect();
         ensure!(fields[0] == "fuse.dfs", "{line}");
@@ -35,7 +35,7 @@ fn kernel_checks_permissions_and_sends_large_requests() -> Result<()> {
         // The read-ahead is larger than the kernel's default of 128 KiB.
         let device = place.split(' ').nth(2).context("a device")?;
         let set = format!("/sys/class/bdi/{device}/read_ahead_kb");
-        wait::until("more is read ahead", || {
+        wait::until("the read-ahead is at least 1 MiB", || {
             fs::read_to_string(&set)
                 .is_ok_and(|text| text.trim().parse::<u64>().is_ok_and(|kib| kib >= 1024))
         })?;

@@ -6,15 +6,15 @@ use anyhow::{Result, ensure};
 use dfs_tests::files;
 use rustix::{fs::OFlags, io::Errno};
 
-use super::{file, mounted, open, ensure_errno};
+use super::{write_file, start_with_mount, open, ensure_errno};
 
 #[test]
 fn unsupported_ioctls_fail() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let from = mount.join("from");
     let to = mount.join("to");
-    let want = files::noise(1, 200_000);
-    file(&from, &want)?;
+    let expected = files::noise(1, 200_000);
+    write_file(&from, &expected)?;
     let source = open(&from, OFlags::RDONLY)?;
     ensure_errno(Errno::NOTTY, rustix::fs::ioctl_getflags(&source))?;
     let target = open(&to, OFlags::CREATE | OFlags::WRONLY)?;
@@ -26,6 +26,6 @@ fn unsupported_ioctls_fail() -> Result<()> {
     drop(target);
     // cp(1) tries an ioctl first.
     files::sh("cp --reflink=auto \"$1\" \"$2\"", &[&from, &to])?;
-    ensure!(fs::read(&to)? == want);
+    ensure!(fs::read(&to)? == expected);
     cluster.finish([mount])
 }

@@ -8,15 +8,15 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, open, ensure_errno, ensure_denied_to_other_user, start_gated_script, write_all};
+use super::{write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user, start_gated_script, write_all};
 
 #[test]
 fn invalid_links_fail() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let f = mount.join("f");
     let d = mount.join("d");
-    file(&f, b"x")?;
+    write_file(&f, b"x")?;
     fs::create_dir(&d)?;
     for taken in [&f, &d] {
         ensure_errno(Errno::EXIST, link(&f, taken))?;
@@ -37,10 +37,10 @@ fn invalid_links_fail() -> Result<()> {
 
 #[test]
 fn link_updates_nlink_and_ctime() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let f = mount.join("f");
     let g = mount.join("g");
-    file(&f, b"x")?;
+    write_file(&f, b"x")?;
     let before = stat(&f)?;
     link(&f, &g)?;
     let after = stat(&f)?;
@@ -67,11 +67,11 @@ fn link_updates_nlink_and_ctime() -> Result<()> {
 
 #[test]
 fn committed_file_can_be_linked_while_written() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let f = mount.join("f");
     let g = mount.join("g");
-    file(&f, b"old")?;
+    write_file(&f, b"old")?;
     let reading = start_gated_script("cat \"$@\"", &[&f, &g, &other.join("g")])?;
     let writer = open(&f, OFlags::RDWR)?;
     write_all(&writer, b"new", 0)?;
@@ -86,7 +86,7 @@ fn committed_file_can_be_linked_while_written() -> Result<()> {
 
 #[test]
 fn a_new_file_gets_a_second_name_before_it_is_closed() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let f = mount.join("f");
     let g = mount.join("g");
     let writer = open(&f, OFlags::CREATE | OFlags::RDWR)?;

@@ -6,18 +6,18 @@ use rustix::{
     io::Errno,
 };
 
-use super::{as_other_user, file, mounted, ensure_errno};
+use super::{as_other_user, write_file, start_with_mount, ensure_errno};
 
 #[test]
 fn all_names_and_no_others() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     let list = || -> Result<Vec<String>> {
-        let mut room = vec![0_u8; 65536];
-        let size = listxattr(&path, &mut room[..])?;
+        let mut buffer = vec![0_u8; 65536];
+        let size = listxattr(&path, &mut buffer[..])?;
         ensure!(listxattr_query(&path)? == size);
-        let mut names: Vec<_> = room[..size]
+        let mut names: Vec<_> = buffer[..size]
             .split(|byte| *byte == 0)
             .filter(|name| !name.is_empty())
             .map(|name| String::from_utf8_lossy(name).into_owned())
@@ -27,12 +27,12 @@ fn all_names_and_no_others() -> Result<()> {
         Ok(names)
     };
     ensure!(list()?.is_empty());
-    let mut want = vec!["security.b".to_owned(), "trusted.c".to_owned()];
-    want.extend((0..50).map(|i| format!("user.{i:02}")));
-    for name in &want {
+    let mut expected = vec!["security.b".to_owned(), "trusted.c".to_owned()];
+    expected.extend((0..50).map(|i| format!("user.{i:02}")));
+    for name in &expected {
         setxattr(&path, name, b"v", XattrFlags::empty())?;
     }
-    ensure!(list()? == want);
+    ensure!(list()? == expected);
     ensure_errno(Errno::RANGE, listxattr(&path, &mut [0_u8; 20][..]))?;
     ensure_errno(
         Errno::NOENT,
@@ -48,9 +48,9 @@ fn all_names_and_no_others() -> Result<()> {
         response.contains("user.07") && !response.contains("trusted.c"),
         "{response}"
     );
-    for name in want.drain(1..) {
+    for name in expected.drain(1..) {
         removexattr(&path, &name)?;
     }
-    ensure!(list()? == want);
+    ensure!(list()? == expected);
     cluster.finish([mount])
 }

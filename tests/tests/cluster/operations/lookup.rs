@@ -9,12 +9,12 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, ensure_errno};
+use super::{write_file, start_with_mount, ensure_errno};
 
 #[test]
 fn missing_names_fail() -> Result<()> {
-    let (cluster, mount) = mounted()?;
-    file(&mount.join("f"), b"x")?;
+    let (cluster, mount) = start_with_mount()?;
+    write_file(&mount.join("f"), b"x")?;
     ensure_errno(Errno::NOENT, stat(mount.join("missing")))?;
     ensure_errno(Errno::NOENT, stat(mount.join("missing/below")))?;
     ensure_errno(Errno::NOENT, stat(mount.join("F")))?;
@@ -26,7 +26,7 @@ fn missing_names_fail() -> Result<()> {
 
 #[test]
 fn dot_and_dotdot_resolve() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     fs::create_dir_all(mount.join("a/b"))?;
     let inode = |name: &str| stat(mount.join(name)).map(|attr| attr.st_ino);
     ensure!(
@@ -40,20 +40,20 @@ fn dot_and_dotdot_resolve() -> Result<()> {
 }
 
 #[test]
-fn a_name_that_was_missing_is_found_once_it_is_there() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+fn negative_lookup_is_invalidated_by_create() -> Result<()> {
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
-    for (maker, seeker) in [(&mount, &mount), (&other, &mount), (&mount, &other)] {
-        let made = maker.join("f");
-        let sought = seeker.join("f");
-        ensure_errno(Errno::NOENT, stat(&sought))?;
-        file(&made, b"x")?;
+    for (creator, observer) in [(&mount, &mount), (&other, &mount), (&mount, &other)] {
+        let created = creator.join("f");
+        let observed_path = observer.join("f");
+        ensure_errno(Errno::NOENT, stat(&observed_path))?;
+        write_file(&created, b"x")?;
         wait::within("the name is found", wait::SEEN_WITHIN, || {
-            stat(&sought).is_ok()
+            stat(&observed_path).is_ok()
         })?;
-        fs::remove_file(&made)?;
+        fs::remove_file(&created)?;
         wait::within("the name is gone", wait::SEEN_WITHIN, || {
-            stat(&sought).is_err_and(|error| error == Errno::NOENT)
+            stat(&observed_path).is_err_and(|error| error == Errno::NOENT)
         })?;
     }
     cluster.finish([mount, other])
@@ -61,10 +61,10 @@ fn a_name_that_was_missing_is_found_once_it_is_there() -> Result<()> {
 
 #[test]
 fn replaced_name_resolves_to_new_inode() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
-    file(&mount.join("a"), b"a")?;
-    file(&mount.join("b"), b"b")?;
+    write_file(&mount.join("a"), b"a")?;
+    write_file(&mount.join("b"), b"b")?;
     let inode = |name: &str| stat(mount.join(name)).map(|attr| attr.st_ino);
     let a = inode("a")?;
     let b = inode("b")?;

@@ -7,13 +7,13 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, open, ensure_errno, write_all};
+use super::{write_file, start_with_mount, open, ensure_errno, write_all};
 
 #[test]
 fn seek_set_cur_and_end() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, &[5; 1000])?;
+    write_file(&path, &[5; 1000])?;
     let handle = open(&path, OFlags::RDONLY)?;
     for (to, at) in [
         (SeekFrom::Start(10), 10),
@@ -37,7 +37,7 @@ fn seek_set_cur_and_end() -> Result<()> {
 
 #[test]
 fn data_and_holes_before_and_after_the_close() -> Result<()> {
-    let (cluster, mut mount) = mounted()?;
+    let (cluster, mut mount) = start_with_mount()?;
     let path = mount.join("f");
     let chunk = CHUNK as u64;
     let size = 6 * CHUNK as u64 + 100;
@@ -59,7 +59,7 @@ fn data_and_holes_before_and_after_the_close() -> Result<()> {
     mount.remount()?;
     check(&open(&path, OFlags::RDONLY)?)?;
     // A file without holes has a hole at its end. An empty file has neither data nor a hole.
-    file(&mount.join("full"), b"data")?;
+    write_file(&mount.join("full"), b"data")?;
     let full = open(&mount.join("full"), OFlags::RDONLY)?;
     ensure!(
         (
@@ -67,7 +67,7 @@ fn data_and_holes_before_and_after_the_close() -> Result<()> {
             seek(&full, SeekFrom::Hole(1))?
         ) == (1, 4)
     );
-    file(&mount.join("empty"), b"")?;
+    write_file(&mount.join("empty"), b"")?;
     ensure_errno(
         Errno::NXIO,
         seek(

@@ -11,12 +11,12 @@ use rustix::{
     io::Errno,
 };
 
-use super::{STRANGER, as_other_user, file, mounted, open, ensure_errno, ensure_denied_to_other_user};
+use super::{OTHER_USER_ID, as_other_user, write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
 fn invalid_creations_fail() -> Result<()> {
-    let (cluster, mount) = mounted()?;
-    file(&mount.join("f"), b"x")?;
+    let (cluster, mount) = start_with_mount()?;
+    write_file(&mount.join("f"), b"x")?;
     fs::create_dir(mount.join("d"))?;
     symlink("nowhere", mount.join("dangling"))?;
     for taken in ["f", "d", "d/.", "dangling", ""] {
@@ -29,15 +29,15 @@ fn invalid_creations_fail() -> Result<()> {
         mkdir(mount.join("n".repeat(256)), Mode::RWXU),
     )?;
     ensure_denied_to_other_user("Permission denied", "mkdir \"$1\"/s", mount.path())?;
-    let gone = open(&mount.join("d"), OFlags::RDONLY)?;
+    let removed = open(&mount.join("d"), OFlags::RDONLY)?;
     fs::remove_dir(mount.join("d"))?;
-    ensure_errno(Errno::NOENT, mkdirat(&gone, "below", Mode::RWXU))?;
+    ensure_errno(Errno::NOENT, mkdirat(&removed, "below", Mode::RWXU))?;
     cluster.finish([mount])
 }
 
 #[test]
 fn mode_owner_group_and_parent_attributes() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let top = mount.join("top");
     fs::create_dir(&top)?;
     chown(&top, None, Some(99))?;
@@ -51,7 +51,7 @@ fn mode_owner_group_and_parent_attributes() -> Result<()> {
     let attr = fs::metadata(top.join("d"))?;
     // A new directory inherits the set-group-id bit and the group.
     ensure!(
-        (attr.mode() & 0o7777, attr.uid(), attr.gid()) == (0o2750, STRANGER, 99),
+        (attr.mode() & 0o7777, attr.uid(), attr.gid()) == (0o2750, OTHER_USER_ID, 99),
         "{attr:?}"
     );
     ensure!((attr.nlink(), attr.is_dir()) == (2, true), "{attr:?}");
@@ -64,11 +64,11 @@ fn mode_owner_group_and_parent_attributes() -> Result<()> {
 
 #[test]
 fn concurrent_mkdir_has_one_winner() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     for round in 0..10 {
         let name = format!("d{round}");
-        let made = std::thread::scope(|scope| {
+        let created = std::thread::scope(|scope| {
             let threads: Vec<_> = [&mount, &other, &mount, &other]
                 .map(|at| at.join(&name))
                 .map(|path| scope.spawn(move || mkdir(path, Mode::RWXU)))
@@ -80,15 +80,15 @@ fn concurrent_mkdir_has_one_winner() -> Result<()> {
                 .collect::<Vec<_>>()
         });
         ensure!(
-            made.iter().filter(|outcome| outcome.is_ok()).count() == 1,
-            "{made:?}"
+            created.iter().filter(|outcome| outcome.is_ok()).count() == 1,
+            "{created:?}"
         );
         ensure!(
-            made.iter()
+            created.iter()
                 .filter(|outcome| **outcome == Err(Errno::EXIST))
                 .count()
                 == 3,
-            "{made:?}"
+            "{created:?}"
         );
     }
     cluster.finish([mount, other])

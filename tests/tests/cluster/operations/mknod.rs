@@ -16,11 +16,11 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, open, ensure_errno};
+use super::{write_file, start_with_mount, open, ensure_errno};
 
 #[test]
 fn pipes_and_sockets_carry_bytes() -> Result<()> {
-    let (cluster, mut mount) = mounted()?;
+    let (cluster, mut mount) = start_with_mount()?;
     let pipe = mount.join("pipe");
     let socket = mount.join("socket");
     mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
@@ -36,9 +36,9 @@ fn pipes_and_sockets_carry_bytes() -> Result<()> {
     let listener = UnixListener::bind(&socket)?;
     ensure!(fs::symlink_metadata(&socket)?.file_type().is_socket());
     UnixStream::connect(&socket)?.write_all(b"through the socket")?;
-    let mut response = String::new();
-    listener.accept()?.0.read_to_string(&mut response)?;
-    ensure!(response == "through the socket");
+    let mut received = String::new();
+    listener.accept()?.0.read_to_string(&mut received)?;
+    ensure!(received == "through the socket");
     drop(listener);
     mount.remount()?;
     ensure!(fs::symlink_metadata(&pipe)?.file_type().is_fifo());
@@ -51,7 +51,7 @@ fn pipes_and_sockets_carry_bytes() -> Result<()> {
 
 #[test]
 fn devices_and_plain_files() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     for (name, kind, device) in [
         ("null", FileType::CharacterDevice, makedev(1, 3)),
         ("large", FileType::BlockDevice, makedev(4000, 1_000_000)),
@@ -74,8 +74,8 @@ fn devices_and_plain_files() -> Result<()> {
 
 #[test]
 fn invalid_arguments_fail() -> Result<()> {
-    let (cluster, mount) = mounted()?;
-    file(&mount.join("f"), b"x")?;
+    let (cluster, mount) = start_with_mount()?;
+    write_file(&mount.join("f"), b"x")?;
     let make = |name: &str| mknodat(CWD, mount.join(name), FileType::Fifo, Mode::RUSR, 0);
     ensure_errno(Errno::EXIST, make("f"))?;
     ensure_errno(Errno::NOENT, make("missing/p"))?;

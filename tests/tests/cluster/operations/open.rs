@@ -14,12 +14,12 @@ use rustix::{
     io::Errno,
 };
 
-use super::{content, file, mounted, open, ensure_errno, ensure_denied_to_other_user, start_gated_script, write_all};
+use super::{read_content, write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user, start_gated_script, write_all};
 
 #[test]
 fn invalid_opens_fail() -> Result<()> {
-    let (cluster, mount) = mounted()?;
-    file(&mount.join("f"), b"x")?;
+    let (cluster, mount) = start_with_mount()?;
+    write_file(&mount.join("f"), b"x")?;
     fs::create_dir(mount.join("d"))?;
     symlink("f", mount.join("link"))?;
     symlink("loop", mount.join("loop"))?;
@@ -48,27 +48,27 @@ fn invalid_opens_fail() -> Result<()> {
 
 #[test]
 fn access_mode_is_enforced() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"content")?;
+    write_file(&path, b"content")?;
     let reader = open(&path, OFlags::RDONLY)?;
     let writer = open(&path, OFlags::WRONLY)?;
     let place = open(&path, OFlags::PATH)?;
-    let mut room = [0_u8; 4];
+    let mut buffer = [0_u8; 4];
     ensure_errno(Errno::BADF, rustix::io::pwrite(&reader, b"x", 0))?;
-    ensure_errno(Errno::BADF, rustix::io::pread(&writer, &mut room[..], 0))?;
-    ensure_errno(Errno::BADF, rustix::io::pread(&place, &mut room[..], 0))?;
+    ensure_errno(Errno::BADF, rustix::io::pread(&writer, &mut buffer[..], 0))?;
+    ensure_errno(Errno::BADF, rustix::io::pread(&place, &mut buffer[..], 0))?;
     ensure!(fstat(&place)?.st_size == 7);
-    ensure!(content(&reader)? == b"content");
+    ensure!(read_content(&reader)? == b"content");
     cluster.finish([mount])
 }
 
 #[test]
-fn truncating_empties_at_once_on_this_mount_and_at_close_elsewhere() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+fn o_trunc_is_visible_locally_at_once_and_remotely_at_close() -> Result<()> {
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let path = mount.join("f");
-    file(&path, b"old content")?;
+    write_file(&path, b"old content")?;
     let reader = open(&other.join("f"), OFlags::RDONLY)?;
     let writer = open(&path, OFlags::WRONLY | OFlags::TRUNC)?;
     ensure!(fs::metadata(&path)?.len() == 0 && fs::read(other.join("f"))? == b"old content");
@@ -76,8 +76,8 @@ fn truncating_empties_at_once_on_this_mount_and_at_close_elsewhere() -> Result<(
     drop(writer);
     ensure!(fs::read(other.join("f"))? == b"new");
     ensure!(
-        content(&reader)? == b"old content",
-        "who had it open keeps the version"
+        read_content(&reader)? == b"old content",
+        "an earlier reader keeps its version"
     );
     // Truncated by open and closed without a write.
     drop(open(&path, OFlags::WRONLY | OFlags::TRUNC)?);
@@ -86,15 +86,15 @@ fn truncating_empties_at_once_on_this_mount_and_at_close_elsewhere() -> Result<(
 }
 
 #[test]
-fn a_backup_on_the_mount_of_the_writer_has_all_that_was_appended() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+fn local_tar_sees_uncommitted_appends() -> Result<()> {
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
-    file(&mount.join("log"), b"one")?;
+    write_file(&mount.join("log"), b"one")?;
     let tar = |mount: &Mount| start_gated_script("exec tar -C \"$1\" -cf - log", &[mount.path()]);
     let backups = [(tar(&mount)?, "one more"), (tar(&other)?, "one")];
     let writer = open(&mount.join("log"), OFlags::WRONLY | OFlags::APPEND)?;
     write_all(&writer, b" more", 0)?;
-    for (tar, want) in backups {
+    for (tar, expected) in backups {
         let tar = tar.wait_with_output()?;
         ensure!(
             tar.status.success() && tar.stderr.is_empty(),
@@ -103,7 +103,7 @@ fn a_backup_on_the_mount_of_the_writer_has_all_that_was_appended() -> Result<()>
         );
         // The content follows the header and is filled up with zeros.
         let content = String::from_utf8_lossy(&tar.stdout[512..1024]);
-        ensure!(content.trim_end_matches('\0') == want, "{content:?}");
+        ensure!(content.trim_end_matches('\0') == expected, "{content:?}");
     }
     drop(writer);
     cluster.finish([mount, other])
@@ -111,24 +111,24 @@ fn a_backup_on_the_mount_of_the_writer_has_all_that_was_appended() -> Result<()>
 
 #[test]
 fn writer_reads_own_data_through_second_open() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"old content")?;
+    write_file(&path, b"old content")?;
     let writer = open(&path, OFlags::WRONLY | OFlags::TRUNC)?;
     write_all(&writer, b"new", 0)?;
     let reader = open(&path, OFlags::RDONLY)?;
-    ensure!(content(&reader)? == b"new");
+    ensure!(read_content(&reader)? == b"new");
     // The threads of a program share its descriptors.
-    let read = || content(&open(&path, OFlags::RDONLY)?);
+    let read = || read_content(&open(&path, OFlags::RDONLY)?);
     ensure!(thread::scope(|scope| scope.spawn(read).join()).expect("it does not panic")? == b"new");
     drop(writer);
-    ensure!(content(&reader)? == b"new");
+    ensure!(read_content(&reader)? == b"new");
     cluster.finish([mount])
 }
 
 #[test]
 fn programs_run_from_the_mount_and_are_busy_meanwhile() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let program = mount.join("sleep");
     let script = mount.join("script");
     fs::copy("/bin/sleep", &program)?;
@@ -137,10 +137,10 @@ fn programs_run_from_the_mount_and_are_busy_meanwhile() -> Result<()> {
     child.kill()?;
     child.wait()?;
     drop(open(&program, OFlags::WRONLY)?);
-    file(&script, b"#!/bin/sh\necho from the mount\n")?;
+    write_file(&script, b"#!/bin/sh\necho from the mount\n")?;
     ensure!(
         Command::new(&script).output().is_err(),
-        "without x it is no program"
+        "a file without execute permission cannot be run"
     );
     fs::set_permissions(&script, Permissions::from_mode(0o755))?;
     ensure!(Command::new(&script).output()?.stdout == b"from the mount\n");

@@ -11,14 +11,14 @@ use rustix::{
     io::Errno,
 };
 
-use super::{content, file, mounted, open, ensure_errno, ensure_denied_to_other_user};
+use super::{read_content, write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user};
 
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
 
 #[test]
 fn non_directory_or_unreadable_directory_fails() -> Result<()> {
-    let (cluster, mount) = mounted()?;
-    file(&mount.join("f"), b"x")?;
+    let (cluster, mount) = start_with_mount()?;
+    write_file(&mount.join("f"), b"x")?;
     fs::create_dir(mount.join("d"))?;
     ensure_errno(Errno::NOTDIR, open(&mount.join("f"), DIRECTORY))?;
     ensure_errno(Errno::NOENT, open(&mount.join("missing"), DIRECTORY))?;
@@ -28,14 +28,14 @@ fn non_directory_or_unreadable_directory_fails() -> Result<()> {
 }
 
 #[test]
-fn an_open_directory_is_followed_when_it_moves_and_is_empty_when_it_is_gone() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+fn directory_handle_survives_rename_and_is_stale_after_rmdir() -> Result<()> {
+    let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
-    file(&dir.join("f"), b"x")?;
+    write_file(&dir.join("f"), b"x")?;
     let handle = open(&dir, DIRECTORY)?;
     fs::rename(&dir, mount.join("moved"))?;
-    ensure!(content(&openat(&handle, "f", OFlags::RDONLY, Mode::empty())?)? == b"x");
+    ensure!(read_content(&openat(&handle, "f", OFlags::RDONLY, Mode::empty())?)? == b"x");
     let names = |handle| -> Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in Dir::read_from(handle)? {

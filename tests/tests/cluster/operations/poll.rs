@@ -3,15 +3,15 @@
 use anyhow::{Result, ensure};
 use dfs_tests::files;
 
-use super::{file, mounted};
+use super::{write_file, start_with_mount};
 
 #[test]
 fn file_is_always_ready() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
-    // Prints how many files are ready for reading, for writing, and according to epoll, which refuses files on a local
-    // disk.
+    write_file(&path, b"x")?;
+    // Prints the read, write and exception counts of select(), then the event count of epoll. On a
+    // local file system, epoll rejects regular files with EPERM.
     let script = "timeout 20 python3 -c '
 import select, sys
 file = open(sys.argv[1], \"r+b\")
@@ -20,7 +20,7 @@ epoll = select.epoll()
 epoll.register(file)
 print(len(epoll.poll(10)))
 ' \"$1\"";
-    let response = files::sh(script, &[&path])?;
-    ensure!(response == "1 1 0\n1\n", "{response}");
+    let stdout = files::sh(script, &[&path])?;
+    ensure!(stdout == "1 1 0\n1\n", "{stdout}");
     cluster.finish([mount])
 }

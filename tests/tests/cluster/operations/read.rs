@@ -9,31 +9,31 @@ use rustix::{
     io::{Errno, pread, preadv},
 };
 
-use super::{content, file, mounted, open, ensure_errno, write_all};
+use super::{read_content, write_file, start_with_mount, open, ensure_errno, write_all};
 
 #[test]
 fn reads_at_across_and_past_eof() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    let want = files::noise(1, CHUNK + 1000);
-    file(&path, &want)?;
-    let end = want.len() as u64;
+    let expected = files::noise(1, CHUNK + 1000);
+    write_file(&path, &expected)?;
+    let end = expected.len() as u64;
     for flags in [OFlags::RDONLY, OFlags::RDWR] {
         let handle = open(&path, flags)?;
-        let mut room = [0xEE_u8; 200];
-        ensure!(pread(&handle, &mut room[..], end)? == 0);
-        ensure!(pread(&handle, &mut room[..], end + 1)? == 0);
-        ensure!(pread(&handle, &mut room[..], i64::MAX as u64 - 200)? == 0);
-        ensure!(pread(&handle, &mut room[..0], 0)? == 0);
+        let mut buffer = [0xEE_u8; 200];
+        ensure!(pread(&handle, &mut buffer[..], end)? == 0);
+        ensure!(pread(&handle, &mut buffer[..], end + 1)? == 0);
+        ensure!(pread(&handle, &mut buffer[..], i64::MAX as u64 - 200)? == 0);
+        ensure!(pread(&handle, &mut buffer[..0], 0)? == 0);
         ensure!(
-            pread(&handle, &mut room[..], end - 50)? == 50 && room[..50] == want[want.len() - 50..]
+            pread(&handle, &mut buffer[..], end - 50)? == 50 && buffer[..50] == expected[expected.len() - 50..]
         );
         // The buffer behind the bytes that were read is unchanged.
-        ensure!(room[50..] == [0xEE; 150]);
+        ensure!(buffer[50..] == [0xEE; 150]);
         // Across a chunk boundary.
         ensure!(
-            pread(&handle, &mut room[..], CHUNK as u64 - 100)? == 200
-                && room[..] == want[CHUNK - 100..CHUNK + 100]
+            pread(&handle, &mut buffer[..], CHUNK as u64 - 100)? == 200
+                && buffer[..] == expected[CHUNK - 100..CHUNK + 100]
         );
         let mut one = [0_u8; 3];
         let mut two = [0_u8; 5];
@@ -42,53 +42,53 @@ fn reads_at_across_and_past_eof() -> Result<()> {
             &mut [IoSliceMut::new(&mut one), IoSliceMut::new(&mut two)],
             7,
         )?;
-        ensure!(count == 8 && one == want[7..10] && two == want[10..15]);
+        ensure!(count == 8 && one == expected[7..10] && two == expected[10..15]);
     }
     cluster.finish([mount])
 }
 
 #[test]
 fn invalid_reads_fail() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
-    let mut room = [0_u8; 8];
+    write_file(&path, b"x")?;
+    let mut buffer = [0_u8; 8];
     ensure_errno(
         Errno::BADF,
-        pread(open(&path, OFlags::WRONLY)?, &mut room[..], 0),
+        pread(open(&path, OFlags::WRONLY)?, &mut buffer[..], 0),
     )?;
     ensure_errno(
         Errno::ISDIR,
-        pread(open(mount.path(), OFlags::RDONLY)?, &mut room[..], 0),
+        pread(open(mount.path(), OFlags::RDONLY)?, &mut buffer[..], 0),
     )?;
     ensure_errno(
         Errno::INVAL,
-        pread(open(&path, OFlags::RDONLY)?, &mut room[..], 1 << 63),
+        pread(open(&path, OFlags::RDONLY)?, &mut buffer[..], 1 << 63),
     )?;
     cluster.finish([mount])
 }
 
 #[test]
 fn read_during_write_or_truncate_by_another_handle() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"0123456789")?;
+    write_file(&path, b"0123456789")?;
     let reader = open(&path, OFlags::RDONLY)?;
-    let both = open(&path, OFlags::RDWR)?;
-    let at = |handle: &OwnedFd| content(handle);
-    write_all(&both, b"AB", 3)?;
-    ensure!(at(&both)? == b"012AB56789", "a writer reads what it wrote");
-    ftruncate(&both, 6)?;
-    ensure!(at(&both)? == b"012AB5");
-    ftruncate(&both, 8)?;
+    let read_write = open(&path, OFlags::RDWR)?;
+    let at = |handle: &OwnedFd| read_content(handle);
+    write_all(&read_write, b"AB", 3)?;
+    ensure!(at(&read_write)? == b"012AB56789", "a writer reads what it wrote");
+    ftruncate(&read_write, 6)?;
+    ensure!(at(&read_write)? == b"012AB5");
+    ftruncate(&read_write, 8)?;
     ensure!(
-        at(&both)? == b"012AB5\0\0",
-        "what was cut off does not come back"
+        at(&read_write)? == b"012AB5\0\0",
+        "the truncated range reads as zeros"
     );
-    drop(both);
+    drop(read_write);
     ensure!(
         at(&reader)? == b"0123456789",
-        "who had it open for reading keeps its version"
+        "an earlier reader keeps its version"
     );
     ensure!(at(&open(&path, OFlags::RDONLY)?)? == b"012AB5\0\0");
     cluster.finish([mount])

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, os::unix::fs::symlink};
 use anyhow::{Result, ensure};
 use rustix::fs::{CWD, Dir, FileType, Mode, OFlags, SeekFrom, lstat, mknodat, seek, stat};
 
-use super::{file, mounted, open};
+use super::{write_file, start_with_mount, open};
 
 /// Name, type and inode of all entries from the current position of the descriptor.
 fn entries(handle: &std::os::fd::OwnedFd) -> Result<BTreeMap<String, (FileType, u64)>> {
@@ -24,10 +24,10 @@ fn entries(handle: &std::os::fd::OwnedFd) -> Result<BTreeMap<String, (FileType, 
 
 #[test]
 fn each_entry_has_its_kind_and_inode() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir_all(dir.join("directory"))?;
-    file(&dir.join("file"), b"x")?;
+    write_file(&dir.join("file"), b"x")?;
     symlink("nowhere", dir.join("link"))?;
     for (name, kind) in [
         ("pipe", FileType::Fifo),
@@ -69,12 +69,12 @@ fn each_entry_has_its_kind_and_inode() -> Result<()> {
 
 #[test]
 fn rewinddir_shows_new_entries() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     let handle = open(&dir, OFlags::RDONLY)?;
     ensure!(entries(&handle)?.len() == 2);
-    file(&dir.join("f"), b"x")?;
+    write_file(&dir.join("f"), b"x")?;
     seek(&handle, SeekFrom::Start(0))?;
     ensure!(entries(&handle)?.contains_key("f"));
     fs::rename(dir.join("f"), dir.join("g"))?;
@@ -85,25 +85,25 @@ fn rewinddir_shows_new_entries() -> Result<()> {
 
 #[test]
 fn seekdir_position_survives_removals() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     for i in 0..500 {
-        file(&dir.join(format!("{i:03}")), b"")?;
+        write_file(&dir.join(format!("{i:03}")), b"")?;
     }
     // Each entry with the position of the next one.
     let mut listing = Dir::new(open(&dir, OFlags::RDONLY)?)?;
-    let mut places = Vec::new();
+    let mut positions = Vec::new();
     while let Some(entry) = listing.read() {
         let entry = entry?;
-        places.push((
+        positions.push((
             entry.file_name().to_string_lossy().into_owned(),
             entry.offset(),
         ));
     }
-    ensure!(places.len() == 502);
+    ensure!(positions.len() == 502);
     // Remove half of the entries listed so far. The positions of the others must stay valid.
-    for (name, _) in places
+    for (name, _) in positions
         .iter()
         .take(250)
         .filter(|(name, _)| !name.starts_with('.'))
@@ -111,20 +111,20 @@ fn seekdir_position_survives_removals() -> Result<()> {
         fs::remove_file(dir.join(name))?;
     }
     for at in [250, 499, 300] {
-        listing.seek(places[at].1)?;
+        listing.seek(positions[at].1)?;
         let mut rest = Vec::new();
         while let Some(entry) = listing.read() {
             rest.push(entry?.file_name().to_string_lossy().into_owned());
         }
-        let want: Vec<_> = places[at + 1..]
+        let expected: Vec<_> = positions[at + 1..]
             .iter()
             .map(|(name, _)| name.clone())
             .collect();
         ensure!(
-            rest == want,
+            rest == expected,
             "behind entry {at}: {} instead of {}",
             rest.len(),
-            want.len()
+            expected.len()
         );
     }
     cluster.finish([mount])
@@ -132,7 +132,7 @@ fn seekdir_position_survives_removals() -> Result<()> {
 
 #[test]
 fn removing_while_listing_removes_everything() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     for i in 0..700 {

@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 use dfs_tests::files;
 use rustix::fs::OFlags;
 
-use super::{file, mounted, open, write_all};
+use super::{write_file, start_with_mount, open, write_all};
 
 type Attributes = (u64, u32, u64, u64, i64, i64);
 
@@ -21,7 +21,7 @@ fn listed(dir: &Path) -> Result<BTreeMap<String, Attributes>> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let attr = entry.metadata()?;
-        let response = (
+        let attributes = (
             attr.ino(),
             attr.mode(),
             attr.nlink(),
@@ -29,18 +29,18 @@ fn listed(dir: &Path) -> Result<BTreeMap<String, Attributes>> {
             attr.mtime(),
             attr.mtime_nsec(),
         );
-        all.insert(entry.file_name().to_string_lossy().into_owned(), response);
+        all.insert(entry.file_name().to_string_lossy().into_owned(), attributes);
     }
     Ok(all)
 }
 
 #[test]
 fn attributes_of_a_listing_are_those_of_stat() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     for i in 0..300_usize {
-        file(&dir.join(format!("f{i}")), &vec![1; i])?;
+        write_file(&dir.join(format!("f{i}")), &vec![1; i])?;
     }
     fs::create_dir_all(dir.join("sub/below"))?;
     symlink("target", dir.join("link"))?;
@@ -51,10 +51,10 @@ fn attributes_of_a_listing_are_those_of_stat() -> Result<()> {
     let cold = listed(&elsewhere)?;
     ensure!(listed(&elsewhere)? == cold);
     other.remount()?;
-    let mut alone = BTreeMap::new();
+    let mut stat_results = BTreeMap::new();
     for name in cold.keys() {
         let attr = fs::symlink_metadata(elsewhere.join(name))?;
-        let response = (
+        let attributes = (
             attr.ino(),
             attr.mode(),
             attr.nlink(),
@@ -62,20 +62,20 @@ fn attributes_of_a_listing_are_those_of_stat() -> Result<()> {
             attr.mtime(),
             attr.mtime_nsec(),
         );
-        alone.insert(name.clone(), response);
+        stat_results.insert(name.clone(), attributes);
     }
-    ensure!(alone == cold && cold.len() == 303);
+    ensure!(stat_results == cold && cold.len() == 303);
     ensure!(cold["f7"].2 == 2 && cold["sub"].2 == 3);
     cluster.finish([mount, other])
 }
 
 #[test]
-fn a_file_that_is_being_written_has_the_size_that_its_mount_sees() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+fn listing_shows_uncommitted_size_locally() -> Result<()> {
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
-    file(&dir.join("old"), b"12345")?;
+    write_file(&dir.join("old"), b"12345")?;
     let old = open(&dir.join("old"), OFlags::WRONLY | OFlags::APPEND)?;
     let new = open(&dir.join("new"), OFlags::CREATE | OFlags::WRONLY)?;
     write_all(&old, b"678", 0)?;
@@ -83,7 +83,7 @@ fn a_file_that_is_being_written_has_the_size_that_its_mount_sees() -> Result<()>
     let sizes = |dir: &Path| -> Result<Vec<(String, u64)>> {
         Ok(listed(dir)?
             .into_iter()
-            .map(|(name, response)| (name, response.3))
+            .map(|(name, attributes)| (name, attributes.3))
             .collect())
     };
     ensure!(

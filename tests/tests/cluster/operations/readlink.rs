@@ -5,11 +5,11 @@ use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt, os::unix::fs::symlink};
 use anyhow::{Result, ensure};
 use rustix::{fs::readlink, io::Errno};
 
-use super::{file, mounted, ensure_errno};
+use super::{write_file, start_with_mount, ensure_errno};
 
 #[test]
 fn target_round_trips_exactly() -> Result<()> {
-    let (cluster, mut mount) = mounted()?;
+    let (cluster, mut mount) = start_with_mount()?;
     let long = vec![b'x'; 4095];
     let targets: [&[u8]; 7] = [
         b"f",
@@ -40,8 +40,8 @@ fn target_round_trips_exactly() -> Result<()> {
 
 #[test]
 fn non_symlink_returns_einval() -> Result<()> {
-    let (cluster, mount) = mounted()?;
-    file(&mount.join("f"), b"x")?;
+    let (cluster, mount) = start_with_mount()?;
+    write_file(&mount.join("f"), b"x")?;
     ensure_errno(Errno::INVAL, readlink(mount.join("f"), Vec::new()))?;
     ensure_errno(Errno::INVAL, readlink(mount.path(), Vec::new()))?;
     ensure_errno(Errno::NOENT, readlink(mount.join("missing"), Vec::new()))?;

@@ -9,7 +9,7 @@ use dfs_tests::{
 };
 use rustix::fs::{FlockOperation, OFlags, flock};
 
-use super::{content, file, mounted, open};
+use super::{read_content, write_file, start_with_mount, open};
 
 #[test]
 fn unlinked_file_is_readable_until_release_then_freed() -> Result<()> {
@@ -18,8 +18,8 @@ fn unlinked_file_is_readable_until_release_then_freed() -> Result<()> {
         .start()?;
     let mount = cluster.mount()?;
     let path = mount.join("f");
-    let want = files::noise(1, 2 * CHUNK);
-    file(&path, &want)?;
+    let expected = files::noise(1, 2 * CHUNK);
+    write_file(&path, &expected)?;
     let chunks = || -> Result<u64> {
         cluster.status()?["chunks"]["total"]
             .as_u64()
@@ -30,33 +30,33 @@ fn unlinked_file_is_readable_until_release_then_freed() -> Result<()> {
     let second = rustix::io::dup(&reader)?;
     fs::remove_file(&path)?;
     drop(reader);
-    ensure!(content(&second)? == want, "one descriptor is left");
+    ensure!(read_content(&second)? == expected, "the remaining descriptor can still read");
     drop(second);
-    wait::until("the chunks are given up", || {
+    wait::until("the chunks are freed", || {
         chunks().is_ok_and(|count| count == 0)
     })?;
     cluster.finish([mount])
 }
 
 #[test]
-fn a_lock_of_the_open_file_ends_with_its_last_descriptor() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+fn last_close_releases_flock() -> Result<()> {
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     let first = open(&path, OFlags::RDWR)?;
-    let rival = open(&path, OFlags::RDWR)?;
+    let contender = open(&path, OFlags::RDWR)?;
     flock(&first, FlockOperation::NonBlockingLockExclusive)?;
     let second = rustix::io::dup(&first)?;
     drop(first);
     super::ensure_errno(
         rustix::io::Errno::WOULDBLOCK,
-        flock(&rival, FlockOperation::NonBlockingLockExclusive),
+        flock(&contender, FlockOperation::NonBlockingLockExclusive),
     )?;
     drop(second);
     // The kernel releases files in the background.
     wait::until("the lock is free", || {
-        flock(&rival, FlockOperation::NonBlockingLockExclusive).is_ok()
+        flock(&contender, FlockOperation::NonBlockingLockExclusive).is_ok()
     })?;
-    drop(rival);
+    drop(contender);
     cluster.finish([mount])
 }

@@ -5,39 +5,39 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use dfs_tests::files;
 
-use super::{file, mounted};
+use super::{write_file, start_with_mount};
 
 #[test]
 fn abandoned_listings_do_not_leak() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     for i in 0..300 {
-        file(&dir.join(i.to_string()), b"")?;
+        write_file(&dir.join(i.to_string()), b"")?;
     }
-    let pid = mount.process().pid().context("it runs")?;
-    let resident = || -> Result<u64> {
+    let pid = mount.process().pid().context("the mount is running")?;
+    let resident_kib = || -> Result<u64> {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let line = status
             .lines()
             .find(|line| line.starts_with("VmRSS:"))
-            .context("its memory")?;
+            .context("the status has a VmRSS line")?;
         Ok(line
             .split_whitespace()
             .nth(1)
             .context("a number")?
             .parse()?)
     };
-    let broken_off = |count: usize| -> Result<()> {
+    let abandon_listings = |count: usize| -> Result<()> {
         for _ in 0..count {
             ensure!(fs::read_dir(&dir)?.take(3).count() == 3);
         }
         Ok(())
     };
-    broken_off(500)?;
-    let before = resident()?;
-    broken_off(3000)?;
-    let after = resident()?;
+    abandon_listings(500)?;
+    let before = resident_kib()?;
+    abandon_listings(3000)?;
+    let after = resident_kib()?;
     // A listing of 300 names takes more than 10 KiB, so 3000 of them would exceed this limit if they were kept.
     ensure!(after < before + 10 * 1024, "{before} KiB, then {after} KiB");
     ensure!(files::names(&dir)?.len() == 300);

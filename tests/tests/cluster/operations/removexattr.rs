@@ -6,14 +6,14 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, ensure_errno, ensure_denied_to_other_user};
+use super::{write_file, start_with_mount, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
 fn attribute_is_removed_once() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     setxattr(&path, "user.a", b"v", XattrFlags::empty())?;
     let before = stat(&path)?;
     let script = "python3 -c 'import os, sys; os.removexattr(sys.argv[1], \"user.a\")' \"$1\"";

@@ -9,14 +9,14 @@ use rustix::{
     io::Errno,
 };
 
-use super::{content, file, mounted, open, ensure_errno, ensure_denied_to_other_user};
+use super::{read_content, write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
 fn invalid_renames_fail() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let at = |name: &str| mount.join(name);
-    file(&at("f"), b"f")?;
+    write_file(&at("f"), b"f")?;
     fs::create_dir_all(at("empty"))?;
     fs::create_dir_all(at("full/below"))?;
     for (from, to, errno) in [
@@ -54,10 +54,10 @@ fn invalid_renames_fail() -> Result<()> {
 }
 
 #[test]
-fn names_of_one_file_and_a_name_onto_itself() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+fn rename_to_same_inode_is_a_no_op() -> Result<()> {
+    let (cluster, mount) = start_with_mount()?;
     let at = |name: &str| mount.join(name);
-    file(&at("f"), b"f")?;
+    write_file(&at("f"), b"f")?;
     fs::hard_link(at("f"), at("g"))?;
     symlink("f", at("link"))?;
     let before = stat(at("f"))?;
@@ -75,13 +75,13 @@ fn names_of_one_file_and_a_name_onto_itself() -> Result<()> {
 
 #[test]
 fn parent_times_and_link_counts() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let from = mount.join("from");
     let to = mount.join("to");
     fs::create_dir_all(from.join("d"))?;
     fs::create_dir(&to)?;
-    file(&from.join("replaced"), b"new")?;
-    file(&to.join("replaced"), b"old")?;
+    write_file(&from.join("replaced"), b"new")?;
+    write_file(&to.join("replaced"), b"old")?;
     let reader = open(&to.join("replaced"), OFlags::RDONLY)?;
     let time = |path: &std::path::Path| stat(path).map(|attr| (attr.st_mtime, attr.st_mtime_nsec));
     let before = (time(&from)?, time(&to)?);
@@ -89,9 +89,9 @@ fn parent_times_and_link_counts() -> Result<()> {
     ensure!(time(&from)? > before.0 && time(&to)? > before.1);
     ensure!(
         (stat(&from)?.st_nlink, stat(&to)?.st_nlink) == (2, 3),
-        "the count goes with the directory"
+        "the parents' link counts reflect the move"
     );
     rename(from.join("replaced"), to.join("replaced"))?;
-    ensure!(fs::read(to.join("replaced"))? == b"new" && content(&reader)? == b"old");
+    ensure!(fs::read(to.join("replaced"))? == b"new" && read_content(&reader)? == b"old");
     cluster.finish([mount])
 }

@@ -8,13 +8,13 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, open, ensure_errno, ensure_denied_to_other_user, write_all};
+use super::{write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user, write_all};
 
 #[test]
 fn invalid_removals_fail() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let at = |name: &str| mount.join(name);
-    file(&at("f"), b"x")?;
+    write_file(&at("f"), b"x")?;
     fs::create_dir_all(at("full/below"))?;
     symlink("full", at("link"))?;
     for (name, errno) in [
@@ -36,7 +36,7 @@ fn invalid_removals_fail() -> Result<()> {
 
 #[test]
 fn parent_link_count_decreases() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let top = mount.join("top");
     fs::create_dir_all(top.join("a"))?;
     fs::create_dir_all(top.join("b"))?;
@@ -50,9 +50,9 @@ fn parent_link_count_decreases() -> Result<()> {
 }
 
 #[test]
-fn a_file_that_is_being_written_keeps_its_directory_and_an_open_directory_is_removed() -> Result<()>
+fn uncommitted_file_blocks_rmdir_but_open_handle_does_not() -> Result<()>
 {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     let writer = open(&dir.join("f"), OFlags::CREATE | OFlags::WRONLY)?;

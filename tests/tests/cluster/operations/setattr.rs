@@ -15,14 +15,14 @@ use rustix::{
 };
 
 use super::{
-    STRANGER, as_other_user, content, file, mounted, open, ensure_errno, ensure_denied_to_other_user, write_all,
+    OTHER_USER_ID, as_other_user, read_content, write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user, write_all,
 };
 
 #[test]
 fn requires_owner_or_root() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     for script in [
         "chmod 600 \"$1\"",
@@ -38,7 +38,7 @@ fn requires_owner_or_root() -> Result<()> {
             .status
             .success()
     );
-    chown(&path, Some(STRANGER), None)?;
+    chown(&path, Some(OTHER_USER_ID), None)?;
     ensure!(
         as_other_user(
             "chmod 600 \"$1\" && touch -d 2001-01-01 \"$1\" && chgrp 4711 \"$1\"",
@@ -53,21 +53,21 @@ fn requires_owner_or_root() -> Result<()> {
     let attr = fs::metadata(&path)?;
     ensure!(
         (attr.uid(), attr.gid(), attr.mode() & 0o7777, attr.mtime())
-            == (STRANGER, STRANGER, 0o600, 978_307_200)
+            == (OTHER_USER_ID, OTHER_USER_ID, 0o600, 978_307_200)
     );
     cluster.finish([mount])
 }
 
 #[test]
 fn chown_clears_setid_bits() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     let mode = || fs::metadata(&path).map(|attr| attr.mode() & 0o7777);
     for (before, after) in [(0o6755, 0o755), (0o4711, 0o711)] {
         fs::set_permissions(&path, Permissions::from_mode(before))?;
         ensure!(mode()? == before);
-        chown(&path, Some(STRANGER), Some(STRANGER))?;
+        chown(&path, Some(OTHER_USER_ID), Some(OTHER_USER_ID))?;
         ensure!(mode()? == after, "{before:o}: {:o}", mode()?);
         chown(&path, Some(0), Some(0))?;
     }
@@ -76,10 +76,10 @@ fn chown_clears_setid_bits() -> Result<()> {
 
 #[test]
 fn nanosecond_times_utime_now_and_omit() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     symlink("f", mount.join("link"))?;
     let set = |at: &std::path::Path, access: (i64, i64), modified: (i64, i64), flags| {
         let time = |(tv_sec, tv_nsec)| Timespec { tv_sec, tv_nsec };
@@ -132,9 +132,9 @@ fn nanosecond_times_utime_now_and_omit() -> Result<()> {
 
 #[test]
 fn sizes_by_path_and_by_descriptor() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"0123456789")?;
+    write_file(&path, b"0123456789")?;
     let truncate = |at: &std::path::Path, size: i64| -> rustix::io::Result<()> {
         let name = std::ffi::CString::new(at.as_os_str().as_encoded_bytes()).expect("no zero byte");
         // SAFETY: the name is NUL-terminated and only read.
@@ -157,7 +157,7 @@ fn sizes_by_path_and_by_descriptor() -> Result<()> {
     let writer = open(&path, OFlags::RDWR)?;
     write_all(&writer, b"AB", 5)?;
     truncate(&path, 6)?;
-    ensure!(content(&writer)? == b"01234A");
+    ensure!(read_content(&writer)? == b"01234A");
     write_all(&writer, b"C", 7)?;
     drop(writer);
     ensure!(fs::read(&path)? == b"01234A\0C");

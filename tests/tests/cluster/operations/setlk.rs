@@ -7,24 +7,24 @@ use rustix::{
 };
 use std::time::Duration;
 
-use super::{file, mounted, open, ensure_errno};
+use super::{write_file, start_with_mount, open, ensure_errno};
 
 #[test]
 fn shared_and_exclusive_locks_of_two_descriptors() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     let one = open(&path, OFlags::RDONLY)?;
     let two = open(&path, OFlags::RDONLY)?;
     let shared = FlockOperation::NonBlockingLockShared;
     let exclusive = FlockOperation::NonBlockingLockExclusive;
-    let free = FlockOperation::Unlock;
+    let unlock = FlockOperation::Unlock;
     flock(&one, shared)?;
     flock(&two, shared)?;
     ensure_errno(Errno::WOULDBLOCK, flock(&two, exclusive))?;
-    flock(&one, free)?;
+    flock(&one, unlock)?;
     // Unlocking a file that is not locked is no error.
-    flock(&one, free)?;
+    flock(&one, unlock)?;
     flock(&two, exclusive)?;
     ensure_errno(Errno::WOULDBLOCK, flock(&one, shared))?;
     flock(&two, shared)?;
@@ -35,30 +35,30 @@ fn shared_and_exclusive_locks_of_two_descriptors() -> Result<()> {
 
 #[test]
 fn a_waiter_gets_the_lock_when_it_becomes_free() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     let one = open(&path, OFlags::RDWR)?;
     let two = open(&path, OFlags::RDWR)?;
     flock(&one, FlockOperation::LockExclusive)?;
-    let (response, waits) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::scope(|scope| -> Result<()> {
-        scope.spawn(move || response.send(flock(&two, FlockOperation::LockExclusive)));
+        scope.spawn(move || sender.send(flock(&two, FlockOperation::LockExclusive)));
         ensure!(
-            waits.recv_timeout(Duration::from_millis(300)).is_err(),
-            "it waits while the lock is held"
+            receiver.recv_timeout(Duration::from_millis(300)).is_err(),
+            "flock blocks while the lock is held"
         );
         flock(&one, FlockOperation::Unlock)?;
-        Ok(waits.recv_timeout(Duration::from_secs(10))??)
+        Ok(receiver.recv_timeout(Duration::from_secs(10))??)
     })?;
     cluster.finish([mount])
 }
 
 #[test]
 fn record_locks_need_the_right_descriptor_and_a_file() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     let exclusive = FlockOperation::NonBlockingLockExclusive;
     let shared = FlockOperation::NonBlockingLockShared;
     ensure_errno(
@@ -69,10 +69,10 @@ fn record_locks_need_the_right_descriptor_and_a_file() -> Result<()> {
         Errno::BADF,
         fcntl_lock(open(&path, OFlags::WRONLY)?, shared),
     )?;
-    let both = open(&path, OFlags::RDWR)?;
+    let read_write = open(&path, OFlags::RDWR)?;
     // Locks of the same process never conflict.
-    fcntl_lock(&both, exclusive)?;
-    fcntl_lock(&both, shared)?;
+    fcntl_lock(&read_write, exclusive)?;
+    fcntl_lock(&read_write, shared)?;
     fcntl_lock(open(&path, OFlags::RDWR)?, exclusive)?;
     cluster.finish([mount])
 }

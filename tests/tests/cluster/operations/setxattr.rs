@@ -8,14 +8,14 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, ensure_errno, ensure_denied_to_other_user};
+use super::{write_file, start_with_mount, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
 fn create_and_replace_flags() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     let set = |value: &[u8], flags| setxattr(&path, "user.a", value, flags);
     let before = stat(&path)?;
     ensure_errno(Errno::NODATA, set(b"0", XattrFlags::REPLACE))?;
@@ -35,9 +35,9 @@ fn create_and_replace_flags() -> Result<()> {
 
 #[test]
 fn invalid_arguments_fail() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"x")?;
+    write_file(&path, b"x")?;
     let set = |name: &str, size: usize| setxattr(&path, name, &vec![1; size], XattrFlags::empty());
     set(&format!("user.{}", "n".repeat(250)), 65536)?;
     ensure_errno(Errno::RANGE, set(&format!("user.{}", "n".repeat(251)), 1))?;

@@ -8,12 +8,12 @@ use std::{
 use anyhow::{Result, ensure};
 use rustix::{fs::symlink, io::Errno};
 
-use super::{STRANGER, as_other_user, file, mounted, ensure_errno, ensure_denied_to_other_user};
+use super::{OTHER_USER_ID, as_other_user, write_file, start_with_mount, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
 fn invalid_creations_fail() -> Result<()> {
-    let (cluster, mount) = mounted()?;
-    file(&mount.join("f"), b"x")?;
+    let (cluster, mount) = start_with_mount()?;
+    write_file(&mount.join("f"), b"x")?;
     fs::create_dir(mount.join("d"))?;
     make("nowhere", mount.join("dangling"))?;
     for taken in ["f", "d", "dangling"] {
@@ -36,7 +36,7 @@ fn invalid_creations_fail() -> Result<()> {
 
 #[test]
 fn owner_mode_size_and_target() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
@@ -44,15 +44,15 @@ fn owner_mode_size_and_target() -> Result<()> {
     ensure!(as_other_user("ln -s f \"$1\"/l", &dir)?.status.success());
     let attr = fs::symlink_metadata(dir.join("l"))?;
     ensure!(
-        (attr.uid(), attr.mode() & 0o7777, attr.len()) == (STRANGER, 0o777, 1),
+        (attr.uid(), attr.mode() & 0o7777, attr.len()) == (OTHER_USER_ID, 0o777, 1),
         "{attr:?}"
     );
-    ensure!(fs::metadata(dir.join("l")).is_err(), "it leads nowhere yet");
+    ensure!(fs::metadata(dir.join("l")).is_err(), "the link is dangling");
     // Write through the link.
     fs::write(dir.join("l"), b"content")?;
     ensure!(fs::read(dir.join("f"))? == b"content" && fs::read(other.join("d/l"))? == b"content");
     // Replace the link atomically, as deployments do.
-    file(&dir.join("g"), b"next")?;
+    write_file(&dir.join("g"), b"next")?;
     make("g", dir.join("aside"))?;
     fs::rename(dir.join("aside"), dir.join("l"))?;
     ensure!(fs::read(dir.join("l"))? == b"next");

@@ -4,11 +4,11 @@ use anyhow::{Result, ensure};
 use dfs_tests::files;
 use rustix::{fs::OFlags, io::Errno};
 
-use super::{mounted, open, ensure_errno};
+use super::{start_with_mount, open, ensure_errno};
 
 #[test]
 fn is_unsupported_and_applications_fall_back() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     ensure_errno(
         Errno::OPNOTSUPP,
         open(mount.path(), OFlags::TMPFILE | OFlags::RDWR),

@@ -11,13 +11,13 @@ use rustix::{
     io::Errno,
 };
 
-use super::{as_other_user, content, file, mounted, open, ensure_errno, ensure_denied_to_other_user, write_all};
+use super::{as_other_user, read_content, write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user, write_all};
 
 #[test]
 fn invalid_removals_fail() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let at = |name: &str| mount.join(name);
-    file(&at("f"), b"x")?;
+    write_file(&at("f"), b"x")?;
     fs::create_dir(at("d"))?;
     ensure_errno(Errno::NOENT, unlink(at("missing")))?;
     ensure_errno(Errno::ISDIR, unlink(at("d")))?;
@@ -27,7 +27,7 @@ fn invalid_removals_fail() -> Result<()> {
     ensure_denied_to_other_user("ermission denied", "rm -f \"$1\"", &at("f"))?;
     // With the sticky bit, only the owner may remove a file, although everyone may write to the directory.
     fs::set_permissions(at("d"), Permissions::from_mode(0o1777))?;
-    file(&at("d/of-root"), b"x")?;
+    write_file(&at("d/of-root"), b"x")?;
     ensure_denied_to_other_user("not permitted", "rm -f \"$1\"", &at("d/of-root"))?;
     ensure!(
         as_other_user(": > \"$1\"/own && rm \"$1\"/own", &at("d"))?
@@ -39,16 +39,16 @@ fn invalid_removals_fail() -> Result<()> {
 
 #[test]
 fn removes_only_the_name() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let at = |name: &str| mount.join(name);
-    file(&at("f"), b"f")?;
+    write_file(&at("f"), b"f")?;
     fs::hard_link(at("f"), at("g"))?;
     symlink("f", at("link"))?;
     mknodat(CWD, at("pipe"), FileType::Fifo, Mode::RWXU, 0)?;
     unlink(at("link"))?;
     unlink(at("pipe"))?;
-    ensure!(at("f").exists(), "what a link leads to stays");
+    ensure!(at("f").exists(), "the link's target still exists");
     let before = stat(at("g"))?;
     unlink(at("f"))?;
     let after = stat(at("g"))?;
@@ -59,50 +59,50 @@ fn removes_only_the_name() -> Result<()> {
     let there = open(&other.join("g"), OFlags::RDONLY)?;
     unlink(at("g"))?;
     ensure_errno(Errno::NOENT, unlink(at("g")))?;
-    ensure!(content(&here)? == b"f" && content(&there)? == b"f");
+    ensure!(read_content(&here)? == b"f" && read_content(&there)? == b"f");
     ensure!(dfs_tests::files::names(mount.path())?.is_empty());
     cluster.finish([mount, other])
 }
 
 #[test]
 fn unlinked_committed_file_stays_writable() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
     for how in ["unlink", "rename over"] {
         for flags in [OFlags::WRONLY, OFlags::RDWR] {
             // Either nothing is written before the name is removed, or everything was committed by
             // closing a duplicate.
             let unwritten = {
-                file(&path, b"content")?;
+                write_file(&path, b"content")?;
                 open(&path, flags)?
             };
             let new = mount.join("new");
-            let published = open(&new, OFlags::CREATE | OFlags::RDWR)?;
-            write_all(&published, b"content", 0)?;
-            drop(rustix::io::dup(&published)?);
-            for gone in [&path, &new] {
+            let committed = open(&new, OFlags::CREATE | OFlags::RDWR)?;
+            write_all(&committed, b"content", 0)?;
+            drop(rustix::io::dup(&committed)?);
+            for removed in [&path, &new] {
                 if how == "unlink" {
-                    unlink(gone)?;
+                    unlink(removed)?;
                 } else {
-                    file(&mount.join("aside"), b"next")?;
-                    fs::rename(mount.join("aside"), gone)?;
+                    write_file(&mount.join("aside"), b"next")?;
+                    fs::rename(mount.join("aside"), removed)?;
                 }
             }
-            for writer in [&unwritten, &published] {
+            for writer in [&unwritten, &committed] {
                 write_all(writer, b"C", 0)?;
                 rustix::fs::fsync(writer)?;
                 write_all(writer, b"!", 7)?;
                 ensure!(rustix::fs::fstat(writer)?.st_size == 8, "{how}");
             }
-            ensure!(content(&published)? == b"Content!", "{how}");
+            ensure!(read_content(&committed)? == b"Content!", "{how}");
             ensure!(
-                flags == OFlags::WRONLY || content(&unwritten)? == b"Content!",
+                flags == OFlags::WRONLY || read_content(&unwritten)? == b"Content!",
                 "{how}"
             );
-            drop((unwritten, published));
-            for gone in [&path, &new] {
-                ensure!(how == "unlink" || fs::read(gone)? == b"next");
-                let _ = fs::remove_file(gone);
+            drop((unwritten, committed));
+            for removed in [&path, &new] {
+                ensure!(how == "unlink" || fs::read(removed)? == b"next");
+                let _ = fs::remove_file(removed);
             }
         }
     }
@@ -113,14 +113,14 @@ fn unlinked_committed_file_stays_writable() -> Result<()> {
 #[test]
 fn remote_unlink_before_first_write_is_harmless() -> Result<()>
 {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     // Created on the other mount, because this mount would keep the file for a moment after it is closed.
-    file(&other.join("f"), b"content")?;
+    write_file(&other.join("f"), b"content")?;
     let writer = open(&mount.join("f"), OFlags::WRONLY)?;
     unlink(other.join("f"))?;
     for name in ["g", "h"] {
-        file(&mount.join(name), b"x")?;
+        write_file(&mount.join(name), b"x")?;
         unlink(mount.join(name))?;
     }
     ensure_errno(Errno::NOENT, rustix::io::pwrite(&writer, b"C", 0))?;
@@ -130,14 +130,14 @@ fn remote_unlink_before_first_write_is_harmless() -> Result<()>
 
 #[test]
 fn unlinking_uncommitted_file_frees_its_name() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
     let writer = open(&path, OFlags::CREATE | OFlags::RDWR)?;
     write_all(&writer, b"first", 0)?;
     unlink(&path)?;
-    file(&path, b"second")?;
+    write_file(&path, b"second")?;
     write_all(&writer, b" goes on", 5)?;
-    ensure!(content(&writer)? == b"first goes on");
+    ensure!(read_content(&writer)? == b"first goes on");
     drop(writer);
     ensure!(fs::read(&path)? == b"second");
     cluster.finish([mount])

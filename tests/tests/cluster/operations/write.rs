@@ -9,12 +9,12 @@ use rustix::{
     io::{Errno, pwrite, pwritev, write},
 };
 
-use super::{content, file, mounted, open, ensure_errno, write_all};
+use super::{read_content, write_file, start_with_mount, open, ensure_errno, write_all};
 
 #[test]
 fn writes_across_chunk_boundaries() -> Result<()> {
-    let (cluster, mut mount) = mounted()?;
-    let mut want = vec![0; 3 * CHUNK];
+    let (cluster, mut mount) = start_with_mount()?;
+    let mut expected = vec![0; 3 * CHUNK];
     let path = mount.join("f");
     let writer = open(&path, OFlags::CREATE | OFlags::RDWR)?;
     for (seed, offset, length) in [
@@ -27,20 +27,20 @@ fn writes_across_chunk_boundaries() -> Result<()> {
     ] {
         let bytes = files::noise(seed, length);
         write_all(&writer, &bytes, offset as u64)?;
-        want[offset..offset + length].copy_from_slice(&bytes);
+        expected[offset..offset + length].copy_from_slice(&bytes);
     }
-    ensure!(content(&writer)? == want, "before the close");
+    ensure!(read_content(&writer)? == expected, "before the close");
     drop(writer);
     mount.remount()?;
-    ensure!(fs::read(&path)? == want, "after it");
+    ensure!(fs::read(&path)? == expected, "after the remount");
     cluster.finish([mount])
 }
 
 #[test]
 fn appending_ignores_the_offset() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"one ")?;
+    write_file(&path, b"one ")?;
     let first = open(&path, OFlags::WRONLY | OFlags::APPEND)?;
     let second = open(&path, OFlags::WRONLY | OFlags::APPEND)?;
     for (at, text) in [(&first, "two "), (&second, "three "), (&first, "four")] {
@@ -55,9 +55,9 @@ fn appending_ignores_the_offset() -> Result<()> {
 
 #[test]
 fn appending_can_be_switched_off_and_on() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"0123")?;
+    write_file(&path, b"0123")?;
     let writer = open(&path, OFlags::WRONLY | OFlags::APPEND)?;
     fcntl_setfl(&writer, OFlags::empty())?;
     pwrite(&writer, b"x", 0)?;
@@ -70,9 +70,9 @@ fn appending_can_be_switched_off_and_on() -> Result<()> {
 
 #[test]
 fn invalid_and_empty_writes() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
-    file(&path, b"content")?;
+    write_file(&path, b"content")?;
     ensure_errno(Errno::BADF, pwrite(open(&path, OFlags::RDONLY)?, b"x", 0))?;
     let writer = open(&path, OFlags::RDWR)?;
     ensure_errno(Errno::INVAL, pwrite(&writer, b"x", 1 << 63))?;
@@ -87,7 +87,7 @@ fn invalid_and_empty_writes() -> Result<()> {
 
 #[test]
 fn with_rwf_dsync_one_write_is_durable() -> Result<()> {
-    let (mut cluster, mount) = mounted()?;
+    let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
     let writer = open(&mount.join("f"), OFlags::CREATE | OFlags::WRONLY)?;
     rustix::io::pwritev2(
@@ -100,7 +100,7 @@ fn with_rwf_dsync_one_write_is_durable() -> Result<()> {
     write_all(&writer, b"second", 0)?;
     ensure!(
         fs::read(other.join("f"))? == b"first",
-        "the next one is not"
+        "a write without RWF_DSYNC is not committed"
     );
     drop(writer);
     ensure!(fs::read(other.join("f"))? == b"second");
@@ -108,17 +108,17 @@ fn with_rwf_dsync_one_write_is_durable() -> Result<()> {
 }
 
 #[test]
-fn pieces_are_written_in_their_order_and_gaps_are_zeros() -> Result<()> {
-    let (cluster, mount) = mounted()?;
+fn pwritev_keeps_order_and_gaps_read_as_zeros() -> Result<()> {
+    let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
     let writer = open(&path, OFlags::CREATE | OFlags::WRONLY)?;
     let pieces = [IoSlice::new(b"ab"), IoSlice::new(b""), IoSlice::new(b"cde")];
     ensure!(pwritev(&writer, &pieces, 3)? == 5);
     write_all(&writer, b"far", CHUNK as u64 + 10)?;
     drop(writer);
-    let mut want = vec![0; CHUNK + 13];
-    want[3..8].copy_from_slice(b"abcde");
-    want[CHUNK + 10..].copy_from_slice(b"far");
-    ensure!(fs::read(&path)? == want);
+    let mut expected = vec![0; CHUNK + 13];
+    expected[3..8].copy_from_slice(b"abcde");
+    expected[CHUNK + 10..].copy_from_slice(b"far");
+    ensure!(fs::read(&path)? == expected);
     cluster.finish([mount])
 }

@@ -13,7 +13,7 @@ fn node(id: u32, rack: &str, host: &str) -> Candidate {
     Candidate {
         id: NodeId(id),
         state: NodeState::Alive,
-        leaving: false,
+        draining: false,
         rack: rack.into(),
         host: host.into(),
         capacity_bytes: 1 << 40,
@@ -32,7 +32,7 @@ fn nodes(racks: &[&str]) -> Vec<Candidate> {
         .collect()
 }
 
-/// Nodes with this many chunks.
+/// Builds the usage of nodes that store the given numbers of chunks.
 fn fills(chunks: &[u64]) -> ClusterUsage {
     let fill = |(id, chunks): (u32, &u64)| NodeUsage {
         node: NodeId(id),
@@ -42,11 +42,11 @@ fn fills(chunks: &[u64]) -> ClusterUsage {
     ClusterUsage::new((1..).zip(chunks).map(fill).collect(), LENGTH)
 }
 
-fn better(nodes: &[Candidate], chunks: &[u64], holders: &[u32]) -> Option<(u32, u32)> {
-    let holders: Vec<NodeId> = holders.iter().copied().map(NodeId).collect();
-    let places = Topology::new(nodes, &fills(chunks), |node| !node.recently_failed);
-    places
-        .improving_move(&holders)
+fn best_move(nodes: &[Candidate], chunks: &[u64], replicas: &[u32]) -> Option<(u32, u32)> {
+    let replicas: Vec<NodeId> = replicas.iter().copied().map(NodeId).collect();
+    let topology = Topology::new(nodes, &fills(chunks), |node| !node.recently_failed);
+    topology
+        .improving_move(&replicas)
         .map(|(from, to)| (from.0, to.0))
 }
 
@@ -54,37 +54,37 @@ fn better(nodes: &[Candidate], chunks: &[u64], holders: &[u32]) -> Option<(u32, 
 fn replica_moves_to_emptiest_node_of_another_rack() {
     let mut nodes = nodes(&["a", "a", "a", "b", "b"]);
     assert_eq!(
-        better(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]),
+        best_move(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]),
         Some((2, 5)),
-        "from the fullest"
+        "the replica moves off the fullest node"
     );
     assert_eq!(
-        better(&nodes, &[5, 7, 6, 3, 2], &[1, 3, 5]),
+        best_move(&nodes, &[5, 7, 6, 3, 2], &[1, 3, 5]),
         None,
-        "two racks cannot do better"
+        "the spread over two racks is already optimal"
     );
     nodes[4].recently_failed = true;
-    assert_eq!(better(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]), Some((2, 4)));
+    assert_eq!(best_move(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]), Some((2, 4)));
     nodes[3].state = NodeState::Suspect;
     assert_eq!(
-        better(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]),
+        best_move(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]),
         None,
-        "no node can accept it"
+        "no node in the other rack can accept a replica"
     );
 }
 
 #[test]
-fn a_third_rack_and_another_machine_are_better() {
+fn move_to_new_rack_or_host_improves_spread() {
     let mut nodes = nodes(&["a", "a", "b", "b", "c"]);
     assert_eq!(
-        better(&nodes, &[1, 1, 1, 1, 9], &[1, 2, 3]).map(|(_, to)| to),
+        best_move(&nodes, &[1, 1, 1, 1, 9], &[1, 2, 3]).map(|(_, to)| to),
         Some(5),
-        "however full it is"
+        "an unused rack is preferred regardless of utilization"
     );
-    assert_eq!(better(&nodes, &[1, 1, 1, 1, 9], &[1, 3, 5]), None);
+    assert_eq!(best_move(&nodes, &[1, 1, 1, 1, 9], &[1, 3, 5]), None);
     nodes[4].state = NodeState::Dead;
     assert_eq!(
-        better(&nodes, &[1, 1, 1, 1, 9], &[1, 3, 4, 5]),
+        best_move(&nodes, &[1, 1, 1, 1, 9], &[1, 3, 4, 5]),
         None,
         "lost replicas do not count"
     );
@@ -95,8 +95,8 @@ fn a_third_rack_and_another_machine_are_better() {
         node(3, "", "i"),
         node(4, "", "j"),
     ];
-    assert_eq!(better(&nodes, &[2, 1, 1, 1], &[1, 2, 3]), Some((1, 4)));
-    assert_eq!(better(&nodes, &[9, 1, 1, 1], &[1, 3, 4]), None);
+    assert_eq!(best_move(&nodes, &[2, 1, 1, 1], &[1, 2, 3]), Some((1, 4)));
+    assert_eq!(best_move(&nodes, &[9, 1, 1, 1], &[1, 3, 4]), None);
 }
 
 fn chunk(n: u8) -> ChunkId {
@@ -116,7 +116,7 @@ fn audit_repeats_after_node_change_or_interval() {
         audit.resume(&nodes, None, now),
         "a scan in progress is completed"
     );
-    assert_eq!(audit.last(), Some(chunk(2)));
+    assert_eq!(audit.cursor(), Some(chunk(2)));
     audit.end(7, now);
     assert_eq!(
         audit.count(),
@@ -129,7 +129,7 @@ fn audit_repeats_after_node_change_or_interval() {
         audit.resume(&nodes, None, now),
         "a node has changed meanwhile"
     );
-    assert_eq!(audit.last(), None);
+    assert_eq!(audit.cursor(), None);
     audit.end(8, now);
     assert_eq!(
         audit.count(),
@@ -139,7 +139,7 @@ fn audit_repeats_after_node_change_or_interval() {
         })
     );
     assert!(!audit.resume(&nodes, None, now));
-    assert!(audit.take_found().is_none(), "no rebalance runs");
+    assert!(audit.take_misplaced().is_none(), "no rebalance runs");
     now += AUDIT_INTERVAL;
     assert!(audit.resume(&nodes, None, now));
 }
@@ -160,7 +160,7 @@ fn rebalance_is_done_after_clean_audit() {
         "misplaced chunks are processed first"
     );
     assert_eq!(
-        (audit.take_found(), audit.take_found()),
+        (audit.take_misplaced(), audit.take_misplaced()),
         (Some(chunk(1)), None)
     );
     assert!(!audit.is_done() && audit.resume(&nodes, Some(2), now));
@@ -171,15 +171,15 @@ fn rebalance_is_done_after_clean_audit() {
         audit.resume(&nodes, Some(2), now) && !audit.is_done(),
         "there is a new rack"
     );
-    (0..FOUND_MAX).for_each(|_| audit.record_misplaced(chunk(1)));
+    (0..MISPLACED_QUEUE_MAX).for_each(|_| audit.record_misplaced(chunk(1)));
     assert!(!audit.resume(&nodes, Some(2), now), "the queue is full");
 }
 
 /// Failure domains shared between all pairs of a chunk's replicas.
-fn closeness(nodes: &[Candidate], holders: &[NodeId]) -> usize {
+fn closeness(nodes: &[Candidate], replicas: &[NodeId]) -> usize {
     let at = |id: NodeId| &nodes[id.0 as usize - 1];
-    let others = |a: NodeId| holders.iter().filter(move |b| **b > a);
-    holders
+    let others = |a: NodeId| replicas.iter().filter(move |b| **b > a);
+    replicas
         .iter()
         .map(|a| {
             others(*a)
@@ -189,8 +189,8 @@ fn closeness(nodes: &[Candidate], holders: &[NodeId]) -> usize {
         .sum()
 }
 
-fn replaced(holders: &[NodeId], from: NodeId, to: NodeId) -> Vec<NodeId> {
-    holders
+fn replaced(replicas: &[NodeId], from: NodeId, to: NodeId) -> Vec<NodeId> {
+    replicas
         .iter()
         .map(|id| if *id == from { to } else { *id })
         .collect()

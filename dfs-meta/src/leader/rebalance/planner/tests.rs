@@ -10,7 +10,7 @@ fn candidate(id: u32, rack: &str) -> Candidate {
     Candidate {
         id: NodeId(id),
         state: NodeState::Alive,
-        leaving: false,
+        draining: false,
         rack: rack.into(),
         host: String::new(),
         capacity_bytes: 1 << 40,
@@ -35,7 +35,7 @@ fn ids(ids: &[u32]) -> Vec<NodeId> {
 
 #[test]
 fn fullest_node_is_source_and_emptiest_is_target() {
-    let fills = ClusterUsage::new(
+    let usage = ClusterUsage::new(
         vec![
             fill(1, 90, 1000),
             fill(2, 100, 1000),
@@ -44,9 +44,9 @@ fn fullest_node_is_source_and_emptiest_is_target() {
         ],
         LENGTH,
     );
-    assert!(!fills.all_balanced());
-    assert_eq!(fills.sources(), ids(&[2, 1, 3]));
-    assert_eq!(fills.targets(NodeId(2), LENGTH), ids(&[4]));
+    assert!(!usage.all_balanced());
+    assert_eq!(usage.sources(), ids(&[2, 1, 3]));
+    assert_eq!(usage.targets(NodeId(2), LENGTH), ids(&[4]));
     let even = ClusterUsage::new(
         vec![fill(1, 100, 1000), fill(2, 109, 1000), fill(3, 91, 1000)],
         LENGTH,
@@ -59,25 +59,25 @@ fn fullest_node_is_source_and_emptiest_is_target() {
 
 #[test]
 fn utilization_is_relative_to_capacity() {
-    let fills = ClusterUsage::new(
+    let usage = ClusterUsage::new(
         vec![fill(1, 100, 1000), fill(2, 200, 2000), fill(3, 50, 500)],
         LENGTH,
     );
-    assert!(fills.all_balanced());
-    let fills = ClusterUsage::new(vec![fill(1, 100, 1000), fill(2, 100, 2000)], LENGTH);
+    assert!(usage.all_balanced());
+    let usage = ClusterUsage::new(vec![fill(1, 100, 1000), fill(2, 100, 2000)], LENGTH);
     assert_eq!(
-        (fills.sources(), fills.targets(NodeId(1), LENGTH)),
+        (usage.sources(), usage.targets(NodeId(1), LENGTH)),
         (ids(&[1]), ids(&[2]))
     );
 }
 
 #[test]
 fn difference_of_one_chunk_is_balanced() {
-    let fills = ClusterUsage::new(
+    let usage = ClusterUsage::new(
         vec![fill(1, 2, 1000), fill(2, 1, 1000), fill(3, 1, 1000)],
         LENGTH,
     );
-    assert!(fills.all_balanced());
+    assert!(usage.all_balanced());
     assert!(ClusterUsage::new(Vec::new(), LENGTH).all_balanced());
 }
 
@@ -85,15 +85,15 @@ fn difference_of_one_chunk_is_balanced() {
 fn source_is_exhausted_after_complete_scan_without_changes() {
     let source = NodeId(1);
     let chunk = ChunkId([7; 32]);
-    let mut rebalancer = RebalancePlanner::default();
-    assert_eq!(rebalancer.resume_scan(source), None);
-    rebalancer.suspend_scan(source, Some(chunk));
+    let mut planner = RebalancePlanner::default();
+    assert_eq!(planner.resume_scan(source), None);
+    planner.suspend_scan(source, Some(chunk));
     assert_eq!(
-        rebalancer.resume_scan(source),
+        planner.resume_scan(source),
         Some(chunk),
         "the scan resumes in the next round"
     );
-    rebalancer.begin(
+    planner.begin(
         chunk,
         ReplicaMove {
             length: LENGTH,
@@ -101,22 +101,22 @@ fn source_is_exhausted_after_complete_scan_without_changes() {
             to: NodeId(3),
         },
     );
-    rebalancer.end_scan(source);
+    planner.end_scan(source);
     assert!(
-        !rebalancer.is_exhausted(source),
+        !planner.is_exhausted(source),
         "a move of another node may have made room"
     );
-    assert_eq!(rebalancer.resume_scan(source), None);
-    rebalancer.suspend_scan(source, Some(chunk));
-    rebalancer.end_scan(source);
-    assert!(rebalancer.is_exhausted(source));
-    rebalancer.remove_finished(|_, _| false, |_, _| false);
-    assert!(!rebalancer.is_exhausted(source));
+    assert_eq!(planner.resume_scan(source), None);
+    planner.suspend_scan(source, Some(chunk));
+    planner.end_scan(source);
+    assert!(planner.is_exhausted(source));
+    planner.remove_finished(|_, _| false, |_, _| false);
+    assert!(!planner.is_exhausted(source));
 }
 
 #[test]
-fn a_move_keeps_failure_domains_apart() {
-    let fills = ClusterUsage::new(
+fn move_preserves_failure_domain_spread() {
+    let usage = ClusterUsage::new(
         vec![
             fill(1, 9, 100),
             fill(2, 9, 100),
@@ -131,9 +131,9 @@ fn a_move_keeps_failure_domains_apart() {
         candidate(3, "b"),
         candidate(4, "c"),
     ];
-    let holders = ids(&[1, 2]);
+    let replicas = ids(&[1, 2]);
     let to =
-        |nodes: &[Candidate], from| destination(&holders, LENGTH, NodeId(from), &fills, nodes, 0);
+        |nodes: &[Candidate], from| destination(&replicas, LENGTH, NodeId(from), &usage, nodes, 0);
     assert_eq!(
         to(&nodes, 1),
         Some(NodeId(4)),
@@ -163,49 +163,49 @@ fn a_move_keeps_failure_domains_apart() {
 
 #[test]
 fn moves_in_progress_count_as_complete() {
-    let mut rebalancer = RebalancePlanner::default();
+    let mut planner = RebalancePlanner::default();
     let chunk = ChunkId([1; 32]);
     let moved = ReplicaMove {
         length: LENGTH,
         from: NodeId(1),
         to: NodeId(2),
     };
-    rebalancer.exhausted.insert(NodeId(1));
-    rebalancer.begin(chunk, moved);
-    assert!(rebalancer.exhausted.is_empty());
+    planner.exhausted.insert(NodeId(1));
+    planner.begin(chunk, moved);
+    assert!(planner.exhausted.is_empty());
     let nodes = || [fill(1, 5, 100), fill(2, 3, 100)].into_iter();
-    let bytes = |fills: ClusterUsage| {
-        fills
+    let bytes = |usage: ClusterUsage| {
+        usage
             .nodes()
             .iter()
             .map(|node| node.bytes / u64::from(LENGTH))
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        bytes(rebalancer.projected_usage(nodes(), LENGTH, |node, _| node == NodeId(1))),
+        bytes(planner.projected_usage(nodes(), LENGTH, |node, _| node == NodeId(1))),
         [4, 4],
         "not copied yet"
     );
     assert_eq!(
-        bytes(rebalancer.projected_usage(nodes(), LENGTH, |_, _| true)),
+        bytes(planner.projected_usage(nodes(), LENGTH, |_, _| true)),
         [4, 3],
         "copied, not trimmed yet"
     );
     assert_eq!(
-        bytes(rebalancer.projected_usage(nodes(), LENGTH, |node, _| node == NodeId(2))),
+        bytes(planner.projected_usage(nodes(), LENGTH, |node, _| node == NodeId(2))),
         [5, 3],
         "trimmed"
     );
     assert!(
-        rebalancer
+        planner
             .remove_finished(|_, _| true, |_, _| true)
             .is_empty()
     );
     assert_eq!(
-        rebalancer.remove_finished(|_, _| false, |_, _| true),
+        planner.remove_finished(|_, _| false, |_, _| true),
         [moved]
     );
-    assert_eq!(rebalancer.active(), 0);
+    assert_eq!(planner.active(), 0);
 }
 
 proptest! {
@@ -219,24 +219,24 @@ proptest! {
     ) {
         let nodes: Vec<NodeUsage> = (1..).zip(&sizes).map(|(id, (chunks, capacity))| fill(id, *chunks, *capacity)).collect();
         let total: u64 = nodes.iter().map(|node| node.bytes).sum();
-        let mut fills = ClusterUsage::new(nodes, LENGTH);
-        let distance = |fills: &ClusterUsage| {
-            let of = |node: &NodeUsage| (fills.excess(node) as f64).powi(2) / node.capacity_bytes as f64;
-            fills.nodes().iter().map(of).sum::<f64>()
+        let mut usage = ClusterUsage::new(nodes, LENGTH);
+        let distance = |usage: &ClusterUsage| {
+            let of = |node: &NodeUsage| (usage.excess(node) as f64).powi(2) / node.capacity_bytes as f64;
+            usage.nodes().iter().map(of).sum::<f64>()
         };
         let mut moves = 0;
         loop {
-            let found = fills.sources().into_iter().find_map(|from| {
-                Some(ReplicaMove { length: LENGTH, from, to: *fills.targets(from, LENGTH).first()? })
+            let found = usage.sources().into_iter().find_map(|from| {
+                Some(ReplicaMove { length: LENGTH, from, to: *usage.targets(from, LENGTH).first()? })
             });
             let Some(moved) = found else { break };
-            let before = distance(&fills);
-            fills.apply_move(moved);
-            prop_assert!(distance(&fills) < before);
+            let before = distance(&usage);
+            usage.apply_move(moved);
+            prop_assert!(distance(&usage) < before);
             moves += 1;
             prop_assert!(moves <= 8 * 400, "does not terminate");
         }
-        prop_assert!(fills.all_balanced(), "{fills:?}");
-        prop_assert_eq!(fills.nodes().iter().map(|node| node.bytes).sum::<u64>(), total, "the total is preserved");
+        prop_assert!(usage.all_balanced(), "{usage:?}");
+        prop_assert_eq!(usage.nodes().iter().map(|node| node.bytes).sum::<u64>(), total, "the total is preserved");
     }
 }

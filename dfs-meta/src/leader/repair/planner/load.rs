@@ -9,7 +9,7 @@ use dfs_common::NodeId;
 
 use super::RepairJob;
 
-/// A target's reduced job limit expires this long after its last failure.
+/// Time after a target's last failure at which its reduced job limit expires.
 const TARGET_LIMIT_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,10 +37,10 @@ struct NodeJobs {
     receives: [JobTotals; 2],
     /// When the node last received a replica or, before that, when its first job was planned. Set
     /// only while it is a target or has failed recently.
-    received: Option<Instant>,
+    last_progress: Option<Instant>,
     waiting: BTreeSet<u64>,
-    /// Reduced limit on queued bytes as a source, after jobs exceeded their lease.
-    window: Option<u64>,
+    /// Reduced limit on queued bytes as a source, after jobs timed out.
+    byte_limit: Option<u64>,
     /// Reduced limit on jobs as a target, and the time of the last failure. Each failed job may
     /// have blocked a stream of its source for seconds.
     target_limit: Option<(usize, Instant)>,
@@ -57,7 +57,8 @@ pub(super) struct LoadTable {
 }
 
 impl LoadTable {
-    /// A source may have `jobs_max` jobs and `bytes_max` bytes queued, and a target twice as much.
+    /// Creates an empty table. A source may have `jobs_max` jobs and `bytes_max` bytes queued, and
+    /// a target twice as much.
     pub(super) fn new(jobs_max: usize, bytes_max: u64) -> Self {
         Self {
             jobs_max,
@@ -68,10 +69,10 @@ impl LoadTable {
     }
 
     pub(super) fn add(&mut self, job: &RepairJob) {
-        let kind = usize::from(job.urgent);
+        let priority = usize::from(job.urgent);
         let source = self.nodes.entry(job.source).or_default();
         self.sources += usize::from(!source.is_source());
-        source.sends[kind].add(job.length);
+        source.sends[priority].add(job.length);
         if !job.issued {
             source.waiting.insert(job.id);
         }
@@ -82,23 +83,23 @@ impl LoadTable {
             .is_none_or(|(_, at)| job.since.saturating_duration_since(at) > TARGET_LIMIT_TTL);
         if !target.is_target() && is_limit_expired {
             target.target_limit = None;
-            target.received = None;
+            target.last_progress = None;
         }
-        target.receives[kind].add(job.length);
-        target.received.get_or_insert(job.since);
+        target.receives[priority].add(job.length);
+        target.last_progress.get_or_insert(job.since);
     }
 
     pub(super) fn remove(&mut self, job: &RepairJob) {
-        let kind = usize::from(job.urgent);
+        let priority = usize::from(job.urgent);
         if let Some(source) = self.nodes.get_mut(&job.source) {
-            source.sends[kind].remove(job.length);
+            source.sends[priority].remove(job.length);
             source.waiting.remove(&job.id);
             self.sources -= usize::from(!source.is_source());
         }
         if let Some(target) = self.nodes.get_mut(&job.target) {
-            target.receives[kind].remove(job.length);
-            target.received = target
-                .received
+            target.receives[priority].remove(job.length);
+            target.last_progress = target
+                .last_progress
                 .filter(|_| target.is_target() || target.target_limit.is_some());
         }
         for node in [job.source, job.target] {
@@ -126,10 +127,10 @@ impl LoadTable {
     }
 
     /// Bytes that `source` has to send.
-    pub(super) fn sending(&self, source: NodeId) -> u64 {
+    pub(super) fn queued_bytes(&self, source: NodeId) -> u64 {
         self.nodes
             .get(&source)
-            .map_or(0, |load| load.sends.iter().map(|amount| amount.bytes).sum())
+            .map_or(0, |load| load.sends.iter().map(|totals| totals.bytes).sum())
     }
 
     pub(super) fn can_send(&self, source: NodeId, urgent: bool) -> bool {
@@ -137,7 +138,7 @@ impl LoadTable {
             return true;
         };
         let JobTotals { jobs, bytes } = load.sends[usize::from(urgent)];
-        jobs < self.jobs_max && bytes < load.window.unwrap_or(self.bytes_max)
+        jobs < self.jobs_max && bytes < load.byte_limit.unwrap_or(self.bytes_max)
     }
 
     pub(super) fn can_receive(&self, target: NodeId, urgent: bool) -> bool {
@@ -147,77 +148,77 @@ impl LoadTable {
         let JobTotals { jobs, bytes } = load.receives[usize::from(urgent)];
         jobs < load
             .target_limit
-            .map_or(self.jobs_max * 2, |(takes, _)| takes)
+            .map_or(self.jobs_max * 2, |(job_limit, _)| job_limit)
             && bytes < self.bytes_max * 2
     }
 
     /// Records that `target` has received a replica.
-    pub(super) fn received(&mut self, target: NodeId, now: Instant) {
+    pub(super) fn record_received(&mut self, target: NodeId, now: Instant) {
         let jobs_max = self.jobs_max * 2;
         let Some(load) = self.nodes.get_mut(&target) else {
             return;
         };
-        load.received = load.received.map(|_| now);
+        load.last_progress = load.last_progress.map(|_| now);
         load.target_limit = load
             .target_limit
-            .map(|(takes, at)| (takes * 2, at))
-            .filter(|(takes, _)| *takes < jobs_max);
+            .map(|(job_limit, at)| (job_limit * 2, at))
+            .filter(|(job_limit, _)| *job_limit < jobs_max);
     }
 
     /// Halves the job limit of `target` after a failure.
     pub(super) fn record_target_failure(&mut self, target: NodeId, now: Instant) {
         let load = self.nodes.entry(target).or_default();
-        let waiting = load
+        let queued_jobs = load
             .receives
             .iter()
-            .map(|amount| amount.jobs)
+            .map(|totals| totals.jobs)
             .max()
             .unwrap_or(0);
-        let takes = load
+        let job_limit = load
             .target_limit
-            .map_or(waiting, |(takes, _)| takes.min(waiting))
+            .map_or(queued_jobs, |(job_limit, _)| job_limit.min(queued_jobs))
             / 2;
-        load.target_limit = Some((takes.max(1), now));
-        load.received.get_or_insert(now);
+        load.target_limit = Some((job_limit.max(1), now));
+        load.last_progress.get_or_insert(now);
     }
 
-    /// Returns since when `target` has made no progress; `None` if it has no jobs.
-    pub(super) fn receives_since(&self, target: NodeId) -> Option<Instant> {
-        self.nodes.get(&target).and_then(|load| load.received)
+    /// Returns the time since which `target` has completed no job; `None` if it has no jobs.
+    pub(super) fn stalled_since(&self, target: NodeId) -> Option<Instant> {
+        self.nodes.get(&target).and_then(|load| load.last_progress)
     }
 
     /// Halves the byte limit of `source` after a job of `length` bytes timed out.
-    pub(super) fn shrink(&mut self, source: NodeId, length: u32) {
+    pub(super) fn halve_byte_limit(&mut self, source: NodeId, length: u32) {
         let bytes_max = self.bytes_max;
         let load = self.nodes.entry(source).or_default();
-        load.window = Some((load.window.unwrap_or(bytes_max) / 2).max(u64::from(length)));
+        load.byte_limit = Some((load.byte_limit.unwrap_or(bytes_max) / 2).max(u64::from(length)));
     }
 
     /// Raises the byte limit of `source` after a job completed in time.
-    pub(super) fn grow(&mut self, source: NodeId, length: u32) {
+    pub(super) fn raise_byte_limit(&mut self, source: NodeId, length: u32) {
         let Some(load) = self.nodes.get_mut(&source) else {
             return;
         };
-        load.window = load
-            .window
-            .map(|window| window + u64::from(length))
-            .filter(|window| *window < self.bytes_max);
+        load.byte_limit = load
+            .byte_limit
+            .map(|limit| limit + u64::from(length))
+            .filter(|limit| *limit < self.bytes_max);
     }
 }
 
 impl NodeJobs {
     fn is_source(&self) -> bool {
-        self.sends.iter().any(|amount| amount.jobs > 0)
+        self.sends.iter().any(|totals| totals.jobs > 0)
     }
 
     fn is_target(&self) -> bool {
-        self.receives.iter().any(|amount| amount.jobs > 0)
+        self.receives.iter().any(|totals| totals.jobs > 0)
     }
 
     fn is_idle(&self) -> bool {
         !self.is_source()
             && !self.is_target()
-            && self.window.is_none()
+            && self.byte_limit.is_none()
             && self.target_limit.is_none()
     }
 }

@@ -21,14 +21,14 @@ impl<'a> Redundancy<'a> {
         candidates: &'a [Candidate],
         policy: ReplicationPolicy,
     ) -> Self {
-        let holders = || {
+        let replica_nodes = || {
             request
                 .replicas
                 .iter()
                 .filter_map(|id| placement::find(candidates, *id))
         };
-        let sources: Vec<&Candidate> = holders().filter(|c| can_send(c.state)).collect();
-        let replicas = holders().filter(|c| !c.leaving && !c.is_gone()).count();
+        let sources: Vec<&Candidate> = replica_nodes().filter(|c| can_send(c.state)).collect();
+        let replicas = replica_nodes().filter(|c| !c.draining && !c.is_gone()).count();
         let urgent = sources.len() == 1 && policy.replication > 1;
         Self {
             sources,
@@ -37,8 +37,8 @@ impl<'a> Redundancy<'a> {
         }
     }
 
-    /// Replicas on suspect nodes count, because such nodes usually return, unless only one other
-    /// replica is left.
+    /// Returns whether the chunk has enough replicas. Replicas on suspect nodes count, because such
+    /// nodes usually return, unless only one replica is readable.
     pub(super) fn is_satisfied(&self, policy: ReplicationPolicy) -> bool {
         self.replicas >= policy.replication && !(self.urgent && self.sources.len() < self.replicas)
     }

@@ -13,7 +13,7 @@ fn node(id: u32, state: NodeState) -> Candidate {
     Candidate {
         id: NodeId(id),
         state,
-        leaving: state == NodeState::Draining,
+        draining: state == NodeState::Draining,
         rack: String::new(),
         host: String::new(),
         capacity_bytes: 1 << 40,
@@ -28,12 +28,12 @@ fn chunk(n: u8) -> ChunkId {
     ChunkId([n; 32])
 }
 
-fn request(n: u8, holders: &[u32]) -> RepairRequest {
+fn request(n: u8, replicas: &[u32]) -> RepairRequest {
     RepairRequest {
         chunk: chunk(n),
         length: LENGTH,
         sha256: [0; 32],
-        replicas: holders.iter().copied().map(NodeId).collect(),
+        replicas: replicas.iter().copied().map(NodeId).collect(),
     }
 }
 
@@ -147,7 +147,7 @@ fn replicas_on_draining_nodes_are_sources_but_do_not_count() {
     assert_eq!(
         (last.source, last.urgent),
         (NodeId(1), true),
-        "it is the only readable replica"
+        "the draining node has the only readable replica"
     );
     assert_eq!(
         fixture.plan(&request(4, &[2, 3, 5])),
@@ -161,7 +161,7 @@ fn replicas_on_draining_nodes_are_sources_but_do_not_count() {
 
 #[test]
 fn replica_on_node_in_maintenance_is_replaced_only_if_one_is_left() {
-    // Maintenance keeps it suspect.
+    // A node in maintenance stays suspect instead of becoming dead.
     let mut fixture = Fixture::new(&[Suspect, Alive, Alive, Dead, Alive]);
     assert_eq!(
         fixture.plan(&request(1, &[1, 2, 3])),
@@ -194,9 +194,9 @@ fn source_and_target_queues_are_bounded() {
         assert_eq!(fixture.plan(&request(n, &[1, 2, 3])), PlanOutcome::Planned);
     }
     assert_eq!(
-        fixture.planner.loads.sending(NodeId(1)),
-        fixture.planner.loads.sending(NodeId(2)),
-        "spread over both"
+        fixture.planner.loads.queued_bytes(NodeId(1)),
+        fixture.planner.loads.queued_bytes(NodeId(2)),
+        "jobs are spread over both sources"
     );
     assert_eq!(fixture.plan(&request(9, &[1, 2, 3])), PlanOutcome::Busy);
     fixture.nodes[3].capacity_bytes = 0;
@@ -222,7 +222,7 @@ fn source_and_target_queues_are_bounded() {
 
 /// Two nodes in each of three racks. Node 5 is dead, and each chunk was on it and in both other
 /// racks.
-fn lost_in_the_third_rack() -> Fixture {
+fn fixture_with_dead_node_in_third_rack() -> Fixture {
     let mut fixture = Fixture::new(&[Alive, Alive, Alive, Alive, Dead, Alive]);
     for (node, rack) in fixture.nodes.iter_mut().zip(["a", "a", "b", "b", "c", "c"]) {
         node.rack = rack.to_owned();
@@ -245,7 +245,7 @@ fn lost(n: u8) -> RepairRequest {
 
 #[test]
 fn repairs_wait_for_busy_node_in_unused_rack() {
-    let mut fixture = lost_in_the_third_rack();
+    let mut fixture = fixture_with_dead_node_in_third_rack();
     // A target's queue holds at most eight large chunks.
     (0..8).for_each(|n| assert_eq!(fixture.plan(&lost(n)), PlanOutcome::Planned));
     // The target keeps completing jobs, so the other chunks keep waiting for it.
@@ -269,7 +269,7 @@ fn repairs_wait_for_busy_node_in_unused_rack() {
 
 #[test]
 fn repairs_stop_waiting_for_stalled_target() {
-    let mut fixture = lost_in_the_third_rack();
+    let mut fixture = fixture_with_dead_node_in_third_rack();
     (0..8).for_each(|n| assert_eq!(fixture.plan(&lost(n)), PlanOutcome::Planned));
     fixture.advance(9);
     assert_eq!(fixture.plan(&lost(8)), PlanOutcome::Busy);
@@ -283,7 +283,7 @@ fn repairs_stop_waiting_for_stalled_target() {
 
 #[test]
 fn repairs_do_not_wait_for_target_with_fragmented_space() {
-    let mut fixture = lost_in_the_third_rack();
+    let mut fixture = fixture_with_dead_node_in_third_rack();
     let target = |fixture: &mut Fixture, n| {
         assert_eq!(fixture.plan(&lost(n)), PlanOutcome::Planned);
         fixture.planner.job_of(chunk(n)).expect("planned").target
@@ -296,23 +296,23 @@ fn repairs_do_not_wait_for_target_with_fragmented_space() {
     assert_ne!(
         target(&mut fixture, 0),
         NodeId(6),
-        "it does not wait for the backoff to expire"
+        "the chunk does not wait for the backoff to expire"
     );
     assert_eq!(
         target(&mut fixture, 1),
         NodeId(6),
-        "one at a time is tried, because it may fit"
+        "one chunk at a time is still tried on that target"
     );
     assert_ne!(
         target(&mut fixture, 2),
         NodeId(6),
-        "the others do not queue up behind it"
+        "further chunks use other targets"
     );
 }
 
 #[test]
 fn old_failure_does_not_prevent_waiting_for_target() {
-    let mut fixture = lost_in_the_third_rack();
+    let mut fixture = fixture_with_dead_node_in_third_rack();
     assert_eq!(fixture.plan(&lost(0)), PlanOutcome::Planned);
     let job = fixture.planner.jobs().next().expect("planned").id;
     fixture
@@ -329,7 +329,7 @@ fn old_failure_does_not_prevent_waiting_for_target() {
 
 #[test]
 fn long_repair_stops_waiting_for_best_rack() {
-    let mut fixture = lost_in_the_third_rack();
+    let mut fixture = fixture_with_dead_node_in_third_rack();
     (0..8).for_each(|n| assert_eq!(fixture.plan(&lost(n)), PlanOutcome::Planned));
     for n in 8..207 {
         fixture.advance(3);
@@ -353,7 +353,7 @@ fn long_repair_stops_waiting_for_best_rack() {
 
 #[test]
 fn best_rack_is_tried_twice_or_once_if_urgent() {
-    let mut fixture = lost_in_the_third_rack();
+    let mut fixture = fixture_with_dead_node_in_third_rack();
     fixture.nodes[2].capacity_bytes = 0;
     fixture.nodes[3].capacity_bytes = 0;
     let fail = |fixture: &mut Fixture, request: &RepairRequest| {
@@ -378,7 +378,7 @@ fn best_rack_is_tried_twice_or_once_if_urgent() {
     assert_eq!(
         fail(&mut fixture, &urgent),
         NodeId(2),
-        "better in the same rack than later"
+        "an urgent chunk accepts a shared rack instead of waiting"
     );
     fixture.advance(5);
     assert_eq!(
@@ -472,7 +472,7 @@ fn escalated_job_is_issued_again() {
 #[test]
 fn limits_apply_from_next_round() {
     let mut fixture = Fixture::new(&[Alive, Alive, Dead, Alive]);
-    assert_eq!(fixture.planner.streams(), 4);
+    assert_eq!(fixture.planner.streams_per_source(), 4);
     fixture.limit(RepairLimits {
         streams_per_node: 6,
         streams_total: 1,
@@ -502,15 +502,15 @@ fn limits_apply_from_next_round() {
     for n in 2..5 {
         assert_eq!(fixture.plan(&request(n, &[1, 2, 3])), PlanOutcome::Planned);
     }
-    assert_eq!(fixture.planner.loads.sources(), 1, "one stream, one source");
-    assert_eq!(fixture.planner.streams(), 1);
+    assert_eq!(fixture.planner.loads.sources(), 1, "a limit of one stream allows one source");
+    assert_eq!(fixture.planner.streams_per_source(), 1);
     fixture.limit(RepairLimits {
         streams_per_node: 6,
         streams_total: 12,
         bytes_per_s: 0,
     });
     assert_eq!(fixture.plan(&request(6, &[1, 2, 3])), PlanOutcome::Planned);
-    assert_eq!(fixture.planner.streams(), 6);
+    assert_eq!(fixture.planner.streams_per_source(), 6);
 }
 
 #[test]
@@ -533,8 +533,8 @@ fn moves_get_quarter_of_rate_with_one_second_burst() {
         for ms in (0..=120_000u64).step_by(500) {
             fixture.limit(limits);
             // The last move may take more than what is left.
-            let least = share * ms / 1000;
-            let most = share * (ms + 1000) / 1000 + u64::from(LENGTH);
+            let bytes_min = share * ms / 1000;
+            let bytes_max = share * (ms + 1000) / 1000 + u64::from(LENGTH);
             // Each move completes immediately, so that only the rate limits the next.
             while fixture.planner.can_move(4) {
                 assert!(fixture.planner.plan_move(
@@ -549,12 +549,12 @@ fn moves_get_quarter_of_rate_with_one_second_burst() {
                 fixture.planner.finish(id, None, fixture.now);
                 planned += u64::from(LENGTH);
                 assert!(
-                    planned <= most,
+                    planned <= bytes_max,
                     "{planned} bytes in {ms} ms with a limit of {bytes_per_s}"
                 );
             }
             assert!(
-                planned >= least,
+                planned >= bytes_min,
                 "only {planned} bytes in {ms} ms with a limit of {bytes_per_s}"
             );
             fixture.now += Duration::from_millis(500);
@@ -563,7 +563,7 @@ fn moves_get_quarter_of_rate_with_one_second_burst() {
 }
 
 #[test]
-fn source_window_shrinks_on_timeout_and_grows_on_success() {
+fn source_byte_limit_shrinks_on_timeout_and_grows_on_success() {
     let mut fixture = Fixture::new(&[Alive, Dead, Alive]);
     let plan = |fixture: &mut Fixture| {
         (0..9)
@@ -600,7 +600,7 @@ fn target_limit_shrinks_on_failure_and_grows_on_success() {
     assert_eq!(
         fixture.plan(&lost(8)),
         PlanOutcome::Busy,
-        "it would block another stream"
+        "the failing target is limited to one job"
     );
     finish(&mut fixture, 7, None);
     assert!(
@@ -679,7 +679,7 @@ fn failures_are_kept_until_backoffs_are_cleared() {
     assert_eq!(
         both,
         [(NodeId(1), true), (NodeId(3), false)],
-        "for the source and the target"
+        "both the source and the target are in backoff"
     );
     fixture
         .planner
@@ -733,7 +733,7 @@ fn expired_job_is_replanned_after_backoff() {
         "issued once"
     );
     assert!(fixture.advance(30).is_empty());
-    assert_eq!(fixture.advance(1).len(), 1, "its lease expired");
+    assert_eq!(fixture.advance(1).len(), 1, "the job has timed out");
     assert_eq!(
         fixture.plan(&request),
         PlanOutcome::Backoff,
@@ -760,7 +760,7 @@ fn expired_job_is_replanned_after_backoff() {
 
 /// The only possible target can be reached from one of the two sources.
 #[test]
-fn a_source_that_cannot_reach_the_only_target_is_not_chosen_again() {
+fn failed_source_is_not_chosen_again() {
     let mut fixture = Fixture::new(&[Alive, Alive, Dead, Alive]);
     // Several chunks, because a choice at random would be right for one in two.
     for n in 0..16 {
@@ -775,23 +775,23 @@ fn a_source_that_cannot_reach_the_only_target_is_not_chosen_again() {
             job.source
         };
         let failed = attempt(Some(cause(ErrorCode::Indeterminate)));
-        assert_ne!(attempt(None), failed, "the other one has not failed");
+        assert_ne!(attempt(None), failed, "the retry uses the source that has not failed");
     }
 }
 
 #[test]
-fn lease_doubles_after_each_timeout() {
+fn job_timeout_doubles_after_each_expiry() {
     let mut fixture = Fixture::new(&[Alive, Dead, Dead, Alive]);
-    let lease = settings().lease;
+    let lease = settings().job_timeout;
     for factor in [1, 2, 4, 4] {
         assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), PlanOutcome::Planned);
         fixture.planner.issue(NodeId(1), fixture.now, |_| true);
         assert_eq!(
-            fixture.planner.jobs().next().expect("planned").lease,
+            fixture.planner.jobs().next().expect("planned").timeout,
             lease * factor
         );
         assert!(fixture.advance((lease * factor).as_secs()).is_empty());
-        assert_eq!(fixture.advance(1).len(), 1, "its lease expired");
+        assert_eq!(fixture.advance(1).len(), 1, "the job has timed out");
         fixture.advance(60);
     }
 }
@@ -857,18 +857,18 @@ impl Simulation {
 
     fn tick(&mut self, faults: bool, rng: &mut StdRng) {
         self.fixture.advance(1);
-        let mut needs: Vec<RepairRequest> = self
+        let mut requests: Vec<RepairRequest> = self
             .chunks
             .iter()
-            .map(|(id, holders)| RepairRequest {
+            .map(|(id, replicas)| RepairRequest {
                 chunk: *id,
                 length: LENGTH,
                 sha256: [0; 32],
-                replicas: holders.iter().copied().collect(),
+                replicas: replicas.iter().copied().collect(),
             })
             .collect();
-        needs.sort_by_key(|request| request.replicas.len());
-        for request in &needs {
+        requests.sort_by_key(|request| request.replicas.len());
+        for request in &requests {
             self.fixture.plan(request);
         }
         let bytes_max = settings().queue_bytes;
@@ -886,7 +886,7 @@ impl Simulation {
             assert!(bytes(&|j| j.target == node.id) <= bytes_max * 4);
             assert_eq!(
                 bytes(&|j| j.source == node.id),
-                self.fixture.planner.loads.sending(node.id)
+                self.fixture.planner.loads.queued_bytes(node.id)
             );
         }
         let alive: Vec<NodeId> = self
@@ -938,11 +938,11 @@ impl Simulation {
         }
     }
 
-    fn live_replicas(&self, holders: &BTreeSet<NodeId>) -> usize {
+    fn live_replicas(&self, replicas: &BTreeSet<NodeId>) -> usize {
         self.fixture
             .nodes
             .iter()
-            .filter(|n| n.state == Alive && holders.contains(&n.id))
+            .filter(|n| n.state == Alive && replicas.contains(&n.id))
             .count()
     }
 }
@@ -962,9 +962,9 @@ proptest! {
         for _ in 0..1200 {
             simulation.tick(false, &mut rng);
         }
-        for (id, holders) in &simulation.chunks {
-            prop_assert!(simulation.live_replicas(holders) >= 3, "{id}: {holders:?}");
+        for (id, replicas) in &simulation.chunks {
+            prop_assert!(simulation.live_replicas(replicas) >= 3, "{id}: {replicas:?}");
         }
-        prop_assert_eq!(simulation.fixture.planner.active(), 0, "nothing is left over");
+        prop_assert_eq!(simulation.fixture.planner.active(), 0, "no jobs remain");
     }
 }

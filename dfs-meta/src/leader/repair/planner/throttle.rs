@@ -14,7 +14,7 @@ const BURST: Duration = Duration::from_secs(1);
 pub(super) struct Throttle {
     bytes_per_s: u64,
     tokens: f64,
-    at: Instant,
+    last_refill: Instant,
 }
 
 impl Throttle {
@@ -23,22 +23,22 @@ impl Throttle {
         Self {
             bytes_per_s: 0,
             tokens: 0.0,
-            at: now,
+            last_refill: now,
         }
     }
 
     /// Adds tokens for the time that has passed, and sets the rate; 0 means no limit.
     pub(super) fn refill(&mut self, bytes_per_s: u64, now: Instant) {
-        let passed = now.saturating_duration_since(self.at).as_secs_f64();
+        let elapsed_s = now.saturating_duration_since(self.last_refill).as_secs_f64();
         let rate = self.bytes_per_s as f64;
         if self.bytes_per_s != bytes_per_s {
             // Tokens and debt from the old rate do not carry over.
             self.bytes_per_s = bytes_per_s;
             self.tokens = 0.0;
         } else {
-            self.tokens = (self.tokens + rate * passed).min(rate * BURST.as_secs_f64());
+            self.tokens = (self.tokens + rate * elapsed_s).min(rate * BURST.as_secs_f64());
         }
-        self.at = now;
+        self.last_refill = now;
     }
 
     /// Returns whether the bucket is empty.

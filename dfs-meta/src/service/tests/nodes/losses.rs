@@ -3,22 +3,22 @@
 use super::*;
 use crate::{leader, service::MetaService};
 
-fn failure() -> v1::DiskEvent {
+fn disk_failure_event() -> v1::DiskEvent {
     let failure = v1::DiskFailure {
         reason: "it is gone".into(),
         replicas: 1,
     };
-    let what = Some(v1::disk_event::Kind::Failed(failure));
+    let kind = Some(v1::disk_event::Kind::Failed(failure));
     v1::DiskEvent {
         disk_id: vec![3; 16].into(),
         disk: "/disk-3".into(),
-        kind: what,
+        kind,
     }
 }
 
 #[tokio::test]
 async fn volume_failure_triggers_ids_only_rescan() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     nodes.store(&mut client, "f", 3).await;
@@ -32,9 +32,9 @@ async fn volume_failure_triggers_ids_only_rescan() {
     assert_eq!(counts(cluster.status().await), [false; 3]);
     let node = &mut nodes.0[2];
     node.stored.clear();
-    node.disk_events.push(failure());
-    let asked = node.heartbeat().await.full_report.expect("at once");
-    assert!(asked.ids_only && asked.after.is_empty());
+    node.disk_events.push(disk_failure_event());
+    let report_request = node.heartbeat().await.full_report.expect("a chunk report is requested immediately");
+    assert!(report_request.ids_only && report_request.after.is_empty());
     assert_eq!(counts(cluster.status().await), [false, false, true]);
     node.heartbeat().await;
     let status = cluster.status().await;
@@ -45,21 +45,21 @@ async fn volume_failure_triggers_ids_only_rescan() {
 
 impl FakeStorageNodes {
     /// Runs rounds until the node at `index` has got a replica of `chunk`.
-    async fn until_copied(&mut self, index: usize, chunk: ChunkId) {
+    async fn wait_for_replica(&mut self, index: usize, chunk: ChunkId) {
         for _ in 0..300 {
             if self.0[index].stored.contains(&chunk) {
                 return;
             }
-            self.round(&[]).await;
+            self.heartbeat_round(&[]).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        panic!("nothing is copied to node {index}");
+        panic!("timed out waiting for a replica on node {index}");
     }
 }
 
 /// Commits a file with replicas on all nodes after `lose` has made the third node lose its replica.
 async fn lost_before_commit(lose: impl FnOnce(&mut FakeStorageNode, ChunkId)) {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let file = client.create("f").await;
@@ -70,18 +70,18 @@ async fn lost_before_commit(lose: impl FnOnce(&mut FakeStorageNode, ChunkId)) {
     lose(&mut nodes.0[2], chunk);
     // The full chunk report shows no discrepancy, because the replica is not recorded yet.
     for _ in 0..10 {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
     }
     let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     client.commit(file, chunk, &replica_nodes).await;
-    nodes.until_copied(2, chunk).await;
+    nodes.wait_for_replica(2, chunk).await;
     nodes.until(&cluster, &[], full(1)).await;
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn replica_on_volume_failed_before_commit_is_repaired() {
-    lost_before_commit(|node, _| node.disk_events.push(failure())).await;
+    lost_before_commit(|node, _| node.disk_events.push(disk_failure_event())).await;
 }
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn replica_quarantined_before_commit_is_repaired() {
 
 #[tokio::test]
 async fn commit_fails_while_all_replicas_lost() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
@@ -125,12 +125,12 @@ async fn commit_fails_while_all_replicas_lost() {
     }
     nodes.0[0].stored.clear();
     nodes.0[0].removed.push(id_bytes(other_chunk.as_bytes()));
-    nodes.round(&[]).await;
+    nodes.heartbeat_round(&[]).await;
     client.commit(other, other_chunk, &replica_nodes).await;
     let error = client
         .try_commit(file, chunk, &replica_nodes)
         .await
-        .expect_err("nothing is left of it");
+        .expect_err("all replicas are lost");
     assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
     assert!(error.message.contains(&chunk.to_string()), "{error}");
     let mut reader = TestClient::open(&cluster, 2).await;
@@ -142,41 +142,41 @@ async fn commit_fails_while_all_replicas_lost() {
     for node in &mut nodes.0 {
         node.removed.push(id_bytes(third_chunk.as_bytes()));
     }
-    nodes.round(&[]).await;
+    nodes.heartbeat_round(&[]).await;
     nodes.0[2].stored.insert(third_chunk);
     client
         .try_commit(third, third_chunk, &replica_nodes)
         .await
-        .expect_err("the leader does not know it yet");
-    nodes.round(&[]).await;
-    nodes.round(&[]).await;
+        .expect_err("the leader has not verified the replica yet");
+    nodes.heartbeat_round(&[]).await;
+    nodes.heartbeat_round(&[]).await;
     client.commit(third, third_chunk, &replica_nodes).await;
-    nodes.until_copied(1, third_chunk).await;
+    nodes.wait_for_replica(1, third_chunk).await;
 
     // One volume recovers, along with its replica.
     let node = &mut nodes.0[1];
-    let what = Some(v1::disk_event::Kind::Recovered(v1::DiskRecovery {}));
+    let kind = Some(v1::disk_event::Kind::Recovered(v1::DiskRecovery {}));
     node.disk_events.push(v1::DiskEvent {
-        kind: what,
-        ..failure()
+        kind,
+        ..disk_failure_event()
     });
     node.stored.insert(chunk);
     node.heartbeat().await;
     client.commit(file, chunk, &replica_nodes).await;
-    nodes.until_copied(0, chunk).await;
-    nodes.until_copied(2, chunk).await;
-    nodes.until_copied(0, other_chunk).await;
+    nodes.wait_for_replica(0, chunk).await;
+    nodes.wait_for_replica(2, chunk).await;
+    nodes.wait_for_replica(0, other_chunk).await;
     nodes.until(&cluster, &[], full(3)).await;
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn volume_recovery_keeps_losses_reported_with_it() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
-    for (name, is_bad) in [("missing", false), ("bad", true)] {
+    for (name, is_quarantined) in [("missing", false), ("bad", true)] {
         let file = client.create(name).await;
         let chunk = ChunkId::derive(file, 0, 0);
         let id = id_bytes(chunk.as_bytes());
@@ -184,16 +184,16 @@ async fn volume_recovery_keeps_losses_reported_with_it() {
             .0
             .iter_mut()
             .for_each(|node| node.removed.push(id.clone()));
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
         let node = &mut nodes.0[1];
-        let what = Some(v1::disk_event::Kind::Recovered(v1::DiskRecovery {}));
+        let kind = Some(v1::disk_event::Kind::Recovered(v1::DiskRecovery {}));
         // Distinct names prevent deduplication of the events.
         node.disk_events.push(v1::DiskEvent {
-            kind: what,
+            kind,
             disk: name.into(),
-            ..failure()
+            ..disk_failure_event()
         });
-        if is_bad {
+        if is_quarantined {
             node.quarantined.push(v1::QuarantinedReplica {
                 chunk_id: id,
                 disk: name.into(),
@@ -206,7 +206,7 @@ async fn volume_recovery_keeps_losses_reported_with_it() {
         let error = client
             .try_commit(file, chunk, &replica_nodes)
             .await
-            .expect_err("nothing is left of it");
+            .expect_err("all replicas are lost");
         assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
     }
     cluster.stop().await;
@@ -217,7 +217,7 @@ async fn lost_replicas_are_remembered_across_node_restart() {
     // The replica on the repaired disk belongs to no file until the commit.
     let settings = LeaderSettings {
         orphan_grace: Duration::from_secs(60),
-        ..quick()
+        ..fast_settings()
     };
     let cluster = TestCluster::start(settings).await;
     let mut client = TestClient::open(&cluster, 1).await;
@@ -239,27 +239,27 @@ async fn lost_replicas_are_remembered_across_node_restart() {
         .0
         .iter_mut()
         .for_each(|node| node.removed.push(id_bytes(other_chunk.as_bytes())));
-    nodes.round(&[]).await;
+    nodes.heartbeat_round(&[]).await;
     let node = &mut nodes.0[2];
     node.incarnation += 1;
     node.register().await;
-    // Its disk was repaired meanwhile.
+    // The node's disk was repaired while the node was down.
     node.stored.insert(other_chunk);
     for _ in 0..10 {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
     }
     client.commit(file, chunk, &replica_nodes).await;
     client.commit(other, other_chunk, &replica_nodes).await;
-    nodes.until_copied(2, chunk).await;
-    nodes.until_copied(0, other_chunk).await;
-    nodes.until_copied(1, other_chunk).await;
+    nodes.wait_for_replica(2, chunk).await;
+    nodes.wait_for_replica(0, other_chunk).await;
+    nodes.wait_for_replica(1, other_chunk).await;
     nodes.until(&cluster, &[], full(2)).await;
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn only_fully_lost_chunks_are_reverified() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
@@ -270,11 +270,11 @@ async fn only_fully_lost_chunks_are_reverified() {
         .iter_mut()
         .for_each(|node| node.removed.push(id_bytes(gone.as_bytes())));
     nodes.0[0].removed.push(id_bytes(left.as_bytes()));
-    nodes.round(&[]).await;
+    nodes.heartbeat_round(&[]).await;
     client
         .commit_chunks(file, &[gone, left], &replica_nodes, true)
         .await
-        .expect_err("nothing is left of the first one");
+        .expect_err("all replicas of the first chunk are lost");
     assert_eq!(
         nodes.0[0].heartbeat().await.verify,
         [id_bytes(gone.as_bytes())]
@@ -284,7 +284,7 @@ async fn only_fully_lost_chunks_are_reverified() {
 
 #[tokio::test]
 async fn leader_incarnation_changes_on_restart_within_term() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut node = FakeStorageNode::start(&cluster, 1).await;
     let before = node.heartbeat().await;
     let again = node.heartbeat().await;
@@ -292,14 +292,14 @@ async fn leader_incarnation_changes_on_restart_within_term() {
     // A new controller in the same term has no soft state, as after a restart.
     let restarted = MetaService::new(
         cluster.raft(),
-        leader::Controller::new(cluster.raft(), quick()),
+        leader::Controller::new(cluster.raft(), fast_settings()),
     );
-    let beat = v1::HeartbeatRequest {
+    let heartbeat_request = v1::HeartbeatRequest {
         node_id: node.id,
         incarnation: node.incarnation,
         ..Default::default()
     };
-    let after = crate::service::nodes::handle_heartbeat(&restarted, beat)
+    let after = crate::service::nodes::handle_heartbeat(&restarted, heartbeat_request)
         .await
         .expect("responds");
     assert_eq!(after.leader_term, before.leader_term);
@@ -311,7 +311,7 @@ async fn leader_incarnation_changes_on_restart_within_term() {
 async fn ids_only_report_does_not_revive_lost_replica() {
     let settings = LeaderSettings {
         orphan_grace: Duration::from_secs(60),
-        ..quick()
+        ..fast_settings()
     };
     let cluster = TestCluster::start(settings).await;
     let mut client = TestClient::open(&cluster, 1).await;
@@ -323,7 +323,7 @@ async fn ids_only_report_does_not_revive_lost_replica() {
         .0
         .iter_mut()
         .for_each(|node| node.removed.push(id_bytes(chunk.as_bytes())));
-    nodes.round(&[]).await;
+    nodes.heartbeat_round(&[]).await;
     let node = &mut nodes.0[2];
     node.incarnation += 1;
     node.register().await;
@@ -332,7 +332,7 @@ async fn ids_only_report_does_not_revive_lost_replica() {
         node.heartbeat()
             .await
             .full_report
-            .expect("at once")
+            .expect("a chunk report is requested immediately")
             .ids_only
     );
     let next = node
@@ -344,7 +344,7 @@ async fn ids_only_report_does_not_revive_lost_replica() {
     client
         .try_commit(file, chunk, &replica_nodes)
         .await
-        .expect_err("nobody has read the replica");
+        .expect_err("an ids-only report does not prove that the replica is readable");
     node.heartbeat().await;
     client.commit(file, chunk, &replica_nodes).await;
     cluster.stop().await;

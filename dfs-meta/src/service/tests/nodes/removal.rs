@@ -7,7 +7,7 @@ use super::*;
 
 #[tokio::test]
 async fn repair_waits_for_pending_delete_on_target() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let file = client.create("f").await;
@@ -19,16 +19,16 @@ async fn repair_waits_for_pending_delete_on_target() {
     nodes.node(third).ignores_deletes = true;
     // An interrupted upload left the chunk behind. Orphans are deleted node by node, starting with
     // this one.
-    let doom = Command::DeleteOrphans {
+    let delete_orphans = Command::DeleteOrphans {
         node: NodeId(third),
         chunks: vec![(chunk, FileId([7; 16]))],
     };
     cluster
         .raft()
-        .propose(doom)
+        .propose(delete_orphans)
         .await
-        .expect("is applied")
-        .expect("is pending deletion");
+        .expect("command is committed")
+        .expect("delete is scheduled");
     let replica_nodes: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     client.commit(file, chunk, &replica_nodes).await;
 
@@ -38,7 +38,7 @@ async fn repair_waits_for_pending_delete_on_target() {
     };
     let mut waits = None;
     while waits != Some(v1::RepairWait::Backoff) {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
         assert!(
             nodes.0.iter().all(|node| node.jobs.is_empty()),
             "the pending delete would remove the new replica"
@@ -59,15 +59,15 @@ async fn repair_waits_for_pending_delete_on_target() {
 
 #[tokio::test]
 async fn staged_chunks_block_removal_of_draining_node() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
     let file = client.create("f").await;
     let chunk = ChunkId::derive(file, 0, 0);
-    let change = async |verb: v1::NodeAction| {
+    let change = async |action: v1::NodeAction| {
         let request = v1::ChangeNodeRequest {
             node: "storage-1".into(),
-            action: verb.into(),
+            action: action.into(),
             ..Default::default()
         };
         cluster
@@ -104,7 +104,7 @@ async fn staged_chunks_block_removal_of_draining_node() {
         !refused.applied && refused.blockers[0].contains("has not sent a full chunk report"),
         "{refused:?}"
     );
-    // It turns out that the chunk is gone.
+    // The full chunk report shows that the node no longer has the chunk.
     while !change(v1::NodeAction::Remove).await.applied {
         nodes.0[0].heartbeat().await;
     }
@@ -113,16 +113,16 @@ async fn staged_chunks_block_removal_of_draining_node() {
 
 #[tokio::test]
 async fn chunk_is_unreadable_while_all_replicas_in_maintenance() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     nodes.store(&mut client, "f", 3).await;
     for node in &mut nodes.0 {
         let name = format!("storage-{}", node.number);
-        let verb = v1::NodeAction::Maintenance.into();
+        let action = v1::NodeAction::Maintenance.into();
         let request = v1::ChangeNodeRequest {
             node: name,
-            action: verb,
+            action,
             duration_ms: 3_600_000,
             ..Default::default()
         };
@@ -146,15 +146,15 @@ async fn chunk_is_unreadable_while_all_replicas_in_maintenance() {
 
 #[tokio::test]
 async fn live_node_with_last_replicas_cannot_be_force_removed() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     nodes.store(&mut client, "f", 3).await;
     let remove = async |lose: bool| {
-        let verb = v1::NodeAction::Remove.into();
+        let action = v1::NodeAction::Remove.into();
         let request = v1::ChangeNodeRequest {
             node: "storage-1".into(),
-            action: verb,
+            action,
             force: lose,
             ..Default::default()
         };
@@ -163,9 +163,9 @@ async fn live_node_with_last_replicas_cannot_be_force_removed() {
     for node in &mut nodes.0 {
         node.deregister().await;
     }
-    let shown = remove(false).await.expect("responds").into_inner();
+    let preview = remove(false).await.expect("responds").into_inner();
     assert_eq!(
-        (shown.applied, shown.impact.map(|impact| impact.lost_files)),
+        (preview.applied, preview.impact.map(|impact| impact.lost_files)),
         (false, Some(1))
     );
     nodes.0[0].incarnation += 1;
@@ -175,7 +175,7 @@ async fn live_node_with_last_replicas_cannot_be_force_removed() {
     assert!(
         remove(true)
             .await
-            .expect("it is unresponsive again")
+            .expect("an unresponsive node can be force-removed")
             .into_inner()
             .applied
     );

@@ -10,20 +10,20 @@ async fn stats(cluster: &TestCluster) -> (u64, u64) {
     )
 }
 
-fn fresh_for(fresh: Duration) -> LeaderSettings {
-    let quick = quick();
+fn with_repair_grace(grace: Duration) -> LeaderSettings {
+    let fast_settings = fast_settings();
     LeaderSettings {
         repair: RepairSettings {
-            grace: fresh,
-            ..quick.repair.clone()
+            grace,
+            ..fast_settings.repair.clone()
         },
-        ..quick
+        ..fast_settings
     }
 }
 
 #[tokio::test]
 async fn replicating_count_excludes_lost_replicas() {
-    let cluster = TestCluster::start(fresh_for(Duration::from_secs(600))).await;
+    let cluster = TestCluster::start(with_repair_grace(Duration::from_secs(600))).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 2).await;
@@ -40,7 +40,7 @@ async fn replicating_count_excludes_lost_replicas() {
 
 #[tokio::test]
 async fn late_replica_counts_as_missing() {
-    let cluster = TestCluster::start(fresh_for(Duration::ZERO)).await;
+    let cluster = TestCluster::start(with_repair_grace(Duration::ZERO)).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     nodes.store(&mut client, "f", 2).await;

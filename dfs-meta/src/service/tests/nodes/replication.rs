@@ -11,13 +11,13 @@ async fn set(cluster: &TestCluster, replication: u32) -> v1::SetReplicationRespo
         .admin()
         .set_replication(request)
         .await
-        .expect("is possible")
+        .expect("replication factor is accepted")
         .into_inner()
 }
 
 #[tokio::test]
 async fn raising_replication_cancels_pending_trim() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 3).await;
@@ -36,17 +36,17 @@ async fn raising_replication_cancels_pending_trim() {
         .read_local(|state| state.chunk(chunk).map(|chunk| chunk.replicas.len()));
     assert_eq!(recorded, Some(2));
     set(&cluster, 3).await;
-    nodes.round(&[]).await;
+    nodes.heartbeat_round(&[]).await;
     assert!(
         nodes.0[2].stored.contains(&chunk),
-        "it is the third replica again"
+        "the third replica is needed again and must not be deleted"
     );
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn placements_carry_their_write_quorum() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let _nodes = FakeStorageNodes::start(&cluster, 3).await;
     for (replication, write_quorum) in [(1, 1), (3, 2)] {
@@ -55,16 +55,16 @@ async fn placements_carry_their_write_quorum() {
             (response.replication, response.write_quorum),
             (replication, write_quorum)
         );
-        let ask = v1::AllocateChunksRequest {
+        let request = v1::AllocateChunksRequest {
             session_id: client.session,
             count: 1,
             ..Default::default()
         };
         let response = client
             .meta
-            .allocate_chunks(ask)
+            .allocate_chunks(request)
             .await
-            .expect("there is room")
+            .expect("placement is allocated")
             .into_inner();
         assert_eq!(
             (response.placements[0].nodes.len(), response.write_quorum),
@@ -76,33 +76,33 @@ async fn placements_carry_their_write_quorum() {
 
 #[tokio::test]
 async fn excess_replicas_are_kept_until_restore_finishes() {
-    let cluster = TestCluster::start(quick()).await;
+    let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     set(&cluster, 2).await;
     let (_, chunk) = nodes.store(&mut client, "f", 2).await;
     let temp = tempfile::tempdir().expect("a temporary directory");
     let backup = temp.path().join("backup");
-    std::fs::write(&backup, cluster.backup().await).expect("can be written");
+    std::fs::write(&backup, cluster.backup().await).expect("backup file is written");
     cluster.stop().await;
 
     // The replication factor was raised after the backup, and the third replica was created.
-    let cluster = TestCluster::start_from(Some(&backup), quick()).await;
+    let cluster = TestCluster::start_from(Some(&backup), fast_settings()).await;
     for node in &mut nodes.0 {
         node.stored.insert(chunk);
         node.meta = cluster.meta();
         node.register().await;
     }
-    let surplus = |count| {
+    let over_replicated_is = |count| {
         move |status: &v1::ClusterStatusResponse| {
             status
                 .repair
                 .is_some_and(|repair| repair.over_replicated == count)
         }
     };
-    nodes.until(&cluster, &[], surplus(1)).await;
+    nodes.until(&cluster, &[], over_replicated_is(1)).await;
     for _ in 0..30 {
-        nodes.round(&[]).await;
+        nodes.heartbeat_round(&[]).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(
@@ -118,7 +118,7 @@ async fn excess_replicas_are_kept_until_restore_finishes() {
         .admin()
         .finish_restore(v1::FinishRestoreRequest::default())
         .await
-        .expect("is finished");
-    nodes.until(&cluster, &[], surplus(0)).await;
+        .expect("restore finishes");
+    nodes.until(&cluster, &[], over_replicated_is(0)).await;
     cluster.stop().await;
 }

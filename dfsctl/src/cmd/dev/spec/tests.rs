@@ -4,7 +4,7 @@ use clap::{FromArgMatches, Parser};
 
 use super::*;
 
-/// A plan with two metadata and three storage nodes.
+/// A specification with two metadata and three storage nodes.
 pub(in crate::cmd::dev) fn spec() -> ClusterSpec {
     ClusterSpec {
         version: VERSION,
@@ -72,12 +72,12 @@ fn names_round_trip_and_nothing_else_parses() {
 
 #[test]
 fn replication_is_lowered_to_the_storage_nodes() {
-    let (made, _reserved) = ClusterSpec::create(&up("-s 2"), QUIET).expect("made");
+    let (created, _reserved) = ClusterSpec::create(&up("-s 2"), QUIET).expect("made");
     assert_eq!(
         (
-            made.replication,
-            made.meta_ports.len(),
-            made.storage_ports.len()
+            created.replication,
+            created.meta_ports.len(),
+            created.storage_ports.len()
         ),
         (2, 1, 2)
     );
@@ -101,7 +101,7 @@ fn later_options_must_match_the_cluster() {
     assert_eq!(
         spec().merge_args(&up("-m 2 -s 3 --replication 9"), dir),
         Ok(false),
-        "lowered as at creation"
+        "the replication factor is capped at the node count"
     );
     for other in ["-m 1", "-s 4", "--replication 2", "--disks 2"] {
         let error = spec().merge_args(&up(other), dir).expect_err(other);
@@ -120,13 +120,13 @@ fn later_options_must_match_the_cluster() {
     assert_eq!(
         changed.options.dead.as_deref(),
         Some("50s"),
-        "kept when not given again"
+        "an omitted option keeps its previous value"
     );
 }
 
 #[test]
 fn invalid_timeouts_are_rejected() {
-    for (words, named) in [
+    for (words, expected_flag) in [
         ("--suspect-timeout 20s --dead-timeout 10s", "--dead-timeout"),
         ("--dead-timeout 10s", "--dead-timeout"),
         ("--heartbeat-interval 6s", "--suspect-timeout"),
@@ -139,7 +139,7 @@ fn invalid_timeouts_are_rejected() {
                 .expect_err(words),
         ] {
             assert_eq!(error.exit, crate::exit::ExitStatus::Usage, "{words}");
-            assert!(error.message.contains(named), "{words}: {error}");
+            assert!(error.message.contains(expected_flag), "{words}: {error}");
         }
     }
     for metas in ["-m 2", "-m 4", "-m 7", "-m 9"] {
@@ -215,17 +215,17 @@ fn command_lines() {
 }
 
 #[test]
-fn the_identity_is_part_of_the_command_line() {
+fn matcher_arguments_are_part_of_command_line() {
     let dir = tempfile::tempdir().expect("tmp");
     let layout = ClusterDir::create(dir.path()).expect("home");
     let mut spec = spec();
     spec.mount = Some("/mnt/x".into());
     for name in spec.names() {
         let line = spec.program(name, &layout, "/bin/x".into()).arguments;
-        let identity = spec.matcher(name, &layout).arguments;
+        let matcher_args = spec.matcher(name, &layout).arguments;
         assert!(
-            line.windows(identity.len())
-                .any(|window| *window == *identity),
+            line.windows(matcher_args.len())
+                .any(|window| *window == *matcher_args),
             "{name}"
         );
     }

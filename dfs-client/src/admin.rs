@@ -551,7 +551,10 @@ impl AdminClient {
     ///
     /// # Errors
     /// The deadline expired.
-    pub async fn finish_backup_restore(&self, dry_run: bool) -> Result<Option<v1::RestoreInfo>, Error> {
+    pub async fn finish_backup_restore(
+        &self,
+        dry_run: bool,
+    ) -> Result<Option<v1::RestoreInfo>, Error> {
         let response = self
             .meta
             .call(

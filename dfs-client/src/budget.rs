@@ -41,7 +41,8 @@ impl ClientMemory {
 
     /// Acquires memory for a part that a reader is waiting for, even beyond the budget.
     pub(crate) fn acquire_for_read(&self, bytes: u64) -> MemoryPermit {
-        self.try_acquire_for_read(bytes).unwrap_or_else(|| self.force_acquire(bytes))
+        self.try_acquire_for_read(bytes)
+            .unwrap_or_else(|| self.force_acquire(bytes))
     }
 
     /// Acquires memory for a writer if it is available.
@@ -72,9 +73,13 @@ mod tests {
     #[tokio::test]
     async fn writers_leave_a_quarter_to_readers() {
         let budget = ClientMemory::new(64 << 10);
-        let write = budget.try_acquire_for_write(48 << 10).expect("writers may use three quarters");
+        let write = budget
+            .try_acquire_for_write(48 << 10)
+            .expect("writers may use three quarters");
         assert!(budget.try_acquire_for_write(1).is_none());
-        let read = budget.try_acquire_for_read(16 << 10).expect("readers may use the last quarter");
+        let read = budget
+            .try_acquire_for_read(16 << 10)
+            .expect("readers may use the last quarter");
         assert!(budget.try_acquire_for_read(1).is_none());
         assert_eq!(budget.usage(), (64 << 10, 64 << 10));
         drop((write, read));

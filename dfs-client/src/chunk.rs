@@ -94,7 +94,9 @@ pub(crate) async fn put(
             )
         })
     };
-    let response: v1::PutChunkResponse = nodes.call_with_timeout(timeout, primary, &connection, call).await?;
+    let response: v1::PutChunkResponse = nodes
+        .call_with_timeout(timeout, primary, &connection, call)
+        .await?;
     // The duration of a failed attempt reflects the failed replicas, not the primary.
     if response.stored.len() >= put.write_quorum as usize {
         nodes.record_upload_time(in_flight.record_success());

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::{
     AdminClient, ChangeSet, ClusterClock, ClusterSettings, CreatedFile, DirEntry, DirPage, Error,
-    FilePage, FileReader, FileWriter, ListedFile, LockClient, NewFile, MknodOptions, Options,
+    FilePage, FileReader, FileWriter, ListedFile, LockClient, MknodOptions, NewFile, Options,
     RenameFlags, SavedSession, StatFs, WatchCursor,
     budget::ClientMemory,
     hash::HashPool,
@@ -159,10 +159,10 @@ impl Client {
             meta,
             storage,
         });
-        inner
-            .meta
-            .tasks
-            .spawn(prune_idle_readers(Arc::downgrade(&inner), inner.meta.stop.clone()));
+        inner.meta.tasks.spawn(prune_idle_readers(
+            Arc::downgrade(&inner),
+            inner.meta.stop.clone(),
+        ));
         Ok(Self { inner })
     }
 
@@ -574,7 +574,12 @@ impl Client {
     ///
     /// # Errors
     /// Same as [`Client::mkdir`].
-    pub async fn mknod(&self, parent: InodeId, name: &[u8], node: MknodOptions) -> Result<Attr, Error> {
+    pub async fn mknod(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        node: MknodOptions,
+    ) -> Result<Attr, Error> {
         check_name("create node", parent, name)?;
         let op = Op::Mknod(v1::Mknod {
             parent: parent.0,
@@ -857,7 +862,11 @@ impl Client {
     ///
     /// # Errors
     /// `VersionDeleted` if the version has been deleted, or the deadline expired.
-    pub async fn open_version(&self, file_id: FileId, last_attr: Attr) -> Result<FileReader, Error> {
+    pub async fn open_version(
+        &self,
+        file_id: FileId,
+        last_attr: Attr,
+    ) -> Result<FileReader, Error> {
         self.inner.meta.session().await?;
         // Pin first, so that the version cannot be deleted during the call.
         let _pin = self.pin(file_id);

@@ -186,7 +186,8 @@ impl NodeList {
                 continue;
             }
             let channel = transport::connect(&node.address, dfs.options().connect_timeout)?;
-            let known_probe = previous.and_then(|previous| previous.nodes.iter().find(|probe| probe.id == id));
+            let known_probe =
+                previous.and_then(|previous| previous.nodes.iter().find(|probe| probe.id == id));
             let liveness = known_probe
                 .map(|probe| probe.liveness.clone())
                 .unwrap_or_default();
@@ -530,24 +531,32 @@ impl Fsck {
             return Ok(());
         }
         let mut list = self.list();
-        let mut replicas = window.iter().flat_map(|file_chunk| file_chunk.chunk.replicas.iter());
-        if list.fetched_at.elapsed() >= REFRESH_INTERVAL || !replicas.all(|node| list.contains(*node)) {
+        let mut replicas = window
+            .iter()
+            .flat_map(|file_chunk| file_chunk.chunk.replicas.iter());
+        if list.fetched_at.elapsed() >= REFRESH_INTERVAL
+            || !replicas.all(|node| list.contains(*node))
+        {
             list = self.refresh_nodes().await?;
         }
         let results = self.query_nodes(&list, &window).await;
         let first_pass = window
             .iter()
             .map(|file_chunk| (file_chunk, self.evaluate(file_chunk, &results)));
-        let (suspicious, settled): (Vec<_>, Vec<_>) = first_pass.partition(|(file_chunk, finding)| {
-            finding.is_fault() || self.may_await_replica_ack(file_chunk, finding)
-        });
+        let (suspicious, settled): (Vec<_>, Vec<_>) =
+            first_pass.partition(|(file_chunk, finding)| {
+                finding.is_fault() || self.may_await_replica_ack(file_chunk, finding)
+            });
         if suspicious
             .iter()
             .any(|(file_chunk, finding)| self.may_await_replica_ack(file_chunk, finding))
         {
             tokio::time::sleep(REPLICA_ACK_GRACE).await;
         }
-        let suspicious_chunks: Vec<&FileChunk> = suspicious.iter().map(|(file_chunk, _)| *file_chunk).collect();
+        let suspicious_chunks: Vec<&FileChunk> = suspicious
+            .iter()
+            .map(|(file_chunk, _)| *file_chunk)
+            .collect();
         let refreshed_chunks = self.refresh_chunks(files, &suspicious_chunks).await?;
         let recheck_results = if refreshed_chunks.is_empty() {
             StatResults::default()
@@ -574,7 +583,9 @@ impl Fsck {
             .map(|(file_chunk, finding)| ((file_chunk.file, file_chunk.index), finding.corrupt))
             .collect();
         for (file, finding) in &mut findings {
-            let previously_corrupt = corrupt_in_first_pass.remove(&(*file, finding.index)).unwrap_or_default();
+            let previously_corrupt = corrupt_in_first_pass
+                .remove(&(*file, finding.index))
+                .unwrap_or_default();
             let removed_since: Vec<_> = previously_corrupt
                 .into_iter()
                 .filter(|node| !finding.corrupt.contains(node))
@@ -594,7 +605,10 @@ impl Fsck {
                 .values()
                 .map(|nodes| nodes.len() as u64)
                 .sum(),
-            bytes: window.iter().map(|file_chunk| u64::from(file_chunk.chunk.length)).sum(),
+            bytes: window
+                .iter()
+                .map(|file_chunk| u64::from(file_chunk.chunk.length))
+                .sum(),
         });
         findings
             .into_iter()
@@ -681,7 +695,8 @@ impl Fsck {
         for batch in ids.chunks(STAT_BATCH_MAX) {
             let present = self.stat(node, batch).await?;
             present_ids.extend(
-                batch.iter()
+                batch
+                    .iter()
                     .zip(present)
                     .filter(|(_, present)| *present)
                     .map(|(id, _)| *id),
@@ -783,7 +798,10 @@ impl Fsck {
     }
 
     /// Reports missing and corrupt replicas to the leader, which schedules their repair.
-    async fn report_bad_replicas(&self, findings: impl Iterator<Item = &ChunkFinding>) -> Result<(), Error> {
+    async fn report_bad_replicas(
+        &self,
+        findings: impl Iterator<Item = &ChunkFinding>,
+    ) -> Result<(), Error> {
         for finding in findings {
             let missing = finding
                 .missing

@@ -65,7 +65,8 @@ pub use options::{ClusterSettings, Options};
 pub use read::{FileReader, Seek};
 pub use session_resume::{RESERVED_RECORD_KINDS, SavedSession};
 pub use types::{
-    CreatedFile, DirEntry, DirPage, FilePage, ListedFile, NewFile, MknodOptions, RenameFlags, StatFs,
+    CreatedFile, DirEntry, DirPage, FilePage, ListedFile, MknodOptions, NewFile, RenameFlags,
+    StatFs,
 };
 pub use watch::{ChangeSet, WatchCursor};
 pub use write::FileWriter;

@@ -174,7 +174,8 @@ impl HeldLocks {
         let session_locks = held
             .iter()
             .filter(|(_, lock)| lock.owner.session == session);
-        let expired_locks: Vec<(InodeId, Lock)> = session_locks.map(|(ino, lock)| (ino, *lock)).collect();
+        let expired_locks: Vec<(InodeId, Lock)> =
+            session_locks.map(|(ino, lock)| (ino, *lock)).collect();
         held.retain(|other| other != session);
         self.releasing().retain(|other| other != session);
         let mut lost = self.lost_locks();
@@ -281,7 +282,12 @@ impl LockClient {
         } else {
             LockAction::TryLock
         };
-        let _gate = self.meta.sessions.locks.acquire_gate(ino, request.owner).await;
+        let _gate = self
+            .meta
+            .sessions
+            .locks
+            .acquire_gate(ino, request.owner)
+            .await;
         let outcome = self.send_lock_request(ino, lock, action).await;
         match &outcome {
             Ok(None) => {
@@ -451,7 +457,10 @@ impl LockClient {
         let stop = self.meta.stop.clone();
         self.meta.tasks.spawn(async move {
             let sessions = &this.meta.sessions;
-            while sessions.live_session().is_none_or(|live| live.id == session) {
+            while sessions
+                .live_session()
+                .is_none_or(|live| live.id == session)
+            {
                 let gate = sessions.locks.acquire_gate(ino, request.owner).await;
                 let Some(lock) = request.find_in(ino, &sessions.locks.releasing()) else {
                     return;
@@ -483,7 +492,13 @@ fn mark_releasing(ino: InodeId, lock: Lock, held: &LockTable, releasing: &mut Lo
         .iter()
         .filter(|(file, held)| (*file, held.class, held.owner) == (ino, lock.class, lock.owner));
     for (_, held_lock) in owner_locks {
-        releasing.unlock(ino, held_lock.class, held_lock.owner, held_lock.start, held_lock.end);
+        releasing.unlock(
+            ino,
+            held_lock.class,
+            held_lock.owner,
+            held_lock.start,
+            held_lock.end,
+        );
     }
 }
 

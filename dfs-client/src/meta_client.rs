@@ -265,7 +265,8 @@ impl MetaClient {
         };
         self.set_cluster_info(info)?;
         let id = SessionId(response.session_id);
-        let (seqs_after, leases_to_release, expired_session) = self.checkpoint.session_opened(client_id, id);
+        let (seqs_after, leases_to_release, expired_session) =
+            self.checkpoint.session_opened(client_id, id);
         let session = Arc::new(Session::new(id, RequestIds::after(seqs_after)));
         let lease = Duration::from_millis(response.lease_ms.max(1));
         session.extend_lease(sent_ns, lease);

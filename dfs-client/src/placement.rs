@@ -239,7 +239,10 @@ mod tests {
             batch_size: BATCH_MAX,
         };
         assert_eq!(
-            pool.take(&[NodeId(3)]).expect("one placement avoids node 3").nodes.as_slice(),
+            pool.take(&[NodeId(3)])
+                .expect("one placement avoids node 3")
+                .nodes
+                .as_slice(),
             [NodeId(1), NodeId(4)]
         );
         assert_eq!(pool.batch_size, BATCH_MAX / 2, "one placement expired");

@@ -75,7 +75,9 @@ impl SavedSession {
             leases: Vec::new(),
             session_entry: None,
         };
-        for (entry, record) in records.extract_if(.., |(_, record)| record[0] < RESERVED_RECORD_KINDS) {
+        for (entry, record) in
+            records.extract_if(.., |(_, record)| record[0] < RESERVED_RECORD_KINDS)
+        {
             match record[0] {
                 SESSION_KIND => {
                     saved.predecessors = read_u64(&record, 8);
@@ -271,7 +273,11 @@ impl SessionCheckpoint {
         } else {
             leases_to_release
         };
-        (inner.process_number * SEQS_PER_PROCESS, leases_to_release, expired_session)
+        (
+            inner.process_number * SEQS_PER_PROCESS,
+            leases_to_release,
+            expired_session,
+        )
     }
 
     /// Checkpoints a write lease that has been or is about to be acquired.
@@ -374,7 +380,8 @@ mod tests {
         let (first, _) =
             SessionCheckpoint::new(SavedSession::new(Arc::clone(&record_file), &mut Vec::new()));
         let client_id = first.client_id();
-        let (base, leases_to_release, expired_session) = first.session_opened(client_id, SessionId(5));
+        let (base, leases_to_release, expired_session) =
+            first.session_opened(client_id, SessionId(5));
         assert_eq!(
             (base, leases_to_release.len(), expired_session),
             (SEQS_PER_PROCESS, 0, None)
@@ -410,7 +417,8 @@ mod tests {
         let releasing = vec![(InodeId(12), lock(5, 0))];
         assert_eq!(locks, SavedLocks { held, releasing });
         assert_eq!(second.client_id(), client_id);
-        let (base, leases_to_release, expired_session) = second.session_opened(client_id, SessionId(5));
+        let (base, leases_to_release, expired_session) =
+            second.session_opened(client_id, SessionId(5));
         assert_eq!((base, expired_session), (2 * SEQS_PER_PROCESS, None));
         assert_eq!(leases_to_release, [FileId([2; 16])]);
         assert_ne!(
@@ -430,8 +438,12 @@ mod tests {
         first.session_opened(client_id, SessionId(5));
         first.add_lease(FileId([1; 16]));
         let (second, _) = SessionCheckpoint::new(reopen(&record_file));
-        let (_, leases_to_release, expired_session) = second.session_opened(client_id, SessionId(6));
-        assert_eq!((leases_to_release.len(), expired_session), (0, Some(SessionId(5))));
+        let (_, leases_to_release, expired_session) =
+            second.session_opened(client_id, SessionId(6));
+        assert_eq!(
+            (leases_to_release.len(), expired_session),
+            (0, Some(SessionId(5)))
+        );
         assert!(
             reopen(&record_file).leases.is_empty(),
             "the lease expired with the session"

@@ -382,7 +382,8 @@ impl InflightGuard {
         let mut latency = Latency::now(elapsed);
         let mut inner = self.node.lock();
         // Replace a decayed average rather than blending the new sample into it.
-        if let Some(Latency { us, .. }) = inner.latency.filter(|estimate| estimate.halvings() == 0) {
+        if let Some(Latency { us, .. }) = inner.latency.filter(|estimate| estimate.halvings() == 0)
+        {
             latency.us = us - (us >> EWMA_SHIFT) + (latency.us >> EWMA_SHIFT);
         }
         inner.latency = Some(latency);
@@ -465,7 +466,11 @@ mod tests {
         ]);
         let [usual, slow] = [1, 2].map(|id| nodes.get(NodeId(id)).expect("node is known"));
         let age = |node: &StorageNode, time| {
-            node.lock().latency.as_mut().expect("latency is sampled").sampled_at -= time
+            node.lock()
+                .latency
+                .as_mut()
+                .expect("latency is sampled")
+                .sampled_at -= time
         };
         usual.lock().latency = Some(Latency::now(Duration::from_millis(5)));
         slow.record_hedge_loss(Duration::from_millis(400));

@@ -114,11 +114,7 @@ pub(crate) struct WriterInit {
 }
 
 impl FileWriter {
-    pub(crate) fn new(
-        shared: Arc<ClientInner>,
-        cluster_chunk_size: u32,
-        init: WriterInit,
-    ) -> Self {
+    pub(crate) fn new(shared: Arc<ClientInner>, cluster_chunk_size: u32, init: WriterInit) -> Self {
         let mut chunk_size = cluster_chunk_size;
         let mut size = 0;
         let mut slots = SlotMap::default();
@@ -139,7 +135,8 @@ impl FileWriter {
             pin = Some(base);
         }
         let committed_version = init.attr.file_id.filter(|_| init.committed);
-        let pin = pin.or_else(|| committed_version.map(|committed| shared.meta.sessions.pin(committed)));
+        let pin =
+            pin.or_else(|| committed_version.map(|committed| shared.meta.sessions.pin(committed)));
         let uploads = Arc::new(Semaphore::new(shared.options.parallel_uploads.max(1)));
         let state = WriterState {
             slots,
@@ -218,7 +215,8 @@ impl FileWriter {
         while !rest.is_empty() {
             let index = at / core.chunk_size;
             let offset_in_chunk = at % core.chunk_size;
-            let space_in_chunk = usize::try_from(core.chunk_size - offset_in_chunk).expect("chunks are small");
+            let space_in_chunk =
+                usize::try_from(core.chunk_size - offset_in_chunk).expect("chunks are small");
             let (piece, remainder) = rest.split_at(rest.len().min(space_in_chunk));
             let offset_in_chunk = usize::try_from(offset_in_chunk).expect("chunks are small");
             core.fill(&mut state, index, offset_in_chunk, piece)

@@ -202,7 +202,8 @@ pub fn unlock_dir(dir: &Path) -> io::Result<()> {
         .filter(|(locked, _)| locked == dir)
         .filter_map(|(_, file)| file.upgrade())
         .collect();
-    lock_files.iter()
+    lock_files
+        .iter()
         .try_for_each(|file| fs4::fs_std::FileExt::unlock(&**file))
 }
 

@@ -81,8 +81,10 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
         path: PathBuf::from(OsString::from_vec(unescape(words.get(4)?))),
         kind: text(fs_type_index)?.into_owned(),
         source: String::from_utf8_lossy(&unescape(words.get(fs_type_index + 1)?)).into_owned(),
-        options: String::from_utf8_lossy(&unescape(words.get(fs_type_index + 2).unwrap_or(&&b""[..])))
-            .into_owned(),
+        options: String::from_utf8_lossy(&unescape(
+            words.get(fs_type_index + 2).unwrap_or(&&b""[..]),
+        ))
+        .into_owned(),
     })
 }
 
@@ -170,7 +172,9 @@ pub fn has_submounts(mounts: &[Mount], device: (u32, u32), path: &Path) -> bool 
                 return true;
             }
             // The options may reach the same files by another path, such as a bind mount.
-            if dfs_mounts.values().any(|mount| layer.starts_with(&mount.path))
+            if dfs_mounts
+                .values()
+                .any(|mount| layer.starts_with(&mount.path))
                 && resolve(&mounts[..index], layer).is_some_and(|mount| mount.device == device)
             {
                 return true;
@@ -235,7 +239,9 @@ mod tests {
             "700 612 0:60 / /tmp/a\\040b\\134/data rw - tmpfs none rw"
         ));
         assert!(
-            has_submounts_with("700 612 0:55 /sub /tmp/a\\040b\\134/again rw - fuse.dfs 127.0.0.1:1 rw"),
+            has_submounts_with(
+                "700 612 0:55 /sub /tmp/a\\040b\\134/again rw - fuse.dfs 127.0.0.1:1 rw"
+            ),
             "a bind mount inside the mount"
         );
         assert!(
@@ -252,11 +258,16 @@ mod tests {
         assert!(!has_submounts_with(
             "700 36 0:61 / /merged rw - overlay overlay rw,lowerdir=/x/tmp/a\\040b\\134,upperdir=/u"
         ));
-        assert!(!has_submounts_with("700 613 0:61 / /x/y rw - tmpfs none rw"));
+        assert!(!has_submounts_with(
+            "700 613 0:61 / /x/y rw - tmpfs none rw"
+        ));
         let bound = "700 36 0:55 /sub /elsewhere rw - fuse.dfs 127.0.0.1:1 rw";
         let merged =
             "701 36 0:61 / /merged rw - overlay overlay rw,lowerdir=/elsewhere/low,upperdir=/u";
-        assert!(has_submounts_with(&format!("{bound}\n{merged}")), "through a bind mount");
+        assert!(
+            has_submounts_with(&format!("{bound}\n{merged}")),
+            "through a bind mount"
+        );
         assert!(
             !has_submounts_with(&format!("{merged}\n{bound}")),
             "the overlay predates the bind mount"

@@ -29,8 +29,8 @@ pub struct ReleaseCost(BTreeMap<u64, u32>);
 
 /// Commands.
 impl MetaState {
-    /// Estimates how many records of chunks and pages `batch` changes. Only commands that may change very many are
-    /// counted.
+    /// Estimates how many records of chunks and pages `batch` changes. Only commands that may
+    /// change very many are counted.
     #[must_use]
     pub fn apply_cost(&self, batch: &CommandBatch) -> u64 {
         batch
@@ -201,7 +201,8 @@ impl MetaState {
 }
 
 impl ChunkMap {
-    /// Number of records of chunks and pages that change if a version gets these slots instead of `other`.
+    /// Number of records of chunks and pages that change if a version gets these slots instead of
+    /// `other`.
     fn cost_relative_to(&self, other: Option<&Self>) -> u64 {
         let (chunks, pages) = self.parts();
         let others = other.map_or(&[][..], Self::blocks);

@@ -239,7 +239,8 @@ pub enum InvalidChunk {
     },
 }
 
-/// Encodes error codes by their wire numbers, which are fixed, and not by variant position, which is not.
+/// Encodes error codes by their wire numbers, which are fixed, and not by variant position, which
+/// is not.
 mod code_number {
     use dfs_common::ErrorCode;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};

@@ -253,7 +253,8 @@ impl MetaState {
     /// Layout of a file's current version.
     ///
     /// # Errors
-    /// `NotFound` if the inode does not exist or has no version yet; `IsDirectory`; `InvalidArgument` for other kinds.
+    /// `NotFound` if the inode does not exist or has no version yet; `IsDirectory`;
+    /// `InvalidArgument` for other kinds.
     pub fn layout(&self, ino: InodeId) -> Result<FileLayout, ErrorCode> {
         match self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?.kind {
             InodeKind::File { version } => self.layout_of(version.ok_or(ErrorCode::NotFound)?),
@@ -390,7 +391,8 @@ impl MetaState {
             .map(|(id, chunk)| (*id, chunk))
     }
 
-    /// A referenced chunk as readers see it: with all nodes that hold it, sorted by number, whatever their state.
+    /// A referenced chunk as readers see it: with all nodes that hold it, sorted by number,
+    /// whatever their state.
     #[must_use]
     pub fn chunk_ref(&self, id: ChunkId) -> Option<ChunkRef> {
         let chunk = self.chunks.get(&id)?;

@@ -16,8 +16,8 @@ use crate::{
     namespace::dentry::{Entry, EntryName},
 };
 
-/// An inode or version in a map. Can be shared with a snapshot that is being written, and costs only one word of
-/// overhead.
+/// An inode or version in a map. Can be shared with a snapshot that is being written, and costs
+/// only one word of overhead.
 pub(crate) type Shared<T> = triomphe::Arc<T>;
 
 /// Extended attributes of an inode; `None` if it has none, which is the usual case.
@@ -186,7 +186,8 @@ pub struct ChunkRecord {
     pub(crate) live: u16,
     /// Number of live replicas on draining nodes.
     pub(crate) draining: u16,
-    /// Slots of current versions that list it. Versions share pages of slots, which count once: see `chunk_map`.
+    /// Slots of current versions that list it. Versions share pages of slots, which count once: see
+    /// `chunk_map`.
     pub(crate) current: u32,
     /// Slots of versions in the trash that list it.
     pub(crate) trashed: u32,
@@ -313,7 +314,8 @@ pub enum AdminState {
     InService,
     /// Receives no new chunks. Its replicas stay readable while they are moved to other nodes.
     Draining,
-    /// Like [`AdminState::Draining`], but the drain is complete: no chunk depended on the node at that time.
+    /// Like [`AdminState::Draining`], but the drain is complete: no chunk depended on the node at
+    /// that time.
     Drained,
     /// Receives no new chunks, and may be offline until the given time.
     Maintenance {

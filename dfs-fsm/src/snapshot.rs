@@ -31,11 +31,11 @@ use crate::{
     state::MetaState,
 };
 
-/// Version of the format. Members of two releases read each other's snapshots, so records change with the rules and not
-/// with this number.
+/// Version of the format. Members of two releases read each other's snapshots, so records change
+/// with the rules and not with this number.
 const FORMAT: u32 = 5;
-/// Longest record in bytes. The longest ones are inodes with as many extended attributes as allowed; long lists are
-/// split.
+/// Longest record in bytes. The longest ones are inodes with as many extended attributes as
+/// allowed; long lists are split.
 const RECORD_MAX: usize = 1 << 20;
 /// Chunk ids in one record.
 const RECORD_IDS_MAX: usize = 4096;
@@ -413,7 +413,8 @@ impl MetaState {
                 replicas,
             })?;
         }
-        // Must come before the versions: how references count has to be known when the slots of a version are read.
+        // Must come before the versions: how references count has to be known when the slots of a
+        // version are read.
         for (id, entry) in &self.trash {
             out.put(&SnapshotRecord::Trashed {
                 id: *id,

@@ -77,7 +77,8 @@ pub struct MetaState {
     pub(crate) trash_by_path: OrdSet<TrashCursor>,
     /// Time of the last backup, seconds since the Unix epoch.
     pub(crate) backup_s: Option<u32>,
-    /// Orphans (files that lost their last name while they are being written), with their last location.
+    /// Orphans (files that lost their last name while they are being written), with their last
+    /// location.
     pub(crate) unlinked_open: OrdMap<InodeId, TrashOrigin>,
     /// When each garbage version was freed.
     pub(crate) garbage: OrdMap<FileId, i64>,
@@ -145,7 +146,8 @@ pub struct MetaState {
     /// Derived stats, except for those that are just the length of a map.
     pub(crate) counters: ClusterCounters,
 
-    /// Changes made by the command that is being applied. Empty between commands, and so not part of the state.
+    /// Changes made by the command that is being applied. Empty between commands, and so not part
+    /// of the state.
     pub(crate) changes: Vec<Invalidation>,
 }
 
@@ -231,7 +233,8 @@ impl MetaState {
         }
     }
 
-    /// Returns the active feature version, which never decreases. See [`Command::SetFeatureVersion`].
+    /// Returns the active feature version, which never decreases. See
+    /// [`Command::SetFeatureVersion`].
     #[must_use]
     pub fn feature_version(&self) -> u32 {
         self.feature_version
@@ -257,8 +260,8 @@ impl MetaState {
         self.apply_with_changes(batch, |_, _| {})
     }
 
-    /// Like [`MetaState::apply`], but also calls `on_change` for each change of something that clients cache, with the
-    /// session that made it.
+    /// Like [`MetaState::apply`], but also calls `on_change` for each change of something that
+    /// clients cache, with the session that made it.
     pub fn apply_with_changes(
         &mut self,
         batch: &CommandBatch,
@@ -554,7 +557,8 @@ impl MetaState {
         self.inodes.get_mut(&ino).map(Shared::make_mut)
     }
 
-    /// Applies `change` to an inode and increases its generation. Does nothing if the inode does not exist.
+    /// Applies `change` to an inode and increases its generation. Does nothing if the inode does
+    /// not exist.
     pub(crate) fn touch(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) {
         if let Some(inode) = self.inode_mut(ino) {
             change(inode);

@@ -1,4 +1,5 @@
-//! Tests of the state machine. Most files test individual rules; `model` compares the whole behaviour with a model.
+//! Tests of the state machine. Most files test individual rules; `model` compares the whole
+//! behaviour with a model.
 
 mod admin;
 mod chunk_map;

@@ -88,8 +88,8 @@ pub(crate) struct Args {
         default_value = "30"
     )]
     pub(crate) commit_interval: DurationOrNone,
-    /// Whether data written by a killed process is committed (keep), or discarded unless it was appended (discard, the
-    /// default with --write-once)
+    /// Whether data written by a killed process is committed (keep), or discarded unless it was
+    /// appended (discard, the default with --write-once)
     #[arg(
         long,
         env = "DFS_KILLED",
@@ -102,7 +102,8 @@ pub(crate) struct Args {
     #[arg(long, env = "DFS_WORKER_THREADS", default_value_t = 1, value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) worker_threads: u16,
-    /// Directory of the status socket used by `dfsctl mount` [default: /run/dfs for root, else $XDG_RUNTIME_DIR/dfs]
+    /// Directory of the status socket used by `dfsctl mount` [default: /run/dfs for root, else
+    /// $XDG_RUNTIME_DIR/dfs]
     #[arg(long, env = "DFS_RUN_DIR", value_name = "DIR")]
     pub(crate) run_dir: Option<PathBuf>,
     /// Serve Prometheus metrics at http://IP:PORT/metrics; each mount needs its own address
@@ -563,11 +564,15 @@ mod tests {
         assert_eq!(args.attr_timeout.0, Duration::ZERO, "mount options win");
         assert_eq!(args.killed, KilledPolicy::Keep);
         assert_eq!(
-            parse("a:1 /m -o killed=discard").expect("valid arguments").killed,
+            parse("a:1 /m -o killed=discard")
+                .expect("valid arguments")
+                .killed,
             KilledPolicy::Discard
         );
         assert_eq!(
-            parse("a:1 /m -o write_once").expect("valid arguments").killed,
+            parse("a:1 /m -o write_once")
+                .expect("valid arguments")
+                .killed,
             KilledPolicy::Discard
         );
     }
@@ -665,7 +670,8 @@ mod tests {
             format!("--config {second} a:1 /m"),
             format!("a:1 /m -o config={second}"),
         ] {
-            let args = parse(&format!("--config={first} {rest}")).expect("the second file is not read");
+            let args =
+                parse(&format!("--config={first} {rest}")).expect("the second file is not read");
             assert_eq!(args.attr_timeout.0, Duration::from_secs(7), "{rest}");
         }
     }

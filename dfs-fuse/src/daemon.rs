@@ -111,8 +111,8 @@ pub(crate) fn start(args: &Args, mountpoint: &Path) -> io::Result<Result<(), Str
     Ok(result)
 }
 
-/// The arguments of this process with absolute paths, for a process that runs in `/`. [`server`] adds the configuration
-/// file.
+/// The arguments of this process with absolute paths, for a process that runs in `/`. [`server`]
+/// adds the configuration file.
 pub(crate) fn arguments(args: &Args) -> io::Result<Vec<OsString>> {
     with_absolute_paths(env::args_os().skip(1).collect(), args)
 }
@@ -140,7 +140,10 @@ fn with_absolute_paths(all_args: Vec<OsString>, args: &Args) -> io::Result<Vec<O
     if !options.is_empty() {
         added.extend(["-o".into(), options.join(",").into()]);
     }
-    let at = all_args.iter().position(|arg| arg == "--").unwrap_or(all_args.len());
+    let at = all_args
+        .iter()
+        .position(|arg| arg == "--")
+        .unwrap_or(all_args.len());
     all_args.splice(at..at, added);
     Ok(all_args)
 }
@@ -215,8 +218,8 @@ fn wait_for_startup(mut reader: impl Read) -> Result<(), String> {
 /// # Errors
 /// A system call fails.
 pub(crate) fn new_session() -> io::Result<()> {
-    // SAFETY: plain system call without pointers. It fails only if this process leads a process group, and then it
-    // leads a session too.
+    // SAFETY: plain system call without pointers. It fails only if this process leads a process
+    // group, and then it leads a session too.
     unsafe { libc::setsid() };
     env::set_current_dir("/")
 }
@@ -273,7 +276,8 @@ mod tests {
             let args = Args::parse_from_args(line.map(OsString::from)).expect("valid arguments");
             assert_eq!(args.log_file.as_deref(), Some(Path::new(log_file)));
             let all_args = arguments(&args).expect("absolute paths");
-            all_args.iter()
+            all_args
+                .iter()
                 .filter(|arg| arg.to_string_lossy().starts_with("--log-file=/"))
                 .count()
         };

@@ -236,9 +236,9 @@ impl Filesystem for FuseAdapter {
                 {
                     Ok(None)
                 }
-                attr_reply => {
-                    attr_reply.map(|attr_reply| Some((attr_reply, fs.cache().has_name_changed(seq, dir, &entry))))
-                }
+                attr_reply => attr_reply.map(|attr_reply| {
+                    Some((attr_reply, fs.cache().has_name_changed(seq, dir, &entry)))
+                }),
             }
         };
         let fs = Arc::clone(&self.fs);
@@ -543,7 +543,9 @@ impl Filesystem for FuseAdapter {
                 .await?;
             let mut attr_reply = fs.attr_reply(seq, attr);
             if attr_reply.attr.file_id.is_none() {
-                attr_reply.ttl = attr_reply.ttl.max(CREATED_TTL.min(fs.cache().attr_timeout()));
+                attr_reply.ttl = attr_reply
+                    .ttl
+                    .max(CREATED_TTL.min(fs.cache().attr_timeout()));
             }
             Ok::<(AttrReply, OpenReply), Error>((attr_reply, opened))
         };
@@ -621,7 +623,8 @@ impl Filesystem for FuseAdapter {
         let length = u32::try_from(data.len()).expect("the kernel sends at most WRITE_BYTES_MAX");
         let from_cache = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         if !from_cache {
-            self.fs.record_writer(fh.0, locks::caller_id(req, lock_owner));
+            self.fs
+                .record_writer(fh.0, locks::caller_id(req, lock_owner));
         }
         // A write by anyone but root clears the set-user-ID and set-group-ID bits.
         let clears_set_id = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)
@@ -739,9 +742,12 @@ impl Filesystem for FuseAdapter {
             RequestContext::new(Operation::Getlk, ino, req),
             work,
             move |outcome| match outcome {
-                Ok(Some(conflict)) => {
-                    reply.locked(conflict.start, conflict.end, locks::typ(conflict.kind), conflict.pid)
-                }
+                Ok(Some(conflict)) => reply.locked(
+                    conflict.start,
+                    conflict.end,
+                    locks::typ(conflict.kind),
+                    conflict.pid,
+                ),
                 Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
                 Err(errno) => reply.error(errno),
             },

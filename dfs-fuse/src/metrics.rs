@@ -54,11 +54,7 @@ fn registry(source: StatusSource) -> Registry {
         let help = "Successful file commits";
         collector.counter("dfs_mount_commits", help, count(&commits.succeeded));
         let help = "Failed file commits: an application got an error, or data was lost";
-        collector.counter(
-            "dfs_mount_commit_failures",
-            help,
-            count(&commits.failed),
-        );
+        collector.counter("dfs_mount_commit_failures", help, count(&commits.failed));
         let help = "Restarts of this mount's FUSE server";
         collector.counter("dfs_mount_restarts", help, source.predecessors);
     });

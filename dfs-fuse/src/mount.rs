@@ -74,19 +74,22 @@ pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
 struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
-    /// Sent when the terminal of a mount in the foreground is closed. `None` if the signal is ignored, as under nohup.
+    /// Sent when the terminal of a mount in the foreground is closed. `None` if the signal is
+    /// ignored, as under nohup.
     hang_up: Option<Signal>,
 }
 
 impl ShutdownSignals {
     fn new() -> anyhow::Result<Self> {
         let mut current_action = MaybeUninit::<libc::sigaction>::zeroed();
-        // SAFETY: the call only reads the current action of the signal, into memory for which zeros are a valid value.
+        // SAFETY: the call only reads the current action of the signal, into memory for which zeros
+        // are a valid value.
         let current_action = unsafe {
             libc::sigaction(libc::SIGHUP, std::ptr::null(), current_action.as_mut_ptr());
             current_action.assume_init()
         };
-        let hang_up = (current_action.sa_sigaction != libc::SIG_IGN).then(|| signal(SignalKind::hangup()));
+        let hang_up =
+            (current_action.sa_sigaction != libc::SIG_IGN).then(|| signal(SignalKind::hangup()));
         Ok(Self {
             terminate: signal(SignalKind::terminate()).context("cannot handle SIGTERM")?,
             interrupt: signal(SignalKind::interrupt()).context("cannot handle SIGINT")?,
@@ -384,9 +387,16 @@ fn set_read_ahead(device: u64) {
 /// Unmounts `mountpoint`. If `expected_device` is given, no other device is unmounted: another file
 /// system may have been mounted over this one, or in its place after `umount -l`. `is_served` says
 /// whether a FUSE server is still running.
-async fn detach(mountpoint: &Path, expected_device: Option<u64>, is_served: bool) -> anyhow::Result<()> {
-    let mounted_device = mount_control::device_at(mountpoint).context("cannot read the mount table")?;
-    if expected_device.is_some_and(|expected_device| mounted_device != Some(libc::minor(expected_device))) {
+async fn detach(
+    mountpoint: &Path,
+    expected_device: Option<u64>,
+    is_served: bool,
+) -> anyhow::Result<()> {
+    let mounted_device =
+        mount_control::device_at(mountpoint).context("cannot read the mount table")?;
+    if expected_device
+        .is_some_and(|expected_device| mounted_device != Some(libc::minor(expected_device)))
+    {
         tracing::info!("not unmounting: another file system is now mounted there");
         return Ok(());
     }

@@ -94,22 +94,26 @@ impl StatusSocket {
         let temporary_path = run_dir.join(format!("{device}.{}", process::id()));
         match fs::remove_file(&temporary_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("cannot replace {}", temporary_path.display()));
+                return Err(error)
+                    .with_context(|| format!("cannot replace {}", temporary_path.display()));
             }
             Ok(()) | Err(_) => {}
         }
         let listener = UnixListener::bind(&temporary_path)
             .with_context(|| format!("cannot listen on {}", temporary_path.display()))?;
-        fs::set_permissions(&temporary_path, fs::Permissions::from_mode(0o600))
-            .with_context(|| format!("cannot set the permissions of {}", temporary_path.display()))?;
+        fs::set_permissions(&temporary_path, fs::Permissions::from_mode(0o600)).with_context(
+            || format!("cannot set the permissions of {}", temporary_path.display()),
+        )?;
         let ino = fs::metadata(&temporary_path)
             .with_context(|| format!("cannot stat {}", temporary_path.display()))?
             .ino();
         if !is_mounted() {
-            fs::remove_file(&temporary_path).with_context(|| format!("cannot remove {}", temporary_path.display()))?;
+            fs::remove_file(&temporary_path)
+                .with_context(|| format!("cannot remove {}", temporary_path.display()))?;
             return Ok(None);
         }
-        fs::rename(&temporary_path, &path).with_context(|| format!("cannot replace {}", path.display()))?;
+        fs::rename(&temporary_path, &path)
+            .with_context(|| format!("cannot replace {}", path.display()))?;
         Ok(Some((Self { path, ino }, listener)))
     }
 }

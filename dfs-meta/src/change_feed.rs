@@ -113,7 +113,8 @@ impl ChangeFeed {
             epoch: ring.epoch,
             number: ring.end(),
         };
-        if position.epoch != ring.epoch || !(ring.first_seq..=end.number).contains(&position.number) {
+        if position.epoch != ring.epoch || !(ring.first_seq..=end.number).contains(&position.number)
+        {
             return ChangeBatch {
                 position: end,
                 is_reset: true,

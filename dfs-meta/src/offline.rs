@@ -256,9 +256,7 @@ fn print_rescue_report(report: &RescueReport) {
         report.inodes, report.chunks
     );
     if !report.complete {
-        println!(
-            "  it was still catching up, so it may lack entries that it acknowledged earlier"
-        );
+        println!("  it was still catching up, so it may lack entries that it acknowledged earlier");
     }
     println!(
         "what may be lost: all changes that the other nodes committed after entry {}, that \
@@ -287,7 +285,9 @@ fn check_confirmation(report: &RescueReport, confirm: Option<u64>) -> anyhow::Re
                 report.last_index
             );
             print!("type the index of the last entry to proceed: ");
-            std::io::stdout().flush().context("cannot write to standard output")?;
+            std::io::stdout()
+                .flush()
+                .context("cannot write to standard output")?;
             let mut line = String::new();
             std::io::stdin()
                 .read_line(&mut line)
@@ -298,7 +298,10 @@ fn check_confirmation(report: &RescueReport, confirm: Option<u64>) -> anyhow::Re
         }
     };
     if confirmed_index != report.last_index {
-        bail!("nothing was changed: {confirmed_index} is not {}", report.last_index);
+        bail!(
+            "nothing was changed: {confirmed_index} is not {}",
+            report.last_index
+        );
     }
     Ok(())
 }

@@ -481,7 +481,11 @@ impl<'a> Replay<'a> {
 
     /// Replays one segment. Returns its bytes and the end of the last record. After an error, the
     /// records before the corruption remain in the index.
-    fn replay_records(&mut self, number: u64, is_last: bool) -> Result<(Vec<u8>, usize), StoreError> {
+    fn replay_records(
+        &mut self,
+        number: u64,
+        is_last: bool,
+    ) -> Result<(Vec<u8>, usize), StoreError> {
         let path = path_of(self.root, number);
         let mut file = OpenOptions::new()
             .read(true)
@@ -596,7 +600,11 @@ impl<'a> Replay<'a> {
             .map(|(index, location)| (self.ids[index], location.length));
         Ok(WalContents {
             vote: decode_optional(root, "the vote", hard_state.vote.as_ref())?,
-            committed: decode_optional(root, "the committed log id", hard_state.committed.as_ref())?,
+            committed: decode_optional(
+                root,
+                "the committed log id",
+                hard_state.committed.as_ref(),
+            )?,
             purged: decode_optional(root, "the purged log id", purged)?,
             entries: sizes.collect(),
         })

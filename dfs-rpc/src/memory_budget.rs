@@ -298,7 +298,8 @@ impl Charge {
         let released = self.bytes.saturating_sub(bytes);
         self.bytes -= released;
         self.shared.used.fetch_sub(released, Ordering::Relaxed);
-        let kept_units = usize::try_from(bytes.div_ceil(self.shared.unit_bytes)).unwrap_or(usize::MAX);
+        let kept_units =
+            usize::try_from(bytes.div_ceil(self.shared.unit_bytes)).unwrap_or(usize::MAX);
         for permit in &mut self.permits {
             drop(permit.split(permit.num_permits().saturating_sub(kept_units)));
         }

@@ -319,7 +319,10 @@ mod tests {
         let idle_timeout = transport::IDLE_TIMEOUT;
         assert_eq!(
             run_until_expired(&traffic, timeout().on_one_connection(), 0, 1),
-            (idle_timeout.as_secs(), TimeoutError::Unresponsive(idle_timeout))
+            (
+                idle_timeout.as_secs(),
+                TimeoutError::Unresponsive(idle_timeout)
+            )
         );
         assert_eq!(
             run_until_expired(&traffic, timeout(), 0, 1),

@@ -39,7 +39,8 @@ pub struct Config {
     /// Maximum size of the chunks in each data directory [default: the size of the file system]
     #[arg(long, value_name = "SIZE")]
     pub capacity: Option<ByteSize>,
-    /// Bytes to leave free in each data directory [default: 1G or 1 % of the capacity, whichever is smaller]
+    /// Bytes to leave free in each data directory [default: 1G or 1 % of the capacity, whichever is
+    /// smaller]
     #[arg(long, value_name = "SIZE")]
     pub reserve: Option<ByteSize>,
     /// Memory for chunk data in flight, at least 16M
@@ -73,7 +74,8 @@ pub struct Config {
     /// only on request
     #[arg(long, default_value = "14d", value_name = "TIME")]
     pub scrub_interval: HumanDuration,
-    /// Scrub pause as a multiple of the average read time; shortened if the scrub would miss its interval
+    /// Scrub pause as a multiple of the average read time; shortened if the scrub would miss its
+    /// interval
     #[arg(long, default_value_t = 4, value_name = "N",
           value_parser = clap::value_parser!(u16).range(0..=1000))]
     pub scrub_tranquility: u16,
@@ -167,7 +169,9 @@ mod tests {
         command().debug_assert();
         let config = load(&[]).expect("the input is valid");
         assert_eq!(config.meta, ["a:1", "b:2"]);
-        let several = load(&["--data-dir", "/e,/f"]).expect("the input is valid").data_dir;
+        let several = load(&["--data-dir", "/e,/f"])
+            .expect("the input is valid")
+            .data_dir;
         assert_eq!(several, ["/d", "/e", "/f"].map(PathBuf::from));
         assert_eq!(
             (config.daemon.advertised().as_str(), config.memory.0),

@@ -174,9 +174,10 @@ impl StorageServer {
             dfs_rpc::sim_hooks::spawn_blocking(move || open_volumes(&config, dirs))
         };
         let registered_uuid = membership.map(|_| uuid);
-        let scrubbers = startup_ping::ping_during(&meta, registered_uuid, engine::scan_progress, scan)
-            .await
-            .expect("opening does not panic")?;
+        let scrubbers =
+            startup_ping::ping_during(&meta, registered_uuid, engine::scan_progress, scan)
+                .await
+                .expect("opening does not panic")?;
         let listener = bound_socket.listen().await.map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
         let (outbox, queues) = Outbox::new();

@@ -631,7 +631,9 @@ mod tests {
             let hang = move || {
                 job_volume.with_engine(|_| {
                     started_tx.send(()).expect("the receiver is alive");
-                    release_rx.recv().expect_err("released by the end of the test");
+                    release_rx
+                        .recv()
+                        .expect_err("released by the end of the test");
                     Ok(())
                 })
             };

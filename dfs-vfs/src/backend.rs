@@ -6,7 +6,7 @@ use std::{future::Future, sync::Arc};
 use bytes::Bytes;
 use dfs_client::{
     Client, ClusterClock, CreatedFile, DirPage, Error, FileReader, FileWriter, LockRequest,
-    NewFile, MknodOptions, RenameFlags, Seek, StatFs, VersionPin,
+    MknodOptions, NewFile, RenameFlags, Seek, StatFs, VersionPin,
 };
 use dfs_common::{Attr, FileId, InodeId, Layout, SetAttr, lock::Lock};
 use dfs_proto::convert::NodeAddress;

@@ -35,7 +35,8 @@ use super::{
 
 /// Files that are saved at the same time.
 const BACKGROUND_COMMITS_MAX: usize = 4;
-/// Part of the time for which saving may keep the cluster busy, as its inverse, and the longest pause, in intervals.
+/// Part of the time for which saving may keep the cluster busy, as its inverse, and the longest
+/// pause, in intervals.
 const BACKGROUND_TIME_DIVISOR: u32 = 10;
 const BACKGROUND_DELAY_MAX: u32 = 10;
 
@@ -60,7 +61,8 @@ impl<B: Backend> FileSystem<B> {
             return Ok(());
         };
         self.flush_changes(inode, number, pid).await?;
-        // Nobody learns what a process gets that exits. It may be a child that has inherited the log of its parent.
+        // Nobody learns what a process gets that exits. It may be a child that has inherited the
+        // log of its parent.
         if inode.misses_append(number)
             && !matches!(procfs::close_reason(pid), CloseReason::Explicit)
         {
@@ -79,7 +81,8 @@ impl<B: Backend> FileSystem<B> {
         pid: u32,
     ) -> Result<(), Error> {
         inode.flushed(number);
-        // While this waits for the file, a killed process may disappear, and then nobody knows why it has closed the file.
+        // While this waits for the file, a killed process may disappear, and then nobody knows why
+        // it has closed the file.
         let early = inode
             .try_slot()
             .is_none()
@@ -104,15 +107,17 @@ impl<B: Backend> FileSystem<B> {
                     inode.set_killed(Some(number));
                     return Ok(());
                 }
-                // What is kept is published by the last close. Nobody would learn an error here, but it would spoil the
-                // file for those who still have it open. A lock ends before that, and the next holder must find it.
+                // What is kept is published by the last close. Nobody would learn an error here,
+                // but it would spoil the file for those who still have it open. A lock ends before
+                // that, and the next holder must find it.
                 if self.lock_owners.lock().has(inode.ino) {
                     self.commit(inode, false).await
                 } else {
                     Ok(())
                 }
             }
-            // Duplicates share a handle. If the file was opened twice, this is not a redirection of a shell.
+            // Duplicates share a handle. If the file was opened twice, this is not a redirection of
+            // a shell.
             CloseReason::Explicit
                 if uncommitted.is_untouched
                     && uncommitted.write_handles == 1
@@ -120,7 +125,8 @@ impl<B: Backend> FileSystem<B> {
             {
                 Ok(())
             }
-            // A child process that exits flushes inherited descriptors too, while its parent may continue to write.
+            // A child process that exits flushes inherited descriptors too, while its parent may
+            // continue to write.
             CloseReason::Explicit if uncommitted.may_end => self.commit(inode, true).await,
             CloseReason::Explicit | CloseReason::AtExit => self.commit(inode, false).await,
         }
@@ -230,7 +236,8 @@ impl<B: Backend> FileSystem<B> {
 
     pub(super) async fn commit(&self, inode: &OpenInode<B>, end: bool) -> Result<(), Error> {
         if inode.is_left_by_killed() {
-            // Others may have published the file since. What the killed process has left must not replace that.
+            // Others may have published the file since. What the killed process has left must not
+            // replace that.
             inode.renew(&self.backend).await?;
         }
         let slot = inode.slot().await;
@@ -247,8 +254,9 @@ impl<B: Backend> FileSystem<B> {
         self.finish_commit(inode, writer, uncommitted, outcome)
     }
 
-    /// Publishes what programs have appended with `O_APPEND` to files that they keep open. Otherwise a log that is never
-    /// closed or synced would be lost with this machine. Files are due every `interval` or, if they grow slowly, later.
+    /// Publishes what programs have appended with `O_APPEND` to files that they keep open.
+    /// Otherwise a log that is never closed or synced would be lost with this machine. Files are
+    /// due every `interval` or, if they grow slowly, later.
     pub(crate) async fn commit_appended(&self, interval: Duration) {
         if self.options.write_once {
             return;
@@ -282,7 +290,8 @@ impl<B: Backend> FileSystem<B> {
         }
         // Programs do not wait for this answer.
         let current = self.backend.getattr(inode.ino).await?.file_id;
-        // As for any publication, so that nobody replaces the writer or postpones attributes meanwhile.
+        // As for any publication, so that nobody replaces the writer or postpones attributes
+        // meanwhile.
         let slot = inode.slot().await;
         let Some(writer) = slot.as_ref().filter(|writer| writer.failure().is_none()) else {
             return Ok(());
@@ -300,8 +309,9 @@ impl<B: Backend> FileSystem<B> {
         Ok(())
     }
 
-    /// Publishes the changes of a file before another process takes over the mount. Unlike fsync(2), it leaves the file as
-    /// it is if that is impossible, because this process can continue with it.
+    /// Publishes the changes of a file before another process takes over the mount. Unlike
+    /// fsync(2), it leaves the file as it is if that is impossible, because this process can
+    /// continue with it.
     async fn commit_for_takeover(&self, inode: &OpenInode<B>) -> Result<(), Error> {
         if self.uncommitted(inode).await?.is_none() {
             return Ok(());
@@ -309,8 +319,8 @@ impl<B: Backend> FileSystem<B> {
         if inode.is_left_by_killed() {
             inode.renew(&self.backend).await?;
         }
-        // The cluster answers, but others have published or removed the file, or the metadata node is older. Only a usual
-        // publication can deal with that.
+        // The cluster answers, but others have published or removed the file, or the metadata node
+        // is older. Only a usual publication can deal with that.
         let is_rejected = |code| {
             use ErrorCode::{
                 AlreadyExists, InvalidArgument, NoWriteLease, NotFound, VersionConflict,
@@ -397,8 +407,9 @@ impl<B: Backend> FileSystem<B> {
                 self.record_commit(inode, writer, changes, attr);
                 Ok(())
             }
-            // The file was removed while it was open. Nobody can see its content any more, as on a local disk. `NoWriteLease`
-            // does not say so, but that the cluster has refused this writer.
+            // The file was removed while it was open. Nobody can see its content any more, as on a
+            // local disk. `NoWriteLease` does not say so, but that the cluster has refused this
+            // writer.
             Err(Error::Cluster(error)) if error.code() == ErrorCode::NotFound => {
                 tracing::debug!(ino = inode.ino.0, %error, "skipped the commit of an unlinked file");
                 Ok(())
@@ -429,8 +440,8 @@ impl<B: Backend> FileSystem<B> {
         self.cache.record_and_invalidate_attr(inode.ino);
     }
 
-    /// Notes that the name of a new file is published, or gone. Either changes the times of its directory once more, which
-    /// are `dir` by now, if that is known.
+    /// Notes that the name of a new file is published, or gone. Either changes the times of its
+    /// directory once more, which are `dir` by now, if that is known.
     fn finalize_name(&self, ino: InodeId, dir: Option<Attr>) {
         let parent = self.uncommitted_names.lock().remove_inode(ino);
         if let Some(parent) = parent {
@@ -454,7 +465,8 @@ impl<B: Backend> FileSystem<B> {
         {
             if inode.has_hidden_changes(&writer) && !self.readers_without_version(inode).is_empty()
             {
-                // Readers that were opened before the first publication expect everything that was written.
+                // Readers that were opened before the first publication expect everything that was
+                // written.
                 match writer.commit(SetAttr::default()).await {
                     Ok(attr) => inode.refresh(&attr, false),
                     Err(error) => {
@@ -496,8 +508,8 @@ impl<B: Backend> FileSystem<B> {
         }
     }
 
-    /// Discards all unpublished changes. If the file was never published, its name disappears, but the kernel knows the
-    /// name.
+    /// Discards all unpublished changes. If the file was never published, its name disappears, but
+    /// the kernel knows the name.
     async fn abort_writer(&self, writer: &B::Writer) {
         writer.abort().await;
         self.invalidate_all();

@@ -46,7 +46,8 @@ pub struct ReaddirEntry<'a> {
     pub kind: FileKind,
     /// Offset of the next entry.
     pub next: u64,
-    /// Attributes, if requested. The kernel counts entries with attributes as looked up, except `.` and `..`.
+    /// Attributes, if requested. The kernel counts entries with attributes as looked up, except `.`
+    /// and `..`.
     pub attr: Option<AttrReply>,
 }
 
@@ -342,7 +343,8 @@ impl<B: Backend> FileSystem<B> {
         found
     }
 
-    /// Makes the page with entry `index` the current one, or the last page if there is no such entry.
+    /// Makes the page with entry `index` the current one, or the last page if there is no such
+    /// entry.
     async fn seek_page(
         &self,
         ino: InodeId,

@@ -79,8 +79,9 @@ impl<B: Backend> FileSystem<B> {
         }
     }
 
-    /// To be called before the record locks of `owner` are released because it closes the file. If it was killed, what it
-    /// has written under them is half done, and nobody else may continue with that. Its handle is released only later.
+    /// To be called before the record locks of `owner` are released because it closes the file. If
+    /// it was killed, what it has written under them is half done, and nobody else may continue
+    /// with that. Its handle is released only later.
     pub(super) fn abandon_changes(&self, ino: InodeId, owner: u64) {
         let Some(inode) = self.inodes.get(ino).filter(|inode| inode.was_killed()) else {
             return;

@@ -160,6 +160,9 @@ impl Error {
         let Self::Cluster(error) = self else {
             return false;
         };
-        matches!(error.code(), ErrorCode::NotFound | ErrorCode::VersionDeleted)
+        matches!(
+            error.code(),
+            ErrorCode::NotFound | ErrorCode::VersionDeleted
+        )
     }
 }

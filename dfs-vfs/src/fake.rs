@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use dfs_client::{
-    ClusterClock, CreatedFile, DirEntry, DirPage, Error, LockRequest, NewFile, MknodOptions,
+    ClusterClock, CreatedFile, DirEntry, DirPage, Error, LockRequest, MknodOptions, NewFile,
     RenameFlags, Seek, StatFs,
 };
 use dfs_common::{
@@ -92,7 +92,8 @@ impl Node {
 }
 
 impl FakeState {
-    /// The time of a change, which its answer tells. The cluster's clock is decades behind that of this machine.
+    /// The time of a change, which its answer tells. The cluster's clock is decades behind that of
+    /// this machine.
     fn tick(&mut self) -> i64 {
         let asked_ns = boot_now_ns();
         self.clock_ns = i64::try_from(asked_ns)
@@ -262,7 +263,8 @@ impl FakeCluster {
         self.learn_session();
     }
 
-    /// Ends the session of all writers while the machine is suspended, so that no mount has heard of it yet.
+    /// Ends the session of all writers while the machine is suspended, so that no mount has heard
+    /// of it yet.
     pub(super) fn end_session_unnoticed(&self) {
         self.0.lock().session += 1;
     }

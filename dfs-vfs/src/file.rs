@@ -26,8 +26,8 @@ use super::{
     takeover::{CheckpointEntry, CheckpointRecord, LastAttr},
 };
 
-/// How long a reader waits for unpublished bytes that a program on the same mount has written after the end of its
-/// version.
+/// How long a reader waits for unpublished bytes that a program on the same mount has written after
+/// the end of its version.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An open file.
@@ -35,7 +35,8 @@ pub(crate) enum FileHandleState<B: Backend> {
     /// Opened for reading.
     Read {
         inode: Arc<OpenInode<B>>,
-        /// The open version. Not set while the file was never published and is read through its writer.
+        /// The open version. Not set while the file was never published and is read through its
+        /// writer.
         version: OnceLock<Arc<ReadVersion<B::Reader>>>,
         /// Whether the kernel has to drop its cached pages, and has not confirmed that with a read.
         is_unconfirmed: AtomicBool,
@@ -53,7 +54,8 @@ pub(crate) enum FileHandleState<B: Backend> {
         appends: bool,
         recorded: CheckpointEntry,
     },
-    /// Unpublished bytes written through this handle were lost with a previous process. The handle can only be closed.
+    /// Unpublished bytes written through this handle were lost with a previous process. The handle
+    /// can only be closed.
     Lost {
         inode: Arc<OpenInode<B>>,
         /// Removes the record on drop.
@@ -125,8 +127,8 @@ impl OpenMode {
     }
 }
 
-/// The mode after a write by a user who may not keep the set-user-id and set-group-id bits. Without group execution
-/// permission, set-group-id means mandatory locking, and stays.
+/// The mode after a write by a user who may not keep the set-user-id and set-group-id bits. Without
+/// group execution permission, set-group-id means mandatory locking, and stays.
 fn without_set_id(mode: u32) -> u32 {
     let both = libc::S_ISGID | libc::S_IXGRP;
     let group = if mode & both == both {
@@ -142,10 +144,11 @@ fn without_set_id(mode: u32) -> u32 {
 pub enum WriteOffset {
     /// At this offset.
     At(u64),
-    /// At the end. The writer determines the offset, because a write of a killed process may still be in progress.
+    /// At the end. The writer determines the offset, because a write of a killed process may still
+    /// be in progress.
     End,
-    /// At this offset, from a memory mapping. Such a write never extends the file. But the kernel writes whole pages up
-    /// to the size that it knows, which may belong to a reader's version.
+    /// At this offset, from a memory mapping. Such a write never extends the file. But the kernel
+    /// writes whole pages up to the size that it knows, which may belong to a reader's version.
     Mapped(u64),
 }
 
@@ -214,8 +217,9 @@ impl<B: Backend> FileSystem<B> {
         let created = self.create_with_retry(parent, name, create).await?;
         let ino = created.attr.ino;
         if created.existed {
-            // The kernel believed that the name was unused, so it has not checked whether this user may open the
-            // existing file. ESTALE makes it look up the name again. Root needs no check.
+            // The kernel believed that the name was unused, so it has not checked whether this user
+            // may open the existing file. ESTALE makes it look up the name again. Root needs no
+            // check.
             if created.attr.kind != FileKind::File || owner.0 != 0 {
                 return Err(Error::CreateRace);
             }
@@ -229,7 +233,8 @@ impl<B: Backend> FileSystem<B> {
             return Ok((self.with_uncommitted(created.attr), opened));
         }
         let writer = self.backend.open_new_writer(&created).await?;
-        // After an early answer the file must not become visible: somebody could open it and lose what they write.
+        // After an early answer the file must not become visible: somebody could open it and lose
+        // what they write.
         cancellation::check()?;
         let inode = self.inodes.acquire(ino, AccessMode::Write);
         if !open.append {
@@ -323,8 +328,8 @@ impl<B: Backend> FileSystem<B> {
         }
     }
 
-    /// Makes the latest published content visible to a new write handle: through the shared writer, or with `read` as a
-    /// version that is opened now and so stays readable if the name is removed.
+    /// Makes the latest published content visible to a new write handle: through the shared writer,
+    /// or with `read` as a version that is opened now and so stays readable if the name is removed.
     async fn open_current(
         &self,
         inode: &OpenInode<B>,
@@ -396,8 +401,8 @@ impl<B: Backend> FileSystem<B> {
         opener: u32,
     ) -> Result<OpenReply, Error> {
         let seq = self.cache.change_seq();
-        // A program that writes the file expects to read what it has written. Without a version, the handle reads that. If
-        // it is lost, the program gets what was there before.
+        // A program that writes the file expects to read what it has written. Without a version,
+        // the handle reads that. If it is lost, the program gets what was there before.
         let is_readable = |writer: Arc<B::Writer>| {
             writer.is_dirty() && writer.failure().is_none() && !writer.is_session_expired()
         };
@@ -487,7 +492,8 @@ impl<B: Backend> FileSystem<B> {
             && inode.writer_now().is_none()
             && let Err(error) = inode.writer(&self.backend).await
         {
-            // Without a writer, readers of an older version would report a size that cuts off the mapping.
+            // Without a writer, readers of an older version would report a size that cuts off the
+            // mapping.
             tracing::debug!(ino = inode.ino.0, %error, "cannot open a writer for a mapped file");
         }
         if let FileHandleState::Read { inode, .. } = &*handle
@@ -525,8 +531,8 @@ impl<B: Backend> FileSystem<B> {
         {
             match timeout(WRITER_TIMEOUT, writer.read_at(offset, len)).await {
                 Ok(Ok(written)) => bytes.extend(written),
-                // Errors are reported to the writer. The time limit keeps the reader from waiting for a large
-                // publication.
+                // Errors are reported to the writer. The time limit keeps the reader from waiting
+                // for a large publication.
                 Ok(Err(_)) | Err(_) => tracing::debug!(
                     ino = inode.ino.0,
                     "cannot read uncommitted data into the page cache"
@@ -558,7 +564,8 @@ impl<B: Backend> FileSystem<B> {
                 inherited,
                 ..
             } => {
-                // A handle without a version reads unpublished content, unless it was opened by the previous process.
+                // A handle without a version reads unpublished content, unless it was opened by the
+                // previous process.
                 let is_foreign = version
                     .get()
                     .map_or(inherited.is_none(), |version| !version.is_cached());
@@ -585,8 +592,8 @@ impl<B: Backend> FileSystem<B> {
                 let mut pages = self.pages.lock();
                 pages.confirm(inode.ino, version.id());
             }
-            // The read goes beyond the end of the version, but there may be a longer one. The kernel may know its size;
-            // without page cache it asks for no size at all.
+            // The read goes beyond the end of the version, but there may be a longer one. The
+            // kernel may know its size; without page cache it asks for no size at all.
             let size = version.size();
             let may_have_grown = || match version.is_cached() {
                 true => self.may_have_changed(inode, &version),
@@ -625,9 +632,9 @@ impl<B: Backend> FileSystem<B> {
             || self.cache.has_changed(version.requested_at(), &[inode.ino])
     }
 
-    /// To be called after a write has extended a file beyond `size` bytes, before the kernel is answered. The last
-    /// cached page still contains zeros after the old end and has to be dropped. The caller must not hold the writer's
-    /// slot, because this waits for reads in progress.
+    /// To be called after a write has extended a file beyond `size` bytes, before the kernel is
+    /// answered. The last cached page still contains zeros after the old end and has to be dropped.
+    /// The caller must not hold the writer's slot, because this waits for reads in progress.
     async fn on_extend(&self, inode: &OpenInode<B>, size: u64) {
         let known = {
             let mut pages = self.pages.lock();
@@ -641,13 +648,14 @@ impl<B: Backend> FileSystem<B> {
             self.cache
                 .invalidate_data(inode.ino, known.min(size), None)
                 .await;
-            // The kernel derives the new size from the write. It may be smaller if the write began where a reader's
-            // version ends.
+            // The kernel derives the new size from the write. It may be smaller if the write began
+            // where a reader's version ends.
             self.pages.lock().set_size(inode.ino, known);
         }
     }
 
-    /// The version that a handle keeps, if it does, also if it has read that version in a previous process.
+    /// The version that a handle keeps, if it does, also if it has read that version in a previous
+    /// process.
     pub(super) async fn pinned_version(
         &self,
         number: u64,
@@ -659,9 +667,9 @@ impl<B: Backend> FileSystem<B> {
         Ok(handle.inode().version_of(number))
     }
 
-    /// The published version, for a handle that reads while nobody on this mount writes. The handle keeps it: a handle
-    /// that may write until somebody writes, and a reader, which was opened before there was a version, until it is
-    /// closed.
+    /// The published version, for a handle that reads while nobody on this mount writes. The handle
+    /// keeps it: a handle that may write until somebody writes, and a reader, which was opened
+    /// before there was a version, until it is closed.
     pub(super) async fn committed_for(
         &self,
         number: u64,
@@ -709,8 +717,9 @@ impl<B: Backend> FileSystem<B> {
         }
     }
 
-    /// To be called when the last writer has left. Readers that were opened before the first publication open their
-    /// version now: later the file may have lost its name, and a version without a name is kept only while it is open.
+    /// To be called when the last writer has left. Readers that were opened before the first
+    /// publication open their version now: later the file may have lost its name, and a version
+    /// without a name is kept only while it is open.
     pub(super) async fn pin_reader_versions(&self, inode: &OpenInode<B>) {
         for (number, handle) in self.readers_without_version(inode) {
             if let Err(error) = self.committed_for(number, &handle).await {
@@ -809,8 +818,8 @@ impl<B: Backend> FileSystem<B> {
         written
     }
 
-    /// The writer of a file, for a change through the handle `number`. If none can be opened, the change is missing, and
-    /// the handle fails as described at [`OpenInode::set_failed`].
+    /// The writer of a file, for a change through the handle `number`. If none can be opened, the
+    /// change is missing, and the handle fails as described at [`OpenInode::set_failed`].
     pub(super) async fn writer_for<'a>(
         &self,
         inode: &'a OpenInode<B>,
@@ -830,7 +839,8 @@ impl<B: Backend> FileSystem<B> {
         let Ok(failed) = self.handles.get(number) else {
             return;
         };
-        // The kernel writes a page back through any handle with a mapping, whoever has changed the page.
+        // The kernel writes a page back through any handle with a mapping, whoever has changed the
+        // page.
         let affects_all = matches!(position, WriteOffset::Mapped(_));
         for handle in self.handles.all() {
             if let FileHandleState::Write {
@@ -899,8 +909,8 @@ impl<B: Backend> FileSystem<B> {
         Ok(plain != mode)
     }
 
-    /// Sets the size through a handle or by path. By path there is no later flush, so the change is published here. But
-    /// if the file has other unpublished changes, it is published with them.
+    /// Sets the size through a handle or by path. By path there is no later flush, so the change is
+    /// published here. But if the file has other unpublished changes, it is published with them.
     pub(crate) async fn resize(
         &self,
         ino: InodeId,

@@ -92,24 +92,27 @@ struct InodeState<W> {
     attr: Option<Attr>,
     /// When they were fetched; `None` if a name was removed since, which may be that of this inode.
     fetched: Option<Instant>,
-    /// Modification time for the next publication. Set by writes, and by utimensat(2) between the last write and close,
-    /// as `cp -a` does.
+    /// Modification time for the next publication. Set by writes, and by utimensat(2) between the
+    /// last write and close, as `cp -a` does.
     mtime_ns: Option<i64>,
     /// Change time of the unpublished changes.
     changed_ns: Option<i64>,
     /// Whether a program has seen this change time, so that the publication must keep it.
     is_ctime_observed: bool,
-    /// Other attributes that were set on a new file before its first publication. Nobody else can see the file, so they
-    /// are published together with it, without a call of their own: `cp -a` sets owner, mode and times of every file.
+    /// Other attributes that were set on a new file before its first publication. Nobody else can
+    /// see the file, so they are published together with it, without a call of their own: `cp -a`
+    /// sets owner, mode and times of every file.
     deferred: SetAttr,
     /// Whether the cluster has a published version of the file.
     is_committed: bool,
-    /// Whether this mount has created the file and would know if its name was removed. Only then may a publication end
-    /// the pending version, because the pending version keeps a removed file for its writer.
+    /// Whether this mount has created the file and would know if its name was removed. Only then
+    /// may a publication end the pending version, because the pending version keeps a removed file
+    /// for its writer.
     has_known_name: bool,
     /// Whether the file is known to have no name any more.
     is_removed: bool,
-    /// Whether bytes were written or truncated since the file was created, truncated by open, or last published.
+    /// Whether bytes were written or truncated since the file was created, truncated by open, or
+    /// last published.
     is_touched: bool,
     /// Whether another mount has published a file under the name of this new one.
     lost_create_race: bool,
@@ -127,16 +130,16 @@ struct InodeState<W> {
     owners: DirtyOwners,
     write_handles: usize,
     read_handles: usize,
-    /// What handles that may write have read since they last synced or locked the file, because what they write next may
-    /// depend on it: the version that was read first, or what this mount has made of it since. `None` if that is not
-    /// published yet.
+    /// What handles that may write have read since they last synced or locked the file, because
+    /// what they write next may depend on it: the version that was read first, or what this mount
+    /// has made of it since. `None` if that is not published yet.
     read_versions: HashMap<u64, Option<FileId>>,
-    /// Handles through which a write was refused since they last synced the file. Programs that do not check each write
-    /// learn it from fsync(2) and close(2).
+    /// Handles through which a write was refused since they last synced the file. Programs that do
+    /// not check each write learn it from fsync(2) and close(2).
     conflicted: HashSet<u64>,
-    /// The errors of handles through which a change has failed before any writer took it, and its place. What they have
-    /// changed is incomplete until they are closed, or until the file is emptied. After an append, the error is only kept
-    /// until it is told.
+    /// The errors of handles through which a change has failed before any writer took it, and its
+    /// place. What they have changed is incomplete until they are closed, or until the file is
+    /// emptied. After an append, the error is only kept until it is told.
     failed: HashMap<u64, (WriteOffset, Error)>,
     changes: ChangeCounts,
     /// The record for the next process, while there is a writer, and its entry.
@@ -220,8 +223,8 @@ impl<B: Backend> OpenInode<B> {
         self.state.lock()
     }
 
-    /// Opens the published version for a handle that may write but has not written yet. If the file has no name any
-    /// more, returns the version that other handles have opened.
+    /// Opens the published version for a handle that may write but has not written yet. If the file
+    /// has no name any more, returns the version that other handles have opened.
     pub(crate) async fn open_current(&self, backend: &B) -> Result<Option<Arc<B::Reader>>, Error> {
         let opened = self.open_latest(backend).await;
         let mut committed = self.committed.lock().await;
@@ -238,8 +241,8 @@ impl<B: Backend> OpenInode<B> {
         Ok(committed.clone())
     }
 
-    /// Whether the file is open for writing but unknown to the cluster as such, because nothing was written yet or
-    /// everything is published.
+    /// Whether the file is open for writing but unknown to the cluster as such, because nothing was
+    /// written yet or everything is published.
     fn needs_lease(&self) -> bool {
         let state = self.state();
         let is_unheld = |writer: &B::Writer| !writer.has_lease() && writer.failure().is_none();
@@ -280,8 +283,8 @@ impl<B: Backend> OpenInode<B> {
             .insert(handle, PinnedVersion::Inherited(inherited));
     }
 
-    /// Lets a handle read this version until somebody writes. Has no effect if there is a writer, which all handles
-    /// share, unless this handle has read a version in a previous process.
+    /// Lets a handle read this version until somebody writes. Has no effect if there is a writer,
+    /// which all handles share, unless this handle has read a version in a previous process.
     pub(crate) fn pin_version(&self, handle: u64, version: Arc<B::Reader>) {
         let mut versions = self.versions.lock();
         if matches!(versions.get(&handle), Some(PinnedVersion::Inherited(_)))
@@ -302,8 +305,8 @@ impl<B: Backend> OpenInode<B> {
         state.owners.forget_handle(handle, is_changed);
     }
 
-    /// Returns the published version, and opens it only once. `None` if the file was never published, for example after
-    /// mknod(2).
+    /// Returns the published version, and opens it only once. `None` if the file was never
+    /// published, for example after mknod(2).
     pub(crate) async fn committed(&self, backend: &B) -> Result<Option<Arc<B::Reader>>, Error> {
         let mut committed = self.committed.lock().await;
         if committed.is_none() {
@@ -315,8 +318,8 @@ impl<B: Backend> OpenInode<B> {
         Ok(committed.clone())
     }
 
-    /// Returns the version for a new read handle with cached pages: the shared one if it is the same version as
-    /// `reader`, which was requested at `asked`.
+    /// Returns the version for a new read handle with cached pages: the shared one if it is the
+    /// same version as `reader`, which was requested at `asked`.
     pub(crate) fn share(
         &self,
         reader: Arc<B::Reader>,
@@ -339,8 +342,8 @@ impl<B: Backend> OpenInode<B> {
         self.cached.lock().upgrade()
     }
 
-    /// Notes a change of the content, which lasts until the result is dropped. `appends` tells whether it comes from a
-    /// descriptor with `O_APPEND`.
+    /// Notes a change of the content, which lasts until the result is dropped. `appends` tells
+    /// whether it comes from a descriptor with `O_APPEND`.
     pub(crate) fn begin_change(&self, appends: bool) -> WriteGuard<'_, B> {
         self.versions.lock().clear();
         let mut state = self.state();
@@ -366,8 +369,8 @@ impl<B: Backend> OpenInode<B> {
         self.state().attr.get_or_insert_with(|| attr.clone());
     }
 
-    /// Takes over new attributes from the cluster. With `mtime_set` a program has set the modification time, and the
-    /// next publication must keep it.
+    /// Takes over new attributes from the cluster. With `mtime_set` a program has set the
+    /// modification time, and the next publication must keep it.
     pub(crate) fn refresh(&self, attr: &Attr, mtime_set: bool) {
         let mut state = self.state();
         state.attr = Some(attr.clone());
@@ -377,9 +380,9 @@ impl<B: Backend> OpenInode<B> {
         }
     }
 
-    /// Postpones a change of attributes until the first publication of a new file; returns the changed attributes.
-    /// `None` if the file is already published. The slot is held for writing, because a publication in progress would
-    /// miss the change.
+    /// Postpones a change of attributes until the first publication of a new file; returns the
+    /// changed attributes. `None` if the file is already published. The slot is held for writing,
+    /// because a publication in progress would miss the change.
     pub(crate) async fn defer(&self, change: SetAttr) -> Option<Attr> {
         // A published file stays published, so there is no need to wait for the slot.
         if self.state().is_committed {
@@ -406,7 +409,8 @@ impl<B: Backend> OpenInode<B> {
         state.attr.clone().map(|attr| state.patch(attr))
     }
 
-    /// Notes that the name under which this mount has created the file was removed, or is no longer the only one.
+    /// Notes that the name under which this mount has created the file was removed, or is no longer
+    /// the only one.
     pub(crate) fn on_name_lost(&self, is_removed: bool) {
         let mut state = self.state();
         state.has_known_name = false;
@@ -447,8 +451,9 @@ impl<B: Backend> OpenInode<B> {
         state.is_removed && is_wanted && writer.is_dirty() && writer.failure().is_none()
     }
 
-    /// Notes whether another mount has published a file under the name of this new one. As long as nothing was written
-    /// to the new file, it must not replace the other one. Returns the previous value.
+    /// Notes whether another mount has published a file under the name of this new one. As long as
+    /// nothing was written to the new file, it must not replace the other one. Returns the previous
+    /// value.
     pub(crate) fn set_lost_create_race(&self, lost_create_race: bool) -> bool {
         std::mem::replace(&mut self.state().lost_create_race, lost_create_race)
     }
@@ -458,7 +463,8 @@ impl<B: Backend> OpenInode<B> {
         self.state().lost_create_race
     }
 
-    /// Whether this file has lost its name to that of another mount, and is no longer open for writing.
+    /// Whether this file has lost its name to that of another mount, and is no longer open for
+    /// writing.
     pub(crate) fn is_lost(&self) -> bool {
         let state = self.state();
         state.lost_create_race && state.writer.is_none()
@@ -495,7 +501,8 @@ impl<B: Backend> OpenInode<B> {
         self.state().owners.set_killed(handle, true);
     }
 
-    /// Notes that a process closes the file through `handle`. The kernel has written its earlier stores back by now.
+    /// Notes that a process closes the file through `handle`. The kernel has written its earlier
+    /// stores back by now.
     pub(crate) fn flushed(&self, handle: u64) {
         self.state().owners.set_flushed(handle);
     }
@@ -505,21 +512,22 @@ impl<B: Backend> OpenInode<B> {
         self.state().owners.set_changed_by(handle);
     }
 
-    /// Whether killed processes have left unpublished changes, and nobody who still has the file open has made any.
+    /// Whether killed processes have left unpublished changes, and nobody who still has the file
+    /// open has made any.
     pub(crate) fn is_left_by_killed(&self) -> bool {
         self.state().owners.are_all_killed()
     }
 
-    /// Notes that the program that opened the file was killed before it got the handle, which may not exist. If others
-    /// may write the file too, their changes stay valid.
+    /// Notes that the program that opened the file was killed before it got the handle, which may
+    /// not exist. If others may write the file too, their changes stay valid.
     pub(crate) fn set_killed_if_alone(&self, handle: Option<u64>) {
         let mut state = self.state();
         let is_alone = state.write_handles == 1;
         state.owners.set_killed(handle, is_alone);
     }
 
-    /// Whether the file is open for writing and has no name any more, so that its content cannot be stored or opened
-    /// again.
+    /// Whether the file is open for writing and has no name any more, so that its content cannot be
+    /// stored or opened again.
     pub(crate) fn is_unlinked_and_writable(&self) -> bool {
         let state = self.state();
         state.write_handles > 0 && (state.is_removed || state.is_dirty())
@@ -541,7 +549,8 @@ impl<B: Backend> OpenInode<B> {
         state.writer.is_some() && !state.is_committed
     }
 
-    /// The last attributes from the cluster, if there are unpublished changes and they were fetched within `age_max`.
+    /// The last attributes from the cluster, if there are unpublished changes and they were fetched
+    /// within `age_max`.
     pub(crate) fn live_attr(&self, age_max: Duration) -> Option<Attr> {
         let state = self.state();
         let is_recent = state.is_dirty() && state.fetched.is_some_and(|at| at.elapsed() <= age_max);
@@ -570,7 +579,8 @@ impl<B: Backend> OpenInode<B> {
         self.last_attr().map(|attr| Attr { nlink: 0, ..attr })
     }
 
-    /// Changes the attributes of an inode that is open but has no name any more. Only this mount can see them.
+    /// Changes the attributes of an inode that is open but has no name any more. Only this mount
+    /// can see them.
     pub(crate) fn setattr_unlinked(&self, change: SetAttr) -> Option<Attr> {
         let mut state = self.state();
         let now_ns = state.clock.now_ns();
@@ -591,7 +601,8 @@ impl<W: VersionWriter> InodeState<W> {
         }
     }
 
-    /// Records for the next process whether there are unpublished changes, and what was published before them.
+    /// Records for the next process whether there are unpublished changes, and what was published
+    /// before them.
     fn checkpoint(&mut self, ino: InodeId) {
         let record = self.changes_record(ino);
         if let Some((recorded, entry)) = self
@@ -625,7 +636,8 @@ impl<W: VersionWriter> InodeState<W> {
         self.is_touched && self.changes.non_appends == self.changes.non_appends_committed
     }
 
-    /// Notes that the writer has published `version`. Who has read the content before can go on with it.
+    /// Notes that the writer has published `version`. Who has read the content before can go on
+    /// with it.
     fn follow(&mut self, version: Option<FileId>) {
         let before = std::mem::replace(&mut self.base, version);
         self.read_versions
@@ -644,8 +656,8 @@ impl<W: VersionWriter> InodeState<W> {
         self.owners = DirtyOwners::default();
         self.mtime_ns = None;
         self.changed_ns = None;
-        // Postponed attributes were published, or are lost. After a publication without an answer this is unknown, so
-        // later changes go directly to the cluster.
+        // Postponed attributes were published, or are lost. After a publication without an answer
+        // this is unknown, so later changes go directly to the cluster.
         self.deferred = SetAttr::default();
         self.is_committed = true;
     }
@@ -675,7 +687,8 @@ impl<W: VersionWriter> InodeState<W> {
                 attr.mtime_ns = mtime_ns;
             }
             if let Some(changed_ns) = &mut self.changed_ns {
-                // The change time must grow, even if the clocks of this machine and the cluster differ.
+                // The change time must grow, even if the clocks of this machine and the cluster
+                // differ.
                 *changed_ns = (*changed_ns).max(attr.ctime_ns.saturating_add(1));
                 attr.ctime_ns = *changed_ns;
                 self.is_ctime_observed = true;
@@ -725,8 +738,8 @@ impl<B: Backend> OpenInodes<B> {
         self.table.lock().get(&ino).cloned()
     }
 
-    /// Adds a handle. It has to be removed by [`OpenInodes::release_read`], or by [`OpenInodes::release_write`] and
-    /// [`OpenInodes::remove_if_unused`].
+    /// Adds a handle. It has to be removed by [`OpenInodes::release_read`], or by
+    /// [`OpenInodes::release_write`] and [`OpenInodes::remove_if_unused`].
     pub(crate) fn acquire(&self, ino: InodeId, role: AccessMode) -> Arc<OpenInode<B>> {
         let mut table = self.table.lock();
         let new = || {
@@ -753,8 +766,9 @@ impl<B: Backend> OpenInodes<B> {
         self.remove_if_unused(inode);
     }
 
-    /// Removes a write handle; returns whether it was the last one. The caller holds the slot for writing, so that
-    /// writes of a new handle wait until the old content is settled, and calls [`OpenInodes::remove_if_unused`] afterwards.
+    /// Removes a write handle; returns whether it was the last one. The caller holds the slot for
+    /// writing, so that writes of a new handle wait until the old content is settled, and calls
+    /// [`OpenInodes::remove_if_unused`] afterwards.
     pub(crate) fn release_write(&self, inode: &OpenInode<B>) -> bool {
         let mut state = inode.state();
         state.write_handles -= 1;
@@ -782,8 +796,8 @@ impl<B: Backend> OpenInodes<B> {
         }
     }
 
-    /// To be called when a name was removed or replaced. It is unknown which inode lost it, so the attributes of all
-    /// inodes are fetched again.
+    /// To be called when a name was removed or replaced. It is unknown which inode lost it, so the
+    /// attributes of all inodes are fetched again.
     pub(crate) fn expire_attrs(&self) {
         for inode in self.table.lock().values() {
             inode.state().fetched = None;

@@ -203,7 +203,8 @@ impl<B: Backend> FileSystem<B> {
         self.device.get_or_init(|| (major, minor));
     }
 
-    /// Whether the process of the thread `pid` has another writable descriptor of a file of this mount.
+    /// Whether the process of the thread `pid` has another writable descriptor of a file of this
+    /// mount.
     fn has_other_writable_fd(&self, pid: u32, ino: InodeId) -> bool {
         self.device
             .get()

@@ -277,7 +277,8 @@ impl<B: Backend> FileSystem<B> {
         self.backend.unlock(ino, request).await;
     }
 
-    /// Releases the record locks of a process that closes the file, whichever descriptor they were taken through.
+    /// Releases the record locks of a process that closes the file, whichever descriptor they were
+    /// taken through.
     pub async fn unlock_records(&self, ino: InodeId, owner: u64) {
         if self
             .lock_owners

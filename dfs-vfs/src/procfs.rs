@@ -29,8 +29,9 @@ const DESCRIPTORS_MAX: usize = 4096;
 
 /// How often to check whether a question has been answered or sleeps in the kernel.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// A question that was found asleep this often hangs: the process waits for our own answer. Time in which it waits for
-/// a processor does not count. On a busy machine that can be long, and an unknown answer may publish half a file.
+/// A question that was found asleep this often hangs: the process waits for our own answer. Time in
+/// which it waits for a processor does not count. On a busy machine that can be long, and an
+/// unknown answer may publish half a file.
 const SLEEPS_MAX: u32 = 10;
 
 type Query = Box<dyn FnOnce() + Send>;
@@ -74,8 +75,8 @@ impl ProcReader {
     }
 }
 
-/// Returns what `look` finds, or `unknown` if it hangs. A thread that hangs is left alone; it ends when its question is
-/// answered.
+/// Returns what `look` finds, or `unknown` if it hangs. A thread that hangs is left alone; it ends
+/// when its question is answered.
 fn query<T: Send + 'static>(unknown: T, read: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, answer) = mpsc::sync_channel(1);
     let free = idle().pop();
@@ -114,8 +115,8 @@ pub(crate) enum CloseReason {
     Killed(u8),
 }
 
-/// Whether the thread `pid` still has its memory (proc(5), first field of /proc/PID/statm). When it exits, it gives that
-/// up before its descriptors. This file is not one of those that may block.
+/// Whether the thread `pid` still has its memory (proc(5), first field of /proc/PID/statm). When it
+/// exits, it gives that up before its descriptors. This file is not one of those that may block.
 fn has_memory(pid: u32) -> bool {
     let mut first = [b'0'];
     let read =
@@ -123,8 +124,8 @@ fn has_memory(pid: u32) -> bool {
     read.is_ok() && first != [b'0']
 }
 
-/// Returns why the thread `pid` closes a descriptor. Most close it with close(2), which needs no question to another
-/// thread.
+/// Returns why the thread `pid` closes a descriptor. Most close it with close(2), which needs no
+/// question to another thread.
 pub(crate) fn close_reason(pid: u32) -> CloseReason {
     if pid == 0 || has_memory(pid) {
         return CloseReason::Explicit;
@@ -167,7 +168,8 @@ pub enum PendingSignal {
     Kill,
 }
 
-/// Returns which signals wait for the thread `pid` (proc(5), SigPnd and similar fields of /proc/PID/status).
+/// Returns which signals wait for the thread `pid` (proc(5), SigPnd and similar fields of
+/// /proc/PID/status).
 pub fn pending_signal(pid: u32) -> PendingSignal {
     query(PendingSignal::Nothing, move || {
         fs::read_to_string(format!("/proc/{pid}/status"))
@@ -200,13 +202,13 @@ pub enum Syscall {
     Locks(LockClass),
     /// The thread does not sleep in a call yet.
     Running,
-    /// Another call, or this process may never see it, because of kernel.yama.ptrace_scope or because the program
-    /// belongs to another user.
+    /// Another call, or this process may never see it, because of kernel.yama.ptrace_scope or
+    /// because the program belongs to another user.
     Unknown,
 }
 
-/// Returns which system call made the thread `pid` wait for a lock. Needed because fuser does not pass on
-/// FUSE_LK_FLOCK.
+/// Returns which system call made the thread `pid` wait for a lock. Needed because fuser does not
+/// pass on FUSE_LK_FLOCK.
 pub fn locking_syscall(pid: u32) -> Syscall {
     // The kernel waits with its answer for a thread that is about to sleep.
     query(Syscall::Running, move || {
@@ -215,7 +217,8 @@ pub fn locking_syscall(pid: u32) -> Syscall {
     })
 }
 
-/// The file starts with the number of the call (proc_pid_syscall(5)), or is `running` if the thread does not sleep yet.
+/// The file starts with the number of the call (proc_pid_syscall(5)), or is `running` if the thread
+/// does not sleep yet.
 fn parse_syscall(text: &str) -> Syscall {
     let first = text.split_ascii_whitespace().next();
     match first.and_then(|number| number.parse::<i64>().ok()) {
@@ -226,11 +229,12 @@ fn parse_syscall(text: &str) -> Syscall {
     }
 }
 
-/// Whether the process of the thread `pid` has another writable descriptor of inode `ino` on the mount with this device.
+/// Whether the process of the thread `pid` has another writable descriptor of inode `ino` on the
+/// mount with this device.
 ///
-/// If it closes one, that was a duplicate, as a shell has it for `> file`: it opens the file, duplicates the descriptor and
-/// closes the first one before the command has written anything. If it opens the file again, it may want to read what it
-/// has written.
+/// If it closes one, that was a duplicate, as a shell has it for `> file`: it opens the file,
+/// duplicates the descriptor and closes the first one before the command has written anything. If
+/// it opens the file again, it may want to read what it has written.
 pub(crate) fn has_other_writable_fd(pid: u32, device: (u32, u32), ino: InodeId) -> bool {
     pid != 0
         && query(false, move || {
@@ -243,8 +247,9 @@ fn scan_descriptors(pid: u32, device: (u32, u32), ino: InodeId) -> io::Result<bo
         if let Ok(text) = fs::read_to_string(entry?.path())
             && let Some(mount) = mount_of_writable(&text, ino)
         {
-            // Other file systems, in particular those in memory, have the same low inode numbers as a young cluster. The
-            // process may see this mount under several numbers, but all have its device.
+            // Other file systems, in particular those in memory, have the same low inode numbers as
+            // a young cluster. The process may see this mount under several numbers, but all have
+            // its device.
             let mounts = mount_table::parse(&fs::read(format!("/proc/{pid}/mountinfo"))?);
             if mounts
                 .iter()

@@ -21,7 +21,8 @@ use super::{
 pub enum FallocateMode {
     /// Extends the file to the end of the range.
     Extend,
-    /// Keeps the size, even if the range lies after the end. Nothing to do, since dfs does not reserve space.
+    /// Keeps the size, even if the range lies after the end. Nothing to do, since dfs does not
+    /// reserve space.
     KeepSize,
     /// Fills the range with zeros and keeps the size.
     Punch,
@@ -45,8 +46,8 @@ impl FallocateMode {
 }
 
 impl<B: Backend> FileSystem<B> {
-    /// Copies a range from one open file to another. Returns the number of copied bytes, which may be less than `len`,
-    /// and is 0 only at the end of the source.
+    /// Copies a range from one open file to another. Returns the number of copied bytes, which may
+    /// be less than `len`, and is 0 only at the end of the source.
     pub async fn copy_range(
         &self,
         from: (u64, u64),

@@ -30,8 +30,8 @@ use super::{
 /// How long an answer with attributes waits until readers have changed to a longer version.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The version of one or more read handles. All handles that use the kernel's page cache share one, because they share
-/// the pages.
+/// The version of one or more read handles. All handles that use the kernel's page cache share one,
+/// because they share the pages.
 pub(crate) struct ReadVersion<R> {
     reader: RwLock<Arc<R>>,
     /// Whether the handles use the kernel's page cache.
@@ -83,8 +83,9 @@ impl<R: VersionReader> ReadVersion<R> {
 }
 
 impl<B: Backend> FileSystem<B> {
-    /// Lets the readers of `version` continue with the latest version if that only appends to their own. `current` is
-    /// the id of the latest version as far as it is known. After an error the readers keep their version.
+    /// Lets the readers of `version` continue with the latest version if that only appends to their
+    /// own. `current` is the id of the latest version as far as it is known. After an error the
+    /// readers keep their version.
     pub(crate) async fn follow(
         &self,
         ino: InodeId,
@@ -141,10 +142,11 @@ impl<B: Backend> FileSystem<B> {
 impl<B: Backend> FileSystem<B> {
     /// To be called before the kernel gets the attributes `attr`.
     ///
-    /// The kernel has one size for each inode. If it gets a larger size, readers with a cached version see its last
-    /// cached page up to the new size, with zeros after the end of their version. The kernel drops cached pages only
-    /// after it has taken a new size. So before it learns of a larger one, this function lets the readers continue with
-    /// the longer version if possible, drops the page, and sets the new size by storing the last byte of the file. From
+    /// The kernel has one size for each inode. If it gets a larger size, readers with a cached
+    /// version see its last cached page up to the new size, with zeros after the end of their
+    /// version. The kernel drops cached pages only after it has taken a new size. So before it
+    /// learns of a larger one, this function lets the readers continue with the longer version if
+    /// possible, drops the page, and sets the new size by storing the last byte of the file. From
     /// then on the kernel ignores attributes that it requested earlier.
     pub(super) async fn sync_kernel_size(&self, attr: &Attr) {
         let Some(inode) = self.inodes.get(attr.ino) else {
@@ -159,7 +161,8 @@ impl<B: Backend> FileSystem<B> {
             if size > version.size() {
                 self.follow(attr.ino, &version, attr.file_id).await;
             }
-            // A read makes a writer fail whose session has ended, although everything may be published.
+            // A read makes a writer fail whose session has ended, although everything may be
+            // published.
             let writer = inode
                 .writer_now()
                 .filter(|writer| writer.size() == size && !writer.is_session_expired());
@@ -167,8 +170,8 @@ impl<B: Backend> FileSystem<B> {
                 known if version.size() == size => {
                     Some((known, version.reader().read_at(size - 1, 1).await))
                 }
-                // The size belongs to a version that no reader here can continue with. The kernel gets it from the
-                // attributes.
+                // The size belongs to a version that no reader here can continue with. The kernel
+                // gets it from the attributes.
                 known => Some((known, writer?.read_at(size - 1, 1).await)),
             }
         };
@@ -192,8 +195,8 @@ impl<B: Backend> FileSystem<B> {
 }
 
 impl<B: Backend> FileSystem<B> {
-    /// The writer, if it has appended something to the version of a reader and changed nothing else. Only for readers
-    /// around the page cache: the cached pages end with what is published.
+    /// The writer, if it has appended something to the version of a reader and changed nothing
+    /// else. Only for readers around the page cache: the cached pages end with what is published.
     pub(super) fn appending(
         inode: &OpenInode<B>,
         version: &ReadVersion<B::Reader>,
@@ -319,8 +322,8 @@ impl<B: Backend> FileSystem<B> {
         self.version(&*self.file(handle?).ok()?).await.ok()?
     }
 
-    /// Opens the versions of an inode again that a previous process had open. If the inode has lost its name, only they
-    /// know its attributes.
+    /// Opens the versions of an inode again that a previous process had open. If the inode has lost
+    /// its name, only they know its attributes.
     pub(super) async fn reopen_inherited(&self, ino: InodeId) {
         for handle in self
             .handles
@@ -364,7 +367,8 @@ impl<B: Backend> FileSystem<B> {
             self.reopen_version(inode, inherited.version, inherited.last.clone())
                 .await?,
         );
-        // If two calls get here at the same time, the first version is kept and the other one closed.
+        // If two calls get here at the same time, the first version is kept and the other one
+        // closed.
         let opened = match inherited.is_cached {
             true => inode.share(reader, seq),
             false => Arc::new(ReadVersion::new(
@@ -376,7 +380,8 @@ impl<B: Backend> FileSystem<B> {
         Ok(Some(Arc::clone(version.get_or_init(|| opened))))
     }
 
-    /// Opens a version by its id, so that it does not matter whether it is still the latest one or has a name.
+    /// Opens a version by its id, so that it does not matter whether it is still the latest one or
+    /// has a name.
     pub(super) async fn reopen_version(
         &self,
         inode: &OpenInode<B>,

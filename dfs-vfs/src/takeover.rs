@@ -60,13 +60,14 @@ pub(crate) enum CheckpointRecord {
     Read {
         handle: u64,
         ino: InodeId,
-        /// The version that is open; `None` if the handle reads unpublished content through the writer.
+        /// The version that is open; `None` if the handle reads unpublished content through the
+        /// writer.
         version: Option<FileId>,
         is_cached: bool,
         last: LastAttr,
     },
-    /// A handle for writing, with the version that it reads, if it has read any. That does not count while there are
-    /// [`Self::Changes`].
+    /// A handle for writing, with the version that it reads, if it has read any. That does not
+    /// count while there are [`Self::Changes`].
     Write {
         handle: u64,
         ino: InodeId,
@@ -96,7 +97,8 @@ pub(crate) enum CheckpointRecord {
     },
     /// An open directory.
     Directory { handle: u64, ino: InodeId },
-    /// A part of the names that an open directory has listed ([`NameIndex`]). The last part is filled up with zeros.
+    /// A part of the names that an open directory has listed ([`NameIndex`]). The last part is
+    /// filled up with zeros.
     Names {
         handle: u64,
         first: u64,
@@ -128,7 +130,8 @@ enum DataLoss {
     Content,
 }
 
-/// The last known attributes of an open file or of the root. Once a file has lost its name, nobody else knows them.
+/// The last known attributes of an open file or of the root. Once a file has lost its name, nobody
+/// else knows them.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct LastAttr {
     mode: u32,
@@ -535,7 +538,8 @@ impl<B: Backend> FileSystem<B> {
                     version,
                     last,
                 } => {
-                    // Who has read a version goes on with it, unless somebody on this mount has written since.
+                    // Who has read a version goes on with it, unless somebody on this mount has
+                    // written since.
                     let latest = written
                         .get(&ino)
                         .filter(|written| written.is_changed || version.is_none());
@@ -580,7 +584,8 @@ impl<B: Backend> FileSystem<B> {
                 }
             }
         }
-        // Removed last: by now every lost handle has a record of its own, for the process after this one.
+        // Removed last: by now every lost handle has a record of its own, for the process after
+        // this one.
         drop(changes);
     }
 
@@ -628,7 +633,8 @@ impl<B: Backend> FileSystem<B> {
     }
 
     fn inherit_lost(&self, handle: u64, ino: InodeId, entry: RecordGuard) {
-        // Also for a write handle: it cannot write any more, and closing it must not publish anything.
+        // Also for a write handle: it cannot write any more, and closing it must not publish
+        // anything.
         let inode = self.inodes.acquire(ino, AccessMode::Read);
         let recorded = CheckpointEntry::inherited(entry);
         recorded.set(CheckpointRecord::Lost { handle, ino });

@@ -126,7 +126,8 @@ impl Mount {
     }
 }
 
-/// A killed child process that was not waited for. A flush sees it as a process that is being killed.
+/// A killed child process that was not waited for. A flush sees it as a process that is being
+/// killed.
 struct Killed(std::process::Child);
 
 impl Killed {

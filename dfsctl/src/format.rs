@@ -8,7 +8,7 @@ use jiff::{civil::DateTime, tz::TimeZone};
 
 pub(crate) use comfy_table::CellAlignment as Align;
 pub(crate) use dfs_common::{
-    text::{bytes, pluralize, pluralize_with_verb, format_duration_ms},
+    text::{bytes, format_duration_ms, pluralize, pluralize_with_verb},
     units::format_utc,
 };
 

@@ -11,7 +11,9 @@ pub(crate) use node::state_name;
 pub use node::{DiskStatus, FailureImpact, StorageNodeStatus};
 pub use space::ReclaimableSpace;
 
-use crate::format::{bytes, pluralize, pluralize_with_verb, format_utc, hex, percent, format_duration_ms};
+use crate::format::{
+    bytes, format_duration_ms, format_utc, hex, percent, pluralize, pluralize_with_verb,
+};
 
 /// The document of `dfsctl status --json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]

@@ -27,11 +27,17 @@ impl DaemonMount {
         Self::start_with_crash_point(cluster, name, options, "")
     }
 
-    /// As [`DaemonMount::start`], but the first serving process dies at the crash point `point`, unless that is empty.
+    /// As [`DaemonMount::start`], but the first serving process dies at the crash point `point`,
+    /// unless that is empty.
     ///
     /// # Errors
     /// The mount does not come up.
-    pub fn start_with_crash_point(cluster: &Cluster, name: &str, options: &str, point: &str) -> Result<Self> {
+    pub fn start_with_crash_point(
+        cluster: &Cluster,
+        name: &str,
+        options: &str,
+        point: &str,
+    ) -> Result<Self> {
         Self::start_program(&bins::path("mount.dfs")?, cluster, name, options, point)
     }
 
@@ -119,7 +125,9 @@ impl DaemonMount {
     /// No process serves the mount.
     pub fn server(&self) -> Result<u32> {
         // Known even if the process does not respond in time.
-        let pid = self.status()?["pid"].as_u64().context("the status has no pid")?;
+        let pid = self.status()?["pid"]
+            .as_u64()
+            .context("the status has no pid")?;
         Ok(u32::try_from(pid)?)
     }
 
@@ -194,7 +202,8 @@ pub fn is_running(pid: u32) -> bool {
     stat(pid).is_ok_and(|stat| !stat.starts_with('Z'))
 }
 
-/// The fields of /proc/PID/stat after the process name: state, parent and so on; see proc_pid_stat(5).
+/// The fields of /proc/PID/stat after the process name: state, parent and so on; see
+/// proc_pid_stat(5).
 fn stat(pid: u32) -> Result<String> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     Ok(text

@@ -1,4 +1,5 @@
-//! Finds the programs under test. They are next to the test executable, in the target directory of the same profile.
+//! Finds the programs under test. They are next to the test executable, in the target directory of
+//! the same profile.
 
 use std::path::PathBuf;
 
@@ -16,7 +17,8 @@ pub fn path(name: &str) -> Result<PathBuf> {
         .find(|dir| dir.join("dfsctl").is_file())
         .unwrap_or(&here)
         .to_path_buf();
-    // Cargo does not allow a dot in the name of a target, so the mount program is built as mount-dfs.
+    // Cargo does not allow a dot in the name of a target, so the mount program is built as
+    // mount-dfs.
     let file = if name == "mount.dfs" {
         "mount-dfs"
     } else {

@@ -13,16 +13,16 @@
 //! processes that cannot be killed or that exit unexpectedly, and panics.
 
 mod audit;
-mod damage;
-mod nemesis;
-pub mod journal;
 mod checker;
+mod damage;
+pub mod journal;
+mod nemesis;
 mod recovery;
 mod register;
 pub mod schedule;
 mod tree;
-mod workers;
 pub mod worker;
+mod workers;
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 

@@ -23,7 +23,8 @@ use crate::{
 
 pub use crate::program::{Output, dfsctl, run};
 
-/// Options of a cluster. Storage nodes report more often than by default, so that tests do not wait for their reports.
+/// Options of a cluster. Storage nodes report more often than by default, so that tests do not wait
+/// for their reports.
 #[derive(Clone, Debug)]
 pub struct Builder {
     metas: usize,
@@ -99,8 +100,9 @@ impl Builder {
         self
     }
 
-    /// Puts a [`DelayProxy`] in front of each metadata node, for [`Cluster::set_meta_round_trip`], and
-    /// allows WARN lines in the logs. Cannot be combined with [`Builder::network_namespaces_for_mounts`].
+    /// Puts a [`DelayProxy`] in front of each metadata node, for [`Cluster::set_meta_round_trip`],
+    /// and allows WARN lines in the logs. Cannot be combined with
+    /// [`Builder::network_namespaces_for_mounts`].
     #[must_use]
     pub fn delay_proxies(mut self) -> Self {
         self.delay_proxies = true;
@@ -243,8 +245,8 @@ impl Cluster {
         self.dir().join(name)
     }
 
-    /// The chunk files of a storage node, sorted. If the node is running, files may appear or disappear during the
-    /// call.
+    /// The chunk files of a storage node, sorted. If the node is running, files may appear or
+    /// disappear during the call.
     ///
     /// # Errors
     /// The data directory cannot be read.
@@ -372,7 +374,8 @@ impl Cluster {
                 .flat_map(|(flag, value)| [(*flag).to_owned(), (*value).to_owned()]),
         );
         args.extend(
-            role_flags.iter()
+            role_flags
+                .iter()
                 .flat_map(|(flag, value)| [(*flag).to_owned(), value.clone()]),
         );
         args.extend(
@@ -384,7 +387,8 @@ impl Cluster {
         Ok(process.on(self.site.namespace(name)))
     }
 
-    /// Starts an additional metadata node, `meta-i`, which waits to be added to the cluster. Returns its address.
+    /// Starts an additional metadata node, `meta-i`, which waits to be added to the cluster.
+    /// Returns its address.
     ///
     /// # Errors
     /// The node cannot be started.
@@ -392,7 +396,8 @@ impl Cluster {
         let name = format!("meta-{i}");
         let address = self.meta_address(i);
         let role_flags = [("--join", self.meta_addresses())];
-        let process = self.node_process("dfs-meta", &name, &address, &role_flags, &self.meta_flags)?;
+        let process =
+            self.node_process("dfs-meta", &name, &address, &role_flags, &self.meta_flags)?;
         self.processes.insert(0, process);
         self.start(&name)?;
         Ok(address)
@@ -562,7 +567,8 @@ impl Cluster {
     /// # Errors
     /// The command fails or does not print JSON.
     pub fn status(&self) -> Result<Value> {
-        // If the cluster is unhealthy, `status` returns an error code but still prints the document.
+        // If the cluster is unhealthy, `status` returns an error code but still prints the
+        // document.
         let output = self.dfsctl(&["status", "--json"])?;
         serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))
     }
@@ -618,7 +624,8 @@ impl Cluster {
         self.mount_with_args(options, &[])
     }
 
-    /// Creates a mount with `-o options` and a supervisor, which replaces the serving process if it dies.
+    /// Creates a mount with `-o options` and a supervisor, which replaces the serving process if it
+    /// dies.
     ///
     /// # Errors
     /// The mount does not come up.

@@ -1,5 +1,5 @@
-//! Lets processes die at a crash point: sets the environment variable, waits for the crash, and starts them again
-//! without it.
+//! Lets processes die at a crash point: sets the environment variable, waits for the crash, and
+//! starts them again without it.
 
 use std::process::ExitStatus;
 
@@ -14,8 +14,8 @@ use crate::{
 pub const VARIABLE: &str = "DFS_CRASH_POINT";
 
 impl Process {
-    /// Starts the process so that it dies at `point` (`NAME` or `NAME:N`). If it is running, it is first stopped
-    /// cleanly, so that other processes do not avoid it.
+    /// Starts the process so that it dies at `point` (`NAME` or `NAME:N`). If it is running, it is
+    /// first stopped cleanly, so that other processes do not avoid it.
     ///
     /// # Errors
     /// The process does not stop or cannot be started.
@@ -27,8 +27,8 @@ impl Process {
         self.start()
     }
 
-    /// Waits until the process has died at the crash point set by [`Process::arm`], and clears the crash point. Does
-    /// not start the process again.
+    /// Waits until the process has died at the crash point set by [`Process::arm`], and clears the
+    /// crash point. Does not start the process again.
     ///
     /// # Errors
     /// The process does not die in time, or dies in another way.

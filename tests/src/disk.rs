@@ -20,7 +20,8 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Creates a disk of `bytes` next to `data_dir`. `data_dir` becomes a symbolic link to a directory on the disk.
+    /// Creates a disk of `bytes` next to `data_dir`. `data_dir` becomes a symbolic link to a
+    /// directory on the disk.
     ///
     /// # Errors
     /// This needs root, a loop device and `mkfs.ext4`.
@@ -63,8 +64,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes every write to the disk hang, like a broken device that does not report an error, until the result is
-    /// dropped.
+    /// Makes every write to the disk hang, like a broken device that does not report an error,
+    /// until the result is dropped.
     ///
     /// # Errors
     /// The disk cannot be frozen.

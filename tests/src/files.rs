@@ -92,7 +92,8 @@ pub fn write_noise(path: &Path, seed: u64, length: u64) -> Result<String> {
 /// Those of close(2).
 pub fn close(file: File) -> std::io::Result<()> {
     use std::os::fd::IntoRawFd;
-    // SAFETY: the file descriptor was released by the File, so it is open and is closed exactly once.
+    // SAFETY: the file descriptor was released by the File, so it is open and is closed exactly
+    // once.
     if unsafe { libc::close(file.into_raw_fd()) } == 0 {
         Ok(())
     } else {
@@ -185,7 +186,8 @@ pub fn same_tree(one: &Path, other: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `find -printf FORMAT` prints the same for two trees, ignoring lines that contain `except`.
+/// Checks that `find -printf FORMAT` prints the same for two trees, ignoring lines that contain
+/// `except`.
 ///
 /// # Errors
 /// The trees differ. The error contains the lines.

@@ -164,7 +164,12 @@ impl State {
             Call::Link { name, ino } => {
                 let taken = next.names.contains_key(name);
                 next.names.entry(*name).or_insert(*ino);
-                has_outcome(if taken { Outcome::Exists } else { Outcome::Done }).then_some(next)
+                has_outcome(if taken {
+                    Outcome::Exists
+                } else {
+                    Outcome::Done
+                })
+                .then_some(next)
             }
             Call::Make { name } => match (self.names.get(name), &operation.outcome) {
                 (Some(_), Outcome::Exists) => Some(next),
@@ -181,7 +186,12 @@ impl State {
             },
             Call::Unlink { name } => {
                 let found = next.names.remove(name).is_some();
-                has_outcome(if found { Outcome::Done } else { Outcome::Missing }).then_some(next)
+                has_outcome(if found {
+                    Outcome::Done
+                } else {
+                    Outcome::Missing
+                })
+                .then_some(next)
             }
             Call::Rename {
                 from,
@@ -306,7 +316,8 @@ impl Search<'_> {
         state: &State,
         remaining: usize,
     ) -> Option<bool> {
-        // An explicit stack instead of recursion, because histories are longer than the stack of a thread allows.
+        // An explicit stack instead of recursion, because histories are longer than the stack of a
+        // thread allows.
         let mut stack = vec![(done, first, state.clone(), remaining)];
         while let Some((done, mut first, state, remaining)) = stack.pop() {
             if remaining == 0 {
@@ -346,7 +357,8 @@ impl Search<'_> {
             candidates.push(at);
         }
         candidates.retain(|at| self.operations[*at].called <= deadline);
-        // The stack reverses the order: the operation that returned first is tried first, unknown ones last.
+        // The stack reverses the order: the operation that returned first is tried first, unknown
+        // ones last.
         candidates.sort_by_key(|at| std::cmp::Reverse(self.operations[*at].returned));
         let explained = self.operations.len() - remaining;
         let mut any = false;
@@ -393,7 +405,9 @@ pub fn decide(operations: Vec<Operation>) -> Verdict {
         _ => true,
     };
     let observed_operations: Vec<Operation> = operations.iter().filter(is_seen).cloned().collect();
-    if observed_operations.len() < operations.len() && check(observed_operations) == Verdict::Linearizable {
+    if observed_operations.len() < operations.len()
+        && check(observed_operations) == Verdict::Linearizable
+    {
         return Verdict::Linearizable;
     }
     check(operations)

@@ -1,12 +1,13 @@
-//! Test harness: runs a cluster of real processes with real FUSE mounts, on loopback addresses or on separate machines
-//! simulated by network namespaces. Also kills processes and checks histories.
+//! Test harness: runs a cluster of real processes with real FUSE mounts, on loopback addresses or
+//! on separate machines simulated by network namespaces. Also kills processes and checks histories.
 //!
-//! The harness knows nothing about the internals of dfs. It starts the programs by their command lines and observes
-//! them from outside, as an administrator would. Three rules apply to every test:
+//! The harness knows nothing about the internals of dfs. It starts the programs by their command
+//! lines and observes them from outside, as an administrator would. Three rules apply to every
+//! test:
 //!
 //! - Tests wait for a condition with a deadline ([`wait::until`]), never for a fixed time.
-//! - [`Cluster::finish`] stops the cluster with SIGTERM and requires exit code 0 of every process. It fails on any
-//!   panic, and on any WARN or ERROR line in a log that the test did not announce.
+//! - [`Cluster::finish`] stops the cluster with SIGTERM and requires exit code 0 of every process.
+//!   It fails on any panic, and on any WARN or ERROR line in a log that the test did not announce.
 //! - Dropping the cluster leaves no process and no mount behind, whatever happened before.
 
 pub mod background;

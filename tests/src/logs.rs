@@ -10,7 +10,8 @@ const HIGH_LATENCY: &str = "high latency to a metadata node";
 /// The log lines that a test expects.
 #[derive(Clone, Debug, Default)]
 pub struct ExpectedLogs {
-    /// Whether WARN lines are expected, because the test kills a process or fills a disk, for example.
+    /// Whether WARN lines are expected, because the test kills a process or fills a disk, for
+    /// example.
     pub warnings: bool,
     /// ERROR and WARN lines that contain one of these texts are expected.
     pub lines: Vec<String>,

@@ -10,7 +10,8 @@ use anyhow::{Context, Result, bail};
 
 use crate::{bins, process::Process, wait};
 
-/// A `mount.dfs` process and its mount point. Dropping it kills the process and detaches the mount point.
+/// A `mount.dfs` process and its mount point. Dropping it kills the process and detaches the mount
+/// point.
 #[derive(Debug)]
 pub struct Mount {
     process: Process,
@@ -55,7 +56,8 @@ impl Mount {
         Ok(mount)
     }
 
-    /// Starts the process without waiting for the mount. Detaches a dead mount left at the mount point.
+    /// Starts the process without waiting for the mount. Detaches a dead mount left at the mount
+    /// point.
     pub(crate) fn launch(&mut self) -> Result<()> {
         if is_mounted(&self.path) {
             detach(&self.path);

@@ -1,10 +1,11 @@
-//! A virtual network in which each process has its own machine. The machines are network namespaces joined by a bridge.
-//! The connections between them can be cut in one or both directions without any process being notified.
+//! A virtual network in which each process has its own machine. The machines are network namespaces
+//! joined by a bridge. The connections between them can be cut in one or both directions without
+//! any process being notified.
 //!
-//! A connection is cut by changing the sender's neighbour entry for the receiver to an Ethernet address that does not
-//! exist. Packets to the receiver are lost, as if the cable had been pulled, while packets in the other direction still
-//! arrive. All neighbour entries are static for this purpose. This needs only root and `ip`, and changes nothing
-//! outside of the namespaces.
+//! A connection is cut by changing the sender's neighbour entry for the receiver to an Ethernet
+//! address that does not exist. Packets to the receiver are lost, as if the cable had been pulled,
+//! while packets in the other direction still arrive. All neighbour entries are static for this
+//! purpose. This needs only root and `ip`, and changes nothing outside of the namespaces.
 
 use std::{
     fmt::Write as _,
@@ -19,7 +20,8 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-/// Prefix of the names of all namespaces created by this harness. The pid of the creating process follows.
+/// Prefix of the names of all namespaces created by this harness. The pid of the creating process
+/// follows.
 const PREFIX: &str = "dfs-test-";
 /// The host in the centre, which can always reach all machines.
 pub const HUB: &str = "hub";
@@ -178,7 +180,8 @@ impl Network {
         Ok(format!("{} lladdr {mac_address}", address(number)))
     }
 
-    /// On machine `name`, replaces the neighbour entry of each other machine with the result of `line`.
+    /// On machine `name`, replaces the neighbour entry of each other machine with the result of
+    /// `line`.
     fn script(&self, name: &str, line: impl Fn(&str) -> Result<String>) -> Result<()> {
         let device = if name == HUB { "bridge" } else { "eth0" };
         let mut script = String::new();
@@ -215,7 +218,10 @@ impl Network {
         ] {
             let namespace_name = self.namespace_name(host);
             // A packet of several segments would not fit into the token bucket.
-            ip(Some(&namespace_name), &format!("link set {device} gso_max_segs 1\n"))?;
+            ip(
+                Some(&namespace_name),
+                &format!("link set {device} gso_max_segs 1\n"),
+            )?;
             let rule = format!(
                 "qdisc replace dev {device} root tbf rate {megabits}mbit burst 64k latency 300ms"
             );
@@ -261,7 +267,8 @@ impl Network {
     }
 }
 
-/// The connections between `host` and each of `others` that a cut in this direction affects, as sender and receiver.
+/// The connections between `host` and each of `others` that a cut in this direction affects, as
+/// sender and receiver.
 #[must_use]
 pub fn cut_links(host: &str, others: &[&str], direction: Direction) -> Vec<(String, String)> {
     let mut cut_links = Vec::new();
@@ -279,8 +286,8 @@ pub fn cut_links(host: &str, others: &[&str], direction: Direction) -> Vec<(Stri
 /// Where the processes of a cluster run.
 #[derive(Debug)]
 pub enum Site {
-    /// All on one loopback address that belongs to this cluster, so that clusters of concurrent tests cannot interfere
-    /// and no port is taken by accident.
+    /// All on one loopback address that belongs to this cluster, so that clusters of concurrent
+    /// tests cannot interfere and no port is taken by accident.
     Loopback(String),
     /// Each on its own machine.
     Network(Network),
@@ -292,7 +299,8 @@ impl Site {
     pub(crate) fn new() -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        // 4 million process ids, with a few clusters each, are spread over the 16 million addresses of 127.0.0.0/8.
+        // 4 million process ids, with a few clusters each, are spread over the 16 million addresses
+        // of 127.0.0.0/8.
         let number = std::process::id().wrapping_mul(4).wrapping_add(count) % 0x00ff_0000;
         Self::Loopback(format!(
             "127.{}.{}.{}",
@@ -336,7 +344,8 @@ impl Site {
 pub fn enter(command: &mut Command, namespace: &Path) -> Result<()> {
     let file = File::open(namespace).with_context(|| namespace.display().to_string())?;
     let enter_namespace = move || {
-        // SAFETY: a system call on a file descriptor that this closure keeps open. It is allowed between fork and exec.
+        // SAFETY: a system call on a file descriptor that this closure keeps open. It is allowed
+        // between fork and exec.
         match unsafe { libc::setns(file.as_raw_fd(), libc::CLONE_NEWNET) } {
             0 => Ok(()),
             _ => Err(std::io::Error::last_os_error()),

@@ -162,7 +162,8 @@ impl Process {
     /// Stops the process with SIGTERM. It must end with exit code 0 in time.
     ///
     /// # Errors
-    /// The process is not running, ends with another code, or takes too long. In the last case it is killed.
+    /// The process is not running, ends with another code, or takes too long. In the last case it
+    /// is killed.
     pub fn stop(&mut self) -> Result<()> {
         ensure!(self.child.is_some(), "{} does not run", self.name);
         // Until the process has installed its handler, SIGTERM would kill it.
@@ -260,8 +261,8 @@ impl Drop for Process {
     }
 }
 
-/// A command with a clean environment, without the caller's `DFS_*` and `RUST_LOG` variables, and without coloured
-/// output.
+/// A command with a clean environment, without the caller's `DFS_*` and `RUST_LOG` variables, and
+/// without coloured output.
 #[must_use]
 pub fn command(program: &Path) -> Command {
     let mut command = Command::new(program);

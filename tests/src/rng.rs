@@ -1,7 +1,7 @@
 //! Random numbers from a seed.
 
-/// SplitMix64 (Steele, Lea, Flood, "Fast splittable pseudorandom number generators", 2014). It is small, and every seed
-/// is good.
+/// SplitMix64 (Steele, Lea, Flood, "Fast splittable pseudorandom number generators", 2014). It is
+/// small, and every seed is good.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 

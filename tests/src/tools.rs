@@ -2,8 +2,8 @@
 
 use anyhow::{Result, bail};
 
-/// Whether a program is installed. If it is missing on a developer's machine, this prints a message, and the test skips
-/// the part that needs it.
+/// Whether a program is installed. If it is missing on a developer's machine, this prints a
+/// message, and the test skips the part that needs it.
 ///
 /// # Errors
 /// The program is missing in continuous integration, where nothing may be skipped.

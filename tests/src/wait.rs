@@ -1,5 +1,5 @@
-//! Waits for conditions. The speed of the machine never decides a test: a wait ends as soon as its condition holds, and
-//! the limits are generous.
+//! Waits for conditions. The speed of the machine never decides a test: a wait ends as soon as its
+//! condition holds, and the limits are generous.
 
 use std::{
     thread,
@@ -16,7 +16,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(180);
 /// would not detect a missing invalidation.
 pub const SEEN_WITHIN: Duration = Duration::from_secs(30);
 
-/// Interval between checks of a condition: short compared to the waits, but long compared to the cost of a check.
+/// Interval between checks of a condition: short compared to the waits, but long compared to the
+/// cost of a check.
 const STEP: Duration = Duration::from_millis(20);
 
 /// Waits until `condition` holds.
@@ -35,8 +36,8 @@ pub fn until_some<T>(what: &str, poll: impl FnMut() -> Option<T>) -> Result<T> {
     some_within(what, TIMEOUT, poll)
 }
 
-/// As [`until`], with a different limit. For tests in which a late result counts as a failure, or in which the
-/// condition is expected not to hold.
+/// As [`until`], with a different limit. For tests in which a late result counts as a failure, or
+/// in which the condition is expected not to hold.
 ///
 /// # Errors
 /// The condition does not hold within `limit`. The error names `what`.

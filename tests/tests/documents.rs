@@ -33,7 +33,8 @@ fn files_below(dir: PathBuf, extension: &str) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// All tests of the cluster suite as `module::function`. Tests in a sub-module count as tests of the top-level module.
+/// All tests of the cluster suite as `module::function`. Tests in a sub-module count as tests of
+/// the top-level module.
 fn cluster_tests() -> Result<BTreeSet<String>> {
     let mut tests = BTreeSet::new();
     let root = bins::repository().join("tests/tests/cluster");
@@ -64,7 +65,8 @@ fn every_item_of_the_semantics_names_a_test() -> Result<()> {
     ensure!(tests.len() > 40, "only {} tests found", tests.len());
     let text = fs::read_to_string(document("semantics.md"))?;
     let (guarantees, _) = text.split_once("## Limits").context("the last section")?;
-    // Each item ends with a comment `<!-- tests: module::name ... -->`, which may span several lines.
+    // Each item ends with a comment `<!-- tests: module::name ... -->`, which may span several
+    // lines.
     let items: Vec<&str> = guarantees.split("\n- ").skip(1).collect();
     ensure!(items.len() > 100, "only {} items", items.len());
     for item in items {
@@ -91,7 +93,9 @@ fn every_operation_of_the_protocol_has_a_file_of_tests() -> Result<()> {
     let operations = operations
         .lines()
         .filter_map(|line| line.strip_prefix("    fn "));
-    let operations: BTreeSet<_> = operations.filter_map(|line| line.split('(').next()).collect();
+    let operations: BTreeSet<_> = operations
+        .filter_map(|line| line.split('(').next())
+        .collect();
     ensure!(operations.len() > 30, "only {operations:?}");
     for operation in operations {
         let path =
@@ -200,8 +204,8 @@ fn row(path: &str, arg: &Arg) -> String {
     format!("| `{path}{option}` | {env} | {default} | {help} |")
 }
 
-/// Compares the section of `program` with its command line definition. With `DFS_UPDATE_DOCS=1`, updates the section
-/// instead.
+/// Compares the section of `program` with its command line definition. With `DFS_UPDATE_DOCS=1`,
+/// updates the section instead.
 fn check(program: &str, mut command: Command) -> Result<()> {
     command.build();
     let mut table = vec![
@@ -416,9 +420,14 @@ fn mount_examples_parse() -> Result<()> {
         found.with_context(|| format!("no {key}"))
     };
     let mount_point = value(&unit, "Where")?;
-    check_mount(&value(&unit, "What")?, &mount_point, &value(&unit, "Options")?)?;
+    check_mount(
+        &value(&unit, "What")?,
+        &mount_point,
+        &value(&unit, "Options")?,
+    )?;
     ensure!(
-        value(&unit, "Type")? == "dfs" && mount_point == value(&example("mnt-dfs.automount")?, "Where")?
+        value(&unit, "Type")? == "dfs"
+            && mount_point == value(&example("mnt-dfs.automount")?, "Where")?
     );
     // The escaping rule of systemd-escape --path.
     ensure!(

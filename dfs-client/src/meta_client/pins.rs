@@ -133,11 +133,7 @@ mod tests {
         pins.acknowledge(first);
         assert_eq!(pins.delta(false), PinDelta::default());
         drop(a);
-        assert_eq!(
-            pins.delta(false),
-            PinDelta::default(),
-            "one pin remains"
-        );
+        assert_eq!(pins.delta(false), PinDelta::default(), "one pin remains");
         drop(b);
         let second = pins.delta(false);
         assert_eq!(

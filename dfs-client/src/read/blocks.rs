@@ -7,7 +7,7 @@ use dfs_common::{ChunkId, ChunkRef, checksum::BLOCK_BYTES};
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use super::{SMALL_BYTES, fetch::fetch, buffer_chain::BufferChain};
+use super::{SMALL_BYTES, buffer_chain::BufferChain, fetch::fetch};
 use crate::{Error, client::ClientInner};
 
 /// Maximum length of a cached range, in blocks. Longer ranges would evict everything else.
@@ -93,7 +93,10 @@ pub(crate) async fn fetch_blocks(
         // A small chunk is fetched whole, in one RPC, and verified by SHA-256.
         let (from, to) = match chunk_len <= SMALL_BYTES {
             true => (0, chunk_len),
-            false => (first_block * BLOCK_BYTES, (end_block * BLOCK_BYTES).min(chunk_len)),
+            false => (
+                first_block * BLOCK_BYTES,
+                (end_block * BLOCK_BYTES).min(chunk_len),
+            ),
         };
         let _memory = shared.budget.acquire_for_read((to - from) as u64);
         let pieces = fetch(shared, chunk, index, from, to - from).await?;

@@ -131,8 +131,14 @@ pub(crate) async fn fetch(
             }
         }
         let known_replica_count = fetch.replicas.len();
-        let refreshed = stall_timeout.wait(fetch.refresh_locations()).await.unwrap_or(false);
-        let has_candidates = fetch.replicas.iter().any(|node| !fetch.bad_nodes.contains(node));
+        let refreshed = stall_timeout
+            .wait(fetch.refresh_locations())
+            .await
+            .unwrap_or(false);
+        let has_candidates = fetch
+            .replicas
+            .iter()
+            .any(|node| !fetch.bad_nodes.contains(node));
         if refreshed && !has_candidates {
             return Err(Error::ChunkLost {
                 index,
@@ -216,7 +222,10 @@ impl ChunkFetch<'_> {
     }
 
     fn candidates(&self) -> VecDeque<Arc<StorageNode>> {
-        let nodes = self.replicas.iter().filter(|id| !self.bad_nodes.contains(id));
+        let nodes = self
+            .replicas
+            .iter()
+            .filter(|id| !self.bad_nodes.contains(id));
         let mut nodes: Vec<_> = nodes
             .filter_map(|id| self.shared.storage.get(*id))
             .collect();
@@ -252,7 +261,10 @@ impl ChunkFetch<'_> {
             }
         };
         // The metadata may not list every replica of an uncommitted chunk, so keep the known ones.
-        for node in current_replicas.into_iter().chain(self.chunk.replicas.iter().copied()) {
+        for node in current_replicas
+            .into_iter()
+            .chain(self.chunk.replicas.iter().copied())
+        {
             if !self.replicas.contains(&node) {
                 self.replicas.push(node);
             }
@@ -336,7 +348,12 @@ fn check_blocks(crcs: Vec<u32>, pieces: &[Bytes]) -> Result<(), checksum::BlockM
 }
 
 /// Reports a corrupt or missing replica to the leader, unless it was reported recently.
-fn spawn_bad_replica_report(shared: &Arc<ClientInner>, chunk: &ChunkRef, node: NodeId, error: &RpcError) {
+fn spawn_bad_replica_report(
+    shared: &Arc<ClientInner>,
+    chunk: &ChunkRef,
+    node: NodeId,
+    error: &RpcError,
+) {
     let key = (chunk.id, node.0);
     let mut reported = shared.reported_replicas.lock();
     if reported

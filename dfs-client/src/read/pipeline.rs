@@ -200,7 +200,8 @@ impl ReadPipeline {
         // A demand fetch always gets its memory, so keep it small if the budget is far exceeded.
         let is_memory_scarce = self.shared.budget.is_far_exceeded();
         let window = state.streams.current().window();
-        let is_at_boundary = offset_in_chunk == 0 && chunk_range.end - chunk_range.start <= PART_BYTES_MAX.min(window);
+        let is_at_boundary = offset_in_chunk == 0
+            && chunk_range.end - chunk_range.start <= PART_BYTES_MAX.min(window);
         let fetch_whole_chunk = chunk.length as usize <= SMALL_BYTES
             || (pattern == AccessPattern::Sequential && is_at_boundary && !is_memory_scarce);
         let min_bytes = if pattern == AccessPattern::First || is_memory_scarce {
@@ -208,14 +209,16 @@ impl ReadPipeline {
         } else {
             DEMAND_FETCH_BYTES.min(window)
         };
-        let range =
-            if fetch_whole_chunk && gap_end == chunk_range.end && state.parts.range(chunk_range.start..at).next().is_none() {
-                chunk_range
-            } else {
-                let from = offset_in_chunk / BLOCK * BLOCK;
-                let to = (end.max(at + min_bytes) - chunk_range.start).next_multiple_of(BLOCK);
-                chunk_range.start + from..gap_end.min(chunk_range.start + to).min(at + PART_BYTES_MAX)
-            };
+        let range = if fetch_whole_chunk
+            && gap_end == chunk_range.end
+            && state.parts.range(chunk_range.start..at).next().is_none()
+        {
+            chunk_range
+        } else {
+            let from = offset_in_chunk / BLOCK * BLOCK;
+            let to = (end.max(at + min_bytes) - chunk_range.start).next_multiple_of(BLOCK);
+            chunk_range.start + from..gap_end.min(chunk_range.start + to).min(at + PART_BYTES_MAX)
+        };
         // A part that is cut off at the maximum size must still end on a block boundary.
         let range = match range.end < gap_end {
             true => range.start..range.end - (range.end - self.chunk_at(at).2.start) % BLOCK,
@@ -247,7 +250,10 @@ impl ReadPipeline {
             } else {
                 PART_BYTES_MAX
             };
-            let to = chunk_range.end.min(state.next_start(at)).min(from + max_bytes);
+            let to = chunk_range
+                .end
+                .min(state.next_start(at))
+                .min(from + max_bytes);
             let Some(memory) = self.shared.budget.try_acquire_for_read(to - from) else {
                 state.streams.current().shrink();
                 return;
@@ -338,7 +344,9 @@ impl ReadPipeline {
                         let stored_len = len.min((chunk.length as usize).saturating_sub(from));
                         let mut out = match stored_len {
                             0 => Vec::new(),
-                            stored_len => fetch_blocks(&shared, &chunk, index, from, stored_len).await?,
+                            stored_len => {
+                                fetch_blocks(&shared, &chunk, index, from, stored_len).await?
+                            }
                         };
                         append_zeros(len - stored_len, &mut out);
                         Ok::<_, Error>(out)

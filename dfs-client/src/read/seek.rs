@@ -44,7 +44,11 @@ mod tests {
         assert_eq!(at(10, Seek::Data), Some(30));
         assert_eq!(at(0, Seek::Hole), Some(10));
         assert_eq!(at(15, Seek::Hole), Some(15));
-        assert_eq!(at(31, Seek::Hole), Some(45), "the end of the file counts as a hole");
+        assert_eq!(
+            at(31, Seek::Hole),
+            Some(45),
+            "the end of the file counts as a hole"
+        );
         assert_eq!(at(45, Seek::Hole), None);
         assert_eq!(at(45, Seek::Data), None);
         assert_eq!(

@@ -121,7 +121,13 @@ impl ReadStream {
         }
     }
 
-    fn advance(&mut self, offset: u64, end: u64, is_buffered: bool, read_seq: u64) -> AccessPattern {
+    fn advance(
+        &mut self,
+        offset: u64,
+        end: u64,
+        is_buffered: bool,
+        read_seq: u64,
+    ) -> AccessPattern {
         self.last_read_seq = read_seq;
         // The first read skips nothing. Neither does a read of prefetched data: several threads may
         // be reading interleaved pieces of the file.
@@ -156,7 +162,8 @@ impl ReadStream {
 
     /// Returns the read-ahead size in bytes.
     pub(crate) fn window(&self) -> u64 {
-        self.window.min(self.run_bytes.saturating_mul(self.ahead_factor))
+        self.window
+            .min(self.run_bytes.saturating_mul(self.ahead_factor))
     }
 
     /// Returns whether the stream has read too little to use the minimum regular window.
@@ -182,8 +189,13 @@ impl ReadStream {
     /// Returns whether the stream may still need `start..end`. If memory is scarce, nothing behind
     /// the read position is retained.
     fn needs(&self, start: u64, end: u64, is_memory_scarce: bool) -> bool {
-        let retained_bytes = if is_memory_scarce { 0 } else { KEEP_BEHIND_BYTES };
-        end > self.position.saturating_sub(retained_bytes) && start < self.position.saturating_add(self.max_window)
+        let retained_bytes = if is_memory_scarce {
+            0
+        } else {
+            KEEP_BEHIND_BYTES
+        };
+        end > self.position.saturating_sub(retained_bytes)
+            && start < self.position.saturating_add(self.max_window)
     }
 }
 
@@ -242,7 +254,8 @@ impl ReadStreams {
             .position(|last| last.abs_diff(offset) <= NEW_STREAM_GAP_BYTES_MAX)
         {
             self.candidates.remove(at);
-            let mut cursor = ReadStream::new(offset, AHEAD_ELSEWHERE, self.min_window, self.max_window);
+            let mut cursor =
+                ReadStream::new(offset, AHEAD_ELSEWHERE, self.min_window, self.max_window);
             cursor.advance(offset, end, is_buffered, self.reads);
             self.cursors.push(cursor);
             self.drop_expired();
@@ -262,7 +275,8 @@ impl ReadStreams {
         let reads = self.reads;
         let current_seq = self.current().last_read_seq;
         self.cursors.retain(|cursor| {
-            cursor.last_read_seq == current_seq || cursor.streak > 0 && reads - cursor.last_read_seq <= EXPIRE_AFTER_READS
+            cursor.last_read_seq == current_seq
+                || cursor.streak > 0 && reads - cursor.last_read_seq <= EXPIRE_AFTER_READS
         });
         let surplus = self.cursors.len().saturating_sub(STREAMS_MAX);
         self.cursors.drain(..surplus);
@@ -305,7 +319,9 @@ mod tests {
                 AccessPattern::Sequential
             );
         }
-        assert!(streams.is_needed(2 * MIB, 3 * MIB, false) && !streams.is_needed(0, 2 * MIB, false));
+        assert!(
+            streams.is_needed(2 * MIB, 3 * MIB, false) && !streams.is_needed(0, 2 * MIB, false)
+        );
         assert!(
             !streams.is_needed(2 * MIB, 4 * MIB, true),
             "the stream is past this range"
@@ -330,7 +346,10 @@ mod tests {
             streams.observe(101 * MIB, 102 * MIB, false),
             AccessPattern::Sequential
         );
-        assert!(streams.is_needed(102 * MIB, 103 * MIB, false) && streams.is_needed(3 * MIB, 4 * MIB, false));
+        assert!(
+            streams.is_needed(102 * MIB, 103 * MIB, false)
+                && streams.is_needed(3 * MIB, 4 * MIB, false)
+        );
         assert_eq!(
             streams.observe(3 * MIB, 4 * MIB, true),
             AccessPattern::Sequential,

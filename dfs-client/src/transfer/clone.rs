@@ -9,7 +9,7 @@ use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime};
 use tokio::task::JoinSet;
 
 use crate::{
-    Client, DirEntry, DirPage, Error, FileReader, FileWriter, NewFile, MknodOptions, TransferError,
+    Client, DirEntry, DirPage, Error, FileReader, FileWriter, MknodOptions, NewFile, TransferError,
 };
 
 /// Directory entries per RPC.
@@ -154,7 +154,12 @@ async fn join_next(tasks: &mut JoinSet<Outcome>) -> Outcome {
 
 /// Clones the entry at `location`, listed with `attr`, into directory `destination`. A directory is
 /// returned, so that the caller clones its entries.
-async fn clone_entry(dfs: Client, location: (InodeId, Vec<u8>), attr: Attr, destination: InodeId) -> Outcome {
+async fn clone_entry(
+    dfs: Client,
+    location: (InodeId, Vec<u8>),
+    attr: Attr,
+    destination: InodeId,
+) -> Outcome {
     let Some(original) = CloneSource::find(&dfs, &location, attr).await? else {
         return Ok(Default::default());
     };

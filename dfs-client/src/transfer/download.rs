@@ -19,7 +19,7 @@ use bytes::Bytes;
 use dfs_common::{Attr, ErrorCode, FileKind};
 use dfs_daemon::atomic_file;
 
-use super::{run_blocking, local_io_error};
+use super::{local_io_error, run_blocking};
 use crate::{Client, Error, FileReader, LocalFileError, Seek, TransferError};
 
 /// Bytes per read: one chunk of the default size, so that each read needs one fetch.
@@ -162,12 +162,14 @@ impl DownloadTarget {
                 };
             };
             // There may be a hole at the end.
-            file.set_len(size).map_err(|e| local_io_error("write", &path, e))?;
+            file.set_len(size)
+                .map_err(|e| local_io_error("write", &path, e))?;
             if let Some(replaced) = &replaced {
                 copy_ownership_and_mode(&file, replaced)
                     .map_err(|e| local_io_error("set the permissions of", &path, e))?;
             }
-            file.sync_all().map_err(|e| local_io_error("sync", &path, e))?;
+            file.sync_all()
+                .map_err(|e| local_io_error("sync", &path, e))?;
             atomic_file::rename(&path, &target)
                 .map_err(|e| local_io_error("rename the download to", &target, e))
         }
@@ -240,8 +242,8 @@ pub async fn download(
         let data = destination.next_data(&reader, done_bytes);
         done_bytes = data.start;
         while done_bytes < data.end {
-            let len =
-                usize::try_from(data.end - done_bytes).map_or(READ_BYTES, |remaining| remaining.min(READ_BYTES));
+            let len = usize::try_from(data.end - done_bytes)
+                .map_or(READ_BYTES, |remaining| remaining.min(READ_BYTES));
             let pieces = reader.read_at(done_bytes, len).await?;
             let file = destination.file.clone();
             let path = destination.path.clone();

@@ -92,11 +92,17 @@ impl ManifestHeader {
         chunk_size: u32,
     ) -> Result<(Self, fs::Metadata), Error> {
         use std::os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _};
-        let canonical_path = fs::canonicalize(local_path).map_err(|e| local_io_error("read", local_path, e))?;
-        let meta = fs::metadata(&canonical_path).map_err(|e| local_io_error("read", &canonical_path, e))?;
+        let canonical_path =
+            fs::canonicalize(local_path).map_err(|e| local_io_error("read", local_path, e))?;
+        let meta = fs::metadata(&canonical_path)
+            .map_err(|e| local_io_error("read", &canonical_path, e))?;
         let header = Self {
             version: FORMAT_VERSION,
-            local_text: canonical_path.as_os_str().as_bytes().escape_ascii().to_string(),
+            local_text: canonical_path
+                .as_os_str()
+                .as_bytes()
+                .escape_ascii()
+                .to_string(),
             local: canonical_path,
             size: meta.len(),
             mtime_ns: meta
@@ -273,7 +279,9 @@ fn read(path: &Path, header: &ManifestHeader) -> Result<ResumeState, Error> {
     let first = match lines.next() {
         Some(Ok(first)) => first,
         Some(Err(error)) => {
-            return restart(format!("the manifest {display_path} cannot be read ({error})"));
+            return restart(format!(
+                "the manifest {display_path} cannot be read ({error})"
+            ));
         }
         None => return restart(format!("the manifest {display_path} is empty")),
     };
@@ -327,7 +335,10 @@ fn read(path: &Path, header: &ManifestHeader) -> Result<ResumeState, Error> {
 fn parse(line: &str, header: &ManifestHeader) -> Option<(u64, ChunkRef, FileId)> {
     let line: ManifestEntry = serde_json::from_str(line).ok()?;
     let start = line.index.checked_mul(header.chunk_size.into())?;
-    let expected = header.size.checked_sub(start)?.min(header.chunk_size.into());
+    let expected = header
+        .size
+        .checked_sub(start)?
+        .min(header.chunk_size.into());
     let chunk = ChunkRef {
         id: line.chunk_id.parse().ok()?,
         length: line.length,
@@ -354,7 +365,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let source = dir.path().join("f");
         fs::write(&source, vec![0; 250]).expect("write");
-        let (header, _) = ManifestHeader::new(&source, b"a b\xff", "c".into(), 100).expect("exists");
+        let (header, _) =
+            ManifestHeader::new(&source, b"a b\xff", "c".into(), 100).expect("exists");
         let path = path(&dir.path().join("m"), &source, b"a b\xff");
         (dir, path, header)
     }
@@ -375,7 +387,9 @@ mod tests {
             (vec![(0, chunk(1, 100))], None)
         );
         fs::remove_file(&path).expect("another upload finishes first");
-        manifest.remove().expect("a missing manifest is not an error");
+        manifest
+            .remove()
+            .expect("a missing manifest is not an error");
     }
 
     #[test]
@@ -401,7 +415,11 @@ mod tests {
             (vec![(0, chunk(1, 100)), (2, chunk(2, 50))], None)
         );
         let (_, previous) = UploadManifest::open(&path, &header, true).expect("opens");
-        assert_eq!(previous.stored.len(), 2, "the rewritten manifest keeps both chunks");
+        assert_eq!(
+            previous.stored.len(),
+            2,
+            "the rewritten manifest keeps both chunks"
+        );
         assert_eq!(
             previous.owners,
             [1, 2].map(|n| (ChunkId([n; 32]), FileId([1; 16]))).into(),
@@ -465,7 +483,8 @@ mod tests {
             cluster_id: "d".into(),
             ..header.clone()
         };
-        let error = UploadManifest::open(&path, &elsewhere, true).expect_err("the manifest belongs to another cluster");
+        let error = UploadManifest::open(&path, &elsewhere, true)
+            .expect_err("the manifest belongs to another cluster");
         assert_eq!(error.code(), dfs_common::ErrorCode::WrongCluster);
         assert!(
             error

@@ -26,8 +26,9 @@ use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use rustix::{fs::SeekFrom, io::Errno};
 
 use super::{
-    run_blocking, local_io_error,
+    local_io_error,
     manifest::{self, ManifestHeader, ResumeState, UploadManifest},
+    run_blocking,
 };
 use crate::{
     Client, CreatedFile, Error, LocalFileError, NewFile, TransferError, meta_client::Session,
@@ -538,14 +539,22 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             }
             .into());
         }
-        let _memory = match shared.budget.try_acquire_for_write(self.header.chunk_size.into()) {
+        let _memory = match shared
+            .budget
+            .try_acquire_for_write(self.header.chunk_size.into())
+        {
             Some(memory) => memory,
             // Each upload may send one chunk beyond the memory budget, so that it always makes
             // progress.
             None if self.done_bytes.load(Ordering::Relaxed) == 0 => {
                 shared.budget.force_acquire(self.header.chunk_size.into())
             }
-            None => shared.budget.acquire_for_write(self.header.chunk_size.into()).await,
+            None => {
+                shared
+                    .budget
+                    .acquire_for_write(self.header.chunk_size.into())
+                    .await
+            }
         };
         let Some(data) = self.read(index).await? else {
             if previous.is_none() {
@@ -584,7 +593,11 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
     /// Returns the byte range of chunk `index` in the file.
     fn chunk_range(&self, index: u64) -> Range<u64> {
         let start = index * u64::from(self.header.chunk_size);
-        start..self.header.size.min(start + u64::from(self.header.chunk_size))
+        start
+            ..self
+                .header
+                .size
+                .min(start + u64::from(self.header.chunk_size))
     }
 
     /// Reads a chunk of the local file; `None` if it is a hole.
@@ -615,7 +628,9 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         let file = self.file.clone();
         let header = self.header.clone();
         run_blocking(move || {
-            let meta = file.metadata().map_err(|e| local_io_error("read", &header.local, e))?;
+            let meta = file
+                .metadata()
+                .map_err(|e| local_io_error("read", &header.local, e))?;
             let mtime_ns = meta
                 .mtime()
                 .saturating_mul(1_000_000_000)
@@ -714,10 +729,13 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         let quorum = status
             .detector
             .as_ref()
-            .map_or(self.dfs.settings().write_quorum, |settings| settings.write_quorum)
-            as usize;
+            .map_or(self.dfs.settings().write_quorum, |settings| {
+                settings.write_quorum
+            }) as usize;
         let present_chunks = chunks.into_iter().filter_map(|(index, mut chunk)| {
-            let nodes = nodes_by_index.remove(&index).filter(|nodes| nodes.len() >= quorum)?;
+            let nodes = nodes_by_index
+                .remove(&index)
+                .filter(|nodes| nodes.len() >= quorum)?;
             chunk.replicas = convert::replicas(&nodes);
             Some((index, chunk))
         });

@@ -23,8 +23,8 @@ use crate::{Error, meta_client::VersionPin};
 
 /// Longest time for each step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after the first failure; it doubles with each further one. What was stored in vain takes space until the file is
-/// closed, but what is not saved is lost with this machine.
+/// Pause after the first failure; it doubles with each further one. What was stored in vain takes
+/// space until the file is closed, but what is not saved is lost with this machine.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
 
@@ -60,7 +60,8 @@ impl WriterInner {
         set: SetAttr,
         is_wanted: impl Fn() -> bool,
     ) -> Result<Option<Attr>, Error> {
-        // Checked first: without changes, nothing is lost if the session has ended, and the writer need not fail.
+        // Checked first: without changes, nothing is lost if the session has ended, and the writer
+        // need not fail.
         if !self.dirty.load(Ordering::Acquire) {
             return Ok(None);
         }
@@ -80,14 +81,16 @@ impl WriterInner {
         if is_early || !is_wanted() {
             return Ok(None);
         }
-        // The last save is tried all the same: the cluster refuses it, but only after everything could be stored.
+        // The last save is tried all the same: the cluster refuses it, but only after everything
+        // could be stored.
         if !self.continues(state, pending, current) && trigger == CommitTrigger::Periodic {
             return Ok(None);
         }
         let saved = self.commit_copy(trigger, state, pending, set).await;
         if saved.is_err() {
             state.commit_backoff.add();
-            // It may have been published all the same, and be the only version that lists the latest chunks.
+            // It may have been published all the same, and be the only version that lists the
+            // latest chunks.
             let made = pending.commit_id(state.commits);
             state
                 .sources

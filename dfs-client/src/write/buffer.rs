@@ -1,7 +1,7 @@
 //! Buffers for the chunks that are being written, and a pool that reuses their memory.
 //!
-//! The page faults of fresh memory cost more than copying into it, so large buffers are reused. The buffer of a small
-//! file grows in steps: a 4 KiB file takes 4 KiB.
+//! The page faults of fresh memory cost more than copying into it, so large buffers are reused. The
+//! buffer of a small file grows in steps: a 4 KiB file takes 4 KiB.
 
 use std::sync::Arc;
 
@@ -103,7 +103,8 @@ impl ChunkBuffer {
         &self.inner.bytes
     }
 
-    /// The bytes without a copy, for a reader or a transfer. The buffer cannot change while they are in use.
+    /// The bytes without a copy, for a reader or a transfer. The buffer cannot change while they
+    /// are in use.
     pub(crate) fn bytes(&self) -> Bytes {
         Bytes::from_owner(SharedBuffer(self.inner.clone()))
     }
@@ -130,8 +131,8 @@ impl ChunkBuffer {
         inner.pool.give(smaller);
     }
 
-    /// Writes `data` at `at`. A gap after the current end is filled with zeros. Returns false if somebody else still
-    /// uses the bytes.
+    /// Writes `data` at `at`. A gap after the current end is filled with zeros. Returns false if
+    /// somebody else still uses the bytes.
     pub(crate) fn write(&mut self, at: usize, data: &[u8]) -> bool {
         let Some(inner) = Arc::get_mut(&mut self.inner) else {
             return false;
@@ -170,8 +171,8 @@ impl AsRef<[u8]> for SharedBuffer {
     }
 }
 
-/// The last, partly filled chunks of published files, so that the next append need not fetch them. If one was dropped
-/// to save memory, it is fetched.
+/// The last, partly filled chunks of published files, so that the next append need not fetch them.
+/// If one was dropped to save memory, it is fetched.
 #[derive(Debug)]
 pub(crate) struct TailCache {
     state: Mutex<Tails>,
@@ -199,7 +200,8 @@ impl TailCache {
         self.state.lock()
     }
 
-    /// Adds the bytes of a stored chunk. From now on their memory counts against this cache and not against the budget.
+    /// Adds the bytes of a stored chunk. From now on their memory counts against this cache and not
+    /// against the budget.
     pub(crate) fn put(&self, budget: &Arc<ClientMemory>, id: ChunkId, mut buffer: ChunkBuffer) {
         let Some(inner) = Arc::get_mut(&mut buffer.inner) else {
             return;
@@ -220,7 +222,8 @@ impl TailCache {
         drop(tails);
     }
 
-    /// Removes a chunk from the cache and returns its buffer, if it is there and `grant` covers its memory.
+    /// Removes a chunk from the cache and returns its buffer, if it is there and `grant` covers its
+    /// memory.
     pub(crate) fn take(
         &self,
         id: ChunkId,

@@ -13,8 +13,9 @@ use super::{
 };
 use crate::{Error, read};
 
-/// Most open chunks of one writer. If random writes need more, the chunk that was written longest ago is sent, and sent
-/// again when it is continued. Downloads in parts write to ten to sixteen places at once.
+/// Most open chunks of one writer. If random writes need more, the chunk that was written longest
+/// ago is sent, and sent again when it is continued. Downloads in parts write to ten to sixteen
+/// places at once.
 const OPEN_MAX: usize = 32;
 
 /// Content of a slot before it is opened for writing.
@@ -47,7 +48,8 @@ impl WriterInner {
         Ok(())
     }
 
-    /// Makes slot `index` an open chunk with room for `end` bytes. The bytes from `at` on will be overwritten.
+    /// Makes slot `index` an open chunk with room for `end` bytes. The bytes from `at` on will be
+    /// overwritten.
     async fn open(
         &self,
         state: &mut WriterState,
@@ -150,10 +152,9 @@ impl WriterInner {
         chunk: ChunkRef,
         end: usize,
     ) -> Result<(), Error> {
-        let kept = self
-            .shared
-            .tails
-            .take(chunk.id, |bytes| self.shared.budget.try_acquire_for_write(bytes));
+        let kept = self.shared.tails.take(chunk.id, |bytes| {
+            self.shared.budget.try_acquire_for_write(bytes)
+        });
         if let Some(buffer) = kept {
             self.put(state, index, buffer);
             return self.grow(state, index, end).await;
@@ -163,8 +164,9 @@ impl WriterInner {
             .await
     }
 
-    /// Gets memory for slot `index`. While the budget is used up, it sends other open chunks of this file, or those of
-    /// idle files, and waits for their memory. If there are none, it takes memory beyond the budget.
+    /// Gets memory for slot `index`. While the budget is used up, it sends other open chunks of
+    /// this file, or those of idle files, and waits for their memory. If there are none, it takes
+    /// memory beyond the budget.
     async fn memory(
         &self,
         state: &mut WriterState,
@@ -210,7 +212,8 @@ impl WriterInner {
         }
     }
 
-    /// Sends the open chunk in slot `index`, unless it is stored already. Waits while too many chunks are in flight.
+    /// Sends the open chunk in slot `index`, unless it is stored already. Waits while too many
+    /// chunks are in flight.
     pub(super) async fn send(&self, state: &mut WriterState, index: u64) -> Result<(), Error> {
         if let Some(chunk) = state
             .slots
@@ -278,7 +281,8 @@ impl WriterInner {
         })
     }
 
-    /// Drops all but the first `keep` bytes of a slot. Otherwise they would reappear when the file grows again.
+    /// Drops all but the first `keep` bytes of a slot. Otherwise they would reappear when the file
+    /// grows again.
     pub(super) async fn cut_slot(
         &self,
         state: &mut WriterState,

@@ -93,8 +93,8 @@ impl WriterInner {
                 inner: self.shared().clone(),
             };
             let attr = dfs.setattr(self.ino, set).await?;
-            // `state.attr` describes the version that this writer has published, even if somebody has replaced it
-            // since.
+            // `state.attr` describes the version that this writer has published, even if somebody
+            // has replaced it since.
             state.attr = Attr {
                 file_id: state.attr.file_id,
                 ..attr.clone()
@@ -202,8 +202,8 @@ impl WriterInner {
         Ok(state.attr.clone())
     }
 
-    /// Publishes only the changed chunks of a large file: the others would take megabytes in each call. Returns `None` if
-    /// everything has to be listed.
+    /// Publishes only the changed chunks of a large file: the others would take megabytes in each
+    /// call. Returns `None` if everything has to be listed.
     async fn commit_changes(
         &self,
         state: &WriterState,
@@ -274,7 +274,8 @@ impl WriterInner {
     }
 }
 
-/// The chunks for a commit, each with the index of its first slot. Consecutive holes are combined into one entry.
+/// The chunks for a commit, each with the index of its first slot. Consecutive holes are combined
+/// into one entry.
 pub(crate) fn rows(
     slots: impl Iterator<Item = Result<(u64, v1::CommittedChunk), Error>>,
 ) -> Result<Vec<(u32, v1::CommittedChunk)>, Error> {

@@ -11,8 +11,9 @@ use tokio::time::Instant;
 
 use super::{WriterInner, slot::InflightUpload};
 
-/// A writer without a write for this long counts as idle. Chunks of other writers are sent only if twice the budget is
-/// in use: with more active writers than chunks fit into memory, each would fetch again what the next one had sent.
+/// A writer without a write for this long counts as idle. Chunks of other writers are sent only if
+/// twice the budget is in use: with more active writers than chunks fit into memory, each would
+/// fetch again what the next one had sent.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 
 /// All writers of this client.
@@ -65,8 +66,8 @@ impl WriterRegistry {
         found
     }
 
-    /// Frees the open chunks of writers that can never be read or published again, although programs still have them open.
-    /// Returns whether there were any.
+    /// Frees the open chunks of writers that can never be read or published again, although
+    /// programs still have them open. Returns whether there were any.
     pub(super) fn free_lost(&self) -> bool {
         let all: Vec<_> = {
             let all = self.all.lock();
@@ -90,8 +91,8 @@ impl WriterInner {
         self.session.is_lost() || self.failed.get().is_some()
     }
 
-    /// Sends an open chunk of another writer. Returns an upload of that writer, which frees memory when it finishes;
-    /// `None` if memory is free already, or if all other writers are in use.
+    /// Sends an open chunk of another writer. Returns an upload of that writer, which frees memory
+    /// when it finishes; `None` if memory is free already, or if all other writers are in use.
     pub(super) async fn evict(&self) -> Option<Arc<InflightUpload>> {
         let shared = self.shared();
         let least = if shared.budget.is_far_exceeded() {
@@ -104,7 +105,8 @@ impl WriterInner {
             let Ok(mut state) = other.state.try_lock() else {
                 continue;
             };
-            // `check` would make the writer of an idle file fail if its session has ended, although nothing of it is lost.
+            // `check` would make the writer of an idle file fail if its session has ended, although
+            // nothing of it is lost.
             if other.is_lost() {
                 continue;
             }

@@ -14,7 +14,8 @@ use crate::{
     read::{Seek, seek},
 };
 
-/// Versions from which unpublished chunks were taken over. Each is pinned until this file is published.
+/// Versions from which unpublished chunks were taken over. Each is pinned until this file is
+/// published.
 #[derive(Debug, Default)]
 pub(super) struct SharedSources(Vec<(FileId, VersionPin)>);
 
@@ -32,8 +33,8 @@ impl SharedSources {
 }
 
 impl WriterInner {
-    /// Takes over the chunks of `from` that fill whole slots of the range. Returns how many bytes they cover from the
-    /// start of the range.
+    /// Takes over the chunks of `from` that fill whole slots of the range. Returns how many bytes
+    /// they cover from the start of the range.
     pub(super) async fn share(
         &self,
         from: &Layout,
@@ -64,8 +65,8 @@ impl WriterInner {
         while done < wanted {
             let index = first + done / slot_bytes;
             let covers = (wanted - done).min(slot_bytes);
-            // The short last chunk of the source may become the end of this file, but must not overwrite existing bytes
-            // after it with zeros.
+            // The short last chunk of the source may become the end of this file, but must not
+            // overwrite existing bytes after it with zeros.
             let is_end = index * slot_bytes + covers == *size
                 && offset + done + covers >= self.size.load(Ordering::Acquire);
             if covers < slot_bytes && !is_end {
@@ -96,8 +97,8 @@ impl WriterInner {
         Ok(done)
     }
 
-    /// Fills `len` bytes from `offset` with zeros without changing the size. Slots that lie completely in the range
-    /// become holes.
+    /// Fills `len` bytes from `offset` with zeros without changing the size. Slots that lie
+    /// completely in the range become holes.
     pub(super) async fn zero(&self, offset: u64, len: u64) -> Result<(), Error> {
         let mut state = self.lock().await?;
         let state = &mut *state;

@@ -32,7 +32,8 @@ impl WriterInner {
         Ok(out)
     }
 
-    /// Decides under the lock where each part comes from. Stored bytes are fetched without the lock.
+    /// Decides under the lock where each part comes from. Stored bytes are fetched without the
+    /// lock.
     async fn plan(&self, offset: u64, len: usize) -> Result<Vec<ReadSegment>, Error> {
         let mut state = self.lock().await?;
         state.slots.reap();

@@ -14,8 +14,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit};
 use super::{buffer::ChunkBuffer, upload};
 use crate::{Error, client::ClientInner};
 
-/// A publication lists all chunks of a file that has no more than this. The list is short, and if another writer has
-/// published something, it saves a second call.
+/// A publication lists all chunks of a file that has no more than this. The list is short, and if
+/// another writer has published something, it saves a second call.
 const SHORT_LIST: u64 = 8;
 
 /// State of one slot.
@@ -46,8 +46,8 @@ pub(crate) struct OpenChunk {
     pub(crate) buffer: ChunkBuffer,
     /// A copy on storage nodes that the current version lists, if nothing was written since.
     pub(crate) copy: Option<ChunkRef>,
-    /// Number of the last write to this chunk among all writes to the file. When memory is short, the chunk with the
-    /// lowest number is sent first.
+    /// Number of the last write to this chunk among all writes to the file. When memory is short,
+    /// the chunk with the lowest number is sent first.
     pub(crate) turn: u64,
 }
 
@@ -70,8 +70,8 @@ pub(crate) struct UploadTarget {
 }
 
 impl InflightUpload {
-    /// Starts to send `buffer`. The permit limits the uploads in progress. With `keep` the bytes are cached afterwards,
-    /// because the chunk is not full and may be written again.
+    /// Starts to send `buffer`. The permit limits the uploads in progress. With `keep` the bytes
+    /// are cached afterwards, because the chunk is not full and may be written again.
     pub(crate) fn start(
         target: UploadTarget,
         index: u64,
@@ -156,8 +156,9 @@ impl InflightUpload {
 
 /// All slots of a file, with an index of those that are open or being sent.
 ///
-/// Invariants: `open` and `sending` contain exactly the slots in that state. Slots before `kept` that are not in `changed`
-/// are as in the version that the writer started from or has published last.
+/// Invariants: `open` and `sending` contain exactly the slots in that state. Slots before `kept`
+/// that are not in `changed` are as in the version that the writer started from or has published
+/// last.
 #[derive(Debug, Default)]
 pub(crate) struct SlotMap {
     slots: Vec<Slot>,
@@ -292,8 +293,9 @@ impl SlotMap {
         (0..).zip(&self.slots)
     }
 
-    /// The slots that may differ from the version that the writer started from or has published last, with their
-    /// indices; `None` if these are more than half of all, or if all are no long list.
+    /// The slots that may differ from the version that the writer started from or has published
+    /// last, with their indices; `None` if these are more than half of all, or if all are no long
+    /// list.
     pub(crate) fn changed(&self) -> Option<impl Iterator<Item = (u64, &Slot)>> {
         let all = self.slots.len() as u64;
         let changed = self.changed.range(..self.kept);
@@ -314,7 +316,8 @@ impl SlotMap {
         self.kept = 0;
     }
 
-    /// Notes that all slots were published: the metadata has recorded every stored chunk. Open chunks may stay open.
+    /// Notes that all slots were published: the metadata has recorded every stored chunk. Open
+    /// chunks may stay open.
     pub(crate) fn mark_committed(&mut self) {
         self.changed.clear();
         self.kept = self.slots.len() as u64;

@@ -20,8 +20,8 @@ use crate::{
     placement::Placement,
 };
 
-/// How much longer than a call to a node an attempt may take. A storage node gives up another one that hangs after a call's
-/// time, and must still be able to say so.
+/// How much longer than a call to a node an attempt may take. A storage node gives up another one
+/// that hangs after a call's time, and must still be able to say so.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
 
 /// State of storing one chunk.
@@ -35,11 +35,13 @@ struct ChunkUpload<'a> {
     no_space: bool,
 }
 
-/// Stores `data` as chunk `index` of `file_id`. Every attempt uses a new chunk id: the bytes of an id never change, and
-/// after a lost answer it is unknown which nodes have them. `attempts` counts all attempts for this version.
+/// Stores `data` as chunk `index` of `file_id`. Every attempt uses a new chunk id: the bytes of an
+/// id never change, and after a lost answer it is unknown which nodes have them. `attempts` counts
+/// all attempts for this version.
 ///
 /// # Errors
-/// The error of the metadata (no space, not enough nodes), or no attempt reached the write quorum within the deadline.
+/// The error of the metadata (no space, not enough nodes), or no attempt reached the write quorum
+/// within the deadline.
 pub(crate) async fn store(
     shared: &Arc<ClientInner>,
     file_id: FileId,

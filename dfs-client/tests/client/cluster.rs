@@ -73,7 +73,9 @@ async fn lost_response_does_not_reapply_mutation() {
     let dfs = cluster.connect().await;
     cluster.meta.lose_responses.store(3, Ordering::SeqCst);
     // If a retry were applied again, it would fail with `AlreadyExists`.
-    dfs.mkdir(ROOT, b"once", 0o755, 0, 0).await.expect("created");
+    dfs.mkdir(ROOT, b"once", 0o755, 0, 0)
+        .await
+        .expect("created");
     assert_eq!(cluster.meta.state.lock().applied.len(), 1);
     assert!(cluster.meta.calls("mutate") >= 4);
 }
@@ -112,7 +114,9 @@ async fn new_leader_is_found_after_election() {
     })
     .await
     .expect("connects");
-    dfs.mkdir(ROOT, b"before", 0o755, 0, 0).await.expect("created");
+    dfs.mkdir(ROOT, b"before", 0o755, 0, 0)
+        .await
+        .expect("created");
     cluster.meta.no_leader.store(true, Ordering::SeqCst);
     cluster.metas[0].kill();
     let client = dfs.clone();
@@ -206,7 +210,9 @@ async fn cancelled_caller_leaves_no_sequence_gap() {
     .await;
     assert!(timed_out.is_err());
     cluster.meta.mutate_delay_ms.store(0, Ordering::SeqCst);
-    dfs.mkdir(ROOT, b"next", 0o755, 0, 0).await.expect("created");
+    dfs.mkdir(ROOT, b"next", 0o755, 0, 0)
+        .await
+        .expect("created");
     // Each request acknowledges the earlier ones that have completed.
     let all_acknowledged = || {
         let state = cluster.meta.state.lock();
@@ -261,7 +267,9 @@ async fn cancelled_rmdir_is_not_retried() {
         ErrorCode::NotPermitted
     );
     cluster.meta.no_leader.store(false, Ordering::SeqCst);
-    dfs.lookup(ROOT, b"d").await.expect("the directory still exists");
+    dfs.lookup(ROOT, b"d")
+        .await
+        .expect("the directory still exists");
 }
 
 async fn wait_for_no_leases(cluster: &Cluster) {
@@ -293,7 +301,11 @@ async fn lease_is_released_when_acquire_response_is_lost() {
         .await
         .expect_err("responses are lost");
     assert_eq!(error.code(), ErrorCode::TimedOut);
-    assert_eq!(cluster.meta.state.lock().applied.len(), 1, "the create was applied");
+    assert_eq!(
+        cluster.meta.state.lock().applied.len(),
+        1,
+        "the create was applied"
+    );
     wait_for_no_leases(&cluster).await;
 }
 
@@ -302,7 +314,8 @@ async fn lease_is_released_when_caller_is_cancelled() {
     let cluster = Cluster::start(1, 0).await;
     let dfs = cluster.connect().await;
     cluster.meta.mutate_delay_ms.store(200, Ordering::SeqCst);
-    let timed_out = tokio::time::timeout(Duration::from_millis(50), dfs.create(ROOT, b"f", FILE)).await;
+    let timed_out =
+        tokio::time::timeout(Duration::from_millis(50), dfs.create(ROOT, b"f", FILE)).await;
     assert!(timed_out.is_err());
     while cluster.meta.state.lock().applied.is_empty() {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -570,7 +583,10 @@ fn next_process_resumes_unacknowledged_unlock() {
             cluster.meta.state.lock().locks.is_empty()
         })
         .await;
-        eventually("only the session is recorded", || reopen_records().1.len() == 1).await;
+        eventually("only the session is recorded", || {
+            reopen_records().1.len() == 1
+        })
+        .await;
     });
 }
 

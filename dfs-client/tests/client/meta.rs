@@ -161,7 +161,11 @@ impl Meta {
     }
 
     pub(crate) fn chunks_of(&self, ino: u64) -> Vec<v1::ChunkRef> {
-        self.layout(ino).iter().flat_map(layout_chunks).cloned().collect()
+        self.layout(ino)
+            .iter()
+            .flat_map(layout_chunks)
+            .cloned()
+            .collect()
     }
 
     pub(crate) fn write_lease_count(&self) -> usize {
@@ -313,12 +317,15 @@ impl State {
                         ..Default::default()
                     });
                 }
-                let response = self.create_entry(create.parent, &create.name, v1::FileKind::File)?;
+                let response =
+                    self.create_entry(create.parent, &create.name, v1::FileKind::File)?;
                 let ino = response.attr.as_ref().map_or(0, |attr| attr.ino);
                 self.inodes.get_mut(&ino).expect("created").attr.mode = create.mode;
                 self.open_write(session, ino, &create.nonce)
             }
-            Op::Mkdir(mkdir) => self.create_entry(mkdir.parent, &mkdir.name, v1::FileKind::Directory),
+            Op::Mkdir(mkdir) => {
+                self.create_entry(mkdir.parent, &mkdir.name, v1::FileKind::Directory)
+            }
             Op::Unlink(unlink) => match self.names.remove(&(unlink.parent, unlink.name.to_vec())) {
                 Some(_) => Ok(v1::MutateResponse::default()),
                 None => fail(ErrorCode::NotFound),
@@ -421,7 +428,12 @@ impl State {
                 hole_run: 1,
             }
         };
-        let mut chunks: Vec<_> = base.iter().flat_map(layout_chunks).cloned().map(known).collect();
+        let mut chunks: Vec<_> = base
+            .iter()
+            .flat_map(layout_chunks)
+            .cloned()
+            .map(known)
+            .collect();
         let count = usize::try_from(size.div_ceil(chunk_size.into())).expect("small");
         chunks.resize(count, known((&dfs_common::ChunkRef::HOLE).into()));
         for v1::ChangedChunk { index, chunk } in changed {
@@ -662,10 +674,7 @@ impl MetadataService for Service {
         if !state.inodes.contains_key(&parent) {
             return Err(RpcError::from(ErrorCode::NotFound).into());
         }
-        let names = state
-            .names
-            .iter()
-            .filter(|((dir, _), _)| *dir == parent);
+        let names = state.names.iter().filter(|((dir, _), _)| *dir == parent);
         let entries = names.map(|((_, name), ino)| {
             let attr = state.inodes[ino].attr.clone();
             v1::DirEntry {

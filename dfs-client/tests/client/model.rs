@@ -73,7 +73,10 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
         .await
         .expect("created");
     let source_writer = dfs.open_new_writer(&source).await.expect("opens");
-    source_writer.write_at(0, &source_data).await.expect("written");
+    source_writer
+        .write_at(0, &source_data)
+        .await
+        .expect("written");
     source_writer
         .commit_and_finish(SetAttr::default())
         .await
@@ -163,7 +166,10 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
         prop_assert_eq!(writer.size(), model.len() as u64);
     }
     writer.commit(SetAttr::default()).await.expect("committed");
-    prop_assert!(content(&dfs, writer.ino()).await == model, "the final content differs from the model");
+    prop_assert!(
+        content(&dfs, writer.ino()).await == model,
+        "the final content differs from the model"
+    );
     dfs.close().await;
     Ok(())
 }

@@ -326,7 +326,8 @@ async fn moved_chunks_are_found_again() {
     {
         let bytes = node.disk.chunks.lock().remove(&chunk.chunk_id);
         if let Some(bytes) = bytes {
-            new_node.disk
+            new_node
+                .disk
                 .chunks
                 .lock()
                 .insert(chunk.chunk_id.clone(), bytes);

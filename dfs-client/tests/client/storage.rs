@@ -12,10 +12,14 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, checksum};
-use dfs_proto::{convert::id_bytes, status::RpcError, v1::{
+use dfs_proto::{
+    convert::id_bytes,
+    status::RpcError,
+    v1::{
         self,
         storage_service_server::{StorageService, StorageServiceServer},
-    }};
+    },
+};
 use dfs_rpc::transport;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;

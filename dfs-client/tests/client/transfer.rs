@@ -110,8 +110,14 @@ async fn resumed_upload_sends_only_missing_chunks() {
     let lines = manifest.lines().count() - 1;
     assert!(lines >= 5, "{lines}");
     let lose = |line: usize| {
-        let line = manifest.lines().nth(line).expect("the manifest lists the chunk");
-        let lost = &line.split("chunk_id\":\"").nth(1).expect("the line has a chunk id")[..64];
+        let line = manifest
+            .lines()
+            .nth(line)
+            .expect("the manifest lists the chunk");
+        let lost = &line
+            .split("chunk_id\":\"")
+            .nth(1)
+            .expect("the line has a chunk id")[..64];
         for node in &cluster.storage[..2] {
             let id = |id: &[u8]| {
                 dfs_common::ChunkId::from_slice(id)
@@ -164,7 +170,10 @@ async fn resumed_upload_sends_only_missing_chunks() {
         .await
         .expect("downloads");
     assert!(fs::read(&out).expect("read") == data);
-    assert_eq!((attr.size, cluster.meta.write_lease_count()), (data.len() as u64, 0));
+    assert_eq!(
+        (attr.size, cluster.meta.write_lease_count()),
+        (data.len() as u64, 0)
+    );
 }
 
 #[tokio::test]
@@ -234,7 +243,11 @@ async fn download_does_not_widen_permissions() {
             .await
             .expect("downloads");
         let meta = fs::metadata(&out).expect("file exists");
-        assert_eq!(meta.mode() & 0o7777, mode, "an existing file keeps its mode");
+        assert_eq!(
+            meta.mode() & 0o7777,
+            mode,
+            "an existing file keeps its mode"
+        );
         assert!(owner.is_none_or(|owner| owner == (meta.uid(), meta.gid())));
     }
 }
@@ -348,7 +361,10 @@ async fn upload_recommits_after_concurrent_unlink() {
     cluster.meta.state.lock().has_consumer = true;
     assert_eq!(upload(&|_, _| {}).await.notices, [""; 0]);
     assert_eq!(
-        dfs.resolve(b"f").await.expect_err("the file was removed").code(),
+        dfs.resolve(b"f")
+            .await
+            .expect_err("the file was removed")
+            .code(),
         ErrorCode::NotFound
     );
     assert_eq!(
@@ -396,7 +412,10 @@ async fn upload_resumes_after_unlink_and_lost_commit_response() {
     cluster.meta.mutate_delay_ms.store(0, Ordering::SeqCst);
     let dfs = cluster.connect().await;
     assert_eq!(
-        dfs.resolve(b"f").await.expect_err("the file was removed").code(),
+        dfs.resolve(b"f")
+            .await
+            .expect_err("the file was removed")
+            .code(),
         ErrorCode::NotFound
     );
     let uploaded = transfer::upload(&dfs, &source, b"f", &manifests, true, |_, _| {})

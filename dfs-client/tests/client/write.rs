@@ -223,7 +223,10 @@ async fn truncated_data_does_not_reappear() {
         .await
         .expect("written");
     writer.commit(SetAttr::default()).await.expect("committed");
-    writer.truncate(u64::from(CHUNK) + 10).await.expect("truncated");
+    writer
+        .truncate(u64::from(CHUNK) + 10)
+        .await
+        .expect("truncated");
     writer
         .truncate(2 * u64::from(CHUNK))
         .await
@@ -240,7 +243,10 @@ async fn truncated_data_does_not_reappear() {
             .code(),
         ErrorCode::TooLarge
     );
-    writer.write_at(0, b"still fine").await.expect("the writer is not poisoned");
+    writer
+        .write_at(0, b"still fine")
+        .await
+        .expect("the writer is not poisoned");
 }
 
 /// Returns, for each commit, how many chunks it listed and whether it was incremental.
@@ -286,7 +292,10 @@ async fn large_file_is_committed_incrementally() {
         .truncate(u64::from(14 * CHUNK))
         .await
         .expect("extended");
-    writer.truncate(u64::from(13 * CHUNK)).await.expect("truncated");
+    writer
+        .truncate(u64::from(13 * CHUNK))
+        .await
+        .expect("truncated");
     expected.resize(13 * CHUNK as usize, 0);
     change(&writer, &mut expected, 0).await;
     assert!(content(&dfs, ino).await == expected);
@@ -580,7 +589,10 @@ async fn writers_of_expired_session_release_memory() {
         .expect("committed");
     assert!(content(&dfs, attr.ino).await == data);
     for writer in lost {
-        writer.read_at(0, 1).await.expect_err("the uncommitted data is lost");
+        writer
+            .read_at(0, 1)
+            .await
+            .expect_err("the uncommitted data is lost");
     }
 }
 
@@ -639,11 +651,7 @@ async fn background_commits_of_appends_are_incremental() {
             background_commit(&dfs, &writer).await,
             Ok(Some(expected.len() as u64))
         );
-        assert_eq!(
-            gets(),
-            before,
-            "an append does not read stored chunks"
-        );
+        assert_eq!(gets(), before, "an append does not read stored chunks");
     }
     assert_eq!(
         commits(&cluster),
@@ -687,7 +695,10 @@ async fn background_commit_never_overwrites_other_commits() {
         .expect_err("another client committed after the version was fetched");
     assert_eq!(error.code(), ErrorCode::VersionConflict);
     assert_eq!(content(&dfs, stale_writer.ino()).await, b"theirs");
-    stale_writer.commit(SetAttr::default()).await.expect("committed");
+    stale_writer
+        .commit(SetAttr::default())
+        .await
+        .expect("committed");
     stale_writer.append(b" again").await.expect("appended");
     assert_eq!(background_commit(&dfs, &stale_writer).await, Ok(Some(10)));
     assert_eq!(content(&dfs, stale_writer.ino()).await, b"mine again");

@@ -135,8 +135,8 @@ impl MetaState {
         }
     }
 
-    /// Like [`MetaState::change_chunk`], but keeps a chunk without references, because the caller adds
-    /// one or removes the chunk. `moved` is a node whose replicas counted differently before.
+    /// Like [`MetaState::change_chunk`], but keeps a chunk without references, because the caller
+    /// adds one or removes the chunk. `moved` is a node whose replicas counted differently before.
     /// Returns whether the chunk has no reference.
     fn edit_chunk(
         &mut self,
@@ -214,8 +214,8 @@ impl MetaState {
         }
     }
 
-    /// Adds replicas to the record of a chunk. Creates the record if there is none, but without a reference: the caller
-    /// adds one.
+    /// Adds replicas to the record of a chunk. Creates the record if there is none, but without a
+    /// reference: the caller adds one.
     pub(crate) fn record_chunk(
         &mut self,
         id: ChunkId,

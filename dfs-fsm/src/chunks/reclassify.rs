@@ -3,8 +3,9 @@
 //!
 //! A node may have millions of replicas, and applying a command blocks all other mutations. Each
 //! command therefore processes a bounded number, and the leader proposes
-//! [`Command::Reclassification`](crate::Command::Reclassification) until all are done. Meanwhile [`MetaState::replica_class_of`]
-//! gives the effective class of each replica, and all counters are consistent with it.
+//! [`Command::Reclassification`](crate::Command::Reclassification) until all are done. Meanwhile
+//! [`MetaState::replica_class_of`] gives the effective class of each replica, and all counters are
+//! consistent with it.
 
 use dfs_common::{ChunkId, NodeId};
 
@@ -176,8 +177,8 @@ impl MetaState {
         true
     }
 
-    /// About `limit` chunks on a node that are in a range, and the first prefix behind them. Chunks with the same
-    /// prefix stay together.
+    /// About `limit` chunks on a node that are in a range, and the first prefix behind them. Chunks
+    /// with the same prefix stay together.
     fn replicas_in(
         &self,
         node: NodeId,

@@ -204,8 +204,8 @@ impl MetaState {
         })
     }
 
-    /// Like [`MetaState::node_risks`], but assumes that the unresponsive nodes do not return. Scans all
-    /// their chunks.
+    /// Like [`MetaState::node_risks`], but assumes that the unresponsive nodes do not return. Scans
+    /// all their chunks.
     #[must_use]
     pub fn scan_risks(&self) -> ClusterRisks {
         let mut risks = self.node_risks();

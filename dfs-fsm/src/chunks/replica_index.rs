@@ -142,7 +142,8 @@ impl MetaState {
             .map(|(id, chunk)| (*id, chunk))
     }
 
-    /// Referenced chunks that a node holds according to the records, sorted, starting after `after`.
+    /// Referenced chunks that a node holds according to the records, sorted, starting after
+    /// `after`.
     pub fn chunks_on(
         &self,
         node: NodeId,
@@ -178,7 +179,8 @@ mod tests {
         holders.remove(NodeId(3));
         assert_eq!(holders, vec![NodeId(2), NodeId(5)].into());
         assert_eq!(size_of::<ReplicaSet>(), 16);
-        // Most of the memory that a file needs is this. See docs/benchmarks.md before making it larger.
+        // Most of the memory that a file needs is this. See docs/benchmarks.md before making it
+        // larger.
         assert_eq!(size_of::<ChunkRecord>(), 72);
     }
 }

@@ -1,8 +1,8 @@
 //! Changes to the replication factor and the write quorum.
 //!
 //! A new replication factor affects the classification of every chunk, so the chunks are
-//! reclassified incrementally. Meanwhile [`MetaState::target_replication`] gives the effective factor of each
-//! chunk, and all counters are consistent with it.
+//! reclassified incrementally. Meanwhile [`MetaState::target_replication`] gives the effective
+//! factor of each chunk, and all counters are consistent with it.
 //!
 //! Chunks that were placed under a lower write quorum can still be committed with that quorum.
 
@@ -20,8 +20,8 @@ use crate::{
     state::MetaState,
 };
 
-/// Files opened this long after a change may still contain chunks that were placed before it. Clients keep placements
-/// for some seconds only.
+/// Files opened this long after a change may still contain chunks that were placed before it.
+/// Clients keep placements for some seconds only.
 const PLACED_NS: i64 = 60_000_000_000;
 
 /// A lower write quorum than now, by which some files were written.
@@ -117,7 +117,8 @@ impl MetaState {
         self.replication_change = None;
     }
 
-    /// About `limit` chunks in a range, and the first prefix behind them. Chunks with the same prefix stay together.
+    /// About `limit` chunks in a range, and the first prefix behind them. Chunks with the same
+    /// prefix stay together.
     fn chunks_in(
         &self,
         range: &PendingRange<u32>,

@@ -35,7 +35,8 @@ use crate::{
     state::MetaState,
 };
 
-/// Longest maintenance. For a longer outage, it is better to drain the node or to repair its chunks.
+/// Longest maintenance. For a longer outage, it is better to drain the node or to repair its
+/// chunks.
 pub(crate) const MAINTENANCE_HOURS_MAX: i64 = 24;
 const MAINTENANCE_MAX_NS: i64 = MAINTENANCE_HOURS_MAX * 3600 * 1_000_000_000;
 
@@ -227,7 +228,8 @@ impl MetaState {
     fn finish_drain(&mut self, now_ns: i64, node: &StorageNode) -> ApplyResult {
         match node.admin {
             AdminState::Drained => return Ok(CommandReply::Done),
-            // A dead node is never drained: chunks that only it holds are not elsewhere, although its `rests` are 0.
+            // A dead node is never drained: chunks that only it holds are not elsewhere, although
+            // its `rests` are 0.
             AdminState::Draining
                 if node.replica_class() == ReplicaClass::Draining
                     && self.drain_remaining(node.id) == ChunkTotals::default()
@@ -285,7 +287,8 @@ impl MetaState {
         );
     }
 
-    /// Checks again what would be lost, because much may have happened since the administrator looked.
+    /// Checks again what would be lost, because much may have happened since the administrator
+    /// looked.
     fn remove_node(&mut self, now_ns: i64, node: &StorageNode, force: bool) -> ApplyResult {
         if self.is_reclassifying() {
             return Err(ApplyError::Reclassifying);
@@ -373,8 +376,8 @@ impl MetaState {
         }
     }
 
-    /// Returns the part of [`MetaState::impact`] that decides whether a node can be removed, assuming
-    /// that unresponsive nodes return. O(1).
+    /// Returns the part of [`MetaState::impact`] that decides whether a node can be removed,
+    /// assuming that unresponsive nodes return. O(1).
     #[must_use]
     pub fn removal_impact(&self, node: &StorageNode) -> NodeImpact {
         let NodeDependency {

@@ -1,9 +1,9 @@
 //! The cluster event log.
 //!
 //! The log is part of the replicated state and retains the newest [`EVENTS_MAX`] events, up to
-//! [`EVENT_BYTES_MAX`] bytes. Sequence numbers start at 1, have no gaps and are never reused. Timestamps
-//! are cluster time and never decrease. An event stores a [`EventKind`] with typed fields; its text is
-//! generated on display.
+//! [`EVENT_BYTES_MAX`] bytes. Sequence numbers start at 1, have no gaps and are never reused.
+//! Timestamps are cluster time and never decrease. An event stores a [`EventKind`] with typed
+//! fields; its text is generated on display.
 //!
 //! Commands record their own effects while they are applied. Events that only the leader observes,
 //! such as repairs and scrub passes, are merged and proposed at most once per second.
@@ -196,8 +196,8 @@ event_kinds! {
     /// Chunks were repaired, grouped by their previous number of live replicas. For urgent repairs,
     /// replicas on unresponsive nodes are not counted.
     RepairProgress "repair-progress" { live: u32, chunks: u64, bytes: u64, from_ns: i64, to_ns: i64 }
-    /// A chunk could not be copied. This is retried; `failures` counts all failures with the same kind of error since the
-    /// last event, also of other chunks and nodes.
+    /// A chunk could not be copied. This is retried; `failures` counts all failures with the same
+    /// kind of error since the last event, also of other chunks and nodes.
     RepairFailed "repair-failed" { chunk: ChunkId, source: NodeId, target: NodeId, reason: String, failures: u64 }
     /// All chunks that can be repaired have all their replicas again.
     RepairDone "repair-done" { chunks: u64, bytes: u64, from_ns: i64, to_ns: i64 }
@@ -319,7 +319,8 @@ impl EventLog {
         self.last
     }
 
-    /// An empty log whose newest event has the number `last`. [`EventLog::restore`] adds the events.
+    /// An empty log whose newest event has the number `last`. [`EventLog::restore`] adds the
+    /// events.
     pub(crate) fn starting_after(last: u64) -> Self {
         Self {
             last,

@@ -22,7 +22,8 @@ pub enum RebalanceChange {
 pub struct RebalanceState {
     /// Whether it still runs.
     pub running: bool,
-    /// When it began, the leader's clock in nanoseconds since the Unix epoch; 0 if there never was one.
+    /// When it began, the leader's clock in nanoseconds since the Unix epoch; 0 if there never was
+    /// one.
     pub started_ns: i64,
     /// When it ended; 0 while it runs.
     pub ended_ns: i64,

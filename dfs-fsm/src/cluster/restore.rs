@@ -43,8 +43,8 @@ impl MetaState {
     }
 
     /// Prepares this state, which is as of log entry `index`, for resuming the cluster. This
-    /// happens offline, so it is not a command. `clock_jump` (at least 1) scales the id jump and must
-    /// differ between two restores of the same state, or both would assign the same ids.
+    /// happens offline, so it is not a command. `clock_jump` (at least 1) scales the id jump and
+    /// must differ between two restores of the same state, or both would assign the same ids.
     pub fn resume_from(&mut self, index: u64, restored: RestoreInfo, generation: u64) {
         if self.gc_halt.is_some() {
             self.rebuild_refcounts();

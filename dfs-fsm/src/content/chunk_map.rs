@@ -23,8 +23,9 @@ use crate::{
     state::MetaState,
 };
 
-/// Slots of a page, and most slots of a version that has none. The larger it is, the more a changed slot costs; the
-/// smaller it is, the more an unchanged page does. Changes only with the rules: see the module `command`.
+/// Slots of a page, and most slots of a version that has none. The larger it is, the more a changed
+/// slot costs; the smaller it is, the more an unchanged page does. Changes only with the rules: see
+/// the module `command`.
 pub(crate) const BLOCK_SLOTS: usize = 64;
 
 /// The chunk of each slot, zeros for a hole.
@@ -124,7 +125,8 @@ impl RefCountedBlock {
 }
 
 impl MetaState {
-    /// The slots of a new version that replaces `replaced`, from which it takes all pages that are the same.
+    /// The slots of a new version that replaces `replaced`, from which it takes all pages that are
+    /// the same.
     pub(crate) fn new_chunk_map<'a>(
         &self,
         chunks: impl Iterator<Item = &'a ChunkId>,

@@ -31,7 +31,8 @@ use crate::{
     state::MetaState,
 };
 
-/// Content that was current for fewer seconds than this is young: its program overwrites the file again and again.
+/// Content that was current for fewer seconds than this is young: its program overwrites the file
+/// again and again.
 const YOUNG_AGE_S: u32 = 10;
 /// With this many entries of one path in the trash, further young content of that path is not kept.
 const YOUNG_ENTRIES_MAX: usize = 8;
@@ -65,7 +66,8 @@ impl MetaState {
         self.trash_retention_ns > 0
     }
 
-    /// Moves a version that is no longer current to the trash, if it is worth keeping. Otherwise it becomes garbage.
+    /// Moves a version that is no longer current to the trash, if it is worth keeping. Otherwise it
+    /// becomes garbage.
     pub(crate) fn retire_version(
         &mut self,
         now_ns: i64,
@@ -226,15 +228,17 @@ impl MetaState {
         self.trash_retention_ns
     }
 
-    /// The end of the second in which the last backup was made, by cluster time in nanoseconds; 0 without a backup.
+    /// The end of the second in which the last backup was made, by cluster time in nanoseconds; 0
+    /// without a backup.
     #[must_use]
     pub fn backup_ns(&self) -> i64 {
         self.backup_s
             .map_or(0, |at_s| (i64::from(at_s) + 1) * 1_000_000_000)
     }
 
-    /// Whether the last [`Command::NoteBackup`](crate::Command::NoteBackup) covers everything in this state. `now_ns` is
-    /// the time of the last command applied, which must be read after the state.
+    /// Whether the last [`Command::NoteBackup`](crate::Command::NoteBackup) covers everything in
+    /// this state. `now_ns` is the time of the last command applied, which must be read after the
+    /// state.
     #[must_use]
     pub fn is_covered_by_backup(&self, now_ns: i64) -> bool {
         self.backup_s == Some(seconds(now_ns))

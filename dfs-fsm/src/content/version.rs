@@ -98,7 +98,8 @@ impl FullCommit<'_> {
             .sum()
     }
 
-    /// The chunk of each slot. Only called after their number has been checked against the file size.
+    /// The chunk of each slot. Only called after their number has been checked against the file
+    /// size.
     pub(crate) fn slots(&self) -> impl Iterator<Item = &ChunkId> {
         self.chunks
             .iter()
@@ -379,7 +380,8 @@ impl MetaState {
             file_id: Some(published),
             existed: false,
         };
-        // Without a name, the inode goes with its last writer, but other processes may still have this one open.
+        // Without a name, the inode goes with its last writer, but other processes may still have
+        // this one open.
         if done && self.inodes.get(&ino).is_some_and(|inode| inode.names > 0) {
             self.end_lease(now_ns, file_id, ChunkDisposal::Delete);
         }
@@ -423,7 +425,8 @@ impl MetaState {
         let commit_count = pending.commits;
         let replaced = self.current_version(ino);
         let chunks = self.new_chunk_map(content.slots.iter(), self.slots_of(replaced));
-        // Add new references before removing old ones: a shared chunk must never be without a reference.
+        // Add new references before removing old ones: a shared chunk must never be without a
+        // reference.
         self.count_slots(&chunks, None, Some(VersionState::Current));
         let commit_time_s = seconds(now_ns);
         self.versions.insert(
@@ -464,7 +467,8 @@ impl MetaState {
         }
     }
 
-    /// Location of a file whose content is replaced, or its last location if it has no name any more.
+    /// Location of a file whose content is replaced, or its last location if it has no name any
+    /// more.
     fn origin(&self, ino: InodeId) -> Option<TrashOrigin> {
         if !self.keeps_trash() {
             return None;

@@ -1,7 +1,8 @@
 //! Directory entries, and the reverse mapping from an inode to its path.
 //!
-//! An inode with one committed name stores it in `Inode::place`; hard links are in `MetaState::links`.
-//! Both are indexes of `MetaState::dentries` and are modified only in this module.
+//! An inode with one committed name stores it in `Inode::place`; hard links are in
+//! `MetaState::links`. Both are indexes of `MetaState::dentries` and are modified only in this
+//! module.
 
 use std::{cmp::Ordering, fmt, ops::Deref, sync::Arc};
 
@@ -15,8 +16,8 @@ use crate::{
     state::MetaState,
 };
 
-/// Longest path in bytes. Renames can make a tree deeper than any path that a program can pass. Of such a path, only
-/// the end is kept.
+/// Longest path in bytes. Renames can make a tree deeper than any path that a program can pass. Of
+/// such a path, only the end is kept.
 const PATH_MAX: usize = 4 * dfs_common::name::PATH_MAX;
 
 /// Name of an entry. As wide as a pointer, and shared by the directory and the inode.

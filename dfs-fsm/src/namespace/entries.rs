@@ -126,8 +126,8 @@ impl MetaState {
 
 /// Creating entries.
 impl MetaState {
-    /// Creates an inode with the owner and mode of `new`. In a setgid directory, it inherits the group, and a directory
-    /// also inherits the setgid bit.
+    /// Creates an inode with the owner and mode of `new`. In a setgid directory, it inherits the
+    /// group, and a directory also inherits the setgid bit.
     fn make_inode(&mut self, now_ns: i64, new: &NewEntry<'_>, body: InodeKind) -> InodeId {
         let inherited = self
             .inodes
@@ -554,8 +554,8 @@ impl MetaState {
         };
         if let Some(unpublished) = self.uncommitted.remove(&ino) {
             for ReservedName { parent, name, .. } in unpublished.names {
-                // The session that reserved the name may have cached it, also in a listing. Listings stay cached until
-                // the times of the directory change.
+                // The session that reserved the name may have cached it, also in a listing.
+                // Listings stay cached until the times of the directory change.
                 self.entry_changed(parent, &name);
                 self.reservations
                     .remove(&(parent, name, unpublished.session));

@@ -7,8 +7,8 @@ use crate::{namespace::dentry::EntryName, state::MetaState};
 /// A change that invalidates a client's cached dentry or inode.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Invalidation {
-    /// A name was added or removed, or refers to another inode now. The change of the directory's attributes is
-    /// reported separately.
+    /// A name was added or removed, or refers to another inode now. The change of the directory's
+    /// attributes is reported separately.
     Entry {
         /// The directory of the name.
         parent: InodeId,

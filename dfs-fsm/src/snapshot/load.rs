@@ -41,18 +41,18 @@ struct OpenVersion {
 
 /// Records of one kind that are waiting to be inserted into their map.
 ///
-/// The records are sorted. If they were inserted in this order, the tree would split each node in its middle and never
-/// return to the left half, so that every node would stay half empty. Instead, two thirds of a run are inserted first
-/// and fill the nodes halfway. The rest falls between them and fills the nodes to three quarters, about as much as in a
-/// tree with random insertions.
+/// The records are sorted. If they were inserted in this order, the tree would split each node in
+/// its middle and never return to the left half, so that every node would stay half empty. Instead,
+/// two thirds of a run are inserted first and fill the nodes halfway. The rest falls between them
+/// and fills the nodes to three quarters, about as much as in a tree with random insertions.
 struct Run<T>(Vec<T>);
 
 /// Records of a run: enough for many nodes of a tree, but little memory.
 const RUN_RECORDS: usize = 3 * 1024;
 
 impl<T> Run<T> {
-    /// Returns the records in the order in which to insert them. Returns none until there are enough of them, or until
-    /// `end` tells that no more follow.
+    /// Returns the records in the order in which to insert them. Returns none until there are
+    /// enough of them, or until `end` tells that no more follow.
     fn take(&mut self, end: bool) -> Vec<T> {
         if self.0.len() < RUN_RECORDS && !end {
             return Vec::new();
@@ -94,8 +94,8 @@ struct SnapshotLoader {
 
 /// Reading.
 impl MetaState {
-    /// Reads what [`MetaState::write_snapshot`] wrote, and nothing after it. Makes many small reads, so `source` should be
-    /// buffered.
+    /// Reads what [`MetaState::write_snapshot`] wrote, and nothing after it. Makes many small
+    /// reads, so `source` should be buffered.
     ///
     /// # Errors
     /// [`SnapshotError`], also for hostile input.
@@ -637,7 +637,8 @@ impl SnapshotLoader {
             ensure(state.committed(parent, &name).is_none(), "duplicate dentry")?;
             state.insert_dentry(parent, name, ino);
         }
-        // Not needed: when a snapshot is installed, clients are told to drop everything they have cached.
+        // Not needed: when a snapshot is installed, clients are told to drop everything they have
+        // cached.
         state.changes.clear();
         for (id, chunk) in self
             .runs

@@ -1,5 +1,5 @@
-//! The state machine again, as simple as possible: plain maps, counting instead of maintained counts, and a sweep after
-//! every command that removes what nothing holds any more.
+//! The state machine again, as simple as possible: plain maps, counting instead of maintained
+//! counts, and a sweep after every command that removes what nothing holds any more.
 
 mod nodes;
 

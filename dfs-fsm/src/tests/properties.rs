@@ -1,5 +1,6 @@
-//! Runs random histories on the state machine and on the model. After every command, both must return and show the
-//! same, all invariants must hold, a snapshot must restore the state, and a repetition must change nothing.
+//! Runs random histories on the state machine and on the model. After every command, both must
+//! return and show the same, all invariants must hold, a snapshot must restore the state, and a
+//! repetition must change nothing.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ use crate::{
     MetaState, RebalanceChange, check::check,
 };
 
-/// A raw step. Its meaning depends on what exists when it is taken. Small numbers, so that proptest can shrink it.
+/// A raw step. Its meaning depends on what exists when it is taken. Small numbers, so that proptest
+/// can shrink it.
 type Raw = [u8; 8];
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -446,7 +448,8 @@ impl Run {
         Ok(())
     }
 
-    /// Compares what each session sees below the root, and also what a client without a valid session sees.
+    /// Compares what each session sees below the root, and also what a client without a valid
+    /// session sees.
     fn compare_trees(&self) -> Result<(), TestCaseError> {
         let state = &self.fixture.state;
         for session in self.sessions.iter().copied().chain([SessionId(u64::MAX)]) {
@@ -683,7 +686,8 @@ proptest! {
         for raw in &steps {
             run.step(raw)?;
         }
-        // Replaying the log gives the same state, and so does starting from a snapshot in the middle.
+        // Replaying the log gives the same state, and so does starting from a snapshot in the
+        // middle.
         let half = run.history.len() / 2;
         let mut replayed = start;
         for batch in &run.history[..half] {

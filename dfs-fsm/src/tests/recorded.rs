@@ -1,12 +1,14 @@
 //! A recorded log, `recorded.txt`, must always come to the same states.
 //!
-//! Metadata nodes of two releases apply the same log during an upgrade. This test fails if a program applies it
-//! differently than the one that recorded it, or encodes commands or snapshots differently: by accident, or because a
-//! change does not depend on the rules (see the module `command`).
+//! Metadata nodes of two releases apply the same log during an upgrade. This test fails if a
+//! program applies it differently than the one that recorded it, or encodes commands or snapshots
+//! differently: by accident, or because a change does not depend on the rules (see the module
+//! `command`).
 //!
-//! Each line has the result, the command, and the encoded batch. A result is the CRC32C of the snapshot after it, or
-//! the number of the error code. `DFS_UPDATE_LOG=1` records [`script`] anew. **From the first release on, existing
-//! lines may not change**: new commands come at the end of the script, after those that set their rules.
+//! Each line has the result, the command, and the encoded batch. A result is the CRC32C of the
+//! snapshot after it, or the number of the error code. `DFS_UPDATE_LOG=1` records [`script`] anew.
+//! **From the first release on, existing lines may not change**: new commands come at the end of
+//! the script, after those that set their rules.
 
 use std::{
     collections::BTreeSet,
@@ -37,7 +39,8 @@ fn path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/recorded.txt")
 }
 
-/// Applies a batch. One without commands stands for a restore from a backup. `last_ns` is the time of the batch before.
+/// Applies a batch. One without commands stands for a restore from a backup. `last_ns` is the time
+/// of the batch before.
 fn result(state: &mut MetaState, last_ns: &mut i64, batch: &CommandBatch) -> String {
     state.advance_clock(*last_ns, batch.now_ns);
     *last_ns = batch.now_ns;

@@ -185,7 +185,8 @@ impl InflightRequests {
         let overdue_requests = table.iter().filter(|(_, entry)| {
             entry.request.pid != 0 && entry.started.elapsed() >= POLL_INTERVAL
         });
-        overdue_requests.map(|(number, entry)| (*number, entry.request))
+        overdue_requests
+            .map(|(number, entry)| (*number, entry.request))
             .collect()
     }
 }

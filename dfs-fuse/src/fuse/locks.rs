@@ -14,7 +14,8 @@ use fuser::{LockOwner, Request};
 /// microseconds unless the machine is overloaded.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A range of bytes and the requested lock, as in fcntl(2). flock(2) sends a range that covers all bytes.
+/// A range of bytes and the requested lock, as in fcntl(2). flock(2) sends a range that covers all
+/// bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct LockRange {
     pub(super) start: u64,

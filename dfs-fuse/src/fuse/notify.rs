@@ -165,7 +165,8 @@ impl KernelNotifier {
     }
 }
 
-/// Encodes a notification: `struct fuse_out_header` with the code in place of the error, followed by `body`.
+/// Encodes a notification: `struct fuse_out_header` with the code in place of the error, followed
+/// by `body`.
 pub(crate) fn notification(code: i32, body: &[u8]) -> Vec<u8> {
     let length = u32::try_from(16 + body.len()).expect("messages are short");
     let mut message = Vec::with_capacity(16 + body.len());
@@ -231,7 +232,8 @@ impl KernelCache for KernelNotifier {
     }
 
     fn invalidate_entry(&self, parent: InodeId, name: &[u8]) {
-        let written = (&self.device).write(&expire_entry_notification(self.kernel_ino(parent), name));
+        let written =
+            (&self.device).write(&expire_entry_notification(self.kernel_ino(parent), name));
         // ENOENT is normal: most names are not cached.
         let outcome = match written {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

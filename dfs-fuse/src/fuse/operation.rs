@@ -61,10 +61,10 @@ enum Property {
 }
 
 impl Operation {
-    /// Name and properties of each operation. A single match without a wildcard, so that a new operation has to be
-    /// classified.
+    /// Name and properties of each operation. A single match without a wildcard, so that a new
+    /// operation has to be classified.
     fn describe(self) -> (&'static str, &'static [Property]) {
-        use Property::{ChangesNames, CountsHandles, TransfersData, NotIdempotent, OwnsReply};
+        use Property::{ChangesNames, CountsHandles, NotIdempotent, OwnsReply, TransfersData};
         match self {
             Self::Lookup => ("lookup", &[]),
             Self::Getattr => ("getattr", &[]),

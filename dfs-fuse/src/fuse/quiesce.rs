@@ -61,7 +61,11 @@ impl QuiesceGate {
                 return guard;
             }
             // The sender lives in `self`, so this returns only when the gate opens.
-            let _ = self.is_closed.subscribe().wait_for(|is_closed| !is_closed).await;
+            let _ = self
+                .is_closed
+                .subscribe()
+                .wait_for(|is_closed| !is_closed)
+                .await;
         }
     }
 
@@ -98,7 +102,9 @@ mod tests {
             !gate.close(Duration::from_millis(10)).await,
             "a request is active"
         );
-        let other = gate.try_enter().expect("the gate reopens after the timeout");
+        let other = gate
+            .try_enter()
+            .expect("the gate reopens after the timeout");
         let closing = tokio::spawn({
             let gate = Arc::clone(&gate);
             async move { gate.close(Duration::from_secs(60)).await }

@@ -84,7 +84,8 @@ fn mount(request: &MountRequest, device: &File) -> io::Result<()> {
         |bytes: &[u8]| CString::new(bytes).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL));
     // SAFETY: both calls only return a number and never fail.
     let (uid, gid) = unsafe { (libc::getuid(), libc::getgid()) };
-    // The root is a directory, whatever the mount point is. Its other mode bits come from the cluster.
+    // The root is a directory, whatever the mount point is. Its other mode bits come from the
+    // cluster.
     let mut data = format!(
         "fd={},rootmode=40000,user_id={uid},group_id={gid}",
         device.as_raw_fd()
@@ -120,10 +121,11 @@ fn mount(request: &MountRequest, device: &File) -> io::Result<()> {
 /// # Errors
 /// mount(2) fails.
 pub(crate) fn change_flags(request: &MountRequest) -> anyhow::Result<()> {
-    let target =
-        CString::new(request.mountpoint.as_os_str().as_bytes()).context("the mount point contains a NUL byte")?;
+    let target = CString::new(request.mountpoint.as_os_str().as_bytes())
+        .context("the mount point contains a NUL byte")?;
     let flags = flags(request) | libc::MS_REMOUNT;
-    // SAFETY: the pointers are null, which means none, or to a NUL-terminated string that lives across the call.
+    // SAFETY: the pointers are null, which means none, or to a NUL-terminated string that lives
+    // across the call.
     let outcome = unsafe {
         libc::mount(
             std::ptr::null(),
@@ -174,9 +176,7 @@ pub(crate) fn detach(mountpoint: &Path, is_served: bool) -> anyhow::Result<()> {
         unmount(mountpoint, 0)
     } {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
-            tracing::info!(
-                "the mount is busy; unmounting lazily"
-            );
+            tracing::info!("the mount is busy; unmounting lazily");
             unmount(mountpoint, libc::MNT_DETACH)
         }
         outcome => outcome,

@@ -181,7 +181,10 @@ impl MountContext<'_> {
         if let Some(checkpoint) = &checkpoint {
             checkpoint.take_over();
         }
-        fs.set_device(libc::major(mount_info.device), libc::minor(mount_info.device));
+        fs.set_device(
+            libc::major(mount_info.device),
+            libc::minor(mount_info.device),
+        );
         fs.inherit(
             records,
             mount_info.generation * HANDLES_PER_PROCESS,
@@ -338,7 +341,8 @@ fn run_all(sessions: Vec<fuser::Session<FuseAdapter>>) -> std::io::Result<()> {
             .map(|session| scope.spawn(|| session.run()))
             .collect();
         let results = handles.into_iter().map(|handle| {
-            handle.join()
+            handle
+                .join()
                 .unwrap_or_else(|_| Err(std::io::Error::other("a request thread panicked")))
         });
         results.collect::<Vec<_>>().into_iter().collect()

@@ -87,9 +87,7 @@ pub(super) fn start(
 ) -> anyhow::Result<(Session<FuseAdapter>, Vec<u8>)> {
     let (kernel, ours) = seqpacket_pair().context("cannot create a socket pair")?;
     let mut kernel = File::from(kernel);
-    kernel
-        .write_all(init)
-        .context("cannot replay FUSE_INIT")?;
+    kernel.write_all(init).context("cannot replay FUSE_INIT")?;
     let session_fd: RawFd = ours.as_raw_fd();
     // The kernel enforces access to the mount.
     let session = Session::from_fd(adapter, ours, SessionACL::All, Config::default());
@@ -102,7 +100,8 @@ pub(super) fn start(
     // SAFETY: `session_fd` is the session's own descriptor, and the session keeps it. Only the file
     // behind the descriptor is replaced, and no thread reads from it yet.
     if unsafe { libc::dup3(device.as_raw_fd(), session_fd, libc::O_CLOEXEC) } == -1 {
-        return Err(io::Error::last_os_error()).context("cannot attach the FUSE device to the session");
+        return Err(io::Error::last_os_error())
+            .context("cannot attach the FUSE device to the session");
     }
     Ok((session, init_reply))
 }

@@ -409,7 +409,11 @@ impl Supervisor {
         }
         let wait_task = spawn_blocking(move || child.wait());
         if !is_stuck {
-            exit.status = Some(wait_task.await?.context("cannot wait for the FUSE server")?);
+            exit.status = Some(
+                wait_task
+                    .await?
+                    .context("cannot wait for the FUSE server")?,
+            );
         }
         // Otherwise some threads are still stuck in the kernel, and the task reaps the server in
         // the background.

@@ -54,7 +54,10 @@ impl ChunkReportScheduler {
 
     /// Schedules an immediate report of a node that has registered.
     pub(super) fn record_registration(&self, node: NodeId) {
-        self.state.lock().schedule.record_registration(node, Instant::now());
+        self.state
+            .lock()
+            .schedule
+            .record_registration(node, Instant::now());
     }
 
     /// Starts a new report of `node` immediately, cancelling the current one.

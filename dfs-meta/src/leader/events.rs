@@ -101,8 +101,10 @@ impl EventBatcher {
     /// that are rate-limited.
     fn take(&mut self, now: Instant) -> Vec<EventKind> {
         self.last_entry_at = Some(now);
-        let (limited, due): (Vec<_>, Vec<_>) =
-            self.queue.drain(..).partition(|queued| queued.first_at > now);
+        let (limited, due): (Vec<_>, Vec<_>) = self
+            .queue
+            .drain(..)
+            .partition(|queued| queued.first_at > now);
         self.queue = limited;
         let mut batch: Vec<EventKind> = due.into_iter().map(|queued| queued.event).collect();
         let recurring = batch

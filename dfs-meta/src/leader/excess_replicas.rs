@@ -185,7 +185,10 @@ impl ReplicaTrimmer {
             let Some(record) = metadata.chunk(chunk) else {
                 continue;
             };
-            if record.replicas.iter().all(|node| stable_nodes.contains(node))
+            if record
+                .replicas
+                .iter()
+                .all(|node| stable_nodes.contains(node))
                 && !state.is_deleting(chunk, &record.replicas)
                 && !self.repair.inspect(|planner| planner.has_job(chunk))
             {
@@ -225,7 +228,11 @@ impl ReplicaTrimmer {
 
     /// Records that `node` has verified `chunks`, and removes from the metadata the excess replicas
     /// whose peers are now all verified.
-    pub(super) async fn record_verified(&self, node: NodeId, chunks: &[ChunkId]) -> Result<(), RpcError> {
+    pub(super) async fn record_verified(
+        &self,
+        node: NodeId,
+        chunks: &[ChunkId],
+    ) -> Result<(), RpcError> {
         let trims = self.state.lock().planner.record_verified(node, chunks);
         let mut by_victim: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
         self.term.read_local(|metadata| {

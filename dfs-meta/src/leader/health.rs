@@ -19,7 +19,7 @@
 mod tests;
 
 use dfs_common::{
-    text::{bytes, pluralize, pluralize_with_verb, format_duration_ms},
+    text::{bytes, format_duration_ms, pluralize, pluralize_with_verb},
     units::format_utc,
 };
 use dfs_proto::v1::{
@@ -227,7 +227,12 @@ fn warnings(status: &ClusterStatusResponse) -> Vec<HealthCheck> {
         if node.state() == NodeState::Dead {
             checks.push(warning(
                 Kind::NodeDead,
-                format!("{} is dead{}: {}", node.name, format_since(node), format_last_seen(node)),
+                format!(
+                    "{} is dead{}: {}",
+                    node.name,
+                    format_since(node),
+                    format_last_seen(node)
+                ),
             ));
         }
     }
@@ -351,7 +356,8 @@ fn drain_progress(status: &ClusterStatusResponse, node: &NodeStatus) -> String {
 /// Returns the advice for the most serious problem.
 fn next_step(status: &ClusterStatusResponse) -> &'static str {
     let repair = status.repair.unwrap_or_default();
-    let has_quorum = writable_node_count(status) >= status.detector.unwrap_or_default().write_quorum;
+    let has_quorum =
+        writable_node_count(status) >= status.detector.unwrap_or_default().write_quorum;
     let rejects_writes = !has_quorum || !status.out_of_space.is_empty();
     let has_emptier_node = status.nodes.iter().any(|node| {
         node.state() == NodeState::Alive && node.used_bytes < node.capacity_bytes / 5 * 4
@@ -409,7 +415,8 @@ fn nearly_full_nodes(status: &ClusterStatusResponse) -> Vec<&str> {
         .nodes
         .iter()
         .filter(|node| {
-            let retained_bytes = u128::from(node.used_bytes) * (1000 - reclaimable_per_mille) / 1000;
+            let retained_bytes =
+                u128::from(node.used_bytes) * (1000 - reclaimable_per_mille) / 1000;
             retained_bytes * 100 > u128::from(node.capacity_bytes) * u128::from(FULL_PERCENT)
                 && is_serving(node)
                 && matches!(

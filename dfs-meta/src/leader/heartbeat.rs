@@ -480,7 +480,10 @@ fn may_get_jobs(leader: &Leader, node: NodeId) -> bool {
                     && !other.is_in_maintenance(now_ns)
             })
     });
-    expects_repair || leader.repair.inspect(|planner| planner.source_has_jobs(node))
+    expects_repair
+        || leader
+            .repair
+            .inspect(|planner| planner.source_has_jobs(node))
 }
 
 fn empty_response(leader: &Leader) -> NodeCommands {

@@ -422,7 +422,11 @@ mod tests {
         assert!(is_utilization_at_least(RECOVERED_PERCENT, 85, 100));
         assert!(!is_utilization_at_least(RECOVERED_PERCENT, 84, 100));
         assert!(!is_utilization_at_least(NEARLY_FULL_PERCENT, 85, 100));
-        assert!(is_utilization_at_least(NEARLY_FULL_PERCENT, u64::MAX, u64::MAX));
+        assert!(is_utilization_at_least(
+            NEARLY_FULL_PERCENT,
+            u64::MAX,
+            u64::MAX
+        ));
     }
 
     #[test]

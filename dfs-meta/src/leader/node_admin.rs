@@ -451,7 +451,11 @@ fn unresponsive_nodes(state: &MetaState) -> String {
 
 /// Returns a warning if `remaining_nodes` are too few for the write quorum or the replication
 /// factor.
-fn write_warning(replication: usize, write_quorum: usize, remaining_nodes: usize) -> Option<String> {
+fn write_warning(
+    replication: usize,
+    write_quorum: usize,
+    remaining_nodes: usize,
+) -> Option<String> {
     let nodes = if remaining_nodes == 1 {
         "1 other node is".to_owned()
     } else {

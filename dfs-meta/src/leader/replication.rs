@@ -7,7 +7,9 @@ use dfs_common::{NodeId, node::NodeState};
 use dfs_fsm::{ClusterCounters, Command, MetaState};
 use dfs_proto::status::RpcError;
 
-use super::{Leader, LeaderError, LeaderSettings, error::nodes_in_service, placement::policy::Candidate};
+use super::{
+    Leader, LeaderError, LeaderSettings, error::nodes_in_service, placement::policy::Candidate,
+};
 
 /// The effects of a replication change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,7 +85,8 @@ fn preview(
         });
     }
     let free_space = |c: &Candidate| {
-        let headroom_bytes = c.capacity_bytes / 1000 * settings.trash_headroom_per_mille + settings.reserve_bytes;
+        let headroom_bytes =
+            c.capacity_bytes / 1000 * settings.trash_headroom_per_mille + settings.reserve_bytes;
         c.capacity_bytes
             .saturating_sub(c.used_bytes)
             .saturating_sub(headroom_bytes)

@@ -358,7 +358,8 @@ fn find_recovery_leader<'a>(
     Ok(leader)
 }
 
-/// Steps 2 and 3. Returns `false` if the node has not caught up yet and should ask the leader again.
+/// Steps 2 and 3. Returns `false` if the node has not caught up yet and should ask the leader
+/// again.
 async fn catch_up(
     core: &Arc<RaftNodeState>,
     leader: &HandshakeResponse,

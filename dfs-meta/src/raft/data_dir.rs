@@ -249,8 +249,8 @@ impl DataDir {
         })
     }
 
-    /// Last step of a restore or rescue: makes the node a full member of `cluster` in its new epoch. Blocks on the
-    /// disk.
+    /// Last step of a restore or rescue: makes the node a full member of `cluster` in its new
+    /// epoch. Blocks on the disk.
     pub(crate) fn finish_recovery(
         &self,
         cluster: ClusterId,

@@ -124,7 +124,8 @@ impl RaftHandle {
         core.wait_for_transfer().await;
         let term = core.serving()?;
         let result = core.state_machine.read_local(f);
-        // The order matters: if the lease holds now, it also held when the state was read. See the module `lease`.
+        // The order matters: if the lease holds now, it also held when the state was read. See the
+        // module `lease`.
         if !core.lease.holds() {
             core.lease.renew(core).await?;
         }
@@ -135,8 +136,8 @@ impl RaftHandle {
         }
     }
 
-    /// Like [`RaftHandle::read_linearizable`], but runs a slow `f` on a blocking thread with a clone of
-    /// the state.
+    /// Like [`RaftHandle::read_linearizable`], but runs a slow `f` on a blocking thread with a
+    /// clone of the state.
     ///
     /// # Errors
     /// Those of [`RaftHandle::read_linearizable`]; `Internal` if `f` panicked.
@@ -177,7 +178,8 @@ impl RaftHandle {
             .fetch_add(by_ns, std::sync::atomic::Ordering::SeqCst);
     }
 
-    /// Time of the last batch of commands that this node has applied, in nanoseconds since the Unix epoch.
+    /// Time of the last batch of commands that this node has applied, in nanoseconds since the Unix
+    /// epoch.
     #[must_use]
     pub fn applied_ns(&self) -> i64 {
         self.core.state_machine.now_ns()
@@ -196,7 +198,8 @@ impl RaftHandle {
     }
 
     /// Returns up to `limit` changes after `position` that were not made by `session`. Within
-    /// [`RaftHandle::read_linearizable`], the feed includes every change acknowledged before the read.
+    /// [`RaftHandle::read_linearizable`], the feed includes every change acknowledged before the
+    /// read.
     #[must_use]
     pub fn changes_since(
         &self,

@@ -33,7 +33,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Check interval while there is a leader; only needed to detect address changes.
 const CHECK_INTERVAL_WITH_LEADER: Duration = Duration::from_secs(30);
 
-/// Stops this node if its data directory belongs to another cluster than its peers, or if it was removed.
+/// Stops this node if its data directory belongs to another cluster than its peers, or if it was
+/// removed.
 pub(crate) async fn watch(core: Arc<RaftNodeState>) {
     let mut leadership = core.leadership.subscribe();
     let mut responded = HashSet::new();

@@ -268,8 +268,8 @@ pub async fn inspect(data_dir: &Path) -> Result<RescueReport, RecoveryError> {
     Ok(replay(&lock_data_dir(data_dir)?).await?.0)
 }
 
-/// Makes the node that owns the directory the only member of its cluster. Returns the new epoch, which is higher than
-/// `epoch_above`. `address` is the new address of the node, if it changes.
+/// Makes the node that owns the directory the only member of its cluster. Returns the new epoch,
+/// which is higher than `epoch_above`. `address` is the new address of the node, if it changes.
 ///
 /// # Errors
 /// The directory cannot be read or written.

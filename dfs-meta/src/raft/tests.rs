@@ -829,7 +829,8 @@ async fn partitioned_follower_does_not_disrupt_leader() {
         group.close_listener(follower).await;
         // Nothing observable happens while pre-vote works, so wait for three election timeouts.
         tokio::time::sleep(group.election_max[follower] * 3).await;
-        // On a busy machine, the third node may have missed heartbeats too and been elected, with this one's vote.
+        // On a busy machine, the third node may have missed heartbeats too and been elected, with
+        // this one's vote.
         if group.handle(leader).leadership().borrow().is_leader {
             break (leader, follower);
         }

@@ -411,7 +411,10 @@ fn reclaimable_to_wire(
         pinned: Some(v1::PinnedSpace {
             versions: reclaimable.pinned.versions,
             bytes: reclaimable.pinned.bytes,
-            oldest_ns: reclaimable.pinned.oldest.map_or(0, |(since_ns, _)| since_ns),
+            oldest_ns: reclaimable
+                .pinned
+                .oldest
+                .map_or(0, |(since_ns, _)| since_ns),
             session_id: reclaimable.holder.map_or(0, |session| session.0),
             client: client.unwrap_or_default(),
         }),

@@ -155,7 +155,9 @@ fn list(
                     frames.push(DirScan::new(ino, path, Vec::new()));
                 }
             }
-            ScanStep::Refill => remaining_budget = remaining_budget.saturating_sub(frame.refill(state)?.max(1)),
+            ScanStep::Refill => {
+                remaining_budget = remaining_budget.saturating_sub(frame.refill(state)?.max(1))
+            }
             ScanStep::End => drop(frames.pop()),
         }
     }
@@ -257,8 +259,8 @@ impl DirScan {
         }
         self.after = name.to_vec();
         if and_children {
-            // No name contains a slash, so this skips the names between `name` and its children, which were already
-            // listed.
+            // No name contains a slash, so this skips the names between `name` and its children,
+            // which were already listed.
             self.after.push(b'/');
         }
     }

@@ -47,7 +47,11 @@ const ANNOUNCE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// Storage nodes and clients learn a new member's address with their next heartbeat or session
 /// renewal. They must know at least one remaining member, or they would lose contact with the
 /// cluster.
-fn removal_delay(raft: &RaftHandle, controller: &leader::Controller, leaving_name: &str) -> Duration {
+fn removal_delay(
+    raft: &RaftHandle,
+    controller: &leader::Controller,
+    leaving_name: &str,
+) -> Duration {
     let propagation_time = (controller
         .settings()
         .renewal
@@ -174,7 +178,11 @@ pub(super) fn handle_add_meta_node(
             ..v1::MembershipProgress::default()
         });
         // Fails only if the client has disconnected.
-        drop(responses.send(final_message.map_err(tonic::Status::from)).await);
+        drop(
+            responses
+                .send(final_message.map_err(tonic::Status::from))
+                .await,
+        );
     });
     Ok(ReceiverStream::new(stream))
 }
@@ -197,9 +205,11 @@ pub(super) async fn handle_remove_meta_node(
         return Err(RpcError::new(ErrorCode::Unavailable, why));
     }
     let voters = service.raft.remove_member(&request.name).await?;
-    leaving_member
-        .into_iter()
-        .for_each(|member| service.controller.record_event(member_removed_event(member)));
+    leaving_member.into_iter().for_each(|member| {
+        service
+            .controller
+            .record_event(member_removed_event(member))
+    });
     Ok(v1::RemoveMetaNodeResponse { voters })
 }
 

@@ -166,10 +166,11 @@ async fn check_batch_live(
         })
         .unwrap_or_default();
     // The local state may be outdated, so a hit is confirmed with a linearizable read.
-    if service
-        .raft
-        .read_local(|state| without_live_replica(state, chunks, &lost_replicas).next().is_none())
-    {
+    if service.raft.read_local(|state| {
+        without_live_replica(state, chunks, &lost_replicas)
+            .next()
+            .is_none()
+    }) {
         return Ok(());
     }
     let lost_chunks: BTreeSet<ChunkId> = service
@@ -225,10 +226,12 @@ fn without_live_replica(
             .filter_map(|node| state.node(*node))
             .peekable();
         let has_lost_replica = |node: &StorageNode| {
-            lost_replicas.get(&chunk.chunk)
+            lost_replicas
+                .get(&chunk.chunk)
                 .is_some_and(|nodes| nodes.contains(&node.id))
         };
-        replica_nodes.peek().is_some() && replica_nodes.all(|node| is_dead(node) || has_lost_replica(node))
+        replica_nodes.peek().is_some()
+            && replica_nodes.all(|node| is_dead(node) || has_lost_replica(node))
     };
     chunks
         .iter()

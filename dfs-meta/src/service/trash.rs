@@ -197,7 +197,8 @@ impl TrashFilter {
     }
 
     fn matches(&self, state: &MetaState, position: &TrashCursor) -> bool {
-        if self.ino.is_some() && self.ino != state.trashed(position.id).map(|(entry, _)| entry.ino) {
+        if self.ino.is_some() && self.ino != state.trashed(position.id).map(|(entry, _)| entry.ino)
+        {
             return false;
         }
         // Clock jumps do not count towards the age of an entry.
@@ -206,7 +207,8 @@ impl TrashFilter {
             .saturating_add(state.clock_jumps_since_ns(position.at_ns));
         let in_time_range =
             removed_ns < self.until_ns && (self.since_ns == 0 || self.since_ns <= removed_ns);
-        in_time_range && (!self.subtree || matches!(position.path.get(self.path.len()), None | Some(b'/')))
+        in_time_range
+            && (!self.subtree || matches!(position.path.get(self.path.len()), None | Some(b'/')))
     }
 
     /// Returns at most `limit` entries after `after`, and the next cursor.
@@ -263,7 +265,12 @@ fn cursor_to_wire(cursor: TrashCursor) -> v1::TrashCursor {
     }
 }
 
-fn entry_to_wire(id: FileId, entry: &TrashEntry, size: u64, effective_retention_ns: i64) -> v1::TrashEntry {
+fn entry_to_wire(
+    id: FileId,
+    entry: &TrashEntry,
+    size: u64,
+    effective_retention_ns: i64,
+) -> v1::TrashEntry {
     let reason = match entry.reason {
         TrashReason::Removed => v1::TrashReason::Removed,
         TrashReason::Replaced => v1::TrashReason::Replaced,

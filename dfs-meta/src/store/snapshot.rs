@@ -100,7 +100,8 @@ impl SnapshotFile {
     /// Reads up to `max` bytes at `offset`; returns no bytes at the end of the file.
     pub(crate) fn read_at(&self, offset: u64, max: usize) -> io::Result<Vec<u8>> {
         let file = self.file()?;
-        let remaining_bytes = usize::try_from(self.length.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let remaining_bytes =
+            usize::try_from(self.length.saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut bytes = vec![0; remaining_bytes.min(max)];
         file.read_exact_at(&mut bytes, offset)?;
         Ok(bytes)
@@ -607,7 +608,10 @@ mod tests {
         fs::create_dir(tmp.path().join("snapshot-0.tmp")).expect("creates");
         let dir = SnapshotDir::open(tmp.path())?;
         let written = dir.write_with(&SnapshotMeta::default(), |tmp| fs::write(tmp, "state"))?;
-        assert!(written.is_some(), "the snapshot uses another temporary name");
+        assert!(
+            written.is_some(),
+            "the snapshot uses another temporary name"
+        );
         Ok(())
     }
 
@@ -641,7 +645,10 @@ mod tests {
             "the newest readable snapshot is retained"
         );
         write(30)?;
-        assert!(dir.remove_older()?, "older snapshots are deleted once the newest is readable");
+        assert!(
+            dir.remove_older()?,
+            "older snapshots are deleted once the newest is readable"
+        );
         assert_eq!(dir.list()?, [dir.path_of(at(30))]);
         Ok(())
     }
@@ -675,7 +682,8 @@ mod tests {
         assert!(atomic_file::is_full(&error), "{error}");
         assert!(!old.exists() && new.exists());
 
-        let [old, new] = create_two_snapshots(&dir, atomic_file::free_bytes(tmp.path()).expect("tells"));
+        let [old, new] =
+            create_two_snapshots(&dir, atomic_file::free_bytes(tmp.path()).expect("tells"));
         dir.mark_newest_unreadable();
         drop(dir.receive()?);
         assert!(old.exists(), "the only readable snapshot is retained");

@@ -108,13 +108,14 @@ impl StateMachine {
                 found: found.unwrap_or(0),
             });
         }
-        let applied_state = restored.map_or_else(AppliedState::default, |(header, state)| AppliedState {
-            state,
-            applied: header.meta.last_log_id,
-            membership: header.meta.last_membership.clone(),
-            now_ns: header.now_ns,
-            snapshot: Some(header.meta),
-        });
+        let applied_state =
+            restored.map_or_else(AppliedState::default, |(header, state)| AppliedState {
+                state,
+                applied: header.meta.last_log_id,
+                membership: header.meta.last_membership.clone(),
+                now_ns: header.now_ns,
+                snapshot: Some(header.meta),
+            });
         let newest_event = Arc::new(watch::Sender::new(applied_state.state.last_event()));
         let changes = Arc::new(ChangeFeed::new());
         let now_ns = Arc::new(AtomicI64::new(applied_state.now_ns));
@@ -246,7 +247,13 @@ impl StateMachine {
         let mut applied_state = self.write();
         // A snapshot may have been written in the meantime.
         let snapshot = applied_state.snapshot.take();
-        let old = std::mem::replace(&mut *applied_state, AppliedState { snapshot, ..new_state });
+        let old = std::mem::replace(
+            &mut *applied_state,
+            AppliedState {
+                snapshot,
+                ..new_state
+            },
+        );
         let applied = self.finish_apply(&applied_state, output);
         drop(applied_state);
         drop(dfs_rpc::sim_hooks::spawn_blocking(move || drop(old)));
@@ -254,7 +261,11 @@ impl StateMachine {
     }
 
     /// Updates the timestamp and the change feed. The caller holds the write lock.
-    fn finish_apply(&self, applied_state: &AppliedState, output: ApplyOutput) -> Vec<BatchOutcomes> {
+    fn finish_apply(
+        &self,
+        applied_state: &AppliedState,
+        output: ApplyOutput,
+    ) -> Vec<BatchOutcomes> {
         self.now_ns.store(applied_state.now_ns, Ordering::Release);
         self.changes.append(output.invalidations);
         output.outcomes
@@ -321,7 +332,10 @@ impl AppliedState {
             EntryPayload::Normal(batch) => self.state.feature_version_after(batch),
             EntryPayload::Blank | EntryPayload::Membership(_) => self.state.feature_version(),
         };
-        entries.iter().map(required_version).find(|version| *version > known)
+        entries
+            .iter()
+            .map(required_version)
+            .find(|version| *version > known)
     }
 
     fn apply_all(&mut self, entries: Vec<Entry>) -> ApplyOutput {
@@ -330,7 +344,10 @@ impl AppliedState {
             .into_iter()
             .map(|entry| self.apply(entry, &mut invalidations))
             .collect();
-        ApplyOutput { outcomes: applied, invalidations }
+        ApplyOutput {
+            outcomes: applied,
+            invalidations,
+        }
     }
 
     fn apply(
@@ -344,11 +361,9 @@ impl AppliedState {
             EntryPayload::Normal(batch) => {
                 self.state.advance_clock(self.now_ns, batch.now_ns);
                 self.now_ns = self.now_ns.max(batch.now_ns);
-                BatchOutcomes(
-                    self.state.apply_with_changes(&batch, |session, change| {
-                        invalidations.push((session, change))
-                    }),
-                )
+                BatchOutcomes(self.state.apply_with_changes(&batch, |session, change| {
+                    invalidations.push((session, change))
+                }))
             }
             EntryPayload::Membership(membership) => {
                 if membership.get_joint_config().len() > 1 {
@@ -716,6 +731,9 @@ mod tests {
             state_machine.read_local(|state| state.counters().garbage_chunks),
             BLOCKING_CHUNKS_MAX + 1
         );
-        assert_eq!(*state_machine.newest_event().borrow(), reference_state.last_event());
+        assert_eq!(
+            *state_machine.newest_event().borrow(),
+            reference_state.last_event()
+        );
     }
 }

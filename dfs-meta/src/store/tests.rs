@@ -522,7 +522,10 @@ async fn unreadable_snapshot_is_skipped() {
     fs::create_dir(&newest).unwrap();
     let state_machine = open_state_machine(dir.path(), Some(10)).unwrap();
     assert_eq!(state_machine.applied().map(|id| id.index), Some(10));
-    assert!(newest.exists(), "the snapshot is not quarantined, because the error may be transient");
+    assert!(
+        newest.exists(),
+        "the snapshot is not quarantined, because the error may be transient"
+    );
 }
 
 #[tokio::test]

@@ -120,7 +120,8 @@ impl<'a> Iterator for Records<'a> {
     type Item = Record<'a>;
 
     fn next(&mut self) -> Option<Record<'a>> {
-        let stored_header: &[u8; RECORD_HEADER_BYTES] = self.bytes.get(self.end..)?.first_chunk()?;
+        let stored_header: &[u8; RECORD_HEADER_BYTES] =
+            self.bytes.get(self.end..)?.first_chunk()?;
         let kind = RecordKind::from_byte(stored_header[0])?;
         let index = u64::from_le_bytes(*stored_header[1..].first_chunk()?);
         let length = u32::from_le_bytes(*stored_header[9..].first_chunk()?);

@@ -126,15 +126,24 @@ impl SalvagedLog {
             bytes += u64::from(location.length);
             fits
         });
-        batch.map(|(index, location)| {
-            read_entry(&self.root, *index, *location, &self.files[&location.segment])
-        })
-        .collect()
+        batch
+            .map(|(index, location)| {
+                read_entry(
+                    &self.root,
+                    *index,
+                    *location,
+                    &self.files[&location.segment],
+                )
+            })
+            .collect()
     }
 }
 
 /// Returns the contiguous entries from `next` on in the last run that starts at or before `next`.
-fn usable_entries(runs: Vec<BTreeMap<u64, RecordLocation>>, next: u64) -> BTreeMap<u64, RecordLocation> {
+fn usable_entries(
+    runs: Vec<BTreeMap<u64, RecordLocation>>,
+    next: u64,
+) -> BTreeMap<u64, RecordLocation> {
     let mut end = u64::MAX;
     for mut part in runs.into_iter().rev() {
         let Some(first) = part.first_key_value().map(|(first, _)| *first) else {

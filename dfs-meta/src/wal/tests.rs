@@ -193,7 +193,9 @@ fn check_power_failure(
     };
     // Any prefix of the last changes may survive. Each entry is a separate record.
     let single = |step: &Step| match step {
-        Step::Append(count) => vec![Step::Append(1); usize::try_from(*count).expect("count fits in usize")],
+        Step::Append(count) => {
+            vec![Step::Append(1); usize::try_from(*count).expect("count fits in usize")]
+        }
         step => vec![step.clone()],
     };
     let mut allowed_states = vec![model.summary()];

@@ -205,12 +205,7 @@ pub fn scrub_action(wire: i32) -> Result<ScrubAction, RpcError> {
 }
 
 impl From<ScrubCommand> for v1::ScrubCommand {
-    fn from(
-        ScrubCommand {
-            seq,
-            action: verb,
-        }: ScrubCommand,
-    ) -> Self {
+    fn from(ScrubCommand { seq, action: verb }: ScrubCommand) -> Self {
         Self {
             seq,
             action: scrub_action_to_wire(verb).into(),
@@ -257,10 +252,7 @@ impl TryFrom<v1::DiskEvent> for DiskEvent {
     fn try_from(wire: v1::DiskEvent) -> Result<Self, RpcError> {
         use v1::disk_event::Kind;
         let kind = match wire.kind.ok_or_else(|| malformed("disk event"))? {
-            Kind::Failed(v1::DiskFailure {
-                reason,
-                replicas,
-            }) => DiskEventKind::Failed {
+            Kind::Failed(v1::DiskFailure { reason, replicas }) => DiskEventKind::Failed {
                 reason: sanitize(&reason),
                 replicas,
             },

@@ -183,7 +183,8 @@ impl DirectWriter {
         let aligned = filled / ALIGN * ALIGN;
         self.write_blocks(file, &buffer[..aligned])?;
         self.partial_block.clear();
-        self.partial_block.extend_from_slice(&buffer[aligned..filled]);
+        self.partial_block
+            .extend_from_slice(&buffer[aligned..filled]);
         Ok(())
     }
 

@@ -349,7 +349,9 @@ impl EngineInner {
         let mut overwritten_bytes = None;
         match open_file(&path, info.id) {
             Err(EngineError::Missing(_)) => {}
-            _ if is_known_corrupt => overwritten_bytes = self.quarantine_before_replace(info.id, &path)?,
+            _ if is_known_corrupt => {
+                overwritten_bytes = self.quarantine_before_replace(info.id, &path)?
+            }
             Ok((_, existing)) if existing == *info => {
                 // The file may be from a process that crashed between rename and fsync.
                 self.shards.sync(info.id).map_err(io_error)?;
@@ -375,7 +377,11 @@ impl EngineInner {
 
     /// Quarantines a corrupt replica before it is replaced. If the quarantine fails, returns the
     /// size of the corrupt file, which the caller will overwrite.
-    fn quarantine_before_replace(&self, id: ChunkId, path: &Path) -> Result<Option<u64>, EngineError> {
+    fn quarantine_before_replace(
+        &self,
+        id: ChunkId,
+        path: &Path,
+    ) -> Result<Option<u64>, EngineError> {
         let Err(error) = self.move_to_quarantine(id, path) else {
             return Ok(None);
         };

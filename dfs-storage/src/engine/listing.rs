@@ -262,7 +262,11 @@ enum OpenOutcome {
     Deleted,
 }
 
-fn open(root: &Path, id: ChunkId, permission_errors: &AtomicUsize) -> Result<OpenOutcome, EngineError> {
+fn open(
+    root: &Path,
+    id: ChunkId,
+    permission_errors: &AtomicUsize,
+) -> Result<OpenOutcome, EngineError> {
     let dir = shard::leaf_dir(root, id.0[0], shard::leaf_of(id));
     let path = dir.join(format!("{id}.chunk"));
     let open = || file_per_chunk::open_file(&path, id);
@@ -329,7 +333,12 @@ mod tests {
                 Ok(vec![7_u8])
             }
         };
-        assert_eq!(lister.list(dir, fails_twice).expect("the third attempt succeeds"), [7]);
+        assert_eq!(
+            lister
+                .list(dir, fails_twice)
+                .expect("the third attempt succeeds"),
+            [7]
+        );
         for errno in [libc::EMFILE, libc::EACCES] {
             assert!(
                 lister.list(dir, fails(errno)).is_err(),

@@ -16,7 +16,10 @@ use std::{
 };
 
 use dfs_common::ChunkId;
-use dfs_daemon::{failpoint::{self, Failpoint}, atomic_file};
+use dfs_daemon::{
+    atomic_file,
+    failpoint::{self, Failpoint},
+};
 
 /// A replica in quarantine.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -56,9 +59,10 @@ impl Quarantine {
         quarantine
             .replicas
             .store(files.len() as u64, Ordering::Relaxed);
-        quarantine
-            .bytes
-            .store(files.iter().map(|replica| replica.bytes).sum(), Ordering::Relaxed);
+        quarantine.bytes.store(
+            files.iter().map(|replica| replica.bytes).sum(),
+            Ordering::Relaxed,
+        );
         Ok(quarantine)
     }
 
@@ -173,7 +177,9 @@ mod tests {
         let file = tmp.path().join("x.chunk");
         for n in 0..3 {
             fs::write(&file, vec![n; 10]).expect("write");
-            quarantine.insert(&file, ChunkId([1; 32]), 10).expect("quarantined");
+            quarantine
+                .insert(&file, ChunkId([1; 32]), 10)
+                .expect("quarantined");
             assert!(!file.exists());
         }
         assert_eq!(quarantine.size(), (3, 30));

@@ -27,8 +27,8 @@ use dfs_daemon::{
 #[derive(Debug)]
 pub(super) struct ShardTree {
     root: PathBuf,
-    /// For each second-level directory: whether its entry in the parent, and the parent's entry in the root, are
-    /// durable.
+    /// For each second-level directory: whether its entry in the parent, and the parent's entry in
+    /// the root, are durable.
     durable: Vec<AtomicBool>,
     /// For each first byte: whether the directory's entry in the root is durable.
     durable_tops: Vec<AtomicBool>,
@@ -206,7 +206,8 @@ pub(super) fn read_dir(dir: &Path) -> io::Result<Option<fs::ReadDir>> {
 }
 
 fn hex_byte(text: &str) -> Option<u8> {
-    let is_lowercase_hex = text.len() == 2 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    let is_lowercase_hex =
+        text.len() == 2 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     if is_lowercase_hex {
         u8::from_str_radix(text, 16).ok()
     } else {
@@ -244,7 +245,10 @@ mod tests {
         let id = ChunkId::derive(dfs_common::FileId([1; 16]), 0, 0);
         let name = std::ffi::OsString::from(format!("{id}.chunk"));
         assert_eq!(parse_chunk_name(&name, id.0[0], leaf_of(id)), Some(id));
-        assert_eq!(parse_chunk_name(&name, id.0[0].wrapping_add(1), leaf_of(id)), None);
+        assert_eq!(
+            parse_chunk_name(&name, id.0[0].wrapping_add(1), leaf_of(id)),
+            None
+        );
         assert_eq!(parse_chunk_name("x.chunk".as_ref(), 0, 0), None);
         assert_eq!(
             (

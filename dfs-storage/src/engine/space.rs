@@ -97,8 +97,8 @@ impl SpaceTracker {
             total: fs_stats.f_files,
             free: fs_stats.f_favail,
         };
-        let available =
-            (fs_stats.f_bavail * fs_stats.f_frsize).min(inodes.usable_bytes(total, used.checked_div(chunks)));
+        let available = (fs_stats.f_bavail * fs_stats.f_frsize)
+            .min(inodes.usable_bytes(total, used.checked_div(chunks)));
         let capacity = self.capacity.unwrap_or(total);
         let reserve = self.reserve.unwrap_or(RESERVE_MAX.min(capacity / 100));
         let free = (available / self.volumes_on_file_system)
@@ -168,7 +168,8 @@ impl InodeCounts {
         let inodes = self.total as f64;
         let free_fraction = (self.free as f64 / inodes).min(1.0);
         let projected_bytes = average.map_or(disk_bytes, |average| inodes * average as f64);
-        (free_fraction * (free_fraction * disk_bytes + (1.0 - free_fraction) * projected_bytes)) as u64
+        (free_fraction * (free_fraction * disk_bytes + (1.0 - free_fraction) * projected_bytes))
+            as u64
     }
 }
 
@@ -226,7 +227,12 @@ mod tests {
     #[test]
     fn reservations_count_until_dropped() {
         let dir = tempfile::tempdir().expect("tmp");
-        let space = Arc::new(SpaceTracker::new(dir.path().into(), Some(1000), Some(100), 1));
+        let space = Arc::new(SpaceTracker::new(
+            dir.path().into(),
+            Some(1000),
+            Some(100),
+            1,
+        ));
         let first = space.reserve(600).expect("fits");
         assert!(matches!(
             space.reserve(400),

@@ -262,7 +262,8 @@ impl HeartbeatTask {
             return Err(FatalError::Renumbered(membership.node));
         }
 
-        self.interval = Duration::from_millis(response.heartbeat_ms).clamp(INTERVAL_BOUNDS.0, INTERVAL_BOUNDS.1);
+        self.interval = Duration::from_millis(response.heartbeat_ms)
+            .clamp(INTERVAL_BOUNDS.0, INTERVAL_BOUNDS.1);
         self.failing = false;
         self.page = None;
         self.requested_page = None;

@@ -169,7 +169,8 @@ fn open_and_read_small(
     let chunk = node.volumes().open(id)?;
     let range = BlockRange::aligned(chunk.info(), offset, length)?;
     let requested_bytes = Some(range.length).filter(|length| *length <= SMALL_BYTES);
-    let Some(permit) = requested_bytes.and_then(|length| node.budgets().reads.try_acquire(length.into()))
+    let Some(permit) =
+        requested_bytes.and_then(|length| node.budgets().reads.try_acquire(length.into()))
     else {
         return Ok(OpenedChunk::Large(chunk, range));
     };
@@ -282,8 +283,8 @@ impl<'a> StreamMemory<'a> {
         }
     }
 
-    /// Acquires memory for the next message of up to `requested_bytes` bytes, and returns the granted
-    /// length.
+    /// Acquires memory for the next message of up to `requested_bytes` bytes, and returns the
+    /// granted length.
     async fn acquire(
         &mut self,
         requested_bytes: u32,
@@ -294,7 +295,10 @@ impl<'a> StreamMemory<'a> {
         let mut shared = self.waiting.take().unwrap_or_else(|| {
             Box::pin(async move {
                 loop {
-                    match budget.acquire_within(requested_bytes.into(), WAIT_LIMIT).await {
+                    match budget
+                        .acquire_within(requested_bytes.into(), WAIT_LIMIT)
+                        .await
+                    {
                         Ok(permit) => break permit,
                         Err(_) => sleep(MEMORY_WAIT).await, // the wait queue is full
                     }

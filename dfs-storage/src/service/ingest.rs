@@ -240,7 +240,9 @@ impl<'a> SlowSenderLimiter<'a> {
     /// Releases most of the permit if the sender is slow and the budget is contended. From then on,
     /// waits for the consumers to drain their queues before each read.
     async fn shrink_if_contended(&mut self, queues: &[mpsc::Sender<Batch>]) {
-        if !self.shrunk && (self.started_at.elapsed() < SLOW_SENDER_TIME || !self.budget.is_contended()) {
+        if !self.shrunk
+            && (self.started_at.elapsed() < SLOW_SENDER_TIME || !self.budget.is_contended())
+        {
             return;
         }
         let drained = async {

@@ -159,7 +159,12 @@ impl PrimaryUpload {
                 if result.is_ok() {
                     failpoint::hit(Failpoint::PrimaryStored);
                 }
-                let _ = outcome_tx.send(ReplicaOutcome { node: local_node, result }).await;
+                let _ = outcome_tx
+                    .send(ReplicaOutcome {
+                        node: local_node,
+                        result,
+                    })
+                    .await;
                 drop(stream);
             }
         }));

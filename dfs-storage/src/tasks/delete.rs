@@ -59,7 +59,8 @@ struct QueueState {
 
 impl QueueState {
     fn is_valid(&self, command: &DeleteCommand, now: Instant) -> bool {
-        command.term == self.term && now.saturating_duration_since(command.received_at) < COMMAND_TTL
+        command.term == self.term
+            && now.saturating_duration_since(command.received_at) < COMMAND_TTL
     }
 }
 
@@ -91,7 +92,15 @@ impl DeleteQueue {
             if queued.retry_after.contains_key(&id) {
                 continue;
             }
-            if queued.ids.insert(id) && self.queue.try_send(DeleteCommand { id, term, received_at: at }).is_err()
+            if queued.ids.insert(id)
+                && self
+                    .queue
+                    .try_send(DeleteCommand {
+                        id,
+                        term,
+                        received_at: at,
+                    })
+                    .is_err()
             {
                 queued.ids.remove(&id);
                 return;

@@ -125,16 +125,17 @@ async fn restore(
             .map(|chunk| convert::chunk_id(&chunk.chunk_id))
             .collect::<Result<HashSet<_>, _>>()?;
         candidates.extend(
-            replicas.iter()
+            replicas
+                .iter()
                 .filter(|replica| lost.contains(&replica.id))
                 .cloned(),
         );
     }
 
     candidates.retain(|replica| {
-        failed_reads
-            .get(&replica.id)
-            .is_none_or(|(at, duration)| *duration < NORMAL_READ_TIME || at.elapsed() >= *duration * BACKOFF_FACTOR)
+        failed_reads.get(&replica.id).is_none_or(|(at, duration)| {
+            *duration < NORMAL_READ_TIME || at.elapsed() >= *duration * BACKOFF_FACTOR
+        })
     });
     candidates.sort_by_key(|replica| failed_reads.get(&replica.id).copied());
     let mut failed_read_time = Duration::ZERO;

@@ -92,7 +92,10 @@ impl JobQueue {
                 .iter()
                 .position(|other| other.id == job.id)
                 .filter(|_| job.urgent);
-            if queued_index.and_then(|at| self.waiting[0].remove(at)).is_some() {
+            if queued_index
+                .and_then(|at| self.waiting[0].remove(at))
+                .is_some()
+            {
                 self.waiting[1].push_back(job);
             }
         } else if self.job_ids.len() < JOBS_MAX {

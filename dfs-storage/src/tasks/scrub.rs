@@ -215,7 +215,8 @@ impl Scrubber {
             .checkpoint
             .pass
             .filter(|pass| pass.cursor.is_some_and(|cursor| id <= cursor));
-        current_pass.map(|pass| pass.started_ns)
+        current_pass
+            .map(|pass| pass.started_ns)
             .or(state.checkpoint.last.map(|pass| pass.started_ns))
             .unwrap_or(0)
     }
@@ -299,7 +300,9 @@ fn load(volume: &Volume, settings: ScrubSettings) -> (ScrubCheckpoint, bool) {
     // volume id, so that nodes started together do not scrub at the same time.
     let half_interval = settings.interval.unwrap_or_default() / 2;
     let stagger_fraction = f64::from(volume.id().as_bytes()[0]) / 256.0;
-    let next_ns = now_ns.saturating_add(nanos(half_interval + half_interval.mul_f64(stagger_fraction)));
+    let next_ns = now_ns.saturating_add(nanos(
+        half_interval + half_interval.mul_f64(stagger_fraction),
+    ));
     (
         ScrubCheckpoint {
             next_ns,
@@ -376,6 +379,9 @@ mod tests {
             scrubber.next_step(now_ns + nanos(DAY) - 1),
             ScrubStep::Sleep(Duration::from_nanos(1))
         );
-        assert_eq!(scrubber.next_step(now_ns + nanos(DAY)), ScrubStep::Read(None));
+        assert_eq!(
+            scrubber.next_step(now_ns + nanos(DAY)),
+            ScrubStep::Read(None)
+        );
     }
 }

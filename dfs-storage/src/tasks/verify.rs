@@ -169,7 +169,10 @@ impl VerifyQueue {
         let mut batch_started_at = Instant::now();
         loop {
             let next = self.queue().next(Instant::now());
-            if next.is_err() || intact.len() >= CONFIRM_BATCH_MAX || batch_started_at.elapsed() >= BATCH_TIME {
+            if next.is_err()
+                || intact.len() >= CONFIRM_BATCH_MAX
+                || batch_started_at.elapsed() >= BATCH_TIME
+            {
                 let batch = std::mem::take(&mut intact);
                 if !batch.is_empty() {
                     node.changes().record_confirmed(batch);
@@ -327,7 +330,10 @@ mod tests {
         let mut attempts = 1;
         loop {
             queue.schedule_retry(id, true, now);
-            let at = queue.next(now).expect_err("the retry is not due yet").expect("a retry is scheduled");
+            let at = queue
+                .next(now)
+                .expect_err("the retry is not due yet")
+                .expect("a retry is scheduled");
             assert_eq!(
                 queue.next(at),
                 Ok((
@@ -357,7 +363,10 @@ mod tests {
         assert!(queue.next(now).is_ok());
         for is_file_error in [true, true, false, false, false, false, false, false, false] {
             queue.schedule_retry(id, is_file_error, now);
-            now = queue.next(now).expect_err("the retry is not due yet").expect("a retry is scheduled");
+            now = queue
+                .next(now)
+                .expect_err("the retry is not due yet")
+                .expect("a retry is scheduled");
             assert_eq!(
                 queue.next(now).expect("due").1.failures > 0,
                 is_file_error,

@@ -67,7 +67,9 @@ async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid) {
             .take()
             .unwrap_or_else(|| probe(&volume, uuid, kind));
         let probe_result = await_probe(probe_task, &mut in_flight).await;
-        let is_healthy = !probe_result.as_ref().is_err_and(ProbeError::is_disk_failure);
+        let is_healthy = !probe_result
+            .as_ref()
+            .is_err_and(ProbeError::is_disk_failure);
         pause = if is_healthy && volume.offline_reason().is_none() {
             PROBE_INTERVAL
         } else {
@@ -217,7 +219,11 @@ async fn delete_duplicates(node: Arc<StorageNode>, recovered_volume: Option<Uuid
     while !last {
         let volumes = node.volumes().clone();
         let after = cursor;
-        let ids = match node.pool().run(move || volumes.ids(after, IDS_PER_LISTING)).await {
+        let ids = match node
+            .pool()
+            .run(move || volumes.ids(after, IDS_PER_LISTING))
+            .await
+        {
             Ok(Ok((ids, is_last))) => {
                 last = is_last;
                 ids

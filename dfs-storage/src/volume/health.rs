@@ -121,7 +121,8 @@ impl VolumeHealth {
                 self.hold_down = HOLD_DOWN.0;
             }
             let too_many_errors = self.error_windows.len() >= BAD_WINDOWS;
-            return too_many_errors.then(|| self.go_offline(now, "it keeps returning I/O errors".into()));
+            return too_many_errors
+                .then(|| self.go_offline(now, "it keeps returning I/O errors".into()));
         }
         let is_steady = now.saturating_duration_since(healthy_since) >= STEADY;
         let in_hold_down = now.saturating_duration_since(self.state_changed_at) < self.hold_down;
@@ -142,7 +143,8 @@ impl VolumeHealth {
         }
         let is_persistent = now.saturating_duration_since(failing_since) >= TOLERANCE
             && self.failed_probes >= FAILED_PROBES;
-        (self.permanent_probes >= PERMANENT_PROBES || is_persistent).then(|| self.go_offline(now, reason))
+        (self.permanent_probes >= PERMANENT_PROBES || is_persistent)
+            .then(|| self.go_offline(now, reason))
     }
 
     fn go_offline(&mut self, now: Instant, reason: String) -> HealthAction {

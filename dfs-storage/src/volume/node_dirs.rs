@@ -180,16 +180,24 @@ impl SystemMounts {
 
     /// Returns the configured mount point above `path` that is not mounted. `current_mount` is the
     /// mount point of the file system that currently contains `path`.
-    fn find_unmounted_ancestor(&self, path: &Path, canonical: &Path, current_mount: Option<&Path>) -> Option<&PathBuf> {
+    fn find_unmounted_ancestor(
+        &self,
+        path: &Path,
+        canonical: &Path,
+        current_mount: Option<&Path>,
+    ) -> Option<&PathBuf> {
         let has_mount = |mount: &Path| self.mounted.iter().any(|mounted| mounted == mount);
         self.configured
             .iter()
             .filter(|mount| mount.parent().is_some())
             .find(|mount| {
                 let is_above = path.starts_with(mount) || canonical.starts_with(mount);
-                let canonical_mount = fs::canonicalize(mount).unwrap_or_else(|_| mount.to_path_buf());
+                let canonical_mount =
+                    fs::canonicalize(mount).unwrap_or_else(|_| mount.to_path_buf());
                 // A file system that is mounted at or below this mount point does not depend on it.
-                let is_needed = current_mount.is_none_or(|current_mount| canonical_mount != current_mount && canonical_mount.starts_with(current_mount));
+                let is_needed = current_mount.is_none_or(|current_mount| {
+                    canonical_mount != current_mount && canonical_mount.starts_with(current_mount)
+                });
                 is_above && is_needed && !has_mount(mount) && !has_mount(&canonical_mount)
             })
     }
@@ -280,7 +288,9 @@ fn check_mount_points(system: &SystemMounts, states: &mut [(PathBuf, DirState)])
         let missing = match &recorded {
             _ if !is_new => None,
             Some(recorded)
-                if current_mount.is_some_and(|current_mount| current_mount != recorded && recorded.starts_with(current_mount)) =>
+                if current_mount.is_some_and(|current_mount| {
+                    current_mount != recorded && recorded.starts_with(current_mount)
+                }) =>
             {
                 Some(recorded)
             }
@@ -464,7 +474,8 @@ mod tests {
     fn no_new_identity_when_all_disks_are_unmounted() {
         let tmp = tempfile::tempdir().expect("tmp");
         let paths = ["a", "b"].map(|name| tmp.path().join(name).join("dfs"));
-        let fstab_mounts: Vec<PathBuf> = ["/".into(), tmp.path().join("a"), tmp.path().join("b")].into();
+        let fstab_mounts: Vec<PathBuf> =
+            ["/".into(), tmp.path().join("a"), tmp.path().join("b")].into();
         let start = |mounted: &[PathBuf]| {
             let system = SystemMounts {
                 configured: fstab_mounts.clone(),

@@ -225,7 +225,12 @@ fn a_chunk_under_another_name_is_corrupt() {
     let engine = open(tmp.path());
     store(&engine, chunk_id(1), &content(100, 1)).expect("stores");
     let target = chunk_file(tmp.path(), chunk_id(2));
-    fs::create_dir_all(target.parent().expect("a chunk file has a parent directory")).expect("mkdir");
+    fs::create_dir_all(
+        target
+            .parent()
+            .expect("a chunk file has a parent directory"),
+    )
+    .expect("mkdir");
     fs::rename(chunk_file(tmp.path(), chunk_id(1)), target).expect("rename");
     assert!(matches!(
         engine.open(chunk_id(2)),

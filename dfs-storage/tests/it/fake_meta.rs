@@ -3,10 +3,14 @@
 use std::{collections::VecDeque, net::SocketAddr, sync::Arc};
 
 use dfs_common::ErrorCode;
-use dfs_proto::{convert::id_bytes, status::RpcError, v1::{
+use dfs_proto::{
+    convert::id_bytes,
+    status::RpcError,
+    v1::{
         self, metadata_service_server::MetadataService,
         metadata_service_server::MetadataServiceServer,
-    }};
+    },
+};
 use dfs_rpc::transport;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::{Request, Response, Status};

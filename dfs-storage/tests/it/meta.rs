@@ -94,7 +94,13 @@ async fn new_node_registers_and_keeps_identity_after_restart() {
         (1, first.incarnation)
     );
     drop(restart_server(&meta, address, dir.path()).await);
-    let again = meta.with(|state| state.registrations.last().cloned().expect("the value is present"));
+    let again = meta.with(|state| {
+        state
+            .registrations
+            .last()
+            .cloned()
+            .expect("the value is present")
+    });
     assert_eq!(again.node_uuid, first.node_uuid);
     assert_ne!(again.incarnation, first.incarnation);
     assert!(!again.cluster_id.is_empty());
@@ -398,7 +404,9 @@ async fn repairs_send_replicas_and_report_results() {
         eventually("reported", || meta.with(|state| done(state, id).is_some())).await;
     }
     for id in [11, 12] {
-        let report = meta.with(|state| done(state, id)).expect("the awaited value is present");
+        let report = meta
+            .with(|state| done(state, id))
+            .expect("the awaited value is present");
         assert!(report.code == 0 && report.target == 2, "{report:?}");
     }
     for (id, code) in [
@@ -406,7 +414,9 @@ async fn repairs_send_replicas_and_report_results() {
         (14, ErrorCode::Indeterminate),
         (15, ErrorCode::ChunkMissing),
     ] {
-        let report = meta.with(|state| done(state, id)).expect("the awaited value is present");
+        let report = meta
+            .with(|state| done(state, id))
+            .expect("the awaited value is present");
         assert!(report.code == code as u32, "{report:?}");
     }
     assert!(target.get(chunk_id(1), 0, 0).await.expect("copied").1 == data);

@@ -14,7 +14,11 @@ use crate::{
 const CHUNKS: u64 = 40;
 
 /// Starts a node with chunks, registered with `meta`.
-async fn start_with_chunks(meta: &FakeMeta, address: std::net::SocketAddr, extra_args: &[&str]) -> TestNode {
+async fn start_with_chunks(
+    meta: &FakeMeta,
+    address: std::net::SocketAddr,
+    extra_args: &[&str],
+) -> TestNode {
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
     let server = StorageServer::start(&config(dir.path(), 1, &address.to_string(), extra_args))
@@ -142,7 +146,10 @@ async fn scheduled_pass_starts_and_pause_survives_restart() {
     let (meta, address) = FakeMeta::start().await;
     let extra_args = ["--scrub-interval", "1s", "--scrub-tranquility", "0"];
     let node = start_with_chunks(&meta, address, &extra_args).await;
-    eventually("two passes are reported", || meta.with(|state| passes(state).len() >= 2)).await;
+    eventually("two passes are reported", || {
+        meta.with(|state| passes(state).len() >= 2)
+    })
+    .await;
     send_command(&meta, 1, v1::ScrubAction::Pause);
     eventually("the pause is persisted", || {
         ScrubCheckpoint::load(node.dir.path()).is_some_and(|checkpoint| checkpoint.paused)
@@ -230,7 +237,8 @@ async fn quarantine_retains_chunks_without_intact_replica() {
         .expect("there is one entry")
         .expect("entry");
     assert!(
-        quarantined_file.file_name()
+        quarantined_file
+            .file_name()
             .to_string_lossy()
             .starts_with(&chunk_id(1).to_string())
     );

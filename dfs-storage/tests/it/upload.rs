@@ -251,7 +251,12 @@ async fn slow_senders_release_memory(memory: &str) {
     let slow = [0, 1, 2, 3, 4, 5].map(|n| {
         let data = content(4 << 20, n);
         let header = a.header(chunk_id(n), &data, &[b.forward()], 2);
-        tokio::spawn(put_slowly(a.channel(), header, data, fast_uploads_done.clone()))
+        tokio::spawn(put_slowly(
+            a.channel(),
+            header,
+            data,
+            fast_uploads_done.clone(),
+        ))
     });
     eventually("all slow uploads have started", || {
         a.tmp_files() == 6 && b.tmp_files() == 6
@@ -270,7 +275,12 @@ async fn slow_senders_release_memory(memory: &str) {
     fast_uploads_done.cancel();
     for upload in slow {
         assert_eq!(
-            upload.await.expect("the task does not panic").expect("stored").stored.len(),
+            upload
+                .await
+                .expect("the task does not panic")
+                .expect("stored")
+                .stored
+                .len(),
             2
         );
     }
@@ -387,7 +397,10 @@ async fn aborted_upload_leaves_no_files() {
         .await;
         if end {
             sender.end();
-            let error = call.await.expect("the task does not panic").expect_err("bytes are missing");
+            let error = call
+                .await
+                .expect("the task does not panic")
+                .expect_err("bytes are missing");
             assert_eq!(error.code, ErrorCode::InvalidArgument);
         } else {
             drop(sender);
@@ -495,7 +508,13 @@ async fn upload_is_idempotent_and_different_content_is_rejected() {
         "no quorum"
     );
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(a.get(id, 0, 0).await.expect("the replica is still readable").1 == data);
+    assert!(
+        a.get(id, 0, 0)
+            .await
+            .expect("the replica is still readable")
+            .1
+            == data
+    );
 }
 
 /// The replica may be the only one left, because the sending node has failed.

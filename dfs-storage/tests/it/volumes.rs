@@ -175,7 +175,10 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
         stored_chunks(&one).is_disjoint(&stored_chunks(&two))
     })
     .await;
-    assert_eq!(stored_chunks(&one).len() + stored_chunks(&two).len(), CHUNKS as usize);
+    assert_eq!(
+        stored_chunks(&one).len() + stored_chunks(&two).len(),
+        CHUNKS as usize
+    );
     eventually("the heartbeat reports both volumes", || {
         let reports_both_volumes = |heartbeat: &v1::HeartbeatRequest| {
             heartbeat.disks.len() == 2 && heartbeat.chunk_count == CHUNKS
@@ -210,7 +213,12 @@ async fn concurrent_writes_of_a_chunk_leave_one_replica() {
         .await
         .expect("open");
     sender.end();
-    let mut responses = MessageReader::new(replicate_task.await.expect("the task does not panic").expect("responds"));
+    let mut responses = MessageReader::new(
+        replicate_task
+            .await
+            .expect("the task does not panic")
+            .expect("responds"),
+    );
     while !stream::read_message::<v1::ReplicateChunkResponse>(&mut responses)
         .await
         .expect("valid response")
@@ -269,7 +277,10 @@ async fn node_with_all_volumes_offline_is_unavailable_and_reports_no_chunks() {
     })
     .await;
     assert_eq!(
-        node.get(chunk_id(1), 0, 0).await.expect_err("no volume is online").code,
+        node.get(chunk_id(1), 0, 0)
+            .await
+            .expect_err("no volume is online")
+            .code,
         ErrorCode::Unavailable
     );
     let put = node
@@ -498,7 +509,8 @@ async fn intact_duplicate_is_reported_after_quarantine() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_hung_disk_can_restart() {
     let (node, config, [one, two]) = start_with_two_volumes().await;
-    let [readable_chunk, blocked_chunk] = [&one, &two].map(|dir| stored_chunks(dir).pop_first().expect("a chunk"));
+    let [readable_chunk, blocked_chunk] =
+        [&one, &two].map(|dir| stored_chunks(dir).pop_first().expect("a chunk"));
     // Opening a FIFO for reading blocks until a writer opens it.
     let pipe = crate::harness::chunk_file(&two, chunk_id(blocked_chunk));
     fs::remove_file(&pipe).expect("remove");
@@ -509,7 +521,11 @@ async fn node_with_hung_disk_can_restart() {
             .expect("mkfifo runs")
             .success()
     );
-    let read = tokio::time::timeout(Duration::from_secs(1), node.get(chunk_id(blocked_chunk), 0, 0)).await;
+    let read = tokio::time::timeout(
+        Duration::from_secs(1),
+        node.get(chunk_id(blocked_chunk), 0, 0),
+    )
+    .await;
     let start_while_running = StorageServer::start(&config).await;
     let TestNode { server, dir, .. } = node;
     server.stop().await;
@@ -537,7 +553,13 @@ async fn node_with_hung_disk_can_restart() {
         server: restart.expect("starts"),
         dir,
     };
-    assert!(node.get(chunk_id(readable_chunk), 0, 0).await.expect("reads").1 == content(70_000, readable_chunk));
+    assert!(
+        node.get(chunk_id(readable_chunk), 0, 0)
+            .await
+            .expect("reads")
+            .1
+            == content(70_000, readable_chunk)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

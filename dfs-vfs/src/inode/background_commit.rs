@@ -5,20 +5,21 @@ use std::time::Duration;
 use super::OpenInode;
 use crate::backend::{Backend, VersionWriter as _};
 
-/// A file is saved in each interval if its last chunk has grown by this part, as its inverse, and otherwise after up to so
-/// many intervals.
+/// A file is saved in each interval if its last chunk has grown by this part, as its inverse, and
+/// otherwise after up to so many intervals.
 const GROWTH_SHARE: u64 = 16;
 const SLOW_FACTOR: u64 = 10;
 
 impl<B: Backend> OpenInode<B> {
-    /// Whether everything unpublished was appended with `O_APPEND`. As on a local disk, such bytes are kept whatever
-    /// becomes of the program: what was there before them is still whole.
+    /// Whether everything unpublished was appended with `O_APPEND`. As on a local disk, such bytes
+    /// are kept whatever becomes of the program: what was there before them is still whole.
     pub(crate) fn is_only_appended(&self) -> bool {
         self.state().is_only_appended()
     }
 
-    /// Whether what was appended should be published now, if this is asked every `interval`. Each time the last chunk is
-    /// stored as a whole, so this happens less often if it has hardly grown, and not if the file was published lately.
+    /// Whether what was appended should be published now, if this is asked every `interval`. Each
+    /// time the last chunk is stored as a whole, so this happens less often if it has hardly grown,
+    /// and not if the file was published lately.
     pub(crate) fn is_due(&self, writer: &B::Writer, interval: Duration) -> bool {
         let state = self.state();
         let size = writer.size();
@@ -40,7 +41,8 @@ impl<B: Backend> OpenInode<B> {
         self.state().is_background_committed = true;
     }
 
-    /// Whether readers expect what a writer appends: it has unpublished changes, or had some until they were saved.
+    /// Whether readers expect what a writer appends: it has unpublished changes, or had some until
+    /// they were saved.
     pub(crate) fn is_growing(&self) -> bool {
         let state = self.state();
         state.is_background_committed || state.is_dirty()

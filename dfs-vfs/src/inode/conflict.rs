@@ -13,8 +13,8 @@ use crate::{
 };
 
 impl<B: Backend> OpenInode<B> {
-    /// Notes that a handle that may write has read `version`, or with `None` through the writer, whose slot the caller
-    /// holds.
+    /// Notes that a handle that may write has read `version`, or with `None` through the writer,
+    /// whose slot the caller holds.
     pub(crate) fn record_read(&self, handle: u64, version: Option<&B::Reader>) {
         let mut state = self.state();
         let version = version.map_or(state.base, |version| Some(reader_version::<B>(version)));
@@ -34,7 +34,8 @@ impl<B: Backend> OpenInode<B> {
     /// Notes that a handle has synced, so that its writes no longer depend on earlier reads.
     ///
     /// # Errors
-    /// A change through the handle has failed; or `ESTALE` if a write was refused since the last time.
+    /// A change through the handle has failed; or `ESTALE` if a write was refused since the last
+    /// time.
     pub(crate) fn on_sync(&self, handle: u64) -> Result<(), Error> {
         self.clear_read(handle);
         let was_refused = self.state().conflicted.remove(&handle);
@@ -56,10 +57,11 @@ impl<B: Backend> OpenInode<B> {
         }
     }
 
-    /// Notes that a change through a handle has failed before any writer took it. The first error is kept.
+    /// Notes that a change through a handle has failed before any writer took it. The first error
+    /// is kept.
     ///
-    /// The handle fails from now on, except after an append: what is appended later does not depend on what is missing,
-    /// and a program that writes a log for months must not lose the rest of it.
+    /// The handle fails from now on, except after an append: what is appended later does not depend
+    /// on what is missing, and a program that writes a log for months must not lose the rest of it.
     pub(crate) fn set_failed(&self, handle: u64, position: WriteOffset, error: &Error) {
         let mut state = self.state();
         if state
@@ -79,7 +81,8 @@ impl<B: Backend> OpenInode<B> {
         }
     }
 
-    /// Whether an append through this handle has failed, and the program has not learned it from fsync(2) or close(2).
+    /// Whether an append through this handle has failed, and the program has not learned it from
+    /// fsync(2) or close(2).
     pub(crate) fn misses_append(&self, handle: u64) -> bool {
         self.state()
             .failed
@@ -87,7 +90,8 @@ impl<B: Backend> OpenInode<B> {
             .is_some_and(|(position, _)| *position == WriteOffset::End)
     }
 
-    /// Like [`Self::check_failed`], for a program that syncs or closes the file. It also learns of a failed append, once.
+    /// Like [`Self::check_failed`], for a program that syncs or closes the file. It also learns of
+    /// a failed append, once.
     fn report_failure(&self, handle: u64) -> Result<(), Error> {
         let mut state = self.state();
         let Some((position, error)) = state.failed.get(&handle).cloned() else {
@@ -99,11 +103,11 @@ impl<B: Backend> OpenInode<B> {
         Err(error)
     }
 
-    /// To be called when a program has taken a lock through a handle that may write. From now on it reads what the last
-    /// holder of the lock has published, and may write what follows from that.
+    /// To be called when a program has taken a lock through a handle that may write. From now on it
+    /// reads what the last holder of the lock has published, and may write what follows from that.
     ///
-    /// With `has_lost_lock` the program believes that it has had another lock all the time, under which it will not read
-    /// again what it has read before.
+    /// With `has_lost_lock` the program believes that it has had another lock all the time, under
+    /// which it will not read again what it has read before.
     ///
     /// # Errors
     /// `ESTALE` if what it has read under the lost lock is outdated.
@@ -128,7 +132,8 @@ impl<B: Backend> OpenInode<B> {
 
     /// Fails if a handle has read another version than the latest one.
     async fn check_latest(&self, backend: &B, handle: u64) -> Result<(), Error> {
-        // Waits for publications of this mount. What was read before becomes the new version with them.
+        // Waits for publications of this mount. What was read before becomes the new version with
+        // them.
         let _slot = self.slot.write().await;
         let Some(read) = self.state().read_versions.get(&handle).copied() else {
             return Ok(());
@@ -170,11 +175,12 @@ impl<B: Backend> OpenInode<B> {
         Ok(())
     }
 
-    /// Like [`Self::begin_change`], for a change through a handle. The caller holds the slot, with a writer in it.
+    /// Like [`Self::begin_change`], for a change through a handle. The caller holds the slot, with
+    /// a writer in it.
     ///
     /// # Errors
-    /// An earlier change through the handle has failed; or `ESTALE` if it has read another version than the one that would
-    /// be changed.
+    /// An earlier change through the handle has failed; or `ESTALE` if it has read another version
+    /// than the one that would be changed.
     pub(crate) fn begin_change_by(
         &self,
         handle: u64,

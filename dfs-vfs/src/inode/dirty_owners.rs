@@ -5,15 +5,16 @@ use std::collections::HashSet;
 
 #[derive(Default)]
 pub(super) struct DirtyOwners {
-    /// Whether the last flush came from a process that was killed. Its changes must not be published when the handle is
-    /// closed.
+    /// Whether the last flush came from a process that was killed. Its changes must not be
+    /// published when the handle is closed.
     was_killed: bool,
-    /// Handles that were flushed by a killed process since the last publication. They may be closed by now.
+    /// Handles that were flushed by a killed process since the last publication. They may be closed
+    /// by now.
     killed: HashSet<u64>,
     /// Open handles through which the content was changed since the last publication.
     changed_by: HashSet<u64>,
-    /// Handles through which the kernel has written stores back that were made through a memory mapping, since their last
-    /// flush. A program may close its descriptor before it stores.
+    /// Handles through which the kernel has written stores back that were made through a memory
+    /// mapping, since their last flush. A program may close its descriptor before it stores.
     stored: HashSet<u64>,
     /// Whether such a handle was closed, but not by a killed process.
     has_live_mmap_writer: bool,
@@ -24,12 +25,14 @@ impl DirtyOwners {
         self.was_killed
     }
 
-    /// Whether only killed processes have left changes. Those who still have the file open may have made others.
+    /// Whether only killed processes have left changes. Those who still have the file open may have
+    /// made others.
     pub(super) fn has_only_killed(&self) -> bool {
         self.was_killed && !self.has_live_mmap_writer
     }
 
-    /// Whether only killed processes have left changes, and nobody who still has the file open has made any.
+    /// Whether only killed processes have left changes, and nobody who still has the file open has
+    /// made any.
     pub(super) fn are_all_killed(&self) -> bool {
         self.has_only_killed() && self.changed_by.is_empty()
     }
@@ -42,19 +45,21 @@ impl DirtyOwners {
         self.stored.insert(handle);
     }
 
-    /// A process closes the file through `handle`. The kernel has written its earlier stores back by now.
+    /// A process closes the file through `handle`. The kernel has written its earlier stores back
+    /// by now.
     pub(super) fn set_flushed(&mut self, handle: u64) {
         self.stored.remove(&handle);
     }
 
-    /// A killed process has closed the file through `handle`, if it had got one. `has_changed` tells whether the unpublished
-    /// changes count as its own.
+    /// A killed process has closed the file through `handle`, if it had got one. `has_changed`
+    /// tells whether the unpublished changes count as its own.
     pub(super) fn set_killed(&mut self, handle: Option<u64>, has_changed: bool) {
         self.was_killed |= has_changed;
         self.killed.extend(handle);
     }
 
-    /// What was changed through `handles` was left by a killed process, although they are still open.
+    /// What was changed through `handles` was left by a killed process, although they are still
+    /// open.
     pub(super) fn abandon_changes(&mut self, handles: &[u64]) {
         self.changed_by.retain(|handle| !handles.contains(handle));
     }

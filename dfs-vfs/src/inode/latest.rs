@@ -15,8 +15,8 @@ use crate::{
 };
 
 impl<B: Backend> OpenInode<B> {
-    /// Opens the published version, and returns it with the current attributes; `None` if there is none. If it is open
-    /// already, only the attributes are fetched.
+    /// Opens the published version, and returns it with the current attributes; `None` if there is
+    /// none. If it is open already, only the attributes are fetched.
     pub(crate) async fn open_latest(
         &self,
         backend: &B,
@@ -46,8 +46,8 @@ impl<B: Backend> OpenInode<B> {
         }
     }
 
-    /// Lets later readers of the same version share `reader`. Returns the one to use, because several calls may have
-    /// opened the version at the same time.
+    /// Lets later readers of the same version share `reader`. Returns the one to use, because
+    /// several calls may have opened the version at the same time.
     pub(crate) fn join(&self, reader: B::Reader) -> Arc<B::Reader> {
         let mut latest = self.latest.lock();
         let same = latest

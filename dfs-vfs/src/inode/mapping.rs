@@ -4,7 +4,8 @@
 pub(super) struct MmapState {
     /// Whether a program has mapped the file through a handle that may write.
     pub(super) is_mapped: bool,
-    /// The size before the file was extended without writing, as programs do before they write through a memory mapping.
+    /// The size before the file was extended without writing, as programs do before they write
+    /// through a memory mapping.
     pub(super) extended_from: Option<u64>,
     /// Page faults of handles that do not share the readers' cached version.
     pub(super) foreign_faults: i64,

@@ -19,7 +19,8 @@ fn is_expired_clean<W: VersionWriter>(writer: &W) -> bool {
     writer.is_session_expired() && !writer.is_dirty() && writer.failure().is_none()
 }
 
-/// Whether the next change may be lost: the session may have ended unnoticed, while there is nothing unpublished yet.
+/// Whether the next change may be lost: the session may have ended unnoticed, while there is
+/// nothing unpublished yet.
 fn lease_may_be_expired<W: VersionWriter>(writer: &W) -> bool {
     !writer.is_dirty() && writer.session_may_be_expired()
 }
@@ -44,7 +45,8 @@ impl<B: Backend> OpenInode<B> {
         Ok(slot.downgrade())
     }
 
-    /// To be called before a change, so that a writer whose session has ended while the machine slept is replaced first.
+    /// To be called before a change, so that a writer whose session has ended while the machine
+    /// slept is replaced first.
     async fn verify_session(&self) {
         if let Some(writer) = self
             .writer_now()
@@ -74,8 +76,8 @@ impl<B: Backend> OpenInode<B> {
         Ok(slot.downgrade())
     }
 
-    /// Makes sure that there is a writer. A spent one is replaced by a writer that starts from the latest version, so
-    /// that programs do not notice that the machine was suspended or offline.
+    /// Makes sure that there is a writer. A spent one is replaced by a writer that starts from the
+    /// latest version, so that programs do not notice that the machine was suspended or offline.
     async fn fill(&self, slot: &mut WriterSlot<B::Writer>, backend: &B) -> Result<(), Error> {
         let spent = slot
             .as_ref()
@@ -102,8 +104,8 @@ impl<B: Backend> OpenInode<B> {
         Ok(())
     }
 
-    /// Announces the writer to the cluster if the file is still open for writing. The cluster then keeps the file if
-    /// its name is removed.
+    /// Announces the writer to the cluster if the file is still open for writing. The cluster then
+    /// keeps the file if its name is removed.
     pub(crate) async fn acquire_lease(&self, backend: &B) -> Result<(), Error> {
         let mut slot = self.slot.read().await;
         if slot
@@ -122,19 +124,22 @@ impl<B: Backend> OpenInode<B> {
         Ok(writer.acquire_lease().await?)
     }
 
-    /// To be called when the file is opened for writing, because the new handle has to see the latest published content
-    /// of any mount. A writer without changes is replaced by one that starts from the latest version, and so is one whose
-    /// changes were left by a killed process: the version in which it made them is outdated. The new writer is opened
-    /// before the old one ends, so that the cluster keeps the file all the time.
+    /// To be called when the file is opened for writing, because the new handle has to see the
+    /// latest published content of any mount. A writer without changes is replaced by one that
+    /// starts from the latest version, and so is one whose changes were left by a killed process:
+    /// the version in which it made them is outdated. The new writer is opened before the old one
+    /// ends, so that the cluster keeps the file all the time.
     pub(crate) async fn renew(&self, backend: &B) -> Result<(), Error> {
         self.renew_unless(backend, |_| true).await
     }
 
-    /// Like [`Self::renew`], for a program that has locked the file. It gets the latest version even if a killed process
-    /// has changed that one. Such changes may be half done, and what would repair them, like the journal of a database, is
-    /// gone unless it was synced. But each unlock publishes, so the latest version is whole.
+    /// Like [`Self::renew`], for a program that has locked the file. It gets the latest version
+    /// even if a killed process has changed that one. Such changes may be half done, and what would
+    /// repair them, like the journal of a database, is gone unless it was synced. But each unlock
+    /// publishes, so the latest version is whole.
     pub(super) async fn renew_locked(&self, backend: &B) -> Result<(), Error> {
-        // What is written through a memory mapping counts as written through the handle that was mapped last, whoever did it.
+        // What is written through a memory mapping counts as written through the handle that was
+        // mapped last, whoever did it.
         self.renew_unless(backend, |writer| !writer.is_dirty() || self.is_mapped())
             .await
     }
@@ -179,7 +184,8 @@ impl<B: Backend> OpenInode<B> {
         let later = next.attr().await;
         let mut slot = self.slot.write().await;
         let is_same = slot.as_ref().is_some_and(|now| Arc::ptr_eq(now, &writer));
-        // Somebody may have written in the meantime, and perhaps published it, or has replaced the writer already.
+        // Somebody may have written in the meantime, and perhaps published it, or has replaced the
+        // writer already.
         if is_same && !has_changes() && writer.attr().await.file_id == version {
             self.install(&mut slot, next).await?;
             self.state().forget_changes();
@@ -200,7 +206,8 @@ impl<B: Backend> OpenInode<B> {
         self.state().owners.was_killed()
     }
 
-    /// Notes that what was changed through `handles` was left by a killed process, although they are still open.
+    /// Notes that what was changed through `handles` was left by a killed process, although they
+    /// are still open.
     pub(crate) fn abandon_changes(&self, handles: &[u64]) {
         self.state().owners.abandon_changes(handles);
     }
@@ -215,7 +222,8 @@ impl<B: Backend> OpenInode<B> {
         self.state().writer.clone()
     }
 
-    /// The writer, if it has published `version` or started from it, and has truncated nothing since.
+    /// The writer, if it has published `version` or started from it, and has truncated nothing
+    /// since.
     pub(crate) fn writer_extending(&self, version: FileId) -> WriterSlot<B::Writer> {
         let state = self.state();
         // The answer to a save may be late or lost, while the cluster already has the new version.
@@ -234,8 +242,8 @@ impl<B: Backend> OpenInode<B> {
             .filter(|_| !self.is_left_by_killed() && !self.state().is_rewritten)
     }
 
-    /// The writer, if a program writes through a memory mapping, or is about to. The kernel keeps what is written there
-    /// only while it believes that the file is long enough.
+    /// The writer, if a program writes through a memory mapping, or is about to. The kernel keeps
+    /// what is written there only while it believes that the file is long enough.
     pub(crate) fn mapped_writer(&self) -> WriterSlot<B::Writer> {
         let state = self.state();
         // A writer that has failed or ended cannot be read.
@@ -256,11 +264,12 @@ impl<B: Backend> OpenInode<B> {
         self.state().mapping.is_mapped = true;
     }
 
-    /// Counts a page that the kernel has read for a handle whose version differs from the cached one. Returns whether it is
-    /// the first.
+    /// Counts a page that the kernel has read for a handle whose version differs from the cached
+    /// one. Returns whether it is the first.
     ///
-    /// Counting makes the kernel drop pages. So nothing is counted while a program writes through a mapping: a page that is
-    /// dropped between two of its stores would come back without the first one.
+    /// Counting makes the kernel drop pages. So nothing is counted while a program writes through a
+    /// mapping: a page that is dropped between two of its stores would come back without the first
+    /// one.
     pub(crate) fn foreign_fault(&self) -> bool {
         let mut state = self.state();
         state.mapping.foreign_faults += i64::from(!state.mapping.is_mapped);
@@ -277,7 +286,8 @@ impl<B: Backend> OpenInode<B> {
         self.state().mapping.extended_from.get_or_insert(size);
     }
 
-    /// Notes that the file was written up to its end without a mapping. So it was not extended for a mapping.
+    /// Notes that the file was written up to its end without a mapping. So it was not extended for
+    /// a mapping.
     pub(crate) fn on_write_to_end(&self) {
         self.state().mapping.extended_from = None;
     }
@@ -323,7 +333,8 @@ impl<B: Backend> OpenInode<B> {
     pub(crate) async fn truncate_at_open(&self, backend: &B) -> Result<(), Error> {
         self.verify_session().await;
         let mut slot = self.slot.write().await;
-        // A writer that cannot write any more is replaced, unless it has changes that this truncation does not discard.
+        // A writer that cannot write any more is replaced, unless it has changes that this
+        // truncation does not discard.
         let can_write = |writer: &&Arc<B::Writer>| {
             (writer.is_dirty() || !writer.is_session_expired()) && !self.has_lost_all(writer)
         };
@@ -351,7 +362,8 @@ impl<B: Backend> OpenInode<B> {
     pub(crate) async fn install_new(&self, writer: B::Writer, attr: Attr) -> Result<(), Error> {
         let mut slot = self.slot.write().await;
         if slot.is_some() || self.state().write_handles > 1 {
-            // The answer to the creation was late. Somebody has found the new file in the meantime, and writes it.
+            // The answer to the creation was late. Somebody has found the new file in the meantime,
+            // and writes it.
             return Ok(());
         }
         self.install(&mut slot, writer).await?;
@@ -411,8 +423,8 @@ impl<B: Backend> OpenInode<B> {
         !std::mem::replace(&mut self.state().is_failure_counted, true)
     }
 
-    /// Changes the size, through `handle` or by path. Fails if the program got an early answer while this waited for
-    /// other operations.
+    /// Changes the size, through `handle` or by path. Fails if the program got an early answer
+    /// while this waited for other operations.
     pub(crate) async fn truncate(
         &self,
         backend: &B,
@@ -437,7 +449,8 @@ impl<B: Backend> OpenInode<B> {
         }
         let writer = slot.as_ref().expect("one was there or was put in");
         match handle {
-            // Nothing is left with which new bytes could be mixed, and nothing of a write that was refused would be left.
+            // Nothing is left with which new bytes could be mixed, and nothing of a write that was
+            // refused would be left.
             Some(handle) if size == 0 => _ = self.on_sync(handle),
             Some(handle) => {
                 self.check_failed(handle)?;

@@ -171,7 +171,8 @@ async fn readdir_cache_hits_once_and_only_under_lease() {
     listed().await;
     mount.fs.cache().renew(std::time::Instant::now());
     listed().await;
-    // Changes of the other mount are not reported here, so outdated answers show what comes from the cache.
+    // Changes of the other mount are not reported here, so outdated answers show what comes from
+    // the cache.
     for name in ["a", "b", "c", "d"] {
         other
             .fs
@@ -208,7 +209,8 @@ async fn listing_resumes_after_kernel_cached_entries() {
     let (_, offset) = list(&mount, first, 0, 7).await;
     let (_, end) = list(&mount, first, offset, usize::MAX).await;
     mount.fs.releasedir(first);
-    // From its cache, the kernel shows entries up to "n4", and they are removed. Then it loses the cache.
+    // From its cache, the kernel shows entries up to "n4", and they are removed. Then it loses the
+    // cache.
     let (second, listing) = opendir(&mount);
     assert_eq!(listing, ListingCacheMode::Keep);
     for index in 0..5 {
@@ -235,8 +237,8 @@ async fn listing_resumes_after_kernel_cached_entries() {
     );
 }
 
-/// Reads half of a directory and removes what was read. Returns the mount as served by the next process, the open
-/// directory, and the offsets of the next entry and of the end.
+/// Reads half of a directory and removes what was read. Returns the mount as served by the next
+/// process, the open directory, and the offsets of the next entry and of the end.
 async fn taken_over(is_orderly: bool) -> (Mount, u64, u64, u64) {
     let ledger = RecordFile::new().expect("memory");
     let mut mount = Mount::new();

@@ -147,7 +147,8 @@ async fn a_version_is_opened_once_for_all_its_readers() {
     let again = mount.open(ino, READ).await;
     assert_eq!(opened(), 1);
     mount.close(again.handle).await;
-    // Whoever still reads the old version keeps the page cache from the others, but not what they have in common.
+    // Whoever still reads the old version keeps the page cache from the others, but not what they
+    // have in common.
     other.replace(ino, "two").await;
     let direct = [mount.open(ino, READ).await, mount.open(ino, READ).await];
     assert_eq!(opened(), 2);

@@ -318,7 +318,8 @@ async fn next_lock_holder_does_not_see_killed_process_data() {
             .get(ino)
             .expect("open")
             .set_killed(Some(killed));
-        // Record locks end when the process closes the file, the others when the handle is released.
+        // Record locks end when the process closes the file, the others when the handle is
+        // released.
         match class {
             LockClass::Record => mount.fs.unlock_records(ino, 7).await,
             LockClass::Flock => mount.fs.unlock_handle(killed).await,
@@ -333,7 +334,8 @@ async fn next_lock_holder_does_not_see_killed_process_data() {
             .expect("unlocked");
         assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"one"[..]));
     }
-    // The parent of a killed process has written through the same handle, without a lock. That is kept.
+    // The parent of a killed process has written through the same handle, without a lock. That is
+    // kept.
     let shared = mount.open(ino, libc::O_RDWR).await.handle;
     write(shared, 6, "O").await;
     lock(shared, LockClass::Record, 7).await;

@@ -12,7 +12,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget};
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::{bytes, pluralize, escape},
+    format::{bytes, escape, pluralize},
     path::{cluster_path, join_path, parent_and_name},
 };
 
@@ -69,7 +69,9 @@ pub(super) fn clone(context: &Context, args: &CloneArgs) -> Result<(), CliError>
         };
         let progress = |stats: CloneStats| bar.set_message(summary(stats));
         match clone_tree(dfs, &attr, parent.ino, &name, progress).await {
-            Err(error) if error.code() == ErrorCode::AlreadyExists => Err(already_exists_error(&to)),
+            Err(error) if error.code() == ErrorCode::AlreadyExists => {
+                Err(already_exists_error(&to))
+            }
             outcome => outcome.context("cannot clone to", &to),
         }
     });
@@ -95,7 +97,10 @@ fn summary(stats: CloneStats) -> String {
         pluralize(stats.directories, "directory")
     );
     if stats.others > 0 {
-        text.push_str(&format!(", plus {}", pluralize(stats.others, "special file")));
+        text.push_str(&format!(
+            ", plus {}",
+            pluralize(stats.others, "special file")
+        ));
     }
     text.push_str(&format!("; {} shared", bytes(stats.shared_bytes)));
     if stats.copied_bytes > 0 {

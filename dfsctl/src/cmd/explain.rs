@@ -31,7 +31,7 @@ use crate::{
     context::{Context, PathContext},
     error::CliError,
     format::format_duration_ms,
-    format::{Align, Table, bytes, pluralize, pluralize_with_verb, escape, format_utc, hex},
+    format::{Align, Table, bytes, escape, format_utc, hex, pluralize, pluralize_with_verb},
     json::NameField,
     path::cluster_path,
     status::{ClusterStatus, StorageNodeStatus, state_name},
@@ -267,7 +267,8 @@ impl FileDiagnosis {
         let absolute = [b"/", &diagnosis.path[..]].concat();
         // Only the content of a file with several names may be listed under another path.
         let hard_linked_ino = Some(diagnosis.attr.ino).filter(|_| diagnosis.attr.nlink > 1);
-        diagnosis.earlier_versions = trash::earlier_versions(dfs, &absolute, hard_linked_ino, EARLIER_MAX).await?;
+        diagnosis.earlier_versions =
+            trash::earlier_versions(dfs, &absolute, hard_linked_ino, EARLIER_MAX).await?;
         let earlier = diagnosis
             .earlier_versions
             .iter()
@@ -319,7 +320,8 @@ impl FileDiagnosis {
         let read_times: BTreeMap<NodeId, Duration> =
             fsck.read_latencies(&layout).await?.into_iter().collect();
         self.layout = Some(layout);
-        let verified: BTreeMap<NodeId, i64> = fsck.oldest_verification_times().into_iter().collect();
+        let verified: BTreeMap<NodeId, i64> =
+            fsck.oldest_verification_times().into_iter().collect();
         for node in &status.nodes {
             let id = NodeId(node.id);
             if let Some(replicas) = replica_counts.get(&id) {
@@ -668,7 +670,10 @@ impl FileDiagnosis {
             ("LAST VERIFIED (UTC)", Align::Left),
         ]);
         let time = |latency: &Option<Duration>| {
-            latency.map_or_else(|| "-".into(), |latency| format!("{:.1} ms", millis(latency)))
+            latency.map_or_else(
+                || "-".into(),
+                |latency| format!("{:.1} ms", millis(latency)),
+            )
         };
         for ReplicaNode {
             node,
@@ -707,14 +712,17 @@ impl FileDiagnosis {
             .file_id
             .as_ref()
             .map_or(&[][..], |id| id.as_bytes());
-        let earlier = self.earlier_versions.iter().map(|entry| EarlierVersionJson {
-            file_id: hex(&entry.file_id),
-            size: entry.size,
-            reason: trash::reason(entry),
-            at_ns: entry.at_ns,
-            expires_ns: entry.expires_ns,
-            readers: self.readers_of(&entry.file_id).collect(),
-        });
+        let earlier = self
+            .earlier_versions
+            .iter()
+            .map(|entry| EarlierVersionJson {
+                file_id: hex(&entry.file_id),
+                size: entry.size,
+                reason: trash::reason(entry),
+                at_ns: entry.at_ns,
+                expires_ns: entry.expires_ns,
+                readers: self.readers_of(&entry.file_id).collect(),
+            });
         let nodes = self.nodes.iter().map(|entry| ReplicaNodeJson {
             node: &entry.node.name,
             state: state_name(entry.node.state).to_owned(),

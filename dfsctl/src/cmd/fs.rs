@@ -96,7 +96,9 @@ pub(super) async fn create_dir_all(
         prefix.extend_from_slice(name);
         let (mode, (uid, gid)) = access(&prefix);
         let found = match dfs.mkdir(parent_ino, name, mode, uid, gid).await {
-            Err(error) if error.code() == ErrorCode::AlreadyExists => dfs.lookup(parent_ino, name).await,
+            Err(error) if error.code() == ErrorCode::AlreadyExists => {
+                dfs.lookup(parent_ino, name).await
+            }
             result => result,
         };
         let found = found.context("cannot create", &path)?;
@@ -246,7 +248,8 @@ pub(super) fn mv(context: &Context, args: &MvArgs) -> Result<(), CliError> {
     let source = cluster_path(&args.source)?;
     let to = cluster_path(&args.destination)?;
     // `mv f dir/` moves into the directory, which must exist.
-    let has_trailing_slash = args.destination.as_bytes().ends_with(b"/") && !args.no_target_directory;
+    let has_trailing_slash =
+        args.destination.as_bytes().ends_with(b"/") && !args.no_target_directory;
     context.with_client(async |dfs| {
         let from = dfs
             .resolve(&from_parent)
@@ -259,7 +262,10 @@ pub(super) fn mv(context: &Context, args: &MvArgs) -> Result<(), CliError> {
             Err(error) if error.code() != ErrorCode::NotFound || has_trailing_slash => {
                 return Err(error).context("cannot move into", &to);
             }
-            Ok(attr) if has_trailing_slash || attr.kind == FileKind::Symlink && !args.no_target_directory => {
+            Ok(attr)
+                if has_trailing_slash
+                    || attr.kind == FileKind::Symlink && !args.no_target_directory =>
+            {
                 let description = if attr.kind == FileKind::Symlink {
                     "a symbolic link, which is not followed (-T replaces it)"
                 } else {

@@ -20,7 +20,7 @@ use serde::Serialize;
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::{bytes, pluralize, pluralize_with_verb, escape},
+    format::{bytes, escape, pluralize, pluralize_with_verb},
     json::NameField,
     path::cluster_path,
 };
@@ -95,7 +95,10 @@ impl FsckTotals {
         let unreachable = fsck.unreachable();
         let names: Vec<_> = unreachable.iter().map(|(name, ..)| name.as_str()).collect();
         if self.lost > 0 {
-            let message = format!("{} lost (no good replica)", pluralize_with_verb(self.lost, "chunk"));
+            let message = format!(
+                "{} lost (no good replica)",
+                pluralize_with_verb(self.lost, "chunk")
+            );
             return Err(CliError::damaged(message).hint(
                 "bring the failed storage nodes or disks back online, or restore these files \
                  from a backup",

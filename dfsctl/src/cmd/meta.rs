@@ -33,7 +33,7 @@ use serde_json::json;
 use crate::{
     context::Context,
     error::CliError,
-    format::{Align, Table, bytes, pluralize, escape, hex},
+    format::{Align, Table, bytes, escape, hex, pluralize},
     help::examples,
 };
 

@@ -32,7 +32,7 @@ use tokio::{
 use crate::{
     context::Context,
     error::CliError,
-    format::{Align, Table, bytes, pluralize, format_utc},
+    format::{Align, Table, bytes, format_utc, pluralize},
     help::examples,
 };
 
@@ -203,10 +203,11 @@ fn find_mounts(path: Option<&Path>) -> Result<Vec<MountEntry>, CliError> {
         // If several file systems are mounted on a path, only the last one is visible.
         all.drain(..all.len().saturating_sub(1));
         if all.is_empty() {
-            return Err(
-                CliError::not_found(format!("{} is not a dfs mount", absolute_path.display()))
-                    .hint("use the path that `dfsctl mount list` shows"),
-            );
+            return Err(CliError::not_found(format!(
+                "{} is not a dfs mount",
+                absolute_path.display()
+            ))
+            .hint("use the path that `dfsctl mount list` shows"));
         }
     }
     let mut seen = std::collections::BTreeSet::new();
@@ -281,12 +282,10 @@ async fn try_request<T: DeserializeOwned>(
 }
 
 async fn state(dirs: &[PathBuf], mount: &MountEntry) -> MountState {
-    send_request(dirs, mount, STATUS_REQUEST)
-        .await
-        .map_or_else(
-            |state| state,
-            |report| MountState::Responding(Box::new(report)),
-        )
+    send_request(dirs, mount, STATUS_REQUEST).await.map_or_else(
+        |state| state,
+        |report| MountState::Responding(Box::new(report)),
+    )
 }
 
 fn states(

@@ -20,7 +20,7 @@ use serde::Serialize;
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::{Align, Table, bytes, pluralize, escape},
+    format::{Align, Table, bytes, escape, pluralize},
     json::{ArrayWriter, NameField},
     output::Output,
     path::cluster_path,
@@ -109,7 +109,9 @@ impl DirPrinter {
 
     async fn print(&mut self, dfs: &Client, entries: &[DirEntry]) -> Result<(), CliError> {
         match self {
-            Self::Short(out) => out.lines(&entries.iter().map(format_short_entry).collect::<Vec<_>>()),
+            Self::Short(out) => {
+                out.lines(&entries.iter().map(format_short_entry).collect::<Vec<_>>())
+            }
             Self::Long(out) => out.lines(&long_lines(dfs, entries).await?),
             Self::Json(array) => {
                 let mut elements = Vec::with_capacity(entries.len());

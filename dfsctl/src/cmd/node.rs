@@ -17,7 +17,7 @@ use serde::Serialize;
 use crate::{
     context::Context,
     error::CliError,
-    format::{bytes, pluralize, escape, format_utc},
+    format::{bytes, escape, format_utc, pluralize},
     help::examples,
     json::NameListField,
     status,
@@ -135,8 +135,8 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
             ..args.selector.request(NodeAction::Remove)
         },
     };
-    let response =
-        context.with_client(async |dfs| Ok(dfs.admin().set_admin_state(request.clone()).await?))?;
+    let response = context
+        .with_client(async |dfs| Ok(dfs.admin().set_admin_state(request.clone()).await?))?;
     if context.out.json {
         context
             .out
@@ -284,7 +284,12 @@ fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> 
                 .map(|reason| format!("  ! the drain is blocked: {reason}")),
         );
     }
-    lines.extend(response.warnings.iter().map(|warning| format!("  ! {warning}")));
+    lines.extend(
+        response
+            .warnings
+            .iter()
+            .map(|warning| format!("  ! {warning}")),
+    );
     // With --force, the blockers describe what was lost.
     if request.action() == NodeAction::Remove && (request.dry_run || response.applied) {
         let subject = if response.applied {

@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::{
     context::Context,
     error::CliError,
-    format::{Align, Table, bytes, pluralize, escape, format_utc},
+    format::{Align, Table, bytes, escape, format_utc, pluralize},
     help::examples,
     status::MisplacedChunks,
 };

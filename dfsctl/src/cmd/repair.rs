@@ -25,7 +25,7 @@ use crate::{
     context::{Context, PathContext},
     error::CliError,
     format::format_duration_ms,
-    format::{Align, Table, bytes, pluralize, pluralize_with_verb, escape, hex},
+    format::{Align, Table, bytes, escape, hex, pluralize, pluralize_with_verb},
     help::examples,
     json::NameField,
     path::cluster_path,
@@ -255,7 +255,9 @@ fn headline(progress: &v1::RepairProgress) -> String {
             progress.chunks_per_s,
             format_duration_ms(eta)
         ),
-        None => format!("{missing_text}, but no repair is running; `dfsctl repair queue` shows why"),
+        None => {
+            format!("{missing_text}, but no repair is running; `dfsctl repair queue` shows why")
+        }
     }
 }
 

@@ -104,7 +104,10 @@ fn set(context: &Context, args: &SetArgs) -> Result<(), CliError> {
             )
             .await?;
         }
-        Ok((old_replication, dfs.admin().set_replication(request(false)).await?))
+        Ok((
+            old_replication,
+            dfs.admin().set_replication(request(false)).await?,
+        ))
     })?;
     if context.out.json {
         return context.out.print_json(&response);
@@ -117,7 +120,12 @@ fn set(context: &Context, args: &SetArgs) -> Result<(), CliError> {
             bytes(response.free_bytes)
         ));
     }
-    lines.extend(response.warnings.iter().map(|warning| format!("  ! {warning}")));
+    lines.extend(
+        response
+            .warnings
+            .iter()
+            .map(|warning| format!("  ! {warning}")),
+    );
     if dry_run {
         lines.push("nothing was changed".to_owned());
     } else if replicas > old_replication {

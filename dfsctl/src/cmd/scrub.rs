@@ -25,7 +25,7 @@ use crate::{
     context::Context,
     error::CliError,
     format::format_duration_ms,
-    format::{Align, Table, bytes, pluralize, pluralize_with_verb, escape, format_utc},
+    format::{Align, Table, bytes, escape, format_utc, pluralize, pluralize_with_verb},
     help::examples,
 };
 
@@ -390,7 +390,10 @@ async fn send_command(
         }
         // A new leader does not know the command, so it is resent to the remaining nodes. A new
         // leader assigns larger ids.
-        if remaining.iter().all(|node| node.pending_command != pending_command_id) {
+        if remaining
+            .iter()
+            .all(|node| node.pending_command != pending_command_id)
+        {
             let waiting: Vec<u32> = remaining.iter().map(|node| node.id).collect();
             pending_command_id = dfs.admin().control_scrub(action, &waiting).await?;
         }

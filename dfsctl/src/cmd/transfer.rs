@@ -120,9 +120,9 @@ pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliErro
     if args.resume && uploaded.reused_chunks > 0 {
         let reused = bytes(uploaded.reused_bytes);
         let sent = bytes(uploaded.sent_bytes);
-        context
-            .out
-            .note(format!("resumed the upload: reused {reused} and sent {sent}"));
+        context.out.note(format!(
+            "resumed the upload: reused {reused} and sent {sent}"
+        ));
     }
     print_transfer_result(context.out, "uploaded", &remote, &uploaded.attr)
 }
@@ -192,7 +192,12 @@ fn manifest_dir(context: &Context) -> Result<PathBuf, CliError> {
         .ok_or_else(|| CliError::usage(message).hint("specify --manifest-dir DIR"))
 }
 
-fn print_transfer_result(out: Output, verb: &str, path: &[u8], attr: &Attr) -> Result<(), CliError> {
+fn print_transfer_result(
+    out: Output,
+    verb: &str,
+    path: &[u8],
+    attr: &Attr,
+) -> Result<(), CliError> {
     if out.json {
         return out.print_json(&FileJson::new(path, attr));
     }

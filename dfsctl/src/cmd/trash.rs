@@ -35,7 +35,7 @@ use crate::{
     context::{Context, PathContext, apply_umask, owner},
     error::CliError,
     exit::ExitStatus,
-    format::{bytes, pluralize, pluralize_with_verb, escape, hex},
+    format::{bytes, escape, hex, pluralize, pluralize_with_verb},
     help::examples,
     json::{ArrayWriter, NameField},
     output::Output,
@@ -322,7 +322,11 @@ fn restore(context: &Context, args: &RestoreArgs) -> Result<(), CliError> {
         Ok((vec![(entry, to)], vec![]))
     })?;
     report_restored(context, args, &restored_files, &skipped)?;
-    if (args.recursive || args.parents) && restored_files.iter().any(|(entry, _)| !is_owned_by_caller(entry)) {
+    if (args.recursive || args.parents)
+        && restored_files
+            .iter()
+            .any(|(entry, _)| !is_owned_by_caller(entry))
+    {
         context.out.note(
             "recreated directories are accessible only to the owner of their files; check \
              their permissions",
@@ -366,9 +370,10 @@ fn report_restored(
         return Ok(());
     }
     if args.recursive {
-        return context
-            .out
-            .line(format!("restored {}", pluralize(restored_files.len() as u64, "file")));
+        return context.out.line(format!(
+            "restored {}",
+            pluralize(restored_files.len() as u64, "file")
+        ));
     }
     restored_files.iter().try_for_each(|(entry, to)| {
         let at = format_utc(entry.at_ns);
@@ -390,8 +395,12 @@ fn warn_skipped(context: &Context, skipped: &[(OsString, CliError)]) {
 
 /// Finds an entry by id, or the newest one of the file at a path.
 async fn find(dfs: &Client, path_or_id: &OsStr) -> Result<TrashEntry, CliError> {
-    let not_found_error =
-        || CliError::not_found(format!("{} is not in the trash", escape(path_or_id.as_bytes())));
+    let not_found_error = || {
+        CliError::not_found(format!(
+            "{} is not in the trash",
+            escape(path_or_id.as_bytes())
+        ))
+    };
     if let Some(id) = path_or_id
         .to_str()
         .filter(|text| !text.starts_with('/'))
@@ -528,7 +537,10 @@ async fn restore_one(
             if error.code() == ErrorCode::NotFound
                 && let Some(ownership) = parents =>
         {
-            create_dir_all(dfs, OsStr::from_bytes(&parent), |dir| ownership.mode_and_owner(dir)).await?;
+            create_dir_all(dfs, OsStr::from_bytes(&parent), |dir| {
+                ownership.mode_and_owner(dir)
+            })
+            .await?;
             dfs.resolve(&parent).await.context("cannot find", &parent)?
         }
         Err(error) if error.code() == ErrorCode::NotFound => {
@@ -565,7 +577,8 @@ type RestoreOutcome = (Vec<(TrashEntry, OsString)>, Vec<(OsString, CliError)>);
 fn has_descendants(entry: &TrashEntry, sorted_entries: &[TrashEntry]) -> bool {
     let below = [&entry.path[..], b"/"].concat();
     let next = sorted_entries.partition_point(|other| other.path < below);
-    sorted_entries.get(next)
+    sorted_entries
+        .get(next)
         .is_some_and(|other| other.path.starts_with(&below))
 }
 
@@ -852,7 +865,10 @@ mod tests {
             ..DirOwnership::of_parent(b"srv/a/f", &entry("f", 7))
         };
         assert_eq!(
-            [single.mode_and_owner(b"srv"), single.mode_and_owner(b"srv/a")],
+            [
+                single.mode_and_owner(b"srv"),
+                single.mode_and_owner(b"srv/a")
+            ],
             [(mode, own), (0o700, (7, 7))]
         );
     }

@@ -59,7 +59,9 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
                     let status = ClusterStatus::new(wire);
                     let first_response_at = *first.get_or_insert_with(Instant::now);
                     let replicating_chunks = status.chunks.unwrap_or_default().replicating;
-                    if status.healthy && (replicating_chunks == 0 || first_response_at.elapsed() >= REPLICATION_WAIT_MAX)
+                    if status.healthy
+                        && (replicating_chunks == 0
+                            || first_response_at.elapsed() >= REPLICATION_WAIT_MAX)
                     {
                         return Ok((Some(status), None));
                     }
@@ -103,9 +105,11 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
     match failure {
         Some(failure) => Err(failure),
         None if context.out.json || context.out.quiet => Ok(()),
-        None => context
-            .out
-            .lines(&last_status.map(|status| status.summary()).unwrap_or_default()),
+        None => context.out.lines(
+            &last_status
+                .map(|status| status.summary())
+                .unwrap_or_default(),
+        ),
     }
 }
 

@@ -3,7 +3,7 @@
 use dfs_proto::v1;
 use serde::{Serialize, Serializer};
 
-use crate::format::{bytes, pluralize, hex, format_duration_ms};
+use crate::format::{bytes, format_duration_ms, hex, pluralize};
 
 /// A storage node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -22,7 +22,8 @@ pub struct StorageNodeStatus {
     /// The admin state: `in service`, `draining`, `drained`, `maintenance`.
     #[serde(serialize_with = "serialize_admin")]
     pub admin: v1::AdminState,
-    /// When the maintenance ends, in nanoseconds since the Unix epoch; 0 if the node is not in maintenance.
+    /// When the maintenance ends, in nanoseconds since the Unix epoch; 0 if the node is not in
+    /// maintenance.
     pub maintenance_until_ns: i64,
     /// While the node is draining: chunks that still have too few replicas elsewhere.
     pub drain_remaining_chunks: u64,

@@ -100,13 +100,16 @@ impl From<v1::ReclaimableSpace> for ReclaimableSpace {
     fn from(wire: v1::ReclaimableSpace) -> Self {
         let trash_chunks = wire.trash_chunks.unwrap_or_default();
         let pinned = wire.pinned.unwrap_or_default();
-        let pending_deletes = wire.pending_deletes.into_iter().map(|deletes| PendingDeletes {
-            state: dfs_proto::convert::state(deletes.state)
-                .map_or_else(|_| "unknown".into(), |state| state.to_string()),
-            node: deletes.node,
-            replicas: deletes.replicas,
-            bytes: deletes.bytes,
-        });
+        let pending_deletes = wire
+            .pending_deletes
+            .into_iter()
+            .map(|deletes| PendingDeletes {
+                state: dfs_proto::convert::state(deletes.state)
+                    .map_or_else(|_| "unknown".into(), |state| state.to_string()),
+                node: deletes.node,
+                replicas: deletes.replicas,
+                bytes: deletes.bytes,
+            });
         Self {
             trash: wire.trash.unwrap_or_default().into(),
             trash_retention_ms: wire.trash_retention_ms,

@@ -214,8 +214,8 @@ fn chunk_counts_are_null_without_leader() {
         reachable: false,
         ..MetaNodeStatus::new(member(1, false, false))
     };
-    let json =
-        serde_json::to_value(ClusterStatus::without_leader(vec![unreachable_member])).expect("serializes");
+    let json = serde_json::to_value(ClusterStatus::without_leader(vec![unreachable_member]))
+        .expect("serializes");
     assert_eq!(json["healthy"], false);
     assert!(json["meta"]["leader"].is_null() && json["chunks"].is_null());
     assert_eq!(json["problems"].as_array().map(Vec::len), Some(1));

@@ -10,7 +10,7 @@ use std::{
 
 use dfs_common::units::ByteSize;
 use dfs_meta::{leader, raft};
-use dfs_rpc::sim_hooks::{SimConnecting, SimIncoming, SimHooks};
+use dfs_rpc::sim_hooks::{SimConnecting, SimHooks, SimIncoming};
 use dfs_tests::rng::Rng;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -115,7 +115,8 @@ impl SimCluster {
                     Role::Client => "client",
                 };
                 let name = format!("{prefix}-{number}");
-                // Quartz clocks deviate by tens of ppm. The leases tolerate much more than the deviations used here.
+                // Quartz clocks deviate by tens of ppm. The leases tolerate much more than the
+                // deviations used here.
                 let drift = rng.below(2001) as i64 - 1000;
                 let wall_offset_ns = (rng.below(4_000_000_000) as i64) - 2_000_000_000;
                 let node = world.add_machine(&name, drift, wall_offset_ns);
@@ -311,7 +312,8 @@ fn storage_args(name: &str, number: u32, meta: &[String], disk: &Path, seed: u64
     if seed.is_multiple_of(2) {
         args.extend(["--scrub-interval", "15s", "--scrub-tranquility", "1"].map(OsString::from));
     }
-    // The disks of a machine lose power together, so both directories are on the same simulated disk.
+    // The disks of a machine lose power together, so both directories are on the same simulated
+    // disk.
     let disks = if seed.is_multiple_of(3) {
         vec![disk.join("a"), disk.join("b")]
     } else {
@@ -361,11 +363,18 @@ fn record_exit(probe: &Mutex<ProcessProbe>, name: &str, reason: String) {
     probe.exit_reason = Some(reason);
 }
 
-async fn meta_process(args: Vec<OsString>, defect: Option<Defect>, probe: Arc<Mutex<ProcessProbe>>) {
+async fn meta_process(
+    args: Vec<OsString>,
+    defect: Option<Defect>,
+    probe: Arc<Mutex<ProcessProbe>>,
+) {
     let mut config = dfs_meta::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
     config.log_file_size = LOG_FILE_SIZE;
-    let started =
-        dfs_meta::server::MetaServer::start_with(&config, tunables(config.leader_settings(), defect)).await;
+    let started = dfs_meta::server::MetaServer::start_with(
+        &config,
+        tunables(config.leader_settings(), defect),
+    )
+    .await;
     match started {
         Ok(mut server) => {
             probe.lock().raft = Some(server.raft());

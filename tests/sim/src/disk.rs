@@ -154,7 +154,8 @@ impl Disks {
         let size = || fs::metadata(&path).map_or(0, |meta| meta.len());
         let state = self.files.entry(path.clone()).or_default();
         let synced_len = *state.synced_len.get_or_insert_with(size);
-        // In the simulated programs, writes without an offset only append, so there is nothing to undo.
+        // In the simulated programs, writes without an offset only append, so there is nothing to
+        // undo.
         let Some(at) = offset.filter(|at| *at < synced_len) else {
             return;
         };
@@ -193,7 +194,8 @@ impl Disks {
     }
 
     fn sync_dir(&mut self, dir: &Path) {
-        // If the directory itself is not durable yet, its entries may still disappear with it. The crash decides this.
+        // If the directory itself is not durable yet, its entries may still disappear with it. The
+        // crash decides this.
         let forgets = self.forgets_inherited;
         self.sync_except(|entry| {
             let is_here = entry

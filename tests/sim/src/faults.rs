@@ -9,8 +9,8 @@ use std::{fs, os::unix::fs::FileExt as _, path::PathBuf};
 use dfs_tests::rng::Rng;
 
 use crate::{
-    cluster::{SimCluster, Role},
-    world::{Bypass, ScheduledCrash, DiskFault, MS, Ns, SECOND, World},
+    cluster::{Role, SimCluster},
+    world::{Bypass, DiskFault, MS, Ns, SECOND, ScheduledCrash, World},
 };
 
 /// An action that ends a fault.
@@ -232,7 +232,13 @@ impl FaultInjector {
 
     /// Handles a crash scheduled by [`FaultInjector::schedule_crash`]. If `end_all` is set, cancels
     /// the pending crash.
-    fn handle_scheduled_crash(&mut self, world: &World, cluster: &mut SimCluster, at: usize, end_all: bool) {
+    fn handle_scheduled_crash(
+        &mut self,
+        world: &World,
+        cluster: &mut SimCluster,
+        at: usize,
+        end_all: bool,
+    ) {
         let mut machine = world.machine(cluster.processes[at].node);
         let crashed = machine.crashed.take();
         if end_all {
@@ -251,7 +257,14 @@ impl FaultInjector {
     }
 
     /// Handles the crash of a process. If `power_loss` is set, its machine lost power too.
-    fn handle_crash(&mut self, world: &World, cluster: &mut SimCluster, at: usize, power_loss: bool, when: &str) {
+    fn handle_crash(
+        &mut self,
+        world: &World,
+        cluster: &mut SimCluster,
+        at: usize,
+        power_loss: bool,
+        when: &str,
+    ) {
         *cluster.processes[at].probe() = crate::cluster::ProcessProbe::default();
         let lost = if power_loss {
             world.disks().crash(&cluster.disk(at), &mut self.rng)
@@ -263,7 +276,10 @@ impl FaultInjector {
         } else {
             format!("killed{when}")
         };
-        self.record(world, format!("{}: {description}", cluster.processes[at].name));
+        self.record(
+            world,
+            format!("{}: {description}", cluster.processes[at].name),
+        );
         self.schedule_recovery(world, 50 * MS, 6 * SECOND, Recovery::Start(at));
     }
 
@@ -325,7 +341,9 @@ impl FaultInjector {
     }
 
     fn pause_leader(&mut self, world: &World, cluster: &SimCluster) {
-        let Some(at) = cluster.leader_index() else { return };
+        let Some(at) = cluster.leader_index() else {
+            return;
+        };
         let time = self.rng.range(300 * MS, 5 * SECOND);
         world.pause(cluster.processes[at].node, time);
         self.record(
@@ -373,7 +391,11 @@ impl FaultInjector {
         if role != Role::Storage || !world.is_up(node) || self.rng.once_in(4) {
             return self.replace_disk(world, cluster, at);
         }
-        for other in cluster.with_role(role).into_iter().filter(|other| *other != at) {
+        for other in cluster
+            .with_role(role)
+            .into_iter()
+            .filter(|other| *other != at)
+        {
             let other = cluster.processes[other].node;
             world.net().cut(node, other);
             world.net().cut(other, node);

@@ -1,6 +1,6 @@
-//! Deterministic simulation of a whole cluster. The real metadata nodes, storage nodes and clients run in a single
-//! thread, in virtual time, with a simulated network and with disks that lose unsynced data. Everything that happens is
-//! determined by the seed.
+//! Deterministic simulation of a whole cluster. The real metadata nodes, storage nodes and clients
+//! run in a single thread, in virtual time, with a simulated network and with disks that lose
+//! unsynced data. Everything that happens is determined by the seed.
 //!
 //! See `docs/testing.md` for what is simulated and what is not.
 

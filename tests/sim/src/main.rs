@@ -36,8 +36,8 @@ struct Args {
 
 /// Exit code if a guarantee was violated. Errors of the simulator itself use 1.
 const VIOLATED: u8 = 3;
-/// CPU seconds after which a seed counts as hanging; a normal run takes a few. CPU time is used because the elapsed
-/// time also depends on other load.
+/// CPU seconds after which a seed counts as hanging; a normal run takes a few. CPU time is used
+/// because the elapsed time also depends on other load.
 const CPU_LIMIT_S: u64 = 300;
 const WALL_MAX_S: u32 = 3600;
 
@@ -60,14 +60,14 @@ fn run_seed(seed: u64, args: &Args) -> anyhow::Result<bool> {
         rlim_cur: CPU_LIMIT_S,
         rlim_max: CPU_LIMIT_S + 10,
     };
-    // SAFETY: the limit is valid during the call, which only reads it. Beyond the limit, the kernel ends this process
-    // with SIGXCPU.
+    // SAFETY: the limit is valid during the call, which only reads it. Beyond the limit, the kernel
+    // ends this process with SIGXCPU.
     if unsafe { libc::setrlimit(libc::RLIMIT_CPU, &raw const limit) } != 0 {
-        return Err(std::io::Error::last_os_error())
-            .context("cannot set the CPU time limit");
+        return Err(std::io::Error::last_os_error()).context("cannot set the CPU time limit");
     }
     // A process that waits forever uses no CPU time.
-    // SAFETY: makes the kernel end this process with SIGALRM after that time, and accesses no memory.
+    // SAFETY: makes the kernel end this process with SIGALRM after that time, and accesses no
+    // memory.
     unsafe { libc::alarm(WALL_MAX_S) };
     if let Ok(filter) = tracing_subscriber::EnvFilter::try_from_env("DFS_SIM_LOG") {
         tracing_subscriber::fmt()

@@ -41,7 +41,8 @@ enum Segment {
 #[derive(Debug, Default)]
 struct End {
     node: NodeIndex,
-    /// Data from the other end that has not been delivered yet: time of arrival, time of sending, content.
+    /// Data from the other end that has not been delivered yet: time of arrival, time of sending,
+    /// content.
     in_flight: VecDeque<(Ns, Ns, Segment)>,
     in_flight_bytes: usize,
     arrived: VecDeque<Bytes>,
@@ -156,7 +157,11 @@ impl Net {
     }
 
     /// Breaks some connections of a machine.
-    pub(crate) fn reset_random_connections(&mut self, world: &World, node: NodeIndex) -> Vec<Waker> {
+    pub(crate) fn reset_random_connections(
+        &mut self,
+        world: &World,
+        node: NodeIndex,
+    ) -> Vec<Waker> {
         let mut woken = Vec::new();
         for link in self.links.keys().copied().collect::<Vec<_>>() {
             if self.links[&link].iter().any(|end| end.node == node) && self.rng.once_in(2) {
@@ -216,7 +221,8 @@ impl Net {
             }
         }
         woken.into_iter().for_each(Waker::wake);
-        self.links.retain(|_, ends| !(ends[0].closed && ends[1].closed));
+        self.links
+            .retain(|_, ends| !(ends[0].closed && ends[1].closed));
     }
 
     /// Restores the power of a machine, which resets its connections from before the power failure.
@@ -227,7 +233,10 @@ impl Net {
         }
         for link in self.links.keys().copied().collect::<Vec<_>>() {
             let ends = &self.links[&link];
-            if let Some(dead) = ends.iter().position(|end| end.node == node && end.powered_off) {
+            if let Some(dead) = ends
+                .iter()
+                .position(|end| end.node == node && end.powered_off)
+            {
                 let mut sides = [false; 2];
                 sides[1 - dead] = true;
                 woken.extend(self.break_link(world, link, sides));
@@ -406,7 +415,8 @@ impl AsyncWrite for Socket {
             if ends[self.end].broken || world.is_dying() {
                 return Poll::Ready(Err(reset()));
             }
-            // If the peer process is gone but its machine is up, one more write succeeds before the reset arrives.
+            // If the peer process is gone but its machine is up, one more write succeeds before the
+            // reset arrives.
             let capacity = WINDOW_BYTES.saturating_sub(ends[1 - self.end].in_flight_bytes);
             if capacity == 0 {
                 ends[self.end].writer = Some(cx.waker().clone());
@@ -469,8 +479,9 @@ pub(crate) fn connect(address: &str) -> SimConnecting {
                 let mut net = world.net();
                 let from = world.current()?;
                 let to = *net.hosts.get(&address.ip())?;
-                let reachable =
-                    !net.is_cut(from, to) && !net.is_cut(to, from) && !net.powered_off_nodes.contains(&to);
+                let reachable = !net.is_cut(from, to)
+                    && !net.is_cut(to, from)
+                    && !net.powered_off_nodes.contains(&to);
                 Some((reachable, net.delay(from, to)))
             });
             let Some((reachable, delay)) = route.flatten() else {

@@ -109,8 +109,9 @@ const FAILOVER_TIME_MAX: Ns = 2 * SECOND;
 
 static INSTALL: Once = Once::new();
 
-/// Runs a seed on a new thread. To repeat exactly, a process must run only one seed, because libraries keep counters
-/// per process and memory addresses influence the order of some events, see [`make_repeatable`].
+/// Runs a seed on a new thread. To repeat exactly, a process must run only one seed, because
+/// libraries keep counters per process and memory addresses influence the order of some events, see
+/// [`make_repeatable`].
 ///
 /// # Panics
 /// The thread cannot be created, or the simulation itself fails.
@@ -121,7 +122,8 @@ pub fn run(settings: &RunSettings) -> RunReport {
         dfs_rpc::sim_hooks::install(&SimulatedMachine);
         let print = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            // A process that is dead in the simulation may still execute some code. Panics in that code do not count.
+            // A process that is dead in the simulation may still execute some code. Panics in that
+            // code do not count.
             if World::with(World::is_dying) != Some(true) {
                 World::with(|world| world.panics.borrow_mut().push(panic.to_string()));
                 print(panic);
@@ -146,8 +148,8 @@ pub fn run(settings: &RunSettings) -> RunReport {
     }
 }
 
-/// Ensures that runs of this process are repeatable. Restarts the program with memory at fixed addresses, unless this
-/// has already happened.
+/// Ensures that runs of this process are repeatable. Restarts the program with memory at fixed
+/// addresses, unless this has already happened.
 ///
 /// # Errors
 /// The program cannot be restarted.
@@ -161,15 +163,15 @@ pub fn make_repeatable() -> std::io::Result<()> {
         .exec())
 }
 
-/// Directory for the disks of the run in process `process`. All these paths have the same length, because they are part
-/// of messages.
+/// Directory for the disks of the run in process `process`. All these paths have the same length,
+/// because they are part of messages.
 #[must_use]
 pub fn directory(process: u32) -> PathBuf {
     PathBuf::from(format!("/dev/shm/dfs-sim/{process:07}"))
 }
 
-/// All nodes except those whose disk was replaced. A node with a new disk is registered as a new node with the same
-/// name.
+/// All nodes except those whose disk was replaced. A node with a new disk is registered as a new
+/// node with the same name.
 fn current_nodes(state: &MetaState) -> impl Iterator<Item = &StorageNode> {
     state.nodes().filter(|node| {
         !state
@@ -193,8 +195,8 @@ fn run_on_this_thread(settings: &RunSettings) -> RunReport {
     let _ = fs::remove_dir_all(&root);
     fs::create_dir_all(root.join(".removed")).expect("the disk directory is created on tmpfs");
     let world = World::new(seed, &root, settings.keep_trace);
-    // Everything that uses random numbers, including every hash map, must be created while the world controls this
-    // thread.
+    // Everything that uses random numbers, including every hash map, must be created while the
+    // world controls this thread.
     let run = world.enter(|world| {
         let mut run = Run::new(world, settings, &root);
         run.execute(world);
@@ -210,7 +212,8 @@ impl Run {
         let (settings, seed) = (settings.clone(), settings.seed);
         let cluster = SimCluster::new(world, seed, root, [3, 4, 3], settings.defect);
         let mut faults = FaultInjector::new(seed, &cluster);
-        // This defect shows only after three specific faults in a row, which would be rare among all the others.
+        // This defect shows only after three specific faults in a row, which would be rare among
+        // all the others.
         faults.dir_entries_only = settings.defect == Some(Defect::NamesNotSynced);
         let run = Self {
             cluster,
@@ -356,11 +359,13 @@ impl Run {
         self.cluster.shared.stop.store(true, Ordering::Relaxed);
         let since = world.now();
         let mut missing = String::new();
-        let recovered = self.wait_for(world, RECOVERY_TIMEOUT, |run| match run.unrecovered_reason() {
-            None => true,
-            Some(reason) => {
-                missing = reason;
-                false
+        let recovered = self.wait_for(world, RECOVERY_TIMEOUT, |run| {
+            match run.unrecovered_reason() {
+                None => true,
+                Some(reason) => {
+                    missing = reason;
+                    false
+                }
             }
         });
         self.recovery_ns = world.now() - since;
@@ -383,7 +388,9 @@ impl Run {
             self.violations
                 .push(format!("the final read failed: {error}"));
         }
-        let agree = self.wait_for(world, 10 * SECOND, |run| run.find_state_divergence().is_none());
+        let agree = self.wait_for(world, 10 * SECOND, |run| {
+            run.find_state_divergence().is_none()
+        });
         if !agree {
             let description = self.find_state_divergence().unwrap_or_default();
             self.violations
@@ -442,7 +449,8 @@ impl Run {
                     .next()
                     .map(|(chunk, _)| (node.id, chunk))
             });
-            pending_delete.map(|(node, chunk)| format!("chunk {chunk} is to be deleted on node {node}"))
+            pending_delete
+                .map(|(node, chunk)| format!("chunk {chunk} is to be deleted on node {node}"))
         });
         reason.or_else(|| leader.read_local(|state| self.find_disk_mismatch(state)))
     }

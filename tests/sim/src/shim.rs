@@ -1,9 +1,10 @@
 //! Replaces the functions of the C library through which a process perceives the outside world.
 //!
-//! The definitions in this module take precedence over those of the C library because they are part of the program. On
-//! threads that are not part of a simulation, each function is a plain system call. Within a simulation, clocks and
-//! random numbers come from the [`World`]. Changes to files below its directory are recorded, so that a crash can undo
-//! what was never synced. A runtime that waits for events returns control to the scheduler.
+//! The definitions in this module take precedence over those of the C library because they are part
+//! of the program. On threads that are not part of a simulation, each function is a plain system
+//! call. Within a simulation, clocks and random numbers come from the [`World`]. Changes to files
+//! below its directory are recorded, so that a crash can undo what was never synced. A runtime that
+//! waits for events returns control to the scheduler.
 
 #![expect(
     unsafe_code,
@@ -53,8 +54,8 @@ pub(crate) fn installed() -> usize {
         .count()
 }
 
-/// Makes the kernel use fixed memory addresses from the next start of the program on. Returns `true` if no restart is
-/// needed, because they are already in use or not available.
+/// Makes the kernel use fixed memory addresses from the next start of the program on. Returns
+/// `true` if no restart is needed, because they are already in use or not available.
 pub(crate) fn fix_addresses() -> bool {
     const QUERY: libc::c_ulong = 0xffff_ffff;
     // SAFETY: the call only reads and sets flags of this process.
@@ -144,7 +145,8 @@ extern "C" fn epoll_wait(
         return 0;
     }
     let no_mask: *const c_void = std::ptr::null();
-    // SAFETY: the system call has the signature of this function, plus a signal mask, which is omitted.
+    // SAFETY: the system call has the signature of this function, plus a signal mask, which is
+    // omitted.
     unsafe {
         libc::syscall(
             libc::SYS_epoll_pwait,
@@ -246,7 +248,9 @@ fn before_write(fd: RawFd, offset: Option<u64>, length: u64) -> WriteDecision {
 extern "C" fn write(fd: RawFd, buffer: *const c_void, length: size_t) -> ssize_t {
     match before_write(fd, None, length as u64) {
         // SAFETY: the system call has the signature of this function.
-        WriteDecision::Proceed => unsafe { libc::syscall(libc::SYS_write, fd, buffer, length) as ssize_t },
+        WriteDecision::Proceed => unsafe {
+            libc::syscall(libc::SYS_write, fd, buffer, length) as ssize_t
+        },
         WriteDecision::Fail(errno) => fail(errno) as ssize_t,
     }
 }
@@ -258,7 +262,9 @@ extern "C" fn writev(fd: RawFd, parts: *const iovec, count: c_int) -> ssize_t {
     let length: u64 = length.iter().map(|part| part.iov_len as u64).sum();
     match before_write(fd, None, length) {
         // SAFETY: the system call has the signature of this function.
-        WriteDecision::Proceed => unsafe { libc::syscall(libc::SYS_writev, fd, parts, count) as ssize_t },
+        WriteDecision::Proceed => unsafe {
+            libc::syscall(libc::SYS_writev, fd, parts, count) as ssize_t
+        },
         WriteDecision::Fail(errno) => fail(errno) as ssize_t,
     }
 }
@@ -417,8 +423,9 @@ extern "C" fn mkdir(path: *const c_char, mode: mode_t) -> c_int {
 
 #[unsafe(no_mangle)]
 extern "C" fn rmdir(path: *const c_char) -> c_int {
-    if World::on_files(|world| world.disks().covers(&path_of(path)) && !world.before_disk_operation(false))
-        == Some(true)
+    if World::on_files(|world| {
+        world.disks().covers(&path_of(path)) && !world.before_disk_operation(false)
+    }) == Some(true)
     {
         return fail(libc::EIO);
     }
@@ -426,7 +433,8 @@ extern "C" fn rmdir(path: *const c_char) -> c_int {
     unsafe { libc::syscall(libc::SYS_unlinkat, libc::AT_FDCWD, path, libc::AT_REMOVEDIR) as c_int }
 }
 
-/// The generic function of the C library for system calls. Some libraries use it to get random numbers.
+/// The generic function of the C library for system calls. Some libraries use it to get random
+/// numbers.
 #[unsafe(no_mangle)]
 extern "C" fn syscall(
     number: c_long,
@@ -440,7 +448,8 @@ extern "C" fn syscall(
     if number == libc::SYS_getrandom && World::with(|_| ()).is_some() {
         return getrandom(a as *mut c_void, b as size_t, c as c_uint) as c_long;
     }
-    // SAFETY: this is the call that the caller asks for. The kernel ignores arguments that were not provided.
+    // SAFETY: this is the call that the caller asks for. The kernel ignores arguments that were not
+    // provided.
     let result = unsafe { kernel(number, [a, b, c, d, e, f]) };
     if (-4095..0).contains(&result) {
         return c_long::from(fail(-result as c_int));
@@ -452,7 +461,8 @@ extern "C" fn syscall(
 unsafe fn kernel(number: c_long, arguments: [c_long; 6]) -> c_long {
     let [a, b, c, d, e, f] = arguments;
     let result;
-    // SAFETY: the calling convention of Linux on x86-64. The caller is responsible for the call itself.
+    // SAFETY: the calling convention of Linux on x86-64. The caller is responsible for the call
+    // itself.
     unsafe {
         std::arch::asm!(
             "syscall",
@@ -469,7 +479,8 @@ unsafe fn kernel(number: c_long, arguments: [c_long; 6]) -> c_long {
 unsafe fn kernel(number: c_long, arguments: [c_long; 6]) -> c_long {
     let [a, b, c, d, e, f] = arguments;
     let result;
-    // SAFETY: the calling convention of Linux on AArch64. The caller is responsible for the call itself.
+    // SAFETY: the calling convention of Linux on AArch64. The caller is responsible for the call
+    // itself.
     unsafe {
         std::arch::asm!(
             "svc 0",

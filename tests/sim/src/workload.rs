@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{Client, Error, NewFile, MknodOptions, Options, RenameFlags};
+use dfs_client::{Client, Error, MknodOptions, NewFile, Options, RenameFlags};
 use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr};
 use dfs_rpc::backoff::BackoffPolicy;
 use dfs_tests::{
@@ -348,7 +348,8 @@ impl WorkloadClient {
         }
     }
 
-    /// Reads the current content of a file. Returns its checksum and the time at which the version was chosen.
+    /// Reads the current content of a file. Returns its checksum and the time at which the version
+    /// was chosen.
     async fn read_content(&self, ino: InodeId) -> Result<(u64, Ns), Error> {
         let reader = self.dfs.open_reader(ino).await?;
         let opened = now();
@@ -614,7 +615,10 @@ pub(crate) async fn audit(meta: &[String], shared: &Arc<WorkloadState>) -> Resul
 
 /// Checks that an open version stays readable after it was replaced, for longer than the GC grace
 /// period.
-async fn check_pinned_version_readable(dfs: &Client, shared: &Arc<WorkloadState>) -> Result<(), Error> {
+async fn check_pinned_version_readable(
+    dfs: &Client,
+    shared: &Arc<WorkloadState>,
+) -> Result<(), Error> {
     let ino = InodeId(shared.lock().registers[0]);
     let write = async |bytes: &[u8]| {
         let writer = dfs.open_writer(ino, true).await?;

@@ -1,10 +1,11 @@
 //! Virtual time, and the single thread on which everything runs.
 //!
-//! Every node has its own tokio runtime, so that a crash can drop it with all its tasks at any moment. The scheduler
-//! takes the earliest event, sets the clock, and runs each runtime that has something to do until it waits for events
-//! ([`World::runtime_waits`]). The timeout of that wait determines the next event of the runtime. Only network and disk
-//! operations take virtual time. Each seed runs on a new thread, so that all thread-local state of the standard library
-//! is new as well.
+//! Every node has its own tokio runtime, so that a crash can drop it with all its tasks at any
+//! moment. The scheduler takes the earliest event, sets the clock, and runs each runtime that has
+//! something to do until it waits for events ([`World::runtime_waits`]). The timeout of that wait
+//! determines the next event of the runtime. Only network and disk operations take virtual time.
+//! Each seed runs on a new thread, so that all thread-local state of the standard library is new as
+//! well.
 
 use std::{
     cell::{Cell, RefCell, RefMut},
@@ -43,7 +44,8 @@ thread_local! {
     static BYPASS: Cell<u32> = const { Cell::new(0) };
 }
 
-/// While this value lives, file operations are not simulated. Used when the simulation itself accesses the files.
+/// While this value lives, file operations are not simulated. Used when the simulation itself
+/// accesses the files.
 #[derive(Debug)]
 pub(crate) struct Bypass;
 
@@ -63,7 +65,8 @@ impl Drop for Bypass {
 /// A scheduled event.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
-    /// A timer of a node's runtime expires. Ignored if the runtime has been replaced, which changes the generation.
+    /// A timer of a node's runtime expires. Ignored if the runtime has been replaced, which changes
+    /// the generation.
     Wake { node: NodeIndex, generation: u64 },
     /// Data or the end of the data arrives at one end of a connection.
     Deliver { link: u64, end: usize },
@@ -128,8 +131,8 @@ pub(crate) struct World {
     disks: RefCell<Disks>,
     entropy: RefCell<Rng>,
     delays: RefCell<Rng>,
-    /// For the runtime that is currently running: the timeout with which it waits for events, and the task to wake when
-    /// it does.
+    /// For the runtime that is currently running: the timeout with which it waits for events, and
+    /// the task to wake when it does.
     idle: Cell<Option<i32>>,
     waker: RefCell<Option<Waker>>,
     trace: RefCell<Trace>,
@@ -201,8 +204,8 @@ impl World {
         unsafe { world.as_ref() }.map(f)
     }
 
-    /// As [`World::with`], for file operations. Does nothing while a [`Bypass`] exists. During `f`, file operations are
-    /// not simulated.
+    /// As [`World::with`], for file operations. Does nothing while a [`Bypass`] exists. During `f`,
+    /// file operations are not simulated.
     pub(crate) fn on_files<R>(f: impl FnOnce(&Self) -> R) -> Option<R> {
         if BYPASS.get() > 0 {
             return None;
@@ -257,8 +260,8 @@ impl World {
         Duration::from_nanos(self.delays.borrow_mut().delay(typical))
     }
 
-    /// Called when a runtime has nothing to do for `timeout_ms` (negative: until an event arrives). Returns `false` if
-    /// the runtime is not part of the simulation.
+    /// Called when a runtime has nothing to do for `timeout_ms` (negative: until an event arrives).
+    /// Returns `false` if the runtime is not part of the simulation.
     pub(crate) fn runtime_waits(&self, timeout_ms: i32) -> bool {
         if self.current.get().is_none() {
             return false;
@@ -437,7 +440,8 @@ impl World {
         self.machine(node).runnable = true;
     }
 
-    /// Runs until the next step of the script, and sets the clock to its time. Returns `false` if there is none.
+    /// Runs until the next step of the script, and sets the clock to its time. Returns `false` if
+    /// there is none.
     pub(crate) fn run(&self) -> bool {
         loop {
             self.run_runnable();

@@ -63,8 +63,8 @@ fn regression_seeds_pass() {
     }
 }
 
-/// Runs seeds until the injected defect is detected. `first` is a seed that detected it when this test was written. The
-/// rarest defect shows in two of a hundred seeds.
+/// Runs seeds until the injected defect is detected. `first` is a seed that detected it when this
+/// test was written. The rarest defect shows in two of a hundred seeds.
 fn assert_detected(defect: &str, first: u32) {
     // A failure of the simulation itself, or a panic, says nothing about its checks.
     let is_violation =

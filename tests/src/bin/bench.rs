@@ -114,8 +114,8 @@ fn cpu(names: &[String]) -> HashMap<(OsString, u64), u64> {
         .collect()
 }
 
-/// CPU seconds spent since `before` by the processes that exist now. A mount that was replaced may be ending at the
-/// same time.
+/// CPU seconds spent since `before` by the processes that exist now. A mount that was replaced may
+/// be ending at the same time.
 fn cpu_since(names: &[String], before: &HashMap<(OsString, u64), u64>) -> f64 {
     let ticks_spent =
         |(process, now): (_, u64)| now - before.get(&process).copied().unwrap_or(0).min(now);
@@ -181,7 +181,10 @@ fn run(settings: &Settings) -> Result<()> {
     }
     fs::remove_dir_all(&root)?;
     for at in 0..all[0].len() {
-        report(settings, all.iter().map(|measurements| &measurements[at]).collect());
+        report(
+            settings,
+            all.iter().map(|measurements| &measurements[at]).collect(),
+        );
     }
     Ok(())
 }
@@ -339,8 +342,8 @@ fn scan(dir: &Path, entries: usize) -> Result<()> {
     Ok(())
 }
 
-/// Prints a table with a row for each test, a column for each file, and the ratio of the first system to each of the
-/// others.
+/// Prints a table with a row for each test, a column for each file, and the ratio of the first
+/// system to each of the others.
 fn table(paths: &[String]) -> Result<()> {
     let mut systems: Vec<(String, HashMap<String, Value>)> = Vec::new();
     let mut tests: Vec<String> = Vec::new();

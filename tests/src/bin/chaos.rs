@@ -1,4 +1,5 @@
-//! `dfs-chaos`: runs real clusters under faults, round after round, and prints a summary. Used by scripts/chaos.sh.
+//! `dfs-chaos`: runs real clusters under faults, round after round, and prints a summary. Used by
+//! scripts/chaos.sh.
 
 use std::{
     process::ExitCode,

@@ -15,7 +15,7 @@ use super::{
     register, tree,
     worker::{MountDir, Worker},
 };
-use crate::history::{Outcome, Call, Object};
+use crate::history::{Call, Object, Outcome};
 
 pub(super) fn work(mut worker: Worker) -> Result<()> {
     for mount in worker.task.mounts.clone() {
@@ -91,7 +91,10 @@ fn read(worker: &mut Worker, object: Object, call: Call, path: PathBuf) -> Resul
         call,
         at: called,
     })?;
-    Ok(worker.journal.add(&JournalRecord::Returned { answer: outcome, at: now() })?)
+    Ok(worker.journal.add(&JournalRecord::Returned {
+        answer: outcome,
+        at: now(),
+    })?)
 }
 
 /// The last known state of each tree, from the journals of the workers.
@@ -134,9 +137,8 @@ fn audit_trees(worker: &mut Worker, mount: &MountDir) -> Result<()> {
                     Ok(_) => Some(format!("{name} is there, although it was removed")),
                 }
             }
-            TreeState::Complete(name) => {
-                tree::audit(worker, mount, &name, &manifest)?.map(|description| format!("{name}: {description}"))
-            }
+            TreeState::Complete(name) => tree::audit(worker, mount, &name, &manifest)?
+                .map(|description| format!("{name}: {description}")),
             TreeState::Either(from, to) => {
                 let [one, other] =
                     [&from, &to].map(|name| tree::audit(worker, mount, name, &manifest));

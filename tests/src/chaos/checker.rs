@@ -7,7 +7,7 @@ use super::{
     journal::{self, JournalRecord, TreeState},
 };
 use crate::{
-    history::{self, Outcome, Call, Object, Operation, Verdict},
+    history::{self, Call, Object, Operation, Outcome, Verdict},
     logs::ExpectedLogs,
 };
 
@@ -111,7 +111,10 @@ mod tests {
     }
 
     fn returned(outcome: Outcome, at: u64) -> JournalRecord {
-        JournalRecord::Returned { answer: outcome, at }
+        JournalRecord::Returned {
+            answer: outcome,
+            at,
+        }
     }
 
     #[test]
@@ -128,8 +131,12 @@ mod tests {
                 returned(outcome, at + 1),
             ]
         };
-        let count_findings = |lines: Vec<JournalRecord>| check_journals(&[("w".to_owned(), lines)]).findings.len();
-        assert_eq!(count_findings([put(7, 0), lookup(Outcome::Found(7), 2)].concat()), 0);
+        let count_findings =
+            |lines: Vec<JournalRecord>| check_journals(&[("w".to_owned(), lines)]).findings.len();
+        assert_eq!(
+            count_findings([put(7, 0), lookup(Outcome::Found(7), 2)].concat()),
+            0
+        );
         assert_eq!(
             count_findings([put(7, 0), lookup(Outcome::Missing, 2)].concat()),
             1,
@@ -142,7 +149,10 @@ mod tests {
             lookup(Outcome::Found(7), 6),
         ];
         assert_eq!(count_findings(stale.concat()), 1, "stale");
-        assert_eq!(count_findings(vec![JournalRecord::Violation("torn".into())]), 1);
+        assert_eq!(
+            count_findings(vec![JournalRecord::Violation("torn".into())]),
+            1
+        );
         let unknown = [
             called(Call::Put { name: 0, ino: 9 }, 0),
             returned(Outcome::Unknown, 5),
@@ -153,6 +163,10 @@ mod tests {
             lookup(Outcome::Found(9), 8).to_vec(),
         ]
         .concat();
-        assert_eq!(count_findings(late), 0, "an operation with an unknown outcome may take effect late");
+        assert_eq!(
+            count_findings(late),
+            0,
+            "an operation with an unknown outcome may take effect late"
+        );
     }
 }

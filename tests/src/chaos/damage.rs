@@ -16,7 +16,8 @@ const CHUNKS_MAX: usize = 20;
 /// Number of bits to flip in a log at a time.
 const LOG_BITS: usize = 8;
 
-/// The files below a directory with the given extension, sorted. An empty extension matches all files.
+/// The files below a directory with the given extension, sorted. An empty extension matches all
+/// files.
 fn files_below(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut dirs = vec![dir.to_owned()];
     let mut files = Vec::new();
@@ -54,9 +55,12 @@ fn flip_bit(file: &File, offset: u64, bit: u64) -> io::Result<()> {
     file.write_all_at(&byte, offset)
 }
 
-/// Calls `damage` for each file and returns the number of damaged files. Skips files that the node has removed in the
-/// meantime.
-fn damage_files(files: &[PathBuf], mut damage: impl FnMut(&File, u64) -> io::Result<()>) -> Result<usize> {
+/// Calls `damage` for each file and returns the number of damaged files. Skips files that the node
+/// has removed in the meantime.
+fn damage_files(
+    files: &[PathBuf],
+    mut damage: impl FnMut(&File, u64) -> io::Result<()>,
+) -> Result<usize> {
     let mut count = 0;
     for path in files {
         let done = File::options()

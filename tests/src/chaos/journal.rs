@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::history::{Outcome, Call, Ns, Object, Operation};
+use crate::history::{Call, Ns, Object, Operation, Outcome};
 
 /// A line of the journal.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -151,7 +151,9 @@ pub fn operations(client: &str, lines: &[JournalRecord]) -> Vec<Operation> {
                     last.outcome = answer.clone();
                 }
             }
-            JournalRecord::Tree { .. } | JournalRecord::Step { .. } | JournalRecord::Violation(_) => {}
+            JournalRecord::Tree { .. }
+            | JournalRecord::Step { .. }
+            | JournalRecord::Violation(_) => {}
         }
     }
     operations
@@ -185,7 +187,10 @@ mod tests {
         let found = operations("w", &read(&path)?);
         assert_eq!(found.len(), 2);
         assert_eq!((found[0].returned, &found[0].outcome), (20, &Outcome::Done));
-        assert_eq!((found[1].called, &found[1].outcome), (30, &Outcome::Unknown));
+        assert_eq!(
+            (found[1].called, &found[1].outcome),
+            (30, &Outcome::Unknown)
+        );
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! Executes the schedule of a round: injects the faults, ends them in time, and supervises all processes.
+//! Executes the schedule of a round: injects the faults, ends them in time, and supervises all
+//! processes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::{
     ChaosReport, SMALL_DISKS, SUPERVISED_MOUNT, damage,
-    schedule::{self, Fault, ClusterShape, ScheduledFault},
+    schedule::{self, ClusterShape, Fault, ScheduledFault},
     workers::Workers,
 };
 use crate::{
@@ -217,7 +218,11 @@ impl Nemesis {
                 Some(name) => self.stop(&name, scheduled.duration)?,
                 None => false,
             },
-            Fault::Cut { host, direction, others } => self.cut(host, *direction, others, scheduled)?,
+            Fault::Cut {
+                host,
+                direction,
+                others,
+            } => self.cut(host, *direction, others, scheduled)?,
             Fault::Fill(name) => self.fill(name, scheduled.duration)?,
             Fault::FlipChunks(name) => {
                 damage::flip_chunks(&self.cluster.data_dir(name), scheduled.salt)? > 0
@@ -225,7 +230,9 @@ impl Nemesis {
             Fault::CutChunks(name) => {
                 damage::truncate_chunks(&self.cluster.data_dir(name), scheduled.salt)? > 0
             }
-            Fault::WipeStorage(name) | Fault::WipeMeta(name) => self.wipe(name, scheduled.duration)?,
+            Fault::WipeStorage(name) | Fault::WipeMeta(name) => {
+                self.wipe(name, scheduled.duration)?
+            }
             Fault::FlipLog(name) => self.damage_log(name, scheduled, damage::flip_log)?,
             Fault::CutLog(name) => self.damage_log(name, scheduled, damage::truncate_log)?,
         };
@@ -306,7 +313,13 @@ impl Nemesis {
         Ok(true)
     }
 
-    fn cut(&mut self, host: &str, direction: Direction, others: &[String], scheduled: &ScheduledFault) -> Result<bool> {
+    fn cut(
+        &mut self,
+        host: &str,
+        direction: Direction,
+        others: &[String],
+        scheduled: &ScheduledFault,
+    ) -> Result<bool> {
         let others: Vec<&str> = others.iter().map(String::as_str).collect();
         self.cuts
             .insert(scheduled.salt, network::cut_links(host, &others, direction));

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::Value;
 
-use super::{nemesis::Nemesis, checker, workers, worker::WorkerKind};
+use super::{checker, nemesis::Nemesis, worker::WorkerKind, workers};
 use crate::{cluster::alive, files, wait};
 
 /// Timeout for all nodes and mounts to be up and all metadata nodes to catch up.
@@ -27,7 +27,12 @@ impl Nemesis {
     pub(super) fn await_recovery(&mut self) -> Result<()> {
         let start_time = Instant::now();
         let mut detail = String::new();
-        self.require("all nodes are up", STARTUP_TIMEOUT, &mut detail, Self::all_nodes_up)?;
+        self.require(
+            "all nodes are up",
+            STARTUP_TIMEOUT,
+            &mut detail,
+            Self::all_nodes_up,
+        )?;
         self.forbid_exits();
         let before = self.workers.successes()?;
         self.require(
@@ -46,9 +51,12 @@ impl Nemesis {
             },
         )?;
         self.workers.request_stop()?;
-        self.require("the workers exit", WORKER_EXIT_TIMEOUT, &mut detail, |nemesis, _| {
-            Ok(nemesis.workers.have_exited())
-        })?;
+        self.require(
+            "the workers exit",
+            WORKER_EXIT_TIMEOUT,
+            &mut detail,
+            |nemesis, _| Ok(nemesis.workers.have_exited()),
+        )?;
         for finding in self.workers.collect()? {
             self.record_finding(finding);
         }
@@ -56,7 +64,9 @@ impl Nemesis {
             "every chunk is fully replicated",
             REPAIR_TIMEOUT,
             &mut detail,
-            |nemesis, detail| nemesis.dfsctl_succeeds(&["wait", "healthy", "--timeout", "3s"], detail),
+            |nemesis, detail| {
+                nemesis.dfsctl_succeeds(&["wait", "healthy", "--timeout", "3s"], detail)
+            },
         )?;
         self.require(
             "fsck finds nothing",
@@ -65,12 +75,18 @@ impl Nemesis {
             |nemesis, detail| nemesis.dfsctl_succeeds(&["fsck", "--verify"], detail),
         )?;
         let recovery_time = start_time.elapsed();
-        self.log(&format!("recovered after {:.1} s", recovery_time.as_secs_f64()));
+        self.log(&format!(
+            "recovered after {:.1} s",
+            recovery_time.as_secs_f64()
+        ));
         self.report.recovery_time = self.report.recovery_time.max(recovery_time);
         self.workers.launch(WorkerKind::Audit, AUDITOR, 0)?;
-        self.require("everything is read", AUDIT_TIMEOUT, &mut detail, |nemesis, _| {
-            Ok(nemesis.workers.have_exited())
-        })?;
+        self.require(
+            "everything is read",
+            AUDIT_TIMEOUT,
+            &mut detail,
+            |nemesis, _| Ok(nemesis.workers.have_exited()),
+        )?;
         for finding in self.workers.collect()? {
             self.record_finding(finding);
         }

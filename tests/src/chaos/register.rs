@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     files::{Noise, close},
-    history::{Outcome, Call, Ns, Object},
+    history::{Call, Ns, Object, Outcome},
     rng::Rng,
 };
 
@@ -96,7 +96,10 @@ pub(super) fn value_of(bytes: &[u8]) -> Option<u64> {
 }
 
 pub(super) fn work(worker: Worker) -> Result<()> {
-    let mut register = Register { worker, value_count: 0 };
+    let mut register = Register {
+        worker,
+        value_count: 0,
+    };
     while !register.worker.should_stop() {
         register.worker.pause(5, 90);
         let epoch = now() / EPOCH_NS;
@@ -149,7 +152,9 @@ impl Register {
     fn next_value(&mut self) -> u64 {
         self.value_count += 1;
         // Includes the seed, so that a restarted worker uses different values.
-        (self.worker.task.number << 48) | ((self.worker.task.seed & 0xffff) << 32) | self.value_count
+        (self.worker.task.number << 48)
+            | ((self.worker.task.seed & 0xffff) << 32)
+            | self.value_count
     }
 
     fn record_call(&mut self, object: Object, call: Call) -> Result<()> {
@@ -161,10 +166,10 @@ impl Register {
     }
 
     fn record_return(&mut self, outcome: Outcome) -> Result<()> {
-        Ok(self
-            .worker
-            .journal
-            .add(&JournalRecord::Returned { answer: outcome, at: now() })?)
+        Ok(self.worker.journal.add(&JournalRecord::Returned {
+            answer: outcome,
+            at: now(),
+        })?)
     }
 
     /// Runs a mutation and records its outcome. Returns the errno if it failed.
@@ -282,7 +287,11 @@ impl Register {
             Ok(file) => self.worker.timed("close own", || close(file))?.is_ok(),
             Err(_) => false,
         };
-        self.record_return(if done { Outcome::Done } else { Outcome::Unknown })
+        self.record_return(if done {
+            Outcome::Done
+        } else {
+            Outcome::Unknown
+        })
     }
 
     /// Reads the file that a worker on the other mount overwrites.
@@ -315,8 +324,10 @@ impl Register {
                     (Err(_), _) => return Ok(()),
                     (Ok(_), Some(value)) => Some(value),
                     (Ok(_), None) => {
-                        let text =
-                            format!("{object:?} {description}: {} bytes that no worker wrote", bytes.len());
+                        let text = format!(
+                            "{object:?} {description}: {} bytes that no worker wrote",
+                            bytes.len()
+                        );
                         return Ok(self.worker.journal.violation(text)?);
                     }
                 }

@@ -77,7 +77,10 @@ impl Fault {
             Self::KillServing(_) => "kill serving",
             Self::Stop(_) => "stop",
             Self::StopLeader => "stop leader",
-            Self::Cut { direction: Direction::Both, .. } => "cut",
+            Self::Cut {
+                direction: Direction::Both,
+                ..
+            } => "cut",
             Self::Cut { .. } => "cut one way",
             Self::Fill(_) => "fill disk",
             Self::FlipChunks(_) => "flip bits of chunks",
@@ -94,7 +97,11 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::KillAll | Self::KillLeader | Self::StopLeader => write!(f, "{}", self.kind()),
-            Self::Cut { host, direction, others } => {
+            Self::Cut {
+                host,
+                direction,
+                others,
+            } => {
                 write!(f, "cut {direction:?} {host} from {}", others.join(" "))
             }
             Self::Kill(name)
@@ -120,7 +127,8 @@ pub struct ScheduledFault {
     pub fault: Fault,
     /// Duration of the fault.
     pub duration: Duration,
-    /// Random bits for decisions made when the fault occurs, such as which bits and files to damage.
+    /// Random bits for decisions made when the fault occurs, such as which bits and files to
+    /// damage.
     pub salt: u64,
 }
 
@@ -151,8 +159,8 @@ fn victims(rng: &mut Rng, shape: &ClusterShape) -> [String; 2] {
 
 struct Planner<'a> {
     shape: &'a ClusterShape,
-    /// The storage node and the metadata node whose data may be destroyed. The name of the metadata node is empty once
-    /// this has happened.
+    /// The storage node and the metadata node whose data may be destroyed. The name of the metadata
+    /// node is empty once this has happened.
     victims: [String; 2],
     rng: Rng,
 }
@@ -205,16 +213,23 @@ impl Planner<'_> {
         ]
         .concat();
         let host = self.rng.pick(&hosts).clone();
-        let direction = *self
-            .rng
-            .pick(&[Direction::Both, Direction::Both, Direction::Outward, Direction::Inward]);
+        let direction = *self.rng.pick(&[
+            Direction::Both,
+            Direction::Both,
+            Direction::Outward,
+            Direction::Inward,
+        ]);
         // Cut the machine off from all others or only from some.
         let all = self.rng.once_in(2);
         let others = hosts
             .into_iter()
             .filter(|other| *other != host && (all || self.rng.below(5) < 3))
             .collect();
-        Fault::Cut { host, direction, others }
+        Fault::Cut {
+            host,
+            direction,
+            others,
+        }
     }
 
     fn damage_chunks(&mut self) -> Fault {

@@ -143,11 +143,11 @@ impl Trees {
             }
         };
         let readers = [drain(child.stdout.take()), drain(child.stderr.take())];
-        let status = match wait::some_within(program, PROGRAM_TIMEOUT, || child.try_wait().ok().flatten())
-        {
-            Ok(status) => status,
-            Err(_) => self.kill_program(&mut child, program, start_time)?,
-        };
+        let status =
+            match wait::some_within(program, PROGRAM_TIMEOUT, || child.try_wait().ok().flatten()) {
+                Ok(status) => status,
+                Err(_) => self.kill_program(&mut child, program, start_time)?,
+            };
         let [stdout, stderr] = readers.map(|reader| {
             reader
                 .and_then(|reader| reader.join().ok())
@@ -160,7 +160,12 @@ impl Trees {
         })
     }
 
-    fn kill_program(&mut self, child: &mut Child, program: &str, start_time: Instant) -> Result<ExitStatus> {
+    fn kill_program(
+        &mut self,
+        child: &mut Child,
+        program: &str,
+        start_time: Instant,
+    ) -> Result<ExitStatus> {
         child.kill()?;
         match wait::some_within(program, KILL_TIMEOUT, || child.try_wait().ok().flatten()) {
             Ok(status) => Ok(status),
@@ -182,8 +187,9 @@ impl Trees {
             return Ok(());
         };
         self.created_count += 1;
-        let number =
-            (self.worker.task.number << 32) | ((self.worker.task.seed & 0xffff) << 16) | self.created_count;
+        let number = (self.worker.task.number << 32)
+            | ((self.worker.task.seed & 0xffff) << 16)
+            | self.created_count;
         let source = self.worker.task.state.join(format!("source-{number:x}"));
         let manifest = source.with_extension("sha256");
         harness_error(create_tree(&source, &manifest, number), "make a tree")?;
@@ -256,7 +262,8 @@ impl Trees {
             self.record_state(&tree, TreeState::Complete(to))?;
             self.kept.push(tree);
         }
-        // After an error, the tree stays under one of the two names. The audit reads it after recovery.
+        // After an error, the tree stays under one of the two names. The audit reads it after
+        // recovery.
         Ok(())
     }
 
@@ -301,7 +308,10 @@ fn drain(
 
 /// The line of the `sha256sum` output that no fault can explain: wrong bytes or a missing file.
 fn find_violation(output: &ProgramOutput) -> Option<String> {
-    let wrong = output.stdout.lines().find(|line| line.ends_with(": FAILED"));
+    let wrong = output
+        .stdout
+        .lines()
+        .find(|line| line.ends_with(": FAILED"));
     let lost = output
         .stderr
         .lines()
@@ -311,7 +321,8 @@ fn find_violation(output: &ProgramOutput) -> Option<String> {
         .map(|line| format!("{line} ({})", output.status))
 }
 
-/// Creates a tree of random files, from empty to several chunks long, and the file with their checksums.
+/// Creates a tree of random files, from empty to several chunks long, and the file with their
+/// checksums.
 fn create_tree(dir: &Path, manifest: &Path, seed: u64) -> std::io::Result<()> {
     let mut rng = crate::rng::Rng::new(seed, 3);
     let mut sums = String::new();

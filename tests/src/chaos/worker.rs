@@ -130,8 +130,8 @@ pub fn heartbeat(path: &Path) -> Option<(Ns, String)> {
 /// Type of FUSE file systems as reported by `statfs(2)`.
 const FUSE_SUPER_MAGIC: u64 = 0x6573_5546;
 
-/// An open directory of a mount. Paths through it always refer to this mount, even if the mount dies and its mount
-/// point is a plain directory for a while.
+/// An open directory of a mount. Paths through it always refer to this mount, even if the mount
+/// dies and its mount point is a plain directory for a while.
 #[derive(Debug)]
 pub(super) struct MountDir(File);
 

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result};
 use super::{
     MOUNT_TIMEOUT,
     journal::{self, JournalRecord, now},
-    worker::{self, WorkerKind, WorkerArgs},
+    worker::{self, WorkerArgs, WorkerKind},
 };
 use crate::{bins, history::Outcome, process, wait};
 
@@ -21,9 +21,9 @@ use crate::{bins, history::Outcome, process, wait};
 const REGISTER_WORKERS: u64 = 4;
 /// Number of directory tree workers, half of them on each mount.
 const TREE_WORKERS: u64 = 2;
-/// Longest time that an operation may take. The kernel makes up to three requests for an operation (two lookups and one
-/// change), each of which may take four timeouts. The mount may also be frozen twice in the meantime. The rest is
-/// reserve for a busy machine.
+/// Longest time that an operation may take. The kernel makes up to three requests for an operation
+/// (two lookups and one change), each of which may take four timeouts. The mount may also be frozen
+/// twice in the meantime. The rest is reserve for a busy machine.
 const HANG_TIMEOUT: Duration = Duration::from_secs(3 * 4 * MOUNT_TIMEOUT.as_secs() + 2 * 12 + 16);
 
 /// The workers of a round.
@@ -162,8 +162,11 @@ impl Workers {
             let status = match child.try_wait()? {
                 Some(status) => status,
                 None => {
-                    let current_operation = worker::heartbeat(&task.heartbeat()).map(|(_, description)| description);
-                    found.push(format!("{name} does not end; it is in {current_operation:?}"));
+                    let current_operation =
+                        worker::heartbeat(&task.heartbeat()).map(|(_, description)| description);
+                    found.push(format!(
+                        "{name} does not end; it is in {current_operation:?}"
+                    ));
                     process::send(child.id(), libc::SIGKILL)?;
                     match wait::some_within("end", super::tree::KILL_TIMEOUT, || {
                         child.try_wait().ok().flatten()
@@ -196,9 +199,13 @@ impl Drop for Workers {
 
 fn is_success(line: &JournalRecord) -> bool {
     match line {
-        JournalRecord::Returned { answer: outcome, .. } => *outcome != Outcome::Unknown,
+        JournalRecord::Returned {
+            answer: outcome, ..
+        } => *outcome != Outcome::Unknown,
         JournalRecord::Step { succeeded, .. } => *succeeded,
-        JournalRecord::Called { .. } | JournalRecord::Tree { .. } | JournalRecord::Violation(_) => false,
+        JournalRecord::Called { .. } | JournalRecord::Tree { .. } | JournalRecord::Violation(_) => {
+            false
+        }
     }
 }
 

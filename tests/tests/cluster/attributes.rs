@@ -133,8 +133,8 @@ fn extreme_times_are_clamped() -> Result<()> {
     let mount = cluster.mount()?;
     let path = mount.join("f");
     files::write(&path, b"x")?;
-    // Times are stored as 64-bit nanoseconds, which covers about 292 years before and after 1970. Other times are
-    // clamped.
+    // Times are stored as 64-bit nanoseconds, which covers about 292 years before and after 1970.
+    // Other times are clamped.
     for (seconds, clamped_seconds) in [
         (i64::MIN, i64::MIN / 1_000_000_000 - 1),
         (i64::MAX, i64::MAX / 1_000_000_000),
@@ -145,12 +145,16 @@ fn extreme_times_are_clamped() -> Result<()> {
             tv_nsec: 0,
         };
         let name = std::ffi::CString::new(path.to_string_lossy().as_bytes())?;
-        // SAFETY: the name is NUL-terminated, and the array has the two times that utimensat(2) reads.
+        // SAFETY: the name is NUL-terminated, and the array has the two times that utimensat(2)
+        // reads.
         let code =
             unsafe { libc::utimensat(libc::AT_FDCWD, name.as_ptr(), [time, time].as_ptr(), 0) };
         ensure!(code == 0, "{seconds}: {}", std::io::Error::last_os_error());
         let found = fs::metadata(&path)?.mtime();
-        ensure!(found == clamped_seconds, "{found} seconds instead of {clamped_seconds}");
+        ensure!(
+            found == clamped_seconds,
+            "{found} seconds instead of {clamped_seconds}"
+        );
     }
     cluster.finish([mount])
 }

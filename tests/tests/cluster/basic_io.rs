@@ -12,7 +12,8 @@ use dfs_tests::{
     files::{self, CHUNK},
 };
 
-/// Sizes around the boundaries of chunks and checksum blocks, and one with several chunks and a remainder.
+/// Sizes around the boundaries of chunks and checksum blocks, and one with several chunks and a
+/// remainder.
 const SIZES: [usize; 11] = [
     0,
     1,

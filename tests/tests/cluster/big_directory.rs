@@ -12,13 +12,14 @@ use anyhow::{Context, Result, ensure};
 use dfs_tests::Cluster;
 
 const ENTRIES: usize = 100_000;
-/// Number of dfsctl processes that create entries concurrently. On a mount, the kernel would create only one entry of a
-/// directory at a time.
+/// Number of dfsctl processes that create entries concurrently. On a mount, the kernel would create
+/// only one entry of a directory at a time.
 const FILLERS: usize = 8;
 /// Entries that each process creates.
 const ENTRIES_PER_PROCESS: usize = 1000;
 
-/// The name with number `i`. The names have different lengths, so that the pages of a listing end at varying positions.
+/// The name with number `i`. The names have different lengths, so that the pages of a listing end
+/// at varying positions.
 fn name(i: usize) -> String {
     format!("{:0width$}", i, width = 6 + i % 40)
 }

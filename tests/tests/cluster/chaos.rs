@@ -50,11 +50,15 @@ fn acknowledged_data_survives_a_minute_of_chaos() -> Result<()> {
     let missing_kind = GUARANTEED_FAULTS
         .into_iter()
         .find(|kind| seed == SEED && !report.faults.contains_key(*kind));
-    ensure!(missing_kind.is_none(), "there was no fault of the kind {missing_kind:?}");
+    ensure!(
+        missing_kind.is_none(),
+        "there was no fault of the kind {missing_kind:?}"
+    );
     Ok(())
 }
 
-/// The metadata node faults that no seed guarantees, and the kinds that are not in [`GUARANTEED_FAULTS`].
+/// The metadata node faults that no seed guarantees, and the kinds that are not in
+/// [`GUARANTEED_FAULTS`].
 #[test]
 fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_and_wiped()
 -> Result<()> {
@@ -88,7 +92,11 @@ fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_an
 }
 
 /// Runs one round of `seconds`, in which no guarantee may be violated.
-fn run_chaos_round(seed: u64, seconds: u64, script: Option<Vec<ScheduledFault>>) -> Result<ChaosReport> {
+fn run_chaos_round(
+    seed: u64,
+    seconds: u64,
+    script: Option<Vec<ScheduledFault>>,
+) -> Result<ChaosReport> {
     let report = chaos::run(&ChaosSettings {
         seed,
         rounds: 1,
@@ -119,7 +127,11 @@ struct PartitionedCluster {
 }
 
 fn start_two_sided_cluster() -> Result<PartitionedCluster> {
-    let mut cluster = Cluster::builder().metas(3).network_namespaces_for_mounts(2).faults().start()?;
+    let mut cluster = Cluster::builder()
+        .metas(3)
+        .network_namespaces_for_mounts(2)
+        .faults()
+        .start()?;
     let minority_mount = cluster.mount_with("attr_timeout=0,timeout=3s")?;
     let majority_mount = cluster.mount_with("attr_timeout=0,timeout=3s")?;
     files::write(&majority_mount.join("f"), b"old")?;
@@ -183,7 +195,9 @@ fn partitioned_minority_rejects_writes_and_stale_reads() -> Result<()> {
         first?;
         rejected?;
         ensure!(
-            started_at.try_iter().all(|started_at| started_at < acknowledged_at),
+            started_at
+                .try_iter()
+                .all(|started_at| started_at < acknowledged_at),
             "the old content was read after the new one was acknowledged"
         );
         Ok(())
@@ -220,7 +234,10 @@ fn ensure_unavailable(minority_mount: &Mount) -> Result<()> {
         ("write", files::write(&minority_mount.join("h"), b"h")),
         ("mkdir", fs::create_dir(minority_mount.join("d"))),
         ("remove", fs::remove_file(minority_mount.join("f"))),
-        ("rename", fs::rename(minority_mount.join("f"), minority_mount.join("e"))),
+        (
+            "rename",
+            fs::rename(minority_mount.join("f"), minority_mount.join("e")),
+        ),
     ];
     for (what, result) in errors {
         let error = result.err().with_context(|| format!("{what}: no error"))?;
@@ -256,13 +273,17 @@ fn leader_behind_one_way_partition_is_replaced() -> Result<()> {
         cluster
             .network()?
             .cut(&network::cut_links(&leader, &all_hosts, direction))?;
-        write_with_retries(&majority_mount.join("f"), b"new").with_context(|| format!("{direction:?}"))?;
+        write_with_retries(&majority_mount.join("f"), b"new")
+            .with_context(|| format!("{direction:?}"))?;
         wait::until("the minority mount sees the write", || {
             fs::read(minority_mount.join("f")).is_ok_and(|bytes| bytes == b"new")
         })?;
         cluster.network()?.heal()?;
         cluster.wait_alive(3)?;
-        ensure!(fs::read(minority_mount.join("f"))? == b"new" && fs::read(majority_mount.join("f"))? == b"new");
+        ensure!(
+            fs::read(minority_mount.join("f"))? == b"new"
+                && fs::read(majority_mount.join("f"))? == b"new"
+        );
         cluster.finish([minority_mount, majority_mount])?;
     }
     Ok(())

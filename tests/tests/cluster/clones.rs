@@ -68,7 +68,10 @@ fn cp_within_the_mount_moves_no_data() -> Result<()> {
         &[mount.path()],
     )?;
     ensure!(fs::read(mount.join("b"))? == content && fs::read(mount.join("c"))? == content);
-    ensure!(settled_chunk_file_count(&cluster)? == before, "a copy stored chunks");
+    ensure!(
+        settled_chunk_file_count(&cluster)? == before,
+        "a copy stored chunks"
+    );
 
     // A change of one copy does not affect the others.
     let mut changed = content.clone();
@@ -117,7 +120,8 @@ fn ranges_are_copied_at_any_offset() -> Result<()> {
         );
         if copied > 0 {
             expected.resize(expected.len().max(target_offset + copied), 0);
-            expected[target_offset..target_offset + copied].copy_from_slice(&source[source_offset..source_offset + copied]);
+            expected[target_offset..target_offset + copied]
+                .copy_from_slice(&source[source_offset..source_offset + copied]);
         }
         ensure!(fs::read(&path)? == expected, "case {number}");
     }
@@ -198,7 +202,10 @@ fn a_tree_is_cloned_by_dfsctl() -> Result<()> {
         "{summary}"
     );
     ensure!(summary["copied_bytes"] == 0, "{summary}");
-    ensure!(settled_chunk_file_count(&cluster)? == before, "a clone stored chunks");
+    ensure!(
+        settled_chunk_file_count(&cluster)? == before,
+        "a clone stored chunks"
+    );
     let other = cluster.mount()?;
     files::sh(
         "diff -r --no-dereference --exclude pipe \"$1/tree\" \"$1/copy\" && test -p \"$1/copy/pipe\"",

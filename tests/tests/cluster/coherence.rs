@@ -34,11 +34,9 @@ fn is_leased(mount: &Mount) -> bool {
 }
 
 fn wait_leased(mount: &Mount) -> Result<()> {
-    wait::within(
-        "the cache lease is valid",
-        wait::SEEN_WITHIN,
-        || is_leased(mount),
-    )
+    wait::within("the cache lease is valid", wait::SEEN_WITHIN, || {
+        is_leased(mount)
+    })
 }
 
 /// Number of requests that `work` causes.
@@ -49,7 +47,8 @@ fn count_requests(mount: &Mount, work: impl FnOnce() -> Result<()>) -> Result<u6
     Ok(count()? - before)
 }
 
-/// All attributes of a tree. (`ls -l` also requests extended attributes, which the kernel does not cache.)
+/// All attributes of a tree. (`ls -l` also requests extended attributes, which the kernel does not
+/// cache.)
 fn list(dir: &Path) -> Result<String> {
     files::sh("find \"$1\" -printf '%p %s %m %n %i %T@\\n' | sort", &[dir])
 }
@@ -182,7 +181,8 @@ fn remote_change_invalidates_cached_listing() -> Result<()> {
     let (one, other) = start_two_leased_mounts(&mut cluster)?;
     let mut names = Vec::new();
     for round in 0..20 {
-        // Only the listing is requested, neither the attributes of the directory nor those of its entries.
+        // Only the listing is requested, neither the attributes of the directory nor those of its
+        // entries.
         let name = format!("f{round:02}");
         let writer = if round % 2 == 0 { &one } else { &other };
         files::write(&writer.join(&name), b"x")?;
@@ -193,7 +193,8 @@ fn remote_change_invalidates_cached_listing() -> Result<()> {
             })?;
         }
     }
-    // An open directory shows the current entries when it is rewound, as by os.listdir() with a descriptor.
+    // An open directory shows the current entries when it is rewound, as by os.listdir() with a
+    // descriptor.
     let script = "import os, sys\nfd = os.open(sys.argv[1], os.O_RDONLY)\n\
                   for line in sys.stdin: print(len(os.listdir(fd)), flush=True)";
     let mut python = Command::new("python3");
@@ -247,7 +248,9 @@ fn cached_listing_keeps_position_after_remote_change() -> Result<()> {
     listing.by_ref().take(ENTRIES / 3).try_for_each(remove)?;
     fs::create_dir(other.join("d/new"))?;
     // The kernel drops the listing before the name.
-    wait::within("the new entry is visible", wait::SEEN_WITHIN, || new.exists())?;
+    wait::within("the new entry is visible", wait::SEEN_WITHIN, || {
+        new.exists()
+    })?;
     listing.try_for_each(remove)?;
     let left = files::names(&dir)?;
     ensure!(left == ["new"], "{} entries are left", left.len());
@@ -258,19 +261,15 @@ fn cached_listing_keeps_position_after_remote_change() -> Result<()> {
 fn negative_dentry_is_cached_until_created() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, other) = start_two_leased_mounts(&mut cluster)?;
-    wait::within(
-        "the negative dentry is cached",
-        wait::SEEN_WITHIN,
-        || {
-            let request_count = count_requests(&other, || {
-                for _ in 0..50 {
-                    ensure!(!other.join("later").exists());
-                }
-                Ok(())
-            });
-            request_count.is_ok_and(|request_count| request_count < 10)
-        },
-    )?;
+    wait::within("the negative dentry is cached", wait::SEEN_WITHIN, || {
+        let request_count = count_requests(&other, || {
+            for _ in 0..50 {
+                ensure!(!other.join("later").exists());
+            }
+            Ok(())
+        });
+        request_count.is_ok_and(|request_count| request_count < 10)
+    })?;
     files::write(&one.join("later"), b"x")?;
     wait::within("the new entry is visible", wait::SEEN_WITHIN, || {
         other.join("later").exists()
@@ -326,7 +325,10 @@ fn no_stale_data_while_cluster_is_down() -> Result<()> {
         !is_leased(&mount)
     })?;
     let kept = fs::metadata(mount.join("f"));
-    ensure!(files::errno(kept) == libc::EIO, "possibly stale attributes were returned");
+    ensure!(
+        files::errno(kept) == libc::EIO,
+        "possibly stale attributes were returned"
+    );
     ensure!(report(&mount)?["cache"]["lost"]["since_ms"].is_number());
     cluster.node("meta-1").signal(libc::SIGCONT)?;
     wait_leased(&mount)?;
@@ -336,13 +338,18 @@ fn no_stale_data_while_cluster_is_down() -> Result<()> {
 
 #[test]
 fn partitioned_mount_drops_its_cache() -> Result<()> {
-    let mut cluster = Cluster::builder().network_namespaces_for_mounts(2).faults().start()?;
+    let mut cluster = Cluster::builder()
+        .network_namespaces_for_mounts(2)
+        .faults()
+        .start()?;
     let one = cluster.mount_with("timeout=8s")?;
     let other = cluster.mount_with("timeout=8s")?;
     wait_leased(&one)?;
     wait_leased(&other)?;
     files::write(&one.join("f"), b"x")?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || other.join("f").exists())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || {
+        other.join("f").exists()
+    })?;
     let hosts: Vec<String> = cluster.nodes().map(|node| node.name().to_owned()).collect();
     let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
     cluster
@@ -370,7 +377,9 @@ fn failover_only_invalidates_the_cache() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let (one, other) = start_two_leased_mounts(&mut cluster)?;
     files::write(&one.join("f"), b"x")?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || other.join("f").exists())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || {
+        other.join("f").exists()
+    })?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
     files::write(&one.join("f"), b"longer")?;
@@ -393,12 +402,15 @@ fn short_and_zero_attribute_timeouts_are_honored() -> Result<()> {
             .try_for_each(|_| fs::metadata(mount.join("f")).map(drop))
             .map_err(Into::into)
     })?;
-    ensure!(request_count >= 20, "{request_count} requests: something was cached");
+    ensure!(
+        request_count >= 20,
+        "{request_count} requests: something was cached"
+    );
     cluster.finish([mount])
 }
 
-/// Kills a process that is writing a new file. The file disappears without a notification to the kernel, which
-/// therefore has to look up all names again.
+/// Kills a process that is writing a new file. The file disappears without a notification to the
+/// kernel, which therefore has to look up all names again.
 fn kill_writer(path: &Path) -> Result<()> {
     let mut writer = Command::new("sh")
         .args(["-c", "exec cat /dev/zero > \"$1\"", "sh"])
@@ -409,7 +421,9 @@ fn kill_writer(path: &Path) -> Result<()> {
     })?;
     writer.kill()?;
     writer.wait()?;
-    wait::until("the writer's file is discarded", || fs::metadata(path).is_err())
+    wait::until("the writer's file is discarded", || {
+        fs::metadata(path).is_err()
+    })
 }
 
 #[test]

@@ -8,8 +8,8 @@ use std::{
 use anyhow::{Result, ensure};
 use dfs_tests::{Cluster, files};
 
-/// A tree that exists on every Debian machine: several megabytes in a thousand files or more, including links.
-/// `DFS_TEST_TREE` selects another one (scripts/soak.sh).
+/// A tree that exists on every Debian machine: several megabytes in a thousand files or more,
+/// including links. `DFS_TEST_TREE` selects another one (scripts/soak.sh).
 fn real_tree() -> Result<PathBuf> {
     if let Some(tree) = std::env::var_os("DFS_TEST_TREE") {
         return Ok(tree.into());
@@ -41,8 +41,8 @@ fn real_tree_round_trips() -> Result<()> {
     files::same_tree(&tree, &mount.join("tree"))?;
     mount.remount()?;
     files::same_tree(&tree, &mount.join("tree"))?;
-    // The link count of directories depends on the file system: ext4 stops counting at some point, and overlayfs always
-    // reports 1.
+    // The link count of directories depends on the file system: ext4 stops counting at some point,
+    // and overlayfs always reports 1.
     files::same_attributes(
         &tree,
         &mount.join("tree"),

@@ -1,6 +1,6 @@
-//! Crash points: a process dies between two durable steps and is started again. Nothing acknowledged may be lost, and
-//! nothing may be left over. The table in docs/crash-points.md describes the expected outcome for each crash point and
-//! names a test from this module.
+//! Crash points: a process dies between two durable steps and is started again. Nothing
+//! acknowledged may be lost, and nothing may be left over. The table in docs/crash-points.md
+//! describes the expected outcome for each crash point and names a test from this module.
 
 mod clients;
 mod metadata;
@@ -103,8 +103,8 @@ impl CrashFixture {
         fs::remove_file(self.mount.join(name(number))).with_context(|| name(number))
     }
 
-    /// Restarts `node` with the crash point `point`, writes until it has died there, and starts it again. All writes
-    /// must succeed.
+    /// Restarts `node` with the crash point `point`, writes until it has died there, and starts it
+    /// again. All writes must succeed.
     fn crash_while_writing(&mut self, node: &str, point: &str) -> Result<()> {
         self.cluster.arm(node, point)?;
         let started_at = Instant::now();
@@ -114,8 +114,8 @@ impl CrashFixture {
         self.restart_after_crash(node, point)
     }
 
-    /// Like [`CrashFixture::crash_while_writing`], but for a node that all writes depend on. The writes continue during the
-    /// restarts.
+    /// Like [`CrashFixture::crash_while_writing`], but for a node that all writes depend on. The
+    /// writes continue during the restarts.
     fn crash_under_load(&mut self, node: &str, point: &str) -> Result<()> {
         let crashed = self.under_load(|cluster| {
             cluster.arm(node, point)?;
@@ -149,8 +149,8 @@ impl CrashFixture {
         Ok(())
     }
 
-    /// Writes another file while `slow` is frozen, and resumes `slow` once the file is written, or after `limit`. The
-    /// write may fail if all `armed` nodes died in the meantime.
+    /// Writes another file while `slow` is frozen, and resumes `slow` once the file is written, or
+    /// after `limit`. The write may fail if all `armed` nodes died in the meantime.
     fn write_with_slow_node(
         &mut self,
         slow: &str,
@@ -181,7 +181,8 @@ impl CrashFixture {
         Ok(())
     }
 
-    /// Waits until `node` has died at `point`, starts it again, and waits until all nodes are alive.
+    /// Waits until `node` has died at `point`, starts it again, and waits until all nodes are
+    /// alive.
     fn restart_after_crash(&mut self, node: &str, point: &str) -> Result<()> {
         self.cluster.await_crash(node, point)?;
         self.cluster.wait_alive(self.storage_node_count)
@@ -246,7 +247,10 @@ fn restart_after_crashes(cluster: &mut Cluster, mut armed: Vec<(&str, &str)>) ->
 /// Whether there is neither garbage nor an unconfirmed deletion.
 fn has_no_garbage(status: &Value) -> bool {
     let reclaimable = &status["reclaimable"];
-    reclaimable["garbage"]["versions"] == 0 && reclaimable["pending_deletes"].as_array().is_some_and(Vec::is_empty)
+    reclaimable["garbage"]["versions"] == 0
+        && reclaimable["pending_deletes"]
+            .as_array()
+            .is_some_and(Vec::is_empty)
 }
 
 /// Number of chunk files and temporary files on all storage nodes.

@@ -54,10 +54,7 @@ fn upload_list_download_delete() -> Result<()> {
             "--out",
             &downloaded.display().to_string(),
         ])?;
-        ensure!(
-            fs::read(&downloaded)? == fs::read(&source)?,
-            "{size} bytes"
-        );
+        ensure!(fs::read(&downloaded)? == fs::read(&source)?, "{size} bytes");
     }
     let all = cluster.dfsctl_ok(&["list"])?;
     let some = cluster.dfsctl_ok(&["list", "--prefix", "/data/file 3"])?;
@@ -108,7 +105,11 @@ fn download_replaces_only_regular_files() -> Result<()> {
             && fs::read(dir.join("real"))? == bytes
     );
     ensure!(fs::read(dir.join("link.tmp"))? == b"kept");
-    let rejected = run_expecting_code(&cluster, 1, &["download", "--name", "/f", "--out", &local_path("")])?;
+    let rejected = run_expecting_code(
+        &cluster,
+        1,
+        &["download", "--name", "/f", "--out", &local_path("")],
+    )?;
     ensure!(rejected.stderr.contains("is a directory"), "{rejected:?}");
     run_expecting_code(
         &cluster,
@@ -122,8 +123,15 @@ fn download_replaces_only_regular_files() -> Result<()> {
     );
     run_expecting_code(&cluster, 0, &["meta", "backup", &local_path("link")])?;
     ensure!(fs::read_link(dir.join("link"))?.to_str() == Some("real"));
-    run_expecting_code(&cluster, 0, &["meta", "backup", "--verify", &local_path("real")])?;
-    ensure!(fs::read_dir(&dir)?.count() == 4, "a temporary file was left behind");
+    run_expecting_code(
+        &cluster,
+        0,
+        &["meta", "backup", "--verify", &local_path("real")],
+    )?;
+    ensure!(
+        fs::read_dir(&dir)?.count() == 4,
+        "a temporary file was left behind"
+    );
     cluster.finish([])
 }
 
@@ -213,7 +221,8 @@ fn a_resumed_upload_completes() -> Result<()> {
         .stdout(std::process::Stdio::null())
         .stderr(std::process::Stdio::null())
         .spawn()?;
-    // Kill it once it has stored a part. If it has already finished, the second run has nothing left to do.
+    // Kill it once it has stored a part. If it has already finished, the second run has nothing
+    // left to do.
     dfs_tests::wait::until("a part is stored", || {
         let stored = cluster.status().is_ok_and(|status| {
             let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
@@ -266,7 +275,10 @@ fn namespace_commands() -> Result<()> {
         ("/link/", "symbolic link"),
     ] {
         let rejected = run_expecting_code(&cluster, 1, &["mv", "/h", destination])?;
-        ensure!(rejected.stderr.contains(reason), "{destination}: {rejected:?}");
+        ensure!(
+            rejected.stderr.contains(reason),
+            "{destination}: {rejected:?}"
+        );
     }
     ensure!(fs::read(mount.join("link/g"))? == b"hello\n");
     cluster.dfsctl_ok(&["mv", "-T", "/h", "/link"])?;
@@ -488,7 +500,11 @@ fn paths_below_a_mount_point_are_accepted() -> Result<()> {
     ] {
         ensure!(run_in(working_dir, &["cat", path])? == "content", "{path}");
     }
-    let stat = json(&run_expecting_code(&cluster, 0, &["stat", &subtree_file, "--json"])?)?;
+    let stat = json(&run_expecting_code(
+        &cluster,
+        0,
+        &["stat", &subtree_file, "--json"],
+    )?)?;
     ensure!(stat["path"] == "/a/b/f", "{stat}");
     // Two leading slashes turn the translation off.
     run_expecting_code(&cluster, 3, &["stat", &format!("/{file}")])?;

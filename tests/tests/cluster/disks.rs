@@ -1,4 +1,5 @@
-//! Storage nodes with several data directories, each on its own file system, which fail independently.
+//! Storage nodes with several data directories, each on its own file system, which fail
+//! independently.
 
 use std::{
     collections::BTreeSet,
@@ -37,7 +38,10 @@ impl LoopDisk {
             "mkfs.ext4",
             &["-q", "-F", "-m", "0", &image.display().to_string()],
         )?;
-        let disk = Self { mount_point: at, image };
+        let disk = Self {
+            mount_point: at,
+            image,
+        };
         disk.mount()?;
         Ok(disk)
     }
@@ -62,7 +66,8 @@ impl LoopDisk {
         Ok(())
     }
 
-    /// Makes directories unreadable, as bad sectors do. Their paths are relative to the root of the file system.
+    /// Makes directories unreadable, as bad sectors do. Their paths are relative to the root of the
+    /// file system.
     fn damage(&self, dirs: &[PathBuf]) -> Result<()> {
         // The file system must only report the corruption. The image must be fully written, and
         // then read again.
@@ -204,11 +209,14 @@ fn read_only_disk_fails_alone_and_is_repaired() -> Result<()> {
         first + second == 12 && first >= 4 && second >= 4,
         "{first} and {second}: not spread"
     );
-    let shown = node_status(&cluster)?["disks"].as_array().context("disks")?.len();
+    let shown = node_status(&cluster)?["disks"]
+        .as_array()
+        .context("disks")?
+        .len();
     ensure!(shown == 2, "{shown} disks are shown");
     disks[1].fail_writes()?;
-    // The next write to this disk fails, but only within the node: it has another disk, and the cluster has other
-    // nodes.
+    // The next write to this disk fails, but only within the node: it has another disk, and the
+    // cluster has other nodes.
     let more = write_files(mount.path(), "g", 6)?;
     let path = disks[1].mount_point.display().to_string();
     wait::until("the disk is marked as failed", || {
@@ -402,7 +410,11 @@ fn disks_can_be_added_and_foreign_disks_are_rejected() -> Result<()> {
     }
     cluster.node(NODE).set_flag(
         "--data-dir",
-        &list(&[&third.mount_point, &disks[1].mount_point, &disks[0].mount_point]),
+        &list(&[
+            &third.mount_point,
+            &disks[1].mount_point,
+            &disks[0].mount_point,
+        ]),
     );
     cluster.start(NODE)?;
     cluster.wait_alive(3)?;

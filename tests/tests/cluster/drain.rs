@@ -97,8 +97,8 @@ fn events(cluster: &Cluster, kind: &str) -> Result<Vec<Value>> {
 const LOAD_FILES: usize = 30;
 const LOAD_BYTES: usize = 200_000;
 
-/// Runs `action` while a client repeatedly writes several files, each at least once. Returns the seed of the last
-/// content of each file.
+/// Runs `action` while a client repeatedly writes several files, each at least once. Returns the
+/// seed of the last content of each file.
 fn while_writing(
     mount: &Mount,
     action: impl FnOnce() -> Result<()>,
@@ -328,9 +328,11 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
     cluster.wait_healthy()?;
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "2M"])?;
     cluster.dfsctl_ok(&["node", "drain", "storage-2"])?;
-    let remaining_chunks =
-        |cluster: &Cluster| node_status(cluster, "storage-2").ok()?["drain_remaining_chunks"].as_u64();
-    let started_at = remaining_chunks(&cluster).context("the drain reports its remaining chunks")?;
+    let remaining_chunks = |cluster: &Cluster| {
+        node_status(cluster, "storage-2").ok()?["drain_remaining_chunks"].as_u64()
+    };
+    let started_at =
+        remaining_chunks(&cluster).context("the drain reports its remaining chunks")?;
     wait::until("some replicas are created", || {
         remaining_chunks(&cluster).is_some_and(|left| left < started_at)
     })?;
@@ -347,7 +349,9 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
         cluster.leader().is_ok_and(|new| new != leader)
     })?;
     cluster.start(&leader)?;
-    let left = wait::until_some("the new leader reports the drain", || remaining_chunks(&cluster))?;
+    let left = wait::until_some("the new leader reports the drain", || {
+        remaining_chunks(&cluster)
+    })?;
     ensure!(left > 0 && left < started_at, "{left} of {started_at}");
     wait::until("the drain continues", || {
         remaining_chunks(&cluster).is_some_and(|now| now < left)
@@ -607,7 +611,10 @@ fn maintenance_defers_repair_until_it_expires() -> Result<()> {
     wait_state(&cluster, "storage-1", "maintenance")?;
     cluster.dfsctl_ok(&["node", "maintenance", "storage-1", "--end"])?;
     wait_state(&cluster, "storage-1", "alive")?;
-    ensure!(repaired_chunk_count(&cluster)? == before, "no replica is repaired during maintenance");
+    ensure!(
+        repaired_chunk_count(&cluster)? == before,
+        "no replica is repaired during maintenance"
+    );
     let status: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "status", "--json"])?)?;
     ensure!(
         status["over_replicated"] == 0 && status["missing_replicas"] == 0,
@@ -646,7 +653,8 @@ fn store_one(mount: &Mount, i: u64) -> Result<()> {
     Ok(files::write(&mount.join(format!("f{i}")), &content(i))?)
 }
 
-/// An empty node joins full ones. Files are written, and a storage node and a leader die, but nothing is lost.
+/// An empty node joins full ones. Files are written, and a storage node and a leader die, but
+/// nothing is lost.
 #[test]
 fn rebalance_fills_new_node() -> Result<()> {
     let builder = Cluster::builder()
@@ -720,12 +728,10 @@ fn rebalance_fills_new_node() -> Result<()> {
     cluster.start("storage-4")?;
     cluster.wait_alive(4)?;
     let after_restart = status(&cluster)?;
-    ensure!(
-        after_restart["running"] == true,
-        "{after_restart}"
-    );
+    ensure!(after_restart["running"] == true, "{after_restart}");
 
-    // A stopped rebalance continues when it is started again. A new leader continues it automatically.
+    // A stopped rebalance continues when it is started again. A new leader continues it
+    // automatically.
     let text = cluster.dfsctl_ok(&["rebalance", "stop"])?;
     ensure!(
         text.starts_with("no rebalance is running; the last one ended at "),
@@ -812,7 +818,8 @@ fn replicas_spread_to_new_racks() -> Result<()> {
     let mount = cluster.mount()?;
     store(&mount, 6)?;
     cluster.wait_healthy()?;
-    let misplaced_chunks = |cluster: &Cluster| cluster.status().ok()?["misplaced"]["chunks"].as_u64();
+    let misplaced_chunks =
+        |cluster: &Cluster| cluster.status().ok()?["misplaced"]["chunks"].as_u64();
     wait::until("no chunk is misplaced while there is only one rack", || {
         misplaced_chunks(&cluster) == Some(0)
     })?;

@@ -22,7 +22,8 @@ use serde_json::Value;
 /// Far above the timeouts of the mounts in these tests, but below the default timeout.
 const FAILURE_TIME_MAX: Duration = Duration::from_secs(50);
 
-/// Creates a tree of many small and some large files. Copying it takes several seconds, so that a kill hits the copy.
+/// Creates a tree of many small and some large files. Copying it takes several seconds, so that a
+/// kill hits the copy.
 fn make_tree(dir: &Path) -> Result<()> {
     for d in 0..10 {
         let sub = dir.join(format!("d{d}"));
@@ -77,8 +78,13 @@ fn read_loop(source: &Path, copy: &Path, stop: &AtomicBool) -> Result<u32> {
 /// A fault to inject.
 type Fault<'a> = &'a mut dyn FnMut(&mut Cluster) -> Result<()>;
 
-/// Injects one fault during `cp -a` and another while files are read through a mount with cold caches.
-fn copy_and_read_with_faults(cluster: &mut Cluster, mount: &mut Mount, faults: [Fault<'_>; 2]) -> Result<()> {
+/// Injects one fault during `cp -a` and another while files are read through a mount with cold
+/// caches.
+fn copy_and_read_with_faults(
+    cluster: &mut Cluster,
+    mount: &mut Mount,
+    faults: [Fault<'_>; 2],
+) -> Result<()> {
     let source: PathBuf = cluster.scratch()?.join("tree");
     make_tree(&source)?;
     let target = mount.join("tree");
@@ -96,7 +102,8 @@ fn copy_and_read_with_faults(cluster: &mut Cluster, mount: &mut Mount, faults: [
         let reader = scope.spawn(|| read_loop(&source, &target, &stop));
         let outcome = during_reads(cluster);
         let started_at = Instant::now();
-        // Continue reading for a while after the fault, including files that have not been read before.
+        // Continue reading for a while after the fault, including files that have not been read
+        // before.
         wait::until("the reader has run for five seconds", || {
             started_at.elapsed() > Duration::from_secs(5) || reader.is_finished()
         })?;
@@ -121,7 +128,11 @@ fn the_metadata_leader_dies_during_copy_and_reads() -> Result<()> {
         cluster.start(&leader)
     };
     let mut kill_leader_again = kill_leader;
-    copy_and_read_with_faults(&mut cluster, &mut mount, [&mut kill_leader, &mut kill_leader_again])?;
+    copy_and_read_with_faults(
+        &mut cluster,
+        &mut mount,
+        [&mut kill_leader, &mut kill_leader_again],
+    )?;
     cluster.finish([mount])
 }
 
@@ -152,7 +163,10 @@ fn writes_wait_for_the_next_leader() -> Result<()> {
         cluster.kill(&leader)?;
         let started_at = Instant::now();
         files::write(&mount.join(format!("after-{round}")), b"y")?;
-        println!("a file written {:?} after the leader died", started_at.elapsed());
+        println!(
+            "a file written {:?} after the leader died",
+            started_at.elapsed()
+        );
         cluster.start(&leader)?;
         cluster.wait_alive(3)?;
         wait_followers_caught_up(&cluster)?;
@@ -207,7 +221,11 @@ fn write_times_out_and_df_responds_without_storage() -> Result<()> {
     let started_at = Instant::now();
     let errno = files::errno(files::write(&mount.join("f"), &files::noise(1, CHUNK + 1)));
     ensure!(errno == libc::EIO || errno == libc::ENOSPC, "errno {errno}");
-    ensure!(started_at.elapsed() < FAILURE_TIME_MAX, "{:?}", started_at.elapsed());
+    ensure!(
+        started_at.elapsed() < FAILURE_TIME_MAX,
+        "{:?}",
+        started_at.elapsed()
+    );
     files::sh(
         "timeout 30 df \"$1\" && timeout 30 ls \"$1\"",
         &[mount.path()],
@@ -232,7 +250,11 @@ fn write_times_out_without_quorum() -> Result<()> {
     let started_at = Instant::now();
     let errno = files::errno(files::write(&mount.join("f"), b"y"));
     ensure!(errno == libc::EIO || errno == libc::ENOSPC, "errno {errno}");
-    ensure!(started_at.elapsed() < FAILURE_TIME_MAX, "{:?}", started_at.elapsed());
+    ensure!(
+        started_at.elapsed() < FAILURE_TIME_MAX,
+        "{:?}",
+        started_at.elapsed()
+    );
     wait::until("the failed file is not visible", || {
         fs::metadata(mount.join("f")).is_err()
     })?;
@@ -301,7 +323,11 @@ fn mount_fails_without_metadata_and_recovers() -> Result<()> {
     let started_at = Instant::now();
     let errno = files::errno(fs::metadata(mount.join("unknown")));
     ensure!(errno == libc::EIO, "errno {errno}");
-    ensure!(started_at.elapsed() < FAILURE_TIME_MAX, "{:?}", started_at.elapsed());
+    ensure!(
+        started_at.elapsed() < FAILURE_TIME_MAX,
+        "{:?}",
+        started_at.elapsed()
+    );
     let df_output = files::sh(
         "timeout 60 df \"$1\" >/dev/null 2>&1; test $? -ne 124 && echo answered",
         &[mount.path()],

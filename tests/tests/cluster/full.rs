@@ -15,8 +15,8 @@ fn full_storage_is_enospc_and_leaves_nothing_half_visible() -> Result<()> {
         .storage_flag("--capacity", "40MiB")
         .storage_flag("--reserve", "0")
         .meta_flag("--gc-grace", "1s")
-        // A new leader deletes nothing until all sessions have renewed their lease twice. They renew it six times per
-        // lease period.
+        // A new leader deletes nothing until all sessions have renewed their lease twice. They
+        // renew it six times per lease period.
         .meta_flag("--session-lease", "12s")
         .faults()
         .expect_log("space")
@@ -83,8 +83,8 @@ fn metadata_node_recovers_from_full_disk() -> Result<()> {
             file_count += 1;
         }
         cluster.disk("meta-1")?.fill()?;
-        // With a full disk, each restart may either succeed or end with an error message. A service manager restarts it
-        // repeatedly.
+        // With a full disk, each restart may either succeed or end with an error message. A service
+        // manager restarts it repeatedly.
         for _ in 0..2 {
             cluster.kill("meta-1")?;
             cluster.start("meta-1")?;
@@ -97,7 +97,10 @@ fn metadata_node_recovers_from_full_disk() -> Result<()> {
         cluster.start("meta-1")?;
         cluster.wait_alive(3)?;
         wait::until("the mount works", || fs::read_dir(mount.path()).is_ok())?;
-        ensure!(files::names(mount.path())?.len() == file_count, "round {round}");
+        ensure!(
+            files::names(mount.path())?.len() == file_count,
+            "round {round}"
+        );
     }
     mount.remount()?;
     for name in 0..file_count {
@@ -124,7 +127,9 @@ fn deleting_files_frees_space() -> Result<()> {
     let before = used(&cluster);
     let size = 6 * CHUNK as u64;
     files::write(&mount.join("f"), &files::noise(1, 6 * CHUNK))?;
-    wait::until("the used space increases", || used(&cluster) >= before + 3 * size)?;
+    wait::until("the used space increases", || {
+        used(&cluster) >= before + 3 * size
+    })?;
     fs::remove_file(mount.join("f"))?;
     wait::until("the space is freed", || used(&cluster) < before + size)?;
     cluster.finish([mount])
@@ -239,7 +244,9 @@ fn has_recorded_restore(cluster: &Cluster) -> bool {
 #[test]
 fn full_storage_node_rejoins_after_restore() -> Result<()> {
     let (cluster, mount) = restore_with_full_disk("takes a block")?;
-    wait::until("the node records the restore", || has_recorded_restore(&cluster))?;
+    wait::until("the node records the restore", || {
+        has_recorded_restore(&cluster)
+    })?;
     cluster.wait_healthy()?;
     ensure!(fs::read(mount.join("f"))? == files::noise(1, 100_000));
     cluster.finish([mount])
@@ -257,7 +264,9 @@ fn storage_node_without_free_blocks_serves_reads_after_restore() -> Result<()> {
     ensure!(fs::read(mount.join("f"))? == files::noise(1, 100_000));
     ensure!(!has_recorded_restore(&cluster));
     cluster.disk(FULL_NODE)?.free()?;
-    wait::until("the node records the restore", || has_recorded_restore(&cluster))?;
+    wait::until("the node records the restore", || {
+        has_recorded_restore(&cluster)
+    })?;
     cluster.start_all()?;
     cluster.wait_healthy()?;
     cluster.finish([mount])

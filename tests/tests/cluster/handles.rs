@@ -211,8 +211,8 @@ fn data_of_killed_process_is_kept_by_default() -> Result<()> {
     cluster.finish([mount, other])
 }
 
-/// Lets cat write `bytes` to `path`, which the shell opens with `redirection`. It is killed by `signal` while it waits for
-/// more, with the file open and incomplete.
+/// Lets cat write `bytes` to `path`, which the shell opens with `redirection`. It is killed by
+/// `signal` while it waits for more, with the file open and incomplete.
 fn write_until_killed(redirection: &str, path: &Path, bytes: &[u8], signal: i32) -> Result<()> {
     let script = format!("exec cat {redirection} \"$1\"");
     let mut program = Command::new("sh")
@@ -266,10 +266,7 @@ fn reader_keeps_version_after_replace_or_unlink() -> Result<()> {
     for (index, mut file) in open.into_iter().enumerate() {
         let mut rest = Vec::new();
         file.read_to_end(&mut rest)?;
-        ensure!(
-            rest == old[1000..],
-            "reader {index} keeps its version"
-        );
+        ensure!(rest == old[1000..], "reader {index} keeps its version");
     }
     ensure!(fs::read(writer.join("replaced"))? == b"new");
     ensure!(fs::read(writer.join("truncated"))? == b"short");
@@ -410,7 +407,8 @@ fn appends_continue_while_storage_is_down() -> Result<()> {
     }
     log.write_all(b"two ")?;
     let has_failed = || {
-        fs::read_to_string(mount.process().log()).is_ok_and(|log| log.contains("background commit failed"))
+        fs::read_to_string(mount.process().log())
+            .is_ok_and(|log| log.contains("background commit failed"))
     };
     wait::until("the commit has failed", has_failed)?;
     cluster.start_all()?;

@@ -17,12 +17,14 @@ use dfs_tests::{
 };
 use serde_json::Value;
 
-/// Timeout of the mounts in these tests: longer than an election or a write to a busy disk, but short
-/// enough for a test.
+/// Timeout of the mounts in these tests: longer than an election or a write to a busy disk, but
+/// short enough for a test.
 const TIMEOUT: Duration = Duration::from_secs(8);
-/// Longest duration of a program that makes several operations, each of which may take four timeouts.
+/// Longest duration of a program that makes several operations, each of which may take four
+/// timeouts.
 const PROGRAM_DURATION_MAX: Duration = Duration::from_secs(120);
-/// Limit for something that happens immediately, even on a slow machine. Far below [`LONG_TIMEOUT`].
+/// Limit for something that happens immediately, even on a slow machine. Far below
+/// [`LONG_TIMEOUT`].
 const KILL_LATENCY_MAX: Duration = Duration::from_secs(30);
 /// A timeout that no test waits for.
 const LONG_TIMEOUT: &str = "300s";
@@ -108,7 +110,8 @@ fn prepare(mount: &Mount) -> Result<()> {
 
 /// A mount with empty caches, on a tree that contains something for each of the programs.
 fn mount(cluster: &mut Cluster) -> Result<Mount> {
-    let mut mount = cluster.mount_with(&format!("timeout={}s,attr_timeout=none", TIMEOUT.as_secs()))?;
+    let mut mount =
+        cluster.mount_with(&format!("timeout={}s,attr_timeout=none", TIMEOUT.as_secs()))?;
     prepare(&mount)?;
     mount.remount()?;
     Ok(mount)
@@ -154,8 +157,8 @@ fn signal(cluster: &mut Cluster, role: &str, signal: i32) -> Result<()> {
         .try_for_each(|node| node.signal(signal))
 }
 
-/// Freezes or kills all servers of `role` (an empty string means all). All programs must end within their timeouts, and
-/// then everything must work again.
+/// Freezes or kills all servers of `role` (an empty string means all). All programs must end within
+/// their timeouts, and then everything must work again.
 fn check_operations_time_out(role: &str, is_killed: bool) -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = mount(&mut cluster)?;
@@ -226,8 +229,9 @@ fn check_processes_are_killable(role: &str) -> Result<()> {
         PROGRAMS.len() as u64 - 1
     };
     wait::until("the programs wait", || {
-        status(&mount)
-            .is_ok_and(|status| status["report"]["operations_in_flight"].as_u64() >= Some(blocked_min))
+        status(&mount).is_ok_and(|status| {
+            status["report"]["operations_in_flight"].as_u64() >= Some(blocked_min)
+        })
     })?;
     for program in &programs {
         process::send(program.child.id(), libc::SIGKILL)?;
@@ -274,7 +278,8 @@ fn df_ls_of_the_parent_and_umount_never_hang() -> Result<()> {
     cluster.finish([])
 }
 
-/// The node has not been detected as hanging yet, and the timeout is shorter than a single attempt may take.
+/// The node has not been detected as hanging yet, and the timeout is shorter than a single attempt
+/// may take.
 #[test]
 fn writer_avoids_hung_node_within_short_deadline() -> Result<()> {
     let mut cluster = Cluster::builder().storages(4).faults().start()?;
@@ -329,9 +334,11 @@ fn stat_of_growing_file_does_not_wait_for_storage() -> Result<()> {
     let mut reader = fs::File::open(&log)?;
     let mut content = Vec::new();
     reader.read_to_end(&mut content)?;
-    wait::within("the file is visible on the other mount", wait::SEEN_WITHIN, || {
-        remote_log.exists()
-    })?;
+    wait::within(
+        "the file is visible on the other mount",
+        wait::SEEN_WITHIN,
+        || remote_log.exists(),
+    )?;
     fs::File::options()
         .append(true)
         .open(&remote_log)?
@@ -360,18 +367,22 @@ fn stat_of_growing_file_does_not_wait_for_storage() -> Result<()> {
 #[test]
 fn status_socket_responds_and_abort_fails_pending_requests() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
-    let mut mount = cluster.mount_with(&format!("timeout={LONG_TIMEOUT},attr_timeout=none,mem=64M"))?;
+    let mut mount =
+        cluster.mount_with(&format!("timeout={LONG_TIMEOUT},attr_timeout=none,mem=64M"))?;
     prepare(&mount)?;
     mount.remount()?;
     let mount_status = wait::until_some("the mount serves", || {
-        status(&mount).ok().filter(|mount_status| mount_status["state"] == "serving")
+        status(&mount)
+            .ok()
+            .filter(|mount_status| mount_status["state"] == "serving")
     })?;
     ensure!(
         mount_status["pid"] == mount.process().pid().context("the mount is running")?,
         "{mount_status}"
     );
     ensure!(
-        mount_status["report"]["memory_max_bytes"] == 64 << 20 && mount_status["report"]["operations_in_flight"] == 0,
+        mount_status["report"]["memory_max_bytes"] == 64 << 20
+            && mount_status["report"]["operations_in_flight"] == 0,
         "{mount_status}"
     );
     signal(&mut cluster, "", libc::SIGSTOP)?;
@@ -379,7 +390,8 @@ fn status_socket_responds_and_abort_fails_pending_requests() -> Result<()> {
     list.trigger()?;
     wait::until("the pending operation is reported", || {
         status(&mount).is_ok_and(|mount_status| {
-            mount_status["state"] == "disconnected" && mount_status["report"]["operations"][0]["age_ms"].is_u64()
+            mount_status["state"] == "disconnected"
+                && mount_status["report"]["operations"][0]["age_ms"].is_u64()
         })
     })?;
     let path = mount.path().display().to_string();

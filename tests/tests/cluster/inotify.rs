@@ -1,4 +1,5 @@
-//! inotify(7) reports the changes made by programs on the same mount, as editors, build tools and file managers expect.
+//! inotify(7) reports the changes made by programs on the same mount, as editors, build tools and
+//! file managers expect.
 
 use std::{
     ffi::CString,
@@ -16,7 +17,8 @@ struct Watch(File);
 
 impl Watch {
     fn new(dir: &Path, mask: u32) -> Result<Self> {
-        // SAFETY: the call takes no pointers and returns -1 or a new descriptor that is not used elsewhere.
+        // SAFETY: the call takes no pointers and returns -1 or a new descriptor that is not used
+        // elsewhere.
         let fd = unsafe { libc::inotify_init1(libc::IN_CLOEXEC) };
         ensure!(
             fd >= 0,
@@ -82,7 +84,8 @@ fn local_changes_generate_events() -> Result<()> {
         (libc::IN_DELETE, "g"),
     ];
     ensure!(
-        events.iter()
+        events
+            .iter()
             .map(|(mask, name)| (*mask, name.as_str()))
             .eq(wanted),
         "{events:?}"

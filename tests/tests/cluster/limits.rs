@@ -35,7 +35,10 @@ fn servers_raise_open_file_limit() -> Result<()> {
             dir.path().join("log"),
         );
         server.start()?;
-        let limits = format!("/proc/{}/limits", server.pid().context("the server is running")?);
+        let limits = format!(
+            "/proc/{}/limits",
+            server.pid().context("the server is running")?
+        );
         wait::until("the soft limit equals the hard limit", || {
             let limits = fs::read_to_string(&limits).unwrap_or_default();
             let mut line = limits

@@ -27,8 +27,8 @@ fn flock(file: &File, operation: i32) -> io::Result<()> {
     check_return_code(unsafe { libc::flock(file.as_raw_fd(), operation) })
 }
 
-/// Calls fcntl(2) for the record lock of a range. `command` is `F_SETLK`, `F_SETLKW` or `F_GETLK`. Returns the type of
-/// the lock that `F_GETLK` found.
+/// Calls fcntl(2) for the record lock of a range. `command` is `F_SETLK`, `F_SETLKW` or `F_GETLK`.
+/// Returns the type of the lock that `F_GETLK` found.
 fn record_lock(file: &File, command: i32, kind: i32, start: i64, length: i64) -> io::Result<i16> {
     let mut lock = libc::flock {
         l_type: i16::try_from(kind).expect("small"),
@@ -125,7 +125,10 @@ fn concurrent_create_and_lock_has_one_winner() -> Result<()> {
         // Both create the file before either has locked it.
         for round in 0..10 {
             let name = format!("together-{use_flock}-{round}");
-            let created_files = [open_or_create(&mounts[0], &name)?, open_or_create(&mounts[1], &name)?];
+            let created_files = [
+                open_or_create(&mounts[0], &name)?,
+                open_or_create(&mounts[1], &name)?,
+            ];
             let locked = thread::scope(|scope| {
                 let locking = created_files
                     .each_ref()
@@ -203,7 +206,8 @@ fn lock_survives_close_of_inherited_descriptor() -> Result<()> {
         flock(&other, libc::LOCK_EX)?;
         for _ in 0..10 {
             ensure!(
-                files::errno(record_lock(&other, libc::F_SETLK, libc::F_WRLCK, 0, 10)) == libc::EAGAIN,
+                files::errno(record_lock(&other, libc::F_SETLK, libc::F_WRLCK, 0, 10))
+                    == libc::EAGAIN,
                 "round {round}"
             );
         }

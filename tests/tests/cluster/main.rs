@@ -1,6 +1,8 @@
-//! Tests of a real cluster through a real mount, with one module per topic. Each test starts its own cluster.
+//! Tests of a real cluster through a real mount, with one module per topic. Each test starts its
+//! own cluster.
 //!
-//! `docs/semantics.md` refers to these tests for each of its statements; tests/documents.rs verifies this.
+//! `docs/semantics.md` refers to these tests for each of its statements; tests/documents.rs
+//! verifies this.
 
 mod attributes;
 mod basic_io;

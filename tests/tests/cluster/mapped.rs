@@ -1,5 +1,5 @@
-//! Memory mappings combined with other ways to read and write. All programs that have a file open share the kernel's
-//! pages of it.
+//! Memory mappings combined with other ways to read and write. All programs that have a file open
+//! share the kernel's pages of it.
 
 use std::{path::Path, process::Command};
 

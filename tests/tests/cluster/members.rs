@@ -29,8 +29,11 @@ fn ensure_mode(path: &Path, expected: u32) -> Result<()> {
 fn write_and_read(mount: &Mount, stop: &AtomicBool) -> Result<u64> {
     let mut next = 0;
     while !stop.load(Ordering::Relaxed) {
-        files::write(&mount.join(format!("f{next}")), &files::noise(next, SMALL_FILE_BYTES))
-            .with_context(|| format!("f{next}"))?;
+        files::write(
+            &mount.join(format!("f{next}")),
+            &files::noise(next, SMALL_FILE_BYTES),
+        )
+        .with_context(|| format!("f{next}"))?;
         let earlier = next / 2;
         let actual =
             fs::read(mount.join(format!("f{earlier}"))).with_context(|| format!("f{earlier}"))?;
@@ -47,7 +50,10 @@ fn check_files(mount: &Mount, count: u64) -> Result<()> {
     for i in 0..count {
         let actual = fs::read(mount.join(format!("f{i}")))
             .with_context(|| format!("f{i} was acknowledged"))?;
-        ensure!(actual == files::noise(i, SMALL_FILE_BYTES), "f{i} has other bytes");
+        ensure!(
+            actual == files::noise(i, SMALL_FILE_BYTES),
+            "f{i} has other bytes"
+        );
     }
     Ok(())
 }
@@ -73,7 +79,8 @@ fn voters(cluster: &Cluster) -> Result<Vec<String>> {
     })
 }
 
-/// Waits until the process of a removed node has ended with an error, and checks that it does not start again.
+/// Waits until the process of a removed node has ended with an error, and checks that it does not
+/// start again.
 fn assert_removed(cluster: &mut Cluster, name: &str) -> Result<()> {
     let ended = cluster.node(name).wait_exit()?;
     ensure!(!ended.success(), "{name} logs why it exited");
@@ -103,7 +110,8 @@ fn every_member_is_replaced_while_a_mount_works() -> Result<()> {
             cluster.forget_meta(1);
             cluster.dfsctl_ok(&["meta", "replace", "meta-1", "meta-4", &address])?;
             cluster.use_meta(&address);
-            // Live nodes are replaced by adding and removing. A leader that is removed transfers its leadership.
+            // Live nodes are replaced by adding and removing. A leader that is removed transfers
+            // its leadership.
             for (new, old) in [(5, 2), (6, 3)] {
                 let address = cluster.join_meta(new)?;
                 cluster.dfsctl_ok(&["meta", "add", &format!("meta-{new}"), &address])?;
@@ -113,8 +121,8 @@ fn every_member_is_replaced_while_a_mount_works() -> Result<()> {
                 assert_removed(&mut cluster, &format!("meta-{old}"))?;
             }
             ensure!(voters(&cluster)? == ["meta-4", "meta-5", "meta-6"]);
-            // This node was started with the addresses of the first three metadata nodes only, and none of them is
-            // left.
+            // This node was started with the addresses of the first three metadata nodes only, and
+            // none of them is left.
             cluster.stop("storage-1")?;
             cluster.start("storage-1")?;
             cluster.wait_alive(3)?;
@@ -138,8 +146,8 @@ fn every_member_is_replaced_while_a_mount_works() -> Result<()> {
     cluster.finish([mount])
 }
 
-/// Storage nodes and mounts know only the first three metadata nodes. They learn of the others with their next
-/// heartbeat or lease renewal.
+/// Storage nodes and mounts know only the first three metadata nodes. They learn of the others with
+/// their next heartbeat or lease renewal.
 #[test]
 fn clients_find_fully_replaced_membership() -> Result<()> {
     let mut cluster = Cluster::builder()
@@ -171,7 +179,10 @@ fn clients_find_fully_replaced_membership() -> Result<()> {
             let status = cluster.status().unwrap_or_default();
             let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
             let elapsed_ms = u64::try_from(replaced.elapsed().as_millis()).unwrap_or(u64::MAX);
-            nodes.len() == 3 && nodes.iter().all(|node| last_seen_ms(node) + 1000 < elapsed_ms)
+            nodes.len() == 3
+                && nodes
+                    .iter()
+                    .all(|node| last_seen_ms(node) + 1000 < elapsed_ms)
         },
     )?;
     for old in 1..=3 {
@@ -201,7 +212,11 @@ fn changes_that_lose_quorum_are_rejected() -> Result<()> {
         &["remove", "meta-9"],
         "members are meta-1, meta-2, meta-3",
     )?;
-    rejected(&cluster, &["add", "x-1", &unused_address], "the same raft id")?;
+    rejected(
+        &cluster,
+        &["add", "x-1", &unused_address],
+        "the same raft id",
+    )?;
     rejected(
         &cluster,
         &["add", "meta-9", &cluster.meta_address(1)],
@@ -247,7 +262,8 @@ fn interrupted_change_completes_or_rolls_back() -> Result<()> {
         fs::read_to_string(cluster.log("meta-4"))
             .is_ok_and(|log| log.contains("dfsctl meta add meta-4"))
     })?;
-    // The new node is frozen midway, so that it is a learner that receives nothing. Then the leader dies.
+    // The new node is frozen midway, so that it is a learner that receives nothing. Then the leader
+    // dies.
     let leader = cluster.leader()?;
     let addresses = cluster.meta_addresses();
     let add = thread::scope(|scope| -> Result<cluster::Output> {
@@ -259,7 +275,8 @@ fn interrupted_change_completes_or_rolls_back() -> Result<()> {
         cluster.node("meta-4").signal(libc::SIGSTOP)?;
         wait::until("meta-4 is a learner or a voter", || {
             let statuses = cluster::dfsctl(&["--meta", &addresses, "meta", "status", "--json"]);
-            statuses.is_ok_and(|output| output.stdout.contains("\"meta-4\"")) || adding.is_finished()
+            statuses.is_ok_and(|output| output.stdout.contains("\"meta-4\""))
+                || adding.is_finished()
         })?;
         cluster.node(&leader).kill()?;
         adding.join().expect("does not panic")
@@ -316,7 +333,10 @@ fn leader_transfer_needs_no_election_timeout() -> Result<()> {
         let started_at = Instant::now();
         cluster.stop(&leader)?;
         files::write(
-            &mount.join(format!("without-{leader}-{}", started_at.elapsed().as_nanos())),
+            &mount.join(format!(
+                "without-{leader}-{}",
+                started_at.elapsed().as_nanos()
+            )),
             b"x",
         )?;
         println!(
@@ -507,7 +527,10 @@ fn check_manual_snapshot(cluster: &Cluster) -> Result<()> {
     let nodes: Vec<Value> =
         serde_json::from_str(&cluster.dfsctl_ok(&["meta", "status", "--json"])?)?;
     ensure!(
-        applied_index > 0 && nodes.iter().any(|node| node["snapshot_index"] == applied_index),
+        applied_index > 0
+            && nodes
+                .iter()
+                .any(|node| node["snapshot_index"] == applied_index),
         "{written} {nodes:?}"
     );
     Ok(())
@@ -584,7 +607,10 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
         output.code != 0 && output.stderr.contains("damaged"),
         "{output:?}"
     );
-    ensure!(!Path::new(&data).exists(), "a corrupt backup must not create a data directory");
+    ensure!(
+        !Path::new(&data).exists(),
+        "a corrupt backup must not create a data directory"
+    );
     let from = [
         "--from",
         &backup,
@@ -655,10 +681,14 @@ fn the_last_metadata_node_is_rescued() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let mut mount = cluster.mount()?;
     for i in 0..20 {
-        files::write(&mount.join(format!("f{i}")), &files::noise(i, SMALL_FILE_BYTES))?;
+        files::write(
+            &mount.join(format!("f{i}")),
+            &files::noise(i, SMALL_FILE_BYTES),
+        )?;
     }
     let survivor = "meta-2";
-    // Ensure that the surviving node has the complete log, because some writes may have reached only the other two.
+    // Ensure that the surviving node has the complete log, because some writes may have reached
+    // only the other two.
     wait::until("all members have the complete log", || {
         cluster.status().is_ok_and(|status| {
             let members = status["meta"]["members"]

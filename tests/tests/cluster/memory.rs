@@ -1,5 +1,5 @@
-//! Memory usage stays below its limit regardless of the amount copied. `DFS_TEST_BIG_GIB=5` uses a larger file
-//! (scripts/soak.sh).
+//! Memory usage stays below its limit regardless of the amount copied. `DFS_TEST_BIG_GIB=5` uses a
+//! larger file (scripts/soak.sh).
 
 use anyhow::{Result, ensure};
 use dfs_tests::{Cluster, files};
@@ -28,7 +28,11 @@ fn a_large_file_stays_within_the_memory_budgets() -> Result<()> {
 
 fn check_peak_memory(cluster: &mut Cluster, mount_peak_bytes: u64) -> Result<()> {
     eprintln!("mount.dfs: peak {} MiB", mount_peak_bytes / MIB);
-    ensure!(mount_peak_bytes < 512 * MIB, "mount.dfs needed {} MiB", mount_peak_bytes / MIB);
+    ensure!(
+        mount_peak_bytes < 512 * MIB,
+        "mount.dfs needed {} MiB",
+        mount_peak_bytes / MIB
+    );
     for node in cluster.nodes() {
         let peak = node.peak_memory()?;
         eprintln!("{}: peak {} MiB", node.name(), peak / MIB);

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
-    DaemonMount, Cluster, bins,
+    Cluster, DaemonMount, bins,
     files::{self, CHUNK, errno, noise},
     wait,
 };
@@ -145,7 +145,8 @@ fn ensure_matches_status(page: &MetricsPage, status: &Value) -> Result<()> {
 fn wait_metrics_match_status(cluster: &Cluster, leader: &str) -> Result<()> {
     let mut last = Ok(());
     let agreed = wait::until("metrics and status agree", || {
-        last = MetricsPage::fetch(leader).and_then(|page| ensure_matches_status(&page, &cluster.status()?));
+        last = MetricsPage::fetch(leader)
+            .and_then(|page| ensure_matches_status(&page, &cluster.status()?));
         last.is_ok()
     });
     agreed.and(last)
@@ -174,7 +175,8 @@ fn metrics_agree_with_status() -> Result<()> {
         page.get("dfs_mount_operation_errors_total{operation=\"rmdir\",outcome=\"rejected\"}")?
             == 1.0
     );
-    let stored = |name: &str| MetricsPage::fetch(&addresses[name])?.get("dfs_storage_written_bytes_total");
+    let stored =
+        |name: &str| MetricsPage::fetch(&addresses[name])?.get("dfs_storage_written_bytes_total");
     ensure!(
         stored("storage-1")? + stored("storage-2")? + stored("storage-3")? >= 3.0 * (bytes + 1.0)
     );
@@ -234,15 +236,21 @@ fn strided_reader_does_not_overfetch() -> Result<()> {
     let fetched_bytes = sent()? - before;
     let file_bytes = content.len() as f64;
     println!("{fetched_bytes} of {file_bytes} bytes were fetched");
-    ensure!(fetched_bytes < file_bytes / 2.0, "{fetched_bytes} of {file_bytes} bytes were fetched");
+    ensure!(
+        fetched_bytes < file_bytes / 2.0,
+        "{fetched_bytes} of {file_bytes} bytes were fetched"
+    );
     // A sequential reader fetches everything.
     ensure!(fs::read(reader.join("f"))? == content);
     cluster.finish([writer, reader])
 }
 
-/// Checks that docs/operations/monitoring.md lists exactly the metrics that exist, and that the alerting rules use no
-/// others.
-fn ensure_metrics_documented(addresses: &BTreeMap<String, String>, mount_address: &str) -> Result<()> {
+/// Checks that docs/operations/monitoring.md lists exactly the metrics that exist, and that the
+/// alerting rules use no others.
+fn ensure_metrics_documented(
+    addresses: &BTreeMap<String, String>,
+    mount_address: &str,
+) -> Result<()> {
     let text = fs::read_to_string(bins::repository().join("docs/operations/monitoring.md"))?;
     let (_, section) = text.split_once("### All metrics").context("the section")?;
     let rows = section
@@ -296,14 +304,17 @@ fn server_starts_while_metrics_address_is_in_use() -> Result<()> {
     }
     cluster.start_all()?;
     for (name, (_, address)) in &taken {
-        let mentions_address = |line: &str| line.contains("--metrics-listen") && line.contains(address);
+        let mentions_address =
+            |line: &str| line.contains("--metrics-listen") && line.contains(address);
         wait::until("the log names the option", || {
             fs::read_to_string(cluster.log(name)).is_ok_and(|log| log.lines().any(mentions_address))
         })?;
     }
     for (busy, address) in taken.into_values() {
         drop(busy);
-        wait::until("metrics are served", || MetricsPage::fetch(&address).is_ok())?;
+        wait::until("metrics are served", || {
+            MetricsPage::fetch(&address).is_ok()
+        })?;
     }
     cluster.finish([])
 }

@@ -1,8 +1,9 @@
 //! Applies random operations to a mount and to a local directory. Both must behave in the same way.
 //!
-//! After every operation, the complete trees are compared: names, file types, permissions, links, sizes and contents.
-//! If a case fails, proptest reduces it and stores its seed in `proptest-regressions/model.txt`. Later runs begin with
-//! the stored seeds. `DFS_TEST_CASES=1000` runs more cases.
+//! After every operation, the complete trees are compared: names, file types, permissions, links,
+//! sizes and contents. If a case fails, proptest reduces it and stores its seed in
+//! `proptest-regressions/model.txt`. Later runs begin with the stored seeds. `DFS_TEST_CASES=1000`
+//! runs more cases.
 
 use std::{
     cell::Cell,
@@ -121,8 +122,8 @@ fn run(root: &Path, op: &Op) -> Result<Vec<u8>, i32> {
     outcome().map_err(|error| error.raw_os_error().unwrap_or(0))
 }
 
-/// Describes each path below `dir`: type, permissions, links, and size and content or target. Also looks up every name
-/// that might exist, because the kernel caches names that do not exist.
+/// Describes each path below `dir`: type, permissions, links, and size and content or target. Also
+/// looks up every name that might exist, because the kernel caches names that do not exist.
 fn tree(dir: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
     let mut found = BTreeMap::new();
     let mut dirs = vec![PathBuf::new()];
@@ -171,7 +172,8 @@ fn ensure_plain(kind: fs::FileType) -> io::Result<()> {
     }
 }
 
-/// Runs the cases. Each operation is applied through one of the mounts, and all mounts must show its effect.
+/// Runs the cases. Each operation is applied through one of the mounts, and all mounts must show
+/// its effect.
 fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
     let cases = std::env::var("DFS_TEST_CASES")
         .ok()
@@ -196,16 +198,20 @@ fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
         fs::create_dir(&local)
             .and_then(|()| fs::create_dir(mounts[0].join(&name)))
             .map_err(fail)?;
-        wait::within("the directory is visible on all mounts", wait::SEEN_WITHIN, || {
-            mounts.iter().all(|mount| mount.join(&name).is_dir())
-        })
+        wait::within(
+            "the directory is visible on all mounts",
+            wait::SEEN_WITHIN,
+            || mounts.iter().all(|mount| mount.join(&name).is_dir()),
+        )
         .map_err(fail)?;
         for (i, (op, mount_index)) in steps.iter().enumerate() {
             // Earlier changes by other mounts must have arrived here.
             let expected = tree(&local).map_err(fail)?;
-            wait::within("the changes of the other mounts are visible", wait::SEEN_WITHIN, || {
-                tree(&mounts[*mount_index].join(&name)).is_ok_and(|found| found == expected)
-            })
+            wait::within(
+                "the changes of the other mounts are visible",
+                wait::SEEN_WITHIN,
+                || tree(&mounts[*mount_index].join(&name)).is_ok_and(|found| found == expected),
+            )
             .map_err(|error| fail(format!("before step {i}, {op:?}: {error:#}\n{expected:#?}")))?;
             let wanted = run(&local, op);
             let found = run(&mounts[*mount_index].join(&name), op);

@@ -16,8 +16,8 @@ use dfs_tests::{
     wait,
 };
 
-/// Where mount(8) looks for the helper program. The first path is used to mount the type dfs, the second to change an
-/// existing mount, whose type the kernel calls fuse.dfs.
+/// Where mount(8) looks for the helper program. The first path is used to mount the type dfs, the
+/// second to change an existing mount, whose type the kernel calls fuse.dfs.
 const HELPERS: [&str; 2] = ["/sbin/mount.dfs", "/sbin/mount.fuse.dfs"];
 
 /// Runs a program with user and group id `id` and the supplementary group `also`.
@@ -74,8 +74,9 @@ fn root_mount_serves_all_users_with_permission_checks() -> Result<()> {
         chmod(path, mode)?;
     }
     std::os::unix::fs::chown(&shared, Some(0), Some(3))?;
-    let can_read =
-        |path: &Path, extra_group| as_user(1, extra_group, "cat", &[text(path)]).map(|output| output.code == 0);
+    let can_read = |path: &Path, extra_group| {
+        as_user(1, extra_group, "cat", &[text(path)]).map(|output| output.code == 0)
+    };
     ensure!(
         can_read(&open, 1)? && !can_read(&closed, 1)?,
         "the permission bits for others apply"
@@ -220,8 +221,8 @@ fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
     // Copy the program to a place that the user can access.
     let program = cluster.dir().join("mount.dfs");
     fs::copy(bins::path("mount.dfs")?, &program)?;
-    // Copy fusermount3 and give it the set-user-id bit that its package gives it, in case the installed one was
-    // changed.
+    // Copy fusermount3 and give it the set-user-id bit that its package gives it, in case the
+    // installed one was changed.
     let tools = cluster.dir().join("tools");
     fs::create_dir(&tools)?;
     fs::copy("/usr/bin/fusermount3", tools.join("fusermount3"))?;
@@ -247,14 +248,20 @@ fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
     );
     ensure!(as_user(1, 1, "ls", &[text(&mount_point)])?.code == 0);
     ensure!(
-        as_user(2, 2, "ls", &[text(&mount_point)])?.code != 0 && fs::read_dir(&mount_point).is_err(),
+        as_user(2, 2, "ls", &[text(&mount_point)])?.code != 0
+            && fs::read_dir(&mount_point).is_err(),
         "other users, including root, have no access"
     );
     let rejected = as_user(
         1,
         1,
         text(&program),
-        &[&cluster.meta_addresses(), text(&mount_point), "-o", "remount,ro"],
+        &[
+            &cluster.meta_addresses(),
+            text(&mount_point),
+            "-o",
+            "remount,ro",
+        ],
     )?;
     ensure!(rejected.code != 0, "{rejected:?}");
     // The file descriptor provided by fusermount3 also works for the next process.
@@ -273,7 +280,12 @@ fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
         libc::SIGKILL,
     )?;
     ensure!(as_user(1, 1, "rm", &[text(&mount_point.join("f"))])?.code == 0);
-    let unmounted = as_user(1, 1, "env", &[&path_variable, "fusermount3", "-u", text(&mount_point)])?;
+    let unmounted = as_user(
+        1,
+        1,
+        "env",
+        &[&path_variable, "fusermount3", "-u", text(&mount_point)],
+    )?;
     ensure!(unmounted.code == 0, "{unmounted:?}");
     cluster.finish([])
 }
@@ -351,7 +363,8 @@ fn subtree_can_be_mounted() -> Result<()> {
     ensure!(files::names(subtree.path())? == ["c"]);
     // Neither `..` nor its inode number leads out of the subtree.
     ensure!(
-        subtree.join("c/../../of-nobody")
+        subtree
+            .join("c/../../of-nobody")
             .parent()
             .is_some_and(|path| !path.join("file").exists())
     );
@@ -389,12 +402,15 @@ fn subtree_can_be_mounted() -> Result<()> {
             "{path}: {rejected:?}"
         );
     }
-    // When the mounted directory is removed, operations fail with a clear error, and umount still works.
+    // When the mounted directory is removed, operations fail with a clear error, and umount still
+    // works.
     fs::remove_dir_all(root_mount.join("a/b"))?;
     let is_stale = |error: std::io::Error| error.raw_os_error() == Some(libc::ESTALE);
-    wait::within("the subtree mount returns ESTALE", wait::SEEN_WITHIN, || {
-        fs::metadata(subtree.path()).is_err_and(is_stale)
-    })?;
+    wait::within(
+        "the subtree mount returns ESTALE",
+        wait::SEEN_WITHIN,
+        || fs::metadata(subtree.path()).is_err_and(is_stale),
+    )?;
     cluster.finish([subtree, root_mount])
 }
 
@@ -448,7 +464,10 @@ fn mount_fstab_remount_and_umount_work() -> Result<()> {
     files::run("mount", &["-o", "remount,ro", text(&mount_point)])?;
     ensure!(errno(File::create(mount_point.join("g"))) == libc::EROFS);
     let program = bins::path("mount.dfs")?;
-    let own = cluster::run(&program, &[&source, text(&mount_point), "-o", "remount,rw,nodev"])?;
+    let own = cluster::run(
+        &program,
+        &[&source, text(&mount_point), "-o", "remount,rw,nodev"],
+    )?;
     ensure!(own.code == 0, "{own:?}");
     files::write(&mount_point.join("g"), b"y")?;
     files::run("umount", &[text(&mount_point)])?;
@@ -456,7 +475,10 @@ fn mount_fstab_remount_and_umount_work() -> Result<()> {
     let fstab = cluster.dir().join("fstab");
     let options = "_netdev,nofail,user,noexec,x-systemd.automount,x-systemd.idle-timeout=60,attr_timeout=5,timeout=10s";
     let escaped_path = text(&mount_point).replace(' ', "\\040");
-    fs::write(&fstab, format!("{source} {escaped_path} dfs {options} 0 0\n"))?;
+    fs::write(
+        &fstab,
+        format!("{source} {escaped_path} dfs {options} 0 0\n"),
+    )?;
     files::run("mount", &["-T", text(&fstab), text(&mount_point)])?;
     ensure!(fs::read(mount_point.join("g"))? == b"y");
     ensure!(mount_options(&mount_point)?.contains("noexec"));
@@ -482,9 +504,14 @@ fn missing_prerequisites_are_reported() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let program = bins::path("mount.dfs")?;
     let mount_point = text(dir.path());
-    let unreachable = cluster::run(&program, &["127.0.0.1:1:/x", mount_point, "-o", "timeout=2s"])?;
+    let unreachable = cluster::run(
+        &program,
+        &["127.0.0.1:1:/x", mount_point, "-o", "timeout=2s"],
+    )?;
     ensure!(
-        unreachable.code == 32 && unreachable.stderr.contains("127.0.0.1:1") && unreachable.stderr.contains("dfsctl"),
+        unreachable.code == 32
+            && unreachable.stderr.contains("127.0.0.1:1")
+            && unreachable.stderr.contains("dfsctl"),
         "{unreachable:?}"
     );
     // Without the device, in a mount namespace with an empty /dev.

@@ -112,8 +112,7 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
             .filter(|event| event["fields"]["to"] == "alive")
     })?;
     ensure!(
-        alive_event["fields"]["from"] == "dead"
-            && alive_event["severity"] == "info",
+        alive_event["fields"]["from"] == "dead" && alive_event["severity"] == "info",
         "{alive_event}"
     );
     cluster.finish([])
@@ -121,7 +120,11 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
 
 /// Waits until the reclaimable space in the status satisfies `is_expected`. The error contains the
 /// last value.
-fn wait_reclaimable(cluster: &Cluster, what: &str, is_expected: impl Fn(&Value) -> bool) -> Result<()> {
+fn wait_reclaimable(
+    cluster: &Cluster,
+    what: &str,
+    is_expected: impl Fn(&Value) -> bool,
+) -> Result<()> {
     let mut reclaimable = Value::Null;
     let waited = wait::until(what, || {
         reclaimable = cluster.status().unwrap_or_default()["reclaimable"].clone();
@@ -143,16 +146,20 @@ fn removed_file_shows_as_garbage_then_pending_delete() -> Result<()> {
     let mut cluster = builder.meta_flag("--gc-grace", "1h").start()?;
     upload(&cluster, "/f", 1, 2 * CHUNK)?;
     cluster.dfsctl_ok(&["rm", "/f"])?;
-    wait_reclaimable(&cluster, "the file's chunks count only as garbage", |reclaimable| {
-        let garbage = &reclaimable["garbage"];
-        let counts_match = garbage["chunks"] == 2
-            && garbage["replicas"] == 6
-            && garbage["replica_bytes"] == 6 * CHUNK;
-        counts_match
-            && reclaimable["pending_deletes"] == serde_json::json!([])
-            && reclaimable["orphan_replicas"] == 0
-            && reclaimable["uncommitted_bytes"] == 0
-    })?;
+    wait_reclaimable(
+        &cluster,
+        "the file's chunks count only as garbage",
+        |reclaimable| {
+            let garbage = &reclaimable["garbage"];
+            let counts_match = garbage["chunks"] == 2
+                && garbage["replicas"] == 6
+                && garbage["replica_bytes"] == 6 * CHUNK;
+            counts_match
+                && reclaimable["pending_deletes"] == serde_json::json!([])
+                && reclaimable["orphan_replicas"] == 0
+                && reclaimable["uncommitted_bytes"] == 0
+        },
+    )?;
     let text = cluster.dfsctl(&["status"])?.stdout;
     ensure!(
         text.lines()
@@ -169,9 +176,12 @@ fn removed_file_shows_as_garbage_then_pending_delete() -> Result<()> {
         "only the killed node has pending deletes",
         |reclaimable| {
             let pending = &reclaimable["pending_deletes"][0];
-            let counts_match =
-                pending["node"] == "storage-3" && pending["replicas"] == 2 && pending["bytes"] == 2 * CHUNK;
-            counts_match && reclaimable["pending_deletes"][1].is_null() && reclaimable["garbage"]["chunks"] == 0
+            let counts_match = pending["node"] == "storage-3"
+                && pending["replicas"] == 2
+                && pending["bytes"] == 2 * CHUNK;
+            counts_match
+                && reclaimable["pending_deletes"][1].is_null()
+                && reclaimable["garbage"]["chunks"] == 0
         },
     )?;
     cluster.start("storage-3")?;
@@ -205,7 +215,9 @@ fn orphans_of_killed_writer_show_in_status() -> Result<()> {
         let is_near = |bytes: u64| bytes.abs_diff((replicas * CHUNK) as u64) < 1 << 20;
         replicas >= 9
             && reclaimable["orphan_replicas"] == replicas
-            && reclaimable["uncommitted_bytes"].as_u64().is_some_and(is_near)
+            && reclaimable["uncommitted_bytes"]
+                .as_u64()
+                .is_some_and(is_near)
     })?;
     let text = cluster.dfsctl(&["status"])?.stdout;
     ensure!(
@@ -220,7 +232,11 @@ fn fsck_probes_disks_and_triggers_repair() -> Result<()> {
     let mut cluster = Cluster::builder().faults().expect_log("corrupt").start()?;
     upload(&cluster, "/d/one", 1, 2 * CHUNK)?;
     upload(&cluster, "/d/two", 2, CHUNK + 1)?;
-    let clean = json(&run_expecting_code(&cluster, 0, &["fsck", "--verify", "--json"])?)?;
+    let clean = json(&run_expecting_code(
+        &cluster,
+        0,
+        &["fsck", "--verify", "--json"],
+    )?)?;
     ensure!(
         clean["files"] == 2 && clean["chunks"] == 4 && clean["replicas"] == 12,
         "{clean}"
@@ -257,7 +273,11 @@ fn fsck_probes_disks_and_triggers_repair() -> Result<()> {
     // A third replica cannot be read at all, as on a bad sector. The others must still be checked.
     fs::remove_file(&replicas[2])?;
     fs::create_dir(&replicas[2])?;
-    let found = json(&run_expecting_code(&cluster, 5, &["fsck", "/d", "--verify", "--json"])?)?;
+    let found = json(&run_expecting_code(
+        &cluster,
+        5,
+        &["fsck", "/d", "--verify", "--json"],
+    )?)?;
     ensure!(
         found["missing_replicas"] == 1 && found["corrupt_replicas"] == 2 && found["lost"] == 0,
         "{found}"
@@ -331,7 +351,11 @@ fn fsck_and_explain_name_file_without_intact_replica() -> Result<()> {
             }
         }
     }
-    let found = json(&run_expecting_code(&cluster, 7, &["fsck", "--verify", "--json"])?)?;
+    let found = json(&run_expecting_code(
+        &cluster,
+        7,
+        &["fsck", "--verify", "--json"],
+    )?)?;
     ensure!(
         found["lost"] == 1 && found["findings"][0]["path"] == "/lost",
         "{found}"
@@ -388,13 +412,18 @@ fn fsck_is_clean_after_node_returns_wiped() -> Result<()> {
         })
     })?;
     cluster.wait_healthy()?;
-    let found = json(&run_expecting_code(&cluster, 0, &["fsck", "--verify", "--json"])?)?;
+    let found = json(&run_expecting_code(
+        &cluster,
+        0,
+        &["fsck", "--verify", "--json"],
+    )?)?;
     ensure!(
         found["missing_replicas"] == 0 && found["unreachable"] == Value::Array(vec![]),
         "{found}"
     );
     run_expecting_code(&cluster, 0, &["explain", "/f"])?;
-    let replicas = &json(&run_expecting_code(&cluster, 0, &["stat", "/f", "--json"])?)?["layout"]["replicas"];
+    let replicas =
+        &json(&run_expecting_code(&cluster, 0, &["stat", "/f", "--json"])?)?["layout"]["replicas"];
     ensure!(*replicas == serde_json::json!({ "3": 3 }), "{replicas}");
     cluster.finish([])
 }
@@ -436,7 +465,10 @@ fn explain_names_the_node_that_readers_wait_for() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     upload(&cluster, "/f", 1, CHUNK)?;
     cluster.wait_healthy()?;
-    let pid = cluster.node("storage-2").pid().context("the node is running")?;
+    let pid = cluster
+        .node("storage-2")
+        .pid()
+        .context("the node is running")?;
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         // The node responds to all requests, but slowly.
@@ -506,15 +538,26 @@ fn explain_maps_between_files_and_chunks() -> Result<()> {
         "{explained}"
     );
     let id = layout[1]["chunk"].as_str().context("an id")?;
-    let chunk = json(&run_expecting_code(&cluster, 0, &["explain", id, "--json"])?)?;
+    let chunk = json(&run_expecting_code(
+        &cluster,
+        0,
+        &["explain", id, "--json"],
+    )?)?;
     ensure!(
         chunk["path"] == "/f" && chunk["live"] == 3 && chunk["chunk_id"] == id,
         "{chunk}"
     );
-    ensure!(run_expecting_code(&cluster, 0, &["explain", id])?.stdout.contains("/f"));
+    ensure!(
+        run_expecting_code(&cluster, 0, &["explain", id])?
+            .stdout
+            .contains("/f")
+    );
     // A chunk that no file references, and a file without chunks.
     let unreferenced_id = "7".repeat(64);
-    for command in [&["explain", &unreferenced_id][..], &["repair", "now", &unreferenced_id]] {
+    for command in [
+        &["explain", &unreferenced_id][..],
+        &["repair", "now", &unreferenced_id],
+    ] {
         run_expecting_code(&cluster, 3, command)?;
     }
     run_expecting_code(&cluster, 0, &["repair", "now", "/empty"])?;

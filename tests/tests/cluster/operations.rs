@@ -1,5 +1,5 @@
-//! The operations of the FUSE protocol as seen by programs: effects, errors, and limits of the arguments. There is one
-//! module per operation, named after it.
+//! The operations of the FUSE protocol as seen by programs: effects, errors, and limits of the
+//! arguments. There is one module per operation, named after it.
 
 mod access;
 mod copy_file_range;

@@ -213,7 +213,9 @@ fn limits_change_at_runtime_and_survive_failover() -> Result<()> {
             cluster.status().is_ok_and(|status| {
                 let repair_stat = |key: &str| status["repair"][key].as_u64().unwrap_or(0);
                 let at_limit_ms = repair_stat("missing_bytes") * 1000 / (2 << 20);
-                repair_stat("bytes_per_s") > 0 && at_limit_ms > 0 && repair_stat("eta_ms") > at_limit_ms / 2
+                repair_stat("bytes_per_s") > 0
+                    && at_limit_ms > 0
+                    && repair_stat("eta_ms") > at_limit_ms / 2
             })
         },
     )?;
@@ -222,12 +224,14 @@ fn limits_change_at_runtime_and_survive_failover() -> Result<()> {
             .dfsctl(&["status"])
             .is_ok_and(|response| response.stdout.contains("iB/s, done in "))
     })?;
-    // However long the requests take, the amount copied in the elapsed time must not exceed the limit.
+    // However long the requests take, the amount copied in the elapsed time must not exceed the
+    // limit.
     wait::until("some seconds pass", || {
         started_at.elapsed() > Duration::from_secs(4)
     })?;
     let after = missing_bytes(&repair_status(&cluster)?);
-    let allowed_bytes = started_at.elapsed().as_secs_f64() * f64::from(2 << 20) + f64::from(3 * (4 << 20));
+    let allowed_bytes =
+        started_at.elapsed().as_secs_f64() * f64::from(2 << 20) + f64::from(3 * (4 << 20));
     ensure!(
         (before - after) as f64 <= allowed_bytes,
         "{} bytes in {:?}",
@@ -243,7 +247,8 @@ fn limits_change_at_runtime_and_survive_failover() -> Result<()> {
         "{queue}"
     );
 
-    // A large chunk now takes minutes, so the repair outlasts the reads on any machine. This mount has nothing cached.
+    // A large chunk now takes minutes, so the repair outlasts the reads on any machine. This mount
+    // has nothing cached.
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "16K"])?;
     stored.read_all(&fresh)?;
     ensure!(
@@ -280,9 +285,14 @@ fn blocked_repair_reports_reason_and_resumes() -> Result<()> {
     ensure!(stdout.contains("NO TARGET"), "{stdout}");
     let response: Value =
         serde_json::from_str(&cluster.dfsctl_ok(&["repair", "now", "/large-0", "--json"])?)?;
-    let file_chunks = response["chunks"].as_array().context("the response lists chunks")?;
+    let file_chunks = response["chunks"]
+        .as_array()
+        .context("the response lists chunks")?;
     ensure!(
-        file_chunks.len() == 3 && file_chunks.iter().all(|chunk| chunk["state"] == "no_target"),
+        file_chunks.len() == 3
+            && file_chunks
+                .iter()
+                .all(|chunk| chunk["state"] == "no_target"),
         "{response}"
     );
     ensure!(
@@ -309,14 +319,16 @@ fn chunks_with_one_replica_are_repaired_first() -> Result<()> {
     let mount = cluster.mount()?;
     let stored = store(&mount, 16, 20)?;
     cluster.wait_healthy()?;
-    // Slow enough that much is left to copy when the second node dies. The limit does not apply to endangered chunks.
+    // Slow enough that much is left to copy when the second node dies. The limit does not apply to
+    // endangered chunks.
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "1M"])?;
     cluster.kill("storage-1")?;
     wait_state(&cluster, "storage-1", "dead")?;
     cluster.kill("storage-2")?;
     wait_state(&cluster, "storage-2", "dead")?;
     wait::until("nothing is endangered any more", || {
-        repair_status(&cluster).is_ok_and(|status| status["endangered"] == 0 && status["missing"] == 0)
+        repair_status(&cluster)
+            .is_ok_and(|status| status["endangered"] == 0 && status["missing"] == 0)
     })?;
     let status = repair_status(&cluster)?;
     ensure!(
@@ -343,7 +355,8 @@ fn chunks_with_one_replica_are_repaired_first() -> Result<()> {
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok())
             .unwrap_or_default();
-        last_repair_ns(&events, 1).is_some() && last_repair_ns(&events, 1) < last_repair_ns(&events, 2)
+        last_repair_ns(&events, 1).is_some()
+            && last_repair_ns(&events, 1) < last_repair_ns(&events, 2)
     })?;
     // The dead nodes are unreachable, but they are not needed either.
     cluster.dfsctl_ok(&["fsck"])?;

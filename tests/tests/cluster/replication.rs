@@ -47,7 +47,8 @@ fn replication_factor_can_be_raised_and_lowered() -> Result<()> {
     cluster.start_all()?;
     let response = cluster.dfsctl_ok(&["replication", "set", "3"])?;
     ensure!(
-        response.starts_with("each chunk has 3 replicas; a write is acknowledged when 2 are durable\n"),
+        response
+            .starts_with("each chunk has 3 replicas; a write is acknowledged when 2 are durable\n"),
         "{response}"
     );
     // The change is one log entry: it survives a crash right after it, and the replicas are still

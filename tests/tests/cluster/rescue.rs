@@ -1,5 +1,5 @@
-//! Restore and rescue of the metadata with real data, killed at each of their steps. Repeating the same command
-//! completes the work, no node starts on incomplete data, and every file is intact.
+//! Restore and rescue of the metadata with real data, killed at each of their steps. Repeating the
+//! same command completes the work, no node starts on incomplete data, and every file is intact.
 
 use std::{collections::BTreeMap, fs, path::Path, process::Stdio};
 
@@ -7,7 +7,12 @@ use anyhow::{Context, Result, ensure};
 use dfs_tests::{Builder, Cluster, Mount, Output, bins, cluster, crash, files, process, wait};
 
 /// The crash points of both commands, in order.
-const STEPS: [&str; 4] = ["recovery-started", "recovery-snapshot-written", "recovery-voted", "recovery-purged"];
+const STEPS: [&str; 4] = [
+    "recovery-started",
+    "recovery-snapshot-written",
+    "recovery-voted",
+    "recovery-purged",
+];
 /// Small chunks, so that a file has several.
 const CHUNK: usize = 64 << 10;
 
@@ -78,7 +83,8 @@ fn dfs_meta(args: &[&str]) -> Result<Output> {
     cluster::run(&bins::path("dfs-meta")?, args)
 }
 
-/// Checks that no node starts on an incomplete directory, and that the error names the command to repeat.
+/// Checks that no node starts on an incomplete directory, and that the error names the command to
+/// repeat.
 fn ensure_start_fails(cluster: &mut Cluster, node: &str, verb: &str) -> Result<()> {
     cluster.start(node)?;
     let ended = cluster.node(node).wait_exit()?;
@@ -140,7 +146,9 @@ fn restore_survives_each_crash_point() -> Result<()> {
     let orphan_summary = format!("{} orphan replicas", 3 * chunks(100, 6));
     wait::until("the chunk reports list the orphans", || {
         let response = cluster.dfsctl_ok(&["meta", "restore-finish", "--dry-run"]);
-        response.is_ok_and(|response| response.contains(&orphan_summary) && response.contains("nothing was changed"))
+        response.is_ok_and(|response| {
+            response.contains(&orphan_summary) && response.contains("nothing was changed")
+        })
     })?;
     let response = cluster.dfsctl_ok(&["meta", "restore-finish", "--yes"])?;
     ensure!(response.contains(&orphan_summary), "{response}");
@@ -213,8 +221,8 @@ fn rescue_after_quorum_loss_survives_each_crash_point() -> Result<()> {
     cluster.finish([mount, other])
 }
 
-/// Checks that a rescue first reports the lost nodes, the end of the log, and what may be lost. Returns the index to
-/// confirm.
+/// Checks that a rescue first reports the lost nodes, the end of the log, and what may be lost.
+/// Returns the index to confirm.
 fn check_rescue_preview(data: &Path) -> Result<String> {
     let data = data.display().to_string();
     let response = dfs_meta(&["rescue", "--data-dir", &data])?;

@@ -108,7 +108,8 @@ fn a_wiped_metadata_node_rejoins_and_can_lead() -> Result<()> {
     fill(&mount, 1, 300)?;
     cluster.start(wiped)?;
     wait_followers_caught_up(&cluster)?;
-    // Now one of the others may die. The wiped node counts towards the majority, with everything that it received.
+    // Now one of the others may die. The wiped node counts towards the majority, with everything
+    // that it received.
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
     files::write(&mount.join("r1-0/f"), b"1 0")?;

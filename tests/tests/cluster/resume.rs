@@ -18,7 +18,8 @@ use serde_json::Value;
 
 /// Number of chunks of the uploaded file.
 const CHUNKS: u64 = 60;
-/// Most chunks that may have been sent but not recorded when the client is killed. Uploads send one chunk at a time.
+/// Most chunks that may have been sent but not recorded when the client is killed. Uploads send one
+/// chunk at a time.
 const IN_FLIGHT: u64 = 1;
 
 /// An upload of a file to `/big`, which can be interrupted.
@@ -78,8 +79,8 @@ impl UploadFixture {
         Ok(entry.context("no manifest")??.path())
     }
 
-    /// Starts the upload, which dies midway: its last chunk is stored but not recorded. Returns the number of recorded
-    /// chunks.
+    /// Starts the upload, which dies midway: its last chunk is stored but not recorded. Returns the
+    /// number of recorded chunks.
     fn run_until_crash(&self, cluster: &Cluster) -> Result<u64> {
         let point = "upload-stored:21";
         let mut upload = process::command(&bins::path("dfsctl")?);
@@ -121,7 +122,10 @@ impl UploadFixture {
             "--out",
             &out.display().to_string(),
         ])?;
-        ensure!(files::sha256(&out)? == sha256, "the downloaded content differs");
+        ensure!(
+            files::sha256(&out)? == sha256,
+            "the downloaded content differs"
+        );
         ensure!(self.manifest().is_err(), "the manifest was not deleted");
         Ok(())
     }
@@ -148,7 +152,8 @@ fn stored(cluster: &Cluster) -> Result<u64> {
         .sum()
 }
 
-/// Checks that the nodes stored no more than the file and the chunks in flight when the client was killed.
+/// Checks that the nodes stored no more than the file and the chunks in flight when the client was
+/// killed.
 fn ensure_no_duplicates(cluster: &Cluster) -> Result<()> {
     let replicas = stored(cluster)? / CHUNK as u64;
     let replicas_max = 3 * (CHUNKS + IN_FLIGHT) + 2;
@@ -169,7 +174,10 @@ fn resumed_upload_sends_only_missing_chunks() -> Result<()> {
         summary["reused_chunks"] == manifest_entries,
         "{manifest_entries} were noted: {summary}"
     );
-    ensure!(summary["sent_chunks"] == CHUNKS - manifest_entries, "{summary}");
+    ensure!(
+        summary["sent_chunks"] == CHUNKS - manifest_entries,
+        "{summary}"
+    );
     ensure!(summary["warnings"] == serde_json::json!([]), "{summary}");
     ensure_no_duplicates(&cluster)?;
     case.check(&cluster, &case.sha256)?;
@@ -288,7 +296,10 @@ fn changed_source_is_reported_and_resent() -> Result<()> {
         warnings.contains("1 chunk of") && warnings.contains("changed since the previous upload"),
         "{warnings}"
     );
-    ensure!(summary["reused_chunks"] == manifest_entries - 1, "{summary}");
+    ensure!(
+        summary["reused_chunks"] == manifest_entries - 1,
+        "{summary}"
+    );
     case.check(&cluster, &files::sha256(&case.source)?)?;
     cluster.finish([])
 }
@@ -304,7 +315,10 @@ fn source_change_is_detected_despite_same_mtime() -> Result<()> {
     file.set_modified(before)?;
     drop(file);
     let summary = case.resume_ok(&cluster)?;
-    ensure!(summary["reused_chunks"] == manifest_entries - 1, "{summary}");
+    ensure!(
+        summary["reused_chunks"] == manifest_entries - 1,
+        "{summary}"
+    );
     ensure!(
         summary["warnings"]
             .to_string()

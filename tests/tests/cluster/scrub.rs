@@ -68,8 +68,7 @@ fn number(value: &Value) -> u64 {
 }
 
 #[test]
-fn bit_flips_are_found_and_repaired_during_reads() -> Result<()>
-{
+fn bit_flips_are_found_and_repaired_during_reads() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mut mount = cluster.mount()?;
     let size = 256 * 1024;
@@ -106,7 +105,9 @@ fn bit_flips_are_found_and_repaired_during_reads() -> Result<()>
         Ok(fs::read_to_string(mount.process().log())?.contains("found a bad replica"))
     };
     wait::until_some("a reader hits a corrupt replica", || {
-        round().map(|hit_corruption| hit_corruption.then_some(())).transpose()
+        round()
+            .map(|hit_corruption| hit_corruption.then_some(()))
+            .transpose()
     })??;
     // Otherwise the reads during the scrub would come from the page cache.
     mount.remount()?;
@@ -129,9 +130,10 @@ fn bit_flips_are_found_and_repaired_during_reads() -> Result<()>
         let done = (|| {
             cluster.dfsctl_ok(&["scrub", "start"])?;
             for (node, bad) in &victims {
-                wait::until(&format!("{node} has quarantined its corrupt replicas"), || {
-                    quarantined(&cluster, node).is_ok_and(|found| found == *bad)
-                })?;
+                wait::until(
+                    &format!("{node} has quarantined its corrupt replicas"),
+                    || quarantined(&cluster, node).is_ok_and(|found| found == *bad),
+                )?;
             }
             for (node, bad) in &victims {
                 wait::until(&format!("{node} has intact replicas again"), || {
@@ -298,7 +300,10 @@ fn pass_resumes_from_checkpoint_after_sigkill() -> Result<()> {
         number(&after["started_ns"]) == started,
         "the pass restarted: {after}"
     );
-    ensure!(number(&after["chunks"]) >= chunks, "{after} behind {checkpoint}");
+    ensure!(
+        number(&after["chunks"]) >= chunks,
+        "{after} behind {checkpoint}"
+    );
     // A paused scrub stays paused, even after a restart.
     cluster.dfsctl_ok(&["scrub", "pause", node])?;
     wait::until("the scrub is paused", || {
@@ -320,7 +325,8 @@ fn pass_resumes_from_checkpoint_after_sigkill() -> Result<()> {
     );
     cluster.dfsctl_ok(&["scrub", "resume", node])?;
     wait::until("the scrub continues", || {
-        scrub_status(&cluster, node).is_ok_and(|disk_status| number(&disk_status["chunks"]) > number(&paused["chunks"]))
+        scrub_status(&cluster, node)
+            .is_ok_and(|disk_status| number(&disk_status["chunks"]) > number(&paused["chunks"]))
     })?;
     cluster.finish([mount])
 }
@@ -337,7 +343,9 @@ fn paused_scrub_can_be_resumed_after_leader_restart() -> Result<()> {
     cluster.kill("meta-1")?;
     cluster.start("meta-1")?;
     cluster.wait_alive(3)?;
-    wait::until("the node has reported to the new leader", || is_paused(&cluster))?;
+    wait::until("the node has reported to the new leader", || {
+        is_paused(&cluster)
+    })?;
     cluster.dfsctl_ok(&["scrub", "resume", node])?;
     wait::until("the scrub continues", || {
         scrub_status(&cluster, node)
@@ -434,7 +442,8 @@ fn commands_validate_nodes_and_report_pending_ones() -> Result<()> {
     cluster.wait_alive(3)?;
     // The command is still pending for this node.
     wait::until("the node receives the command", || {
-        scrub_status(&cluster, "storage-2").is_ok_and(|disk_status| disk_status["scrub"] == "paused")
+        scrub_status(&cluster, "storage-2")
+            .is_ok_and(|disk_status| disk_status["scrub"] == "paused")
     })?;
     cluster.finish([])
 }

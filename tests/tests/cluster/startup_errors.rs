@@ -63,10 +63,14 @@ fn contradictory_settings_are_rejected() -> Result<()> {
             &["--replication", "2", "--write-quorum", "3"][..],
             "write-quorum",
         ),
-        (&["--suspect-timeout", "30s", "--dead-timeout", "10s"][..], "dead"),
+        (
+            &["--suspect-timeout", "30s", "--dead-timeout", "10s"][..],
+            "dead",
+        ),
         (&["--name", "meta-7"][..], "peers"),
     ] {
-        // For a repeated option, either the last value counts or the error names the option. Both are refusals.
+        // For a repeated option, either the last value counts or the error names the option. Both
+        // are refusals.
         let args: Vec<&str> = if flags[0] == "--name" {
             [flags, &base[2..]].concat()
         } else {

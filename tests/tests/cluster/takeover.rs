@@ -1,5 +1,5 @@
-//! The process that serves a mount dies or is replaced by another version. The mount stays usable, including all open
-//! files.
+//! The process that serves a mount dies or is replaced by another version. The mount stays usable,
+//! including all open files.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
-    DaemonMount, Cluster, background, bins,
+    Cluster, DaemonMount, background, bins,
     files::{self, errno, noise},
     process, program, wait,
 };
@@ -39,7 +39,8 @@ const CRASH_LOG_LINES: [&str; 4] = [
 const DFSCTL_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn cluster() -> Result<Cluster> {
-    CRASH_LOG_LINES.iter()
+    CRASH_LOG_LINES
+        .iter()
         .fold(Cluster::builder(), |builder, fragment| {
             builder.expect_log(fragment)
         })
@@ -131,9 +132,13 @@ fn run_under_load(
             .collect();
         let wait_rounds = |more: u64| {
             let goal = rounds.load(Ordering::Relaxed) + more;
-            wait::until("the workers make progress", || rounds.load(Ordering::Relaxed) >= goal)
+            wait::until("the workers make progress", || {
+                rounds.load(Ordering::Relaxed) >= goal
+            })
         };
-        let outcome = wait_rounds(8).and_then(|()| event()).and_then(|()| wait_rounds(16));
+        let outcome = wait_rounds(8)
+            .and_then(|()| event())
+            .and_then(|()| wait_rounds(16));
         stop.store(true, Ordering::Relaxed);
         let errors = all
             .into_iter()
@@ -158,8 +163,8 @@ fn mount_survives_sigkill_of_its_process() -> Result<()> {
             mount.until_served_by_another(old_pid).map(drop)
         })?;
         eprintln!("round {round}: {errors:?}");
-        // Each program has at most one operation in flight. A request of the dead process may still take effect a
-        // moment later, after the program has cleaned up.
+        // Each program has at most one operation in flight. A request of the dead process may still
+        // take effect a moment later, after the program has cleaned up.
         let has_errno = |error: &io::Error, errno| error.raw_os_error() == Some(errno);
         ensure!(
             errors
@@ -209,8 +214,11 @@ fn open_files_survive_crash_except_uncommitted_data() -> Result<()> {
     }
     files::write(&mount.join("new"), &noise(2, 100))?;
     let read_write = || OpenOptions::new().read(true).write(true).clone();
-    let unwritten =
-        ["replaced", "removed"].map(|name| read_write().open(mount.join(name)).expect("the file exists"));
+    let unwritten = ["replaced", "removed"].map(|name| {
+        read_write()
+            .open(mount.join(name))
+            .expect("the file exists")
+    });
     fs::rename(mount.join("new"), mount.join("replaced"))?;
     fs::remove_file(mount.join("removed"))?;
     // Query before anything is written, because this starts a process. That process closes the
@@ -257,7 +265,10 @@ fn open_files_survive_crash_except_uncommitted_data() -> Result<()> {
                     .and_then(|_| file.read(&mut [0; 10]))
             ) == libc::EIO
         );
-        ensure!(errno(files::close(file)) == libc::EIO, "close must report the error");
+        ensure!(
+            errno(files::close(file)) == libc::EIO,
+            "close must report the error"
+        );
     }
     ensure!(fs::read(mount.join("log"))? == b"one\ntwo\n");
     ensure!(fs::read(mount.join("kept"))? == old);
@@ -289,9 +300,11 @@ fn locks_survive_mount_takeover() -> Result<()> {
     let other = cluster.mount()?;
     for name in ["flocked", "recorded"] {
         files::write(&mount.join(name), &[0; 100])?;
-        wait::within("the file is visible on the other mount", wait::SEEN_WITHIN, || {
-            other.join(name).exists()
-        })?;
+        wait::within(
+            "the file is visible on the other mount",
+            wait::SEEN_WITHIN,
+            || other.join(name).exists(),
+        )?;
     }
     let open = |path: &Path| OpenOptions::new().read(true).write(true).open(path);
     let held = open(&mount.join("flocked"))?;
@@ -327,13 +340,17 @@ fn close_releases_locks_taken_before_takeover() -> Result<()> {
     let mount = DaemonMount::start(&cluster, "m", "")?;
     let other = cluster.mount()?;
     files::write(&mount.join("f"), &[0; 100])?;
-    wait::within("the file is visible on the other mount", wait::SEEN_WITHIN, || other.join("f").exists())?;
+    wait::within(
+        "the file is visible on the other mount",
+        wait::SEEN_WITHIN,
+        || other.join("f").exists(),
+    )?;
     let contender = File::options()
         .read(true)
         .write(true)
         .open(other.join("f"))?;
-    // The kernel does not name the owners of these locks when their files are closed: a lock through a descriptor for
-    // reading, and one of the open file.
+    // The kernel does not name the owners of these locks when their files are closed: a lock
+    // through a descriptor for reading, and one of the open file.
     for (command, kind) in [
         (libc::F_SETLK, libc::F_RDLCK),
         (libc::F_OFD_SETLK, libc::F_WRLCK),
@@ -379,7 +396,11 @@ fn close_releases_lock_after_takeover_without_cluster() -> Result<()> {
     let mount = DaemonMount::start(&cluster, "m", "timeout=8s")?;
     let other = cluster.mount()?;
     files::write(&mount.join("f"), &[0; 100])?;
-    wait::within("the file is visible on the other mount", wait::SEEN_WITHIN, || other.join("f").exists())?;
+    wait::within(
+        "the file is visible on the other mount",
+        wait::SEEN_WITHIN,
+        || other.join("f").exists(),
+    )?;
     let held = File::open(mount.join("f"))?;
     let contender = File::options()
         .read(true)
@@ -403,10 +424,14 @@ fn close_releases_lock_after_takeover_without_cluster() -> Result<()> {
 fn readdir_continues_across_takeover() -> Result<()> {
     // With such long names, one getdents(2) call returns about a hundred entries.
     const ENTRIES: usize = 600;
-    let cluster = CRASH_LOG_LINES.iter().fold(Cluster::builder(), |builder, fragment| {
-        builder.expect_log(fragment)
-    });
-    let cluster = cluster.expect_log("the directory offset is no longer valid").start()?;
+    let cluster = CRASH_LOG_LINES
+        .iter()
+        .fold(Cluster::builder(), |builder, fragment| {
+            builder.expect_log(fragment)
+        });
+    let cluster = cluster
+        .expect_log("the directory offset is no longer valid")
+        .start()?;
     let mount = DaemonMount::start(&cluster, "m", "")?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
@@ -463,7 +488,10 @@ fn appends_continue_after_crash_with_dirty_data() -> Result<()> {
     // Once the next process has responded, no request is pending on the dead one.
     ensure!(errno(fs::metadata(mount.join("absent"))) == libc::ENOENT);
     log.write_all(b"two\n")?;
-    ensure!(errno(log.sync_all()) == libc::EIO, "fsync reports the lost append");
+    ensure!(
+        errno(log.sync_all()) == libc::EIO,
+        "fsync reports the lost append"
+    );
     log.write_all(b"three\n")?;
     log.sync_all()?;
     files::close(log)?;
@@ -587,7 +615,9 @@ fn upgrade_without_cluster_is_rejected_without_loss() -> Result<()> {
         !rejected.status.success() && reason.contains("the cluster is unreachable"),
         "{reason}"
     );
-    wait::until("the mount works again", || fs::read_dir(mount.path()).is_ok())?;
+    wait::until("the mount works again", || {
+        fs::read_dir(mount.path()).is_ok()
+    })?;
     written.sync_all()?;
     files::close(written)?;
     ensure!(fs::read(mount.join("written"))? == b"not synced");
@@ -662,7 +692,8 @@ fn upgrade_without_storage_is_rejected_without_loss() -> Result<()> {
 fn failed_upgrade_keeps_old_binary() -> Result<()> {
     let expected_logs = [
         "upgrade failed",
-        "the FUSE server failed", "restart failed",
+        "the FUSE server failed",
+        "restart failed",
         "negotiates different FUSE features",
         CRASH_LOG_LINES[0],
     ];
@@ -705,13 +736,12 @@ fn failed_upgrade_keeps_old_binary() -> Result<()> {
         install(next)?;
         let response = upgrade()?;
         ensure!(
-            response.code != 0 && response.stderr.contains(reason) && response.stderr.contains("still served by"),
+            response.code != 0
+                && response.stderr.contains(reason)
+                && response.stderr.contains("still served by"),
             "{response:?}"
         );
-        ensure!(
-            mount.server()? != old_pid,
-            "the old binary was restarted"
-        );
+        ensure!(mount.server()? != old_pid, "the old binary was restarted");
         let status = program::dfsctl(&["mount", "status", mount.path().to_str().context("text")?])?;
         ensure!(status.stdout.contains("cannot take over"), "{status:?}");
         written.write_all(b"and after ")?;
@@ -746,9 +776,13 @@ fn failed_upgrade_keeps_old_binary() -> Result<()> {
 }
 
 #[test]
-fn takeover_survives_invalid_config_and_missing_log_directory() -> Result<()>
-{
-    let expected_logs = ["upgrade failed", "the FUSE server failed", "restart failed", CRASH_LOG_LINES[0]];
+fn takeover_survives_invalid_config_and_missing_log_directory() -> Result<()> {
+    let expected_logs = [
+        "upgrade failed",
+        "the FUSE server failed",
+        "restart failed",
+        CRASH_LOG_LINES[0],
+    ];
     let cluster = expected_logs
         .iter()
         .fold(Cluster::builder(), |builder, fragment| {
@@ -793,8 +827,8 @@ fn takeover_survives_invalid_config_and_missing_log_directory() -> Result<()>
     cluster.finish([])
 }
 
-/// Duplicates the descriptors with which a process serves its mount. They keep the connection to the kernel after its death,
-/// like threads of it that hang in the kernel.
+/// Duplicates the descriptors with which a process serves its mount. They keep the connection to
+/// the kernel after its death, like threads of it that hang in the kernel.
 fn hold_connection(server: u32) -> Result<Vec<OwnedFd>> {
     let pid = Pid::from_raw(i32::try_from(server)?).context("a pid")?;
     let process = pidfd_open(pid, PidfdFlags::empty())?;
@@ -841,7 +875,9 @@ fn sigterm_during_takeover_unmounts() -> Result<()> {
     });
     upgrade.kill()?;
     upgrade.wait()?;
-    let lookup_finished = wait::until("the waiting program gets an error", || lookup_thread.is_finished());
+    let lookup_finished = wait::until("the waiting program gets an error", || {
+        lookup_thread.is_finished()
+    });
     // Otherwise the program could not even be killed.
     drop(held);
     let error = lookup_thread.join().ok().flatten();
@@ -857,9 +893,11 @@ fn sigterm_during_takeover_unmounts() -> Result<()> {
 
 #[test]
 fn takeover_works_while_cluster_is_down() -> Result<()> {
-    let builder = CRASH_LOG_LINES.iter().fold(Cluster::builder(), |builder, fragment| {
-        builder.expect_log(fragment)
-    });
+    let builder = CRASH_LOG_LINES
+        .iter()
+        .fold(Cluster::builder(), |builder, fragment| {
+            builder.expect_log(fragment)
+        });
     let mut cluster = builder.faults().start()?;
     let mount = DaemonMount::start(&cluster, "m", "timeout=8s")?;
     files::write(&mount.join("f"), b"content")?;
@@ -875,7 +913,9 @@ fn takeover_works_while_cluster_is_down() -> Result<()> {
         "a lookup fails within the timeout"
     );
     cluster.start("meta-1")?;
-    wait::until("the mount works again", || fs::metadata(mount.join("f")).is_ok())?;
+    wait::until("the mount works again", || {
+        fs::metadata(mount.join("f")).is_ok()
+    })?;
     let mut content = String::new();
     open.read_to_string(&mut content)?;
     ensure!(content == "content");
@@ -890,14 +930,18 @@ fn mount_is_not_reported_dead_during_takeover() -> Result<()> {
     let mount = DaemonMount::start(&cluster, "m", "")?;
     process::send(mount.supervisor(), libc::SIGSTOP)?;
     let old_pid = mount.kill_server()?;
-    ensure!(mount.report().is_err(), "the supervisor cannot start another process");
+    ensure!(
+        mount.report().is_err(),
+        "the supervisor cannot start another process"
+    );
     let now = thread::scope(|scope| {
         let status = scope.spawn(|| {
             wait::until_some("another process serves the mount", || {
                 let started_at = Instant::now();
                 // On a busy machine, the next process may need longer than dfsctl waits for it.
-                Some(mount.server())
-                    .filter(|server| server.is_ok() || started_at.elapsed() < DFSCTL_TAKEOVER_TIMEOUT)
+                Some(mount.server()).filter(|server| {
+                    server.is_ok() || started_at.elapsed() < DFSCTL_TAKEOVER_TIMEOUT
+                })
             })
         });
         process::send(mount.supervisor(), libc::SIGCONT)?;
@@ -913,7 +957,9 @@ fn the_supervisor_is_not_needed_while_the_mount_is_served() -> Result<()> {
     let cluster = cluster()?;
     let mount = DaemonMount::start(&cluster, "m", "")?;
     process::send(mount.supervisor(), libc::SIGKILL)?;
-    wait::until("the supervisor has exited", || !background::is_running(mount.supervisor()))?;
+    wait::until("the supervisor has exited", || {
+        !background::is_running(mount.supervisor())
+    })?;
     files::write(&mount.join("f"), b"x")?;
     ensure!(fs::read(mount.join("f"))? == b"x");
     mount.unmount()?;
@@ -930,9 +976,11 @@ fn the_supervisor_is_not_needed_while_the_mount_is_served() -> Result<()> {
 
 /// A cluster that allows the log messages about a process that dies at a crash point.
 fn cluster_expecting_crashes() -> Result<Cluster> {
-    let builder = CRASH_LOG_LINES.iter().fold(Cluster::builder(), |builder, fragment| {
-        builder.expect_log(fragment)
-    });
+    let builder = CRASH_LOG_LINES
+        .iter()
+        .fold(Cluster::builder(), |builder, fragment| {
+            builder.expect_log(fragment)
+        });
     builder
         .expect_log("crash point")
         .expect_log("DFS_CRASH_POINT is set")
@@ -945,8 +993,12 @@ fn crash_between_checkpoint_and_open() -> Result<()> {
     let other = cluster.mount()?;
     files::write(&other.join("f"), &noise(1, 100_000))?;
     for round in 0..2 {
-        let mount =
-            DaemonMount::start_with_crash_point(&cluster, &format!("m{round}"), "", "handle-recorded")?;
+        let mount = DaemonMount::start_with_crash_point(
+            &cluster,
+            &format!("m{round}"),
+            "",
+            "handle-recorded",
+        )?;
         let old_pid = mount.server()?;
         match round {
             0 => ensure!(
@@ -980,7 +1032,10 @@ fn crash_between_commit_and_checkpoint() -> Result<()> {
         "a close with an unknown outcome fails"
     );
     mount.until_served_by_another(old_pid)?;
-    ensure!(fs::read(mount.join("f"))? == content, "the file is complete");
+    ensure!(
+        fs::read(mount.join("f"))? == content,
+        "the file is complete"
+    );
     mount.unmount()?;
     cluster.finish([])
 }

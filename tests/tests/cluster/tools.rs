@@ -5,7 +5,8 @@ use std::thread;
 use anyhow::{Context, Result, ensure};
 use dfs_tests::{Cluster, Mount, bins, files, tools, wait};
 
-/// Runs a bash script with the mount point as `$1`. The script ends at the first command that fails.
+/// Runs a bash script with the mount point as `$1`. The script ends at the first command that
+/// fails.
 fn bash(mount: &Mount, script: &str) -> Result<String> {
     files::run(
         "bash",
@@ -112,7 +113,10 @@ fn make_rebuilds_only_changed_files() -> Result<()> {
         gcc -g -O2 -flto -o lto main.c f*.c && ./lto && strip lto && ./lto
         "#,
     )?;
-    ensure!(output_text == "13\nnothing to do\n30\n30\n30\n", "{output_text}");
+    ensure!(
+        output_text == "13\nnothing to do\n30\n30\n30\n",
+        "{output_text}"
+    );
     cluster.finish([mount])
 }
 
@@ -143,7 +147,10 @@ fn sqlite_works_in_every_journal_mode() -> Result<()> {
             ),
         )
         .context(mode)?;
-        ensure!(output_text == format!("{mode}\nok\n1\n2\n"), "{mode}: {output_text}");
+        ensure!(
+            output_text == format!("{mode}\nok\n1\n2\n"),
+            "{mode}: {output_text}"
+        );
     }
     mount.remount()?;
     let output_text = bash(

@@ -251,7 +251,10 @@ fn the_trash_is_emptied_on_demand_and_by_its_retention() -> Result<()> {
     );
     ensure!(listed(&cluster, &[])?.len() == 2);
     trash(&cluster, 0, &["empty", "--older-than", "1h", "--yes"])?;
-    ensure!(listed(&cluster, &[])?.len() == 2, "no entry is older than an hour");
+    ensure!(
+        listed(&cluster, &[])?.len() == 2,
+        "no entry is older than an hour"
+    );
     let emptied = event(&cluster, "trash-emptied")?;
     ensure!(
         emptied["fields"]["versions"] == 1 && emptied["fields"]["bytes"] == CHUNK,

@@ -85,7 +85,8 @@ fn a_reader_sees_the_old_version_or_the_new_one() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let writer = cluster.mount()?;
     let reader = cluster.mount()?;
-    // Version n consists of n % 3 + 1 chunks filled with the byte n, so that any mixture is detected.
+    // Version n consists of n % 3 + 1 chunks filled with the byte n, so that any mixture is
+    // detected.
     let version = |n: u8| vec![n; (usize::from(n) % 3 + 1) * CHUNK];
     files::write(&writer.join("f"), &version(0))?;
     ensure!(fs::read(reader.join("f"))? == version(0));
@@ -143,7 +144,9 @@ fn close_to_open_consistency_for_readers() -> Result<()> {
     let one = cluster.mount()?;
     let other = cluster.mount()?;
     files::write(&one.join("f"), b"0")?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || other.join("f").exists())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || {
+        other.join("f").exists()
+    })?;
     for round in 1..100 {
         let (writer, reader) = if round % 2 == 0 {
             (&one, &other)
@@ -181,7 +184,8 @@ fn close_to_open_consistency_for_writers() -> Result<()> {
     wait::within("the file is visible", wait::SEEN_WITHIN, || {
         fs::metadata(there.join("f")).is_ok()
     })?;
-    // The file stays open on this mount, by a program that has read it and by one that has written it.
+    // The file stays open on this mount, by a program that has read it and by one that has written
+    // it.
     let mut reader = File::options()
         .read(true)
         .write(true)
@@ -291,7 +295,9 @@ fn tail_follows_what_is_appended_on_any_mount() -> Result<()> {
     // Longer than a chunk, so that the file already has complete chunks and a partial one.
     let mut lines: String = (0..400_000).map(|n| format!("line {n:010}\n")).collect();
     files::write(&one.join("log"), lines.as_bytes())?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || other.join("log").exists())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || {
+        other.join("log").exists()
+    })?;
     let mut tails = Vec::new();
     for (mount, out) in [(&one, "one"), (&other, "other")] {
         let out = cluster.scratch()?.join(out);
@@ -324,7 +330,9 @@ fn tail_follows_what_is_appended_on_any_mount() -> Result<()> {
                 tail_output == lines.as_bytes(),
                 "round {round}: {} bytes of {length}, wrong from {first:?} on, {:?}",
                 tail_output.len(),
-                first.map(|at| String::from_utf8_lossy(&tail_output[at..tail_output.len().min(at + 40)]))
+                first.map(|at| String::from_utf8_lossy(
+                    &tail_output[at..tail_output.len().min(at + 40)]
+                ))
             );
             Ok(())
         })
@@ -342,13 +350,15 @@ fn reads_at_eof_during_appends_are_correct() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let one = cluster.mount()?;
     let other = cluster.mount()?;
-    // In the first round, the writer closes the file after each piece. In the second, it keeps the file open and syncs
-    // occasionally.
+    // In the first round, the writer closes the file after each piece. In the second, it keeps the
+    // file open and syncs occasionally.
     for is_kept_open in [false, true] {
         let content = files::noise(u64::from(is_kept_open), 1 << 20);
         let name = format!("log {is_kept_open}");
         files::write(&one.join(&name), &content[..1000])?;
-        wait::within("the file is visible", wait::SEEN_WITHIN, || other.join(&name).exists())?;
+        wait::within("the file is visible", wait::SEEN_WITHIN, || {
+            other.join(&name).exists()
+        })?;
         let read = |mount: &Mount| -> Result<()> {
             let mut file = File::open(mount.join(&name))?;
             let mut at = 0;
@@ -456,9 +466,11 @@ fn empty_new_file_does_not_replace_remote_commit() -> Result<()> {
             .iter()
             .all(|mount| fs::read(mount.join("errors.log")).is_ok_and(|seen| seen == expected))
     };
-    wait::within("both mounts see the committed content", wait::SEEN_WITHIN, || {
-        all_read(b"disk full")
-    })?;
+    wait::within(
+        "both mounts see the committed content",
+        wait::SEEN_WITHIN,
+        || all_read(b"disk full"),
+    )?;
     files::write(&one.join("errors.log"), b"")?;
     wait::within(
         "both mounts see the explicit truncation",
@@ -523,8 +535,8 @@ fn synced_open_file_stays_writable_after_session_expiry() -> Result<()> {
         .faults()
         .start()?;
     let mount = cluster.mount()?;
-    // Another process opens the file, because this one starts programs: their execve closes inherited descriptors and
-    // would wait for the mount.
+    // Another process opens the file, because this one starts programs: their execve closes
+    // inherited descriptors and would wait for the mount.
     let script = "exec 3>log; printf one >&3; sync log; echo synced; read -r go; printf two >&3";
     let mut writer = Command::new("sh");
     writer

@@ -526,7 +526,8 @@ impl EventKind {
                     failures: more,
                     ..
                 },
-                // On a full cluster, all nodes fail for all others. The kind of the error comes first in the reason.
+                // On a full cluster, all nodes fail for all others. The kind of the error comes
+                // first in the reason.
             ) if reason.split(':').next() == why.split(':').next() => {
                 *failures += more;
                 Ok(())

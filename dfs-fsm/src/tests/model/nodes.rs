@@ -1,4 +1,5 @@
-//! Storage nodes in the model: health, admin state, and which chunks depend on them, counted anew each time.
+//! Storage nodes in the model: health, admin state, and which chunks depend on them, counted anew
+//! each time.
 
 use dfs_common::{
     ErrorCode,

@@ -176,7 +176,8 @@ impl ReportSchedule {
     /// Returns whether a rescan of `node` is in progress.
     #[must_use]
     pub fn is_rescanning(&self, node: NodeId) -> bool {
-        self.in_progress.contains_key(&(node, ReportPurpose::Rescan))
+        self.in_progress
+            .contains_key(&(node, ReportPurpose::Rescan))
     }
 
     /// Schedules an immediate full report of a node that has registered.
@@ -224,7 +225,8 @@ impl ReportSchedule {
         limit: u32,
         recorded: impl FnOnce(Option<ChunkId>, usize) -> Vec<ChunkId>,
     ) -> Option<PageRequest> {
-        let is_due = !self.is_rescanning(node) && self.due_at.get(&node).is_some_and(|at| *at <= now);
+        let is_due =
+            !self.is_rescanning(node) && self.due_at.get(&node).is_some_and(|at| *at <= now);
         let ids_only = self.is_rescanning(node) || is_due && !self.completed.contains(&node);
         let (purpose, limit, interval) = if ids_only {
             (
@@ -235,7 +237,12 @@ impl ReportSchedule {
         } else {
             (ReportPurpose::Full, limit, PAGE_INTERVAL)
         };
-        let is_new = is_due || self.in_progress.get(&(node, purpose))?.outstanding.is_none();
+        let is_new = is_due
+            || self
+                .in_progress
+                .get(&(node, purpose))?
+                .outstanding
+                .is_none();
         if is_new && !self.is_rescan_pending(node) && !self.try_acquire_slot(now, interval) {
             return None;
         }
@@ -243,7 +250,8 @@ impl ReportSchedule {
             self.due_at.remove(&node);
             self.in_progress
                 .insert((node, ReportPurpose::Full), ReportProgress::default());
-            self.in_progress.insert((node, purpose), ReportProgress::default());
+            self.in_progress
+                .insert((node, purpose), ReportProgress::default());
         }
         let run = self.in_progress.get_mut(&(node, purpose))?;
         let after = run.after;
@@ -560,7 +568,9 @@ mod tests {
                 .expect("expected");
             assert_eq!(diff.end, Some(chunk(7)));
             schedule.complete_page(NODE, request_id, diff.end, now);
-            let request_id = poll_request(&mut schedule, now, &[]).expect("a report is in progress").id;
+            let request_id = poll_request(&mut schedule, now, &[])
+                .expect("a report is in progress")
+                .id;
             assert!(
                 schedule
                     .compare_page(
@@ -575,7 +585,9 @@ mod tests {
                     .is_err()
             );
             assert_eq!(
-                poll_request(&mut schedule, now, &[]).expect("the report restarts").after,
+                poll_request(&mut schedule, now, &[])
+                    .expect("the report restarts")
+                    .after,
                 None
             );
         }
@@ -602,7 +614,9 @@ mod tests {
         let now = Instant::now();
         let mut schedule = after_first_report(0);
         schedule.ensure_scheduled(NODE, now);
-        let request_id = poll_request(&mut schedule, now, &[chunk(1)]).expect("due").id;
+        let request_id = poll_request(&mut schedule, now, &[chunk(1)])
+            .expect("due")
+            .id;
         schedule.restart(NODE, now);
         let page = ReportPage {
             request_id: request_id,
@@ -610,7 +624,9 @@ mod tests {
             last: true,
         };
         assert_eq!(schedule.compare_page(NODE, page, now).ok(), Some(None));
-        assert!(poll_request(&mut schedule, now, &[]).is_some_and(|request| request.after.is_none()));
+        assert!(
+            poll_request(&mut schedule, now, &[]).is_some_and(|request| request.after.is_none())
+        );
     }
 
     #[test]
@@ -618,14 +634,21 @@ mod tests {
         let now = Instant::now();
         let mut schedule = after_first_report(0);
         schedule.ensure_scheduled(NODE, now);
-        let first = poll_request(&mut schedule, now, &[chunk(1)]).expect("due").id;
+        let first = poll_request(&mut schedule, now, &[chunk(1)])
+            .expect("due")
+            .id;
         schedule.complete_page(NODE, first, Some(chunk(1)), now);
         let full = poll_request(&mut schedule, now, &[chunk(2)]).expect("a report is in progress");
         schedule.volume_lost(NODE);
         assert!(schedule.is_rescan_pending(NODE));
-        let rescan_request = poll_request(&mut schedule, now, &[chunk(1), chunk(2)]).expect("the rescan request is not delayed");
+        let rescan_request = poll_request(&mut schedule, now, &[chunk(1), chunk(2)])
+            .expect("the rescan request is not delayed");
         assert_eq!(
-            (rescan_request.after, rescan_request.ids_only, rescan_request.limit),
+            (
+                rescan_request.after,
+                rescan_request.ids_only,
+                rescan_request.limit
+            ),
             (None, true, 80)
         );
         let page = ReportPage {
@@ -666,7 +689,9 @@ mod tests {
         schedule.ensure_scheduled(NODE, now);
         let rescan_request = poll_request(&mut schedule, now, &[chunk(1), chunk(2)]).expect("due");
         assert!(
-            rescan_request.ids_only && schedule.is_in_progress(NODE) && !schedule.is_rescan_pending(NODE)
+            rescan_request.ids_only
+                && schedule.is_in_progress(NODE)
+                && !schedule.is_rescan_pending(NODE)
         );
         let page = ReportPage {
             request_id: rescan_request.id,
@@ -679,7 +704,8 @@ mod tests {
             .expect("expected");
         assert_eq!(diff.missing, [chunk(1)]);
         schedule.complete_page(NODE, rescan_request.id, None, later);
-        let full = poll_request(&mut schedule, now, &[chunk(2)]).expect("the full report follows the rescan immediately");
+        let full = poll_request(&mut schedule, now, &[chunk(2)])
+            .expect("the full report follows the rescan immediately");
         assert_eq!((full.after, full.ids_only), (None, false));
         schedule.complete_page(NODE, full.id, None, later);
         assert!(
@@ -701,7 +727,8 @@ mod tests {
             "the report in progress continues"
         );
         schedule.complete_page(NODE, first.id, None, later);
-        let second = poll_request(&mut schedule, now, &[]).expect("the repeated report is due immediately");
+        let second =
+            poll_request(&mut schedule, now, &[]).expect("the repeated report is due immediately");
         schedule.complete_page(NODE, second.id, None, later);
         assert_eq!(poll_request(&mut schedule, now, &[]), None, "once");
     }

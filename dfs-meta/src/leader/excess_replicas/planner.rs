@@ -262,7 +262,11 @@ mod tests {
             "the victim is the fuller node of the shared rack"
         );
         nodes[3].rack = "d".into();
-        assert_eq!(victim(&all, &nodes, 3), Some(NodeId(2)), "the victim is the fullest node");
+        assert_eq!(
+            victim(&all, &nodes, 3),
+            Some(NodeId(2)),
+            "the victim is the fullest node"
+        );
         nodes[2].state = Draining;
         assert_eq!(
             victim(&all, &nodes, 3),
@@ -333,7 +337,11 @@ mod tests {
         assert!(trimmer.start(chunk(1), &all, &nodes, 3, now, None));
         nodes[1].state = Suspect;
         trimmer.expire(&nodes, now);
-        assert_eq!(trimmer.active_trims(), 0, "a remaining replica is on a suspect node");
+        assert_eq!(
+            trimmer.active_trims(),
+            0,
+            "a remaining replica is on a suspect node"
+        );
         nodes[1].state = Alive;
         assert!(trimmer.start(chunk(1), &all, &nodes, 3, now, None));
         trimmer.cancel_all(&[chunk(1), chunk(2)]);

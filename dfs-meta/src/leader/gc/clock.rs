@@ -46,7 +46,8 @@ impl ClockMonitor {
 
     /// Returns for how long, up to the last reading, the clock has run without a forward step.
     pub(super) fn steady_for(&self) -> Duration {
-        self.last_observed.saturating_duration_since(self.steady_since)
+        self.last_observed
+            .saturating_duration_since(self.steady_since)
     }
 
     /// Returns true once, when the skew has lasted longer than [`CLOCK_REPORT_TTL`]. Shorter skew

@@ -83,7 +83,8 @@ impl ClusterTime {
         let true_ns = self.now_ns.saturating_sub(self.skew_ns);
         // A timestamp from right before the jump may be slightly ahead of the true time, which is
         // only an estimate.
-        let predates_clock_jump = self.skew_ns == 0 || since_ns <= true_ns.saturating_add(SKEW_MIN_NS);
+        let predates_clock_jump =
+            self.skew_ns == 0 || since_ns <= true_ns.saturating_add(SKEW_MIN_NS);
         if predates_clock_jump {
             true_ns.saturating_sub(since_ns)
         } else {
@@ -168,7 +169,12 @@ pub fn median_skew_ns(mut node_skews_ns: Vec<i64>) -> i64 {
 ///
 /// Having fewer than `replication` nodes adds no deficit, because evicting trash would not help.
 #[must_use]
-pub fn bytes_to_free(candidates: &[Candidate], replication: usize, headroom_per_mille: u64, reserve_bytes: u64) -> u64 {
+pub fn bytes_to_free(
+    candidates: &[Candidate],
+    replication: usize,
+    headroom_per_mille: u64,
+    reserve_bytes: u64,
+) -> u64 {
     let mut deficits: Vec<u64> = candidates
         .iter()
         // A node without a working volume has no capacity, which evicting trash does not change.
@@ -180,7 +186,8 @@ pub fn bytes_to_free(candidates: &[Candidate], replication: usize, headroom_per_
         })
         .filter(|c| c.capacity_bytes > 0)
         .map(|c| {
-            let required_free_bytes = reserve_bytes.saturating_add(c.capacity_bytes / 1000 * headroom_per_mille);
+            let required_free_bytes =
+                reserve_bytes.saturating_add(c.capacity_bytes / 1000 * headroom_per_mille);
             required_free_bytes.saturating_sub(c.capacity_bytes.saturating_sub(c.used_bytes))
         })
         .collect();

@@ -149,7 +149,8 @@ fn next_step_suggests_waiting_only_while_repair_progresses() {
             .contains("`dfsctl wait healthy`")
     );
     response.out_of_space = "0 of 4 live storage nodes have free space".into();
-    response.nodes
+    response
+        .nodes
         .iter_mut()
         .for_each(|node| (node.capacity_bytes, node.used_bytes) = (100, 99));
     assert!(
@@ -179,7 +180,11 @@ fn next_step_suggests_waiting_only_while_repair_progresses() {
         missing: 1,
         ..Default::default()
     });
-    assert!(HealthSummary::of(response).next_step.contains("`dfsctl fsck`"));
+    assert!(
+        HealthSummary::of(response)
+            .next_step
+            .contains("`dfsctl fsck`")
+    );
 }
 
 #[test]
@@ -256,7 +261,8 @@ fn misplaced_chunks_warning_suggests_rebalance() {
         "{warning_text}"
     );
     assert!(
-        warning_text.contains("as of 2023-11-14") && warning_text.contains("`dfsctl rebalance start`"),
+        warning_text.contains("as of 2023-11-14")
+            && warning_text.contains("`dfsctl rebalance start`"),
         "{warning_text}"
     );
     assert!(
@@ -404,7 +410,10 @@ fn admin_states_are_warnings_with_progress() {
         "storage-3 is in maintenance until 2023-11-14",
         "last seen 60 s ago",
     ] {
-        assert!(warning_text.contains(fragment), "{fragment}: {warning_text}");
+        assert!(
+            warning_text.contains(fragment),
+            "{fragment}: {warning_text}"
+        );
     }
 }
 

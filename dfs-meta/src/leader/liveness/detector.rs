@@ -133,8 +133,10 @@ impl FailureDetector {
     /// peers, and at least two of them. Unresponsive peers are ignored, because no node can reach
     /// them.
     pub fn record_unreachable_peers(&mut self, node: NodeId, peers: &[NodeId], now: Instant) {
-        let mut unreachable_peers = std::mem::take(&mut self.nodes.entry(node).or_default().unreachable_peers);
-        unreachable_peers.retain(|_, at| now.saturating_duration_since(*at) < self.timeouts.suspect);
+        let mut unreachable_peers =
+            std::mem::take(&mut self.nodes.entry(node).or_default().unreachable_peers);
+        unreachable_peers
+            .retain(|_, at| now.saturating_duration_since(*at) < self.timeouts.suspect);
         unreachable_peers.extend(peers.iter().map(|peer| (*peer, now)));
         let is_responsive_peer =
             |other: &&NodeId| **other != node && self.is_responsive(**other, now);
@@ -219,9 +221,9 @@ impl FailureDetector {
             .nodes
             .get(&node)
             .and_then(|history| history.last_heartbeat);
-        now.saturating_duration_since(
-            last_heartbeat.map_or(self.leader_since, |last_heartbeat| last_heartbeat.max(self.leader_since)),
-        )
+        now.saturating_duration_since(last_heartbeat.map_or(self.leader_since, |last_heartbeat| {
+            last_heartbeat.max(self.leader_since)
+        }))
     }
 
     /// Returns whether this leader has received a heartbeat or registration of `node`.
@@ -301,7 +303,9 @@ impl FailureDetector {
             .nodes
             .get(&node)
             .is_some_and(|history| history.last_failure_report > history.last_return);
-        is_reported_since_return && self.has_recent_failure_report(node, now) && self.is_held_down(node, now)
+        is_reported_since_return
+            && self.has_recent_failure_report(node, now)
+            && self.is_held_down(node, now)
     }
 
     fn has_missed_heartbeat(&self, node: NodeId, now: Instant) -> bool {
@@ -458,10 +462,12 @@ mod tests {
             .for_each(|dead| detector.record_heartbeat(dead, long_ago));
         let minority = [NodeId(2), NodeId(3)];
         let majority = [N, NodeId(4), NodeId(5)];
-        minority.iter()
+        minority
+            .iter()
             .chain(&majority)
             .for_each(|node| detector.record_heartbeat(*node, t0));
-        minority.iter()
+        minority
+            .iter()
             .for_each(|node| detector.record_unreachable_peers(*node, &majority, t0));
         majority
             .iter()
@@ -473,7 +479,10 @@ mod tests {
         let evaluate_node =
             |node: &NodeId| detector.evaluate(*node, NodeLiveness::Alive, false, t0 + secs(1));
         assert_eq!(majority.each_ref().map(evaluate_node), [None; 3]);
-        assert_eq!(minority.each_ref().map(evaluate_node), [Some(NodeLiveness::Suspect); 2]);
+        assert_eq!(
+            minority.each_ref().map(evaluate_node),
+            [Some(NodeLiveness::Suspect); 2]
+        );
         assert_eq!(
             detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(5)),
             Some(NodeLiveness::Suspect),
@@ -481,10 +490,12 @@ mod tests {
         );
 
         let later = t0 + secs(20);
-        minority.iter()
+        minority
+            .iter()
             .chain(&majority)
             .for_each(|node| detector.record_heartbeat(*node, later));
-        minority.iter()
+        minority
+            .iter()
             .for_each(|node| detector.record_unreachable_peers(*node, &[N], later));
         assert_eq!(
             detector.evaluate(N, NodeLiveness::Alive, false, later),

@@ -380,7 +380,11 @@ mod tests {
         (0..3).for_each(|n| orphans.insert(NodeId(2), chunk(n), file(1), now));
         assert_eq!((orphans.len(), orphans.overflow()), (4, 1));
         orphans.clear_overflow(NodeId(2));
-        assert_eq!(orphans.overflow(), 0, "a new full report resets the overflow counter");
+        assert_eq!(
+            orphans.overflow(),
+            0,
+            "a new full report resets the overflow counter"
+        );
     }
 
     #[test]
@@ -389,7 +393,12 @@ mod tests {
         let mut orphans = OrphanTable::new(4);
         let write = |orphans: &mut OrphanTable, file_id, first: u8| {
             (0..8).for_each(|n| {
-                orphans.insert(NodeId(u32::from(n % 2)), ChunkId([first + n; 32]), file_id, now)
+                orphans.insert(
+                    NodeId(u32::from(n % 2)),
+                    ChunkId([first + n; 32]),
+                    file_id,
+                    now,
+                )
             });
         };
         let resolve_tracked = |orphans: &mut OrphanTable| {
@@ -406,7 +415,9 @@ mod tests {
             "one file is committed, the other is still being written"
         );
         assert!(
-            orphans.files_on(NodeId(0)).any(|file_id| file_id == file(2)),
+            orphans
+                .files_on(NodeId(0))
+                .any(|file_id| file_id == file(2)),
             "a drain waits for the file that is still being written"
         );
         orphans.ended(file(2));

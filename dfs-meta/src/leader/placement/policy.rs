@@ -391,11 +391,13 @@ mod tests {
             },
         ];
         assert_eq!(
-            place(&mut nodes, rules(), 1, &mut rng()).expect("two live nodes form a quorum")[0].len(),
+            place(&mut nodes, rules(), 1, &mut rng()).expect("two live nodes form a quorum")[0]
+                .len(),
             2
         );
         nodes[0].state = NodeState::Dead;
-        let error = place(&mut nodes, rules(), 1, &mut rng()).expect_err("one live node is not a quorum");
+        let error =
+            place(&mut nodes, rules(), 1, &mut rng()).expect_err("one live node is not a quorum");
         assert_eq!(error.code(), ErrorCode::NotEnoughNodes);
         assert_eq!(
             error.to_string(),
@@ -419,7 +421,8 @@ mod tests {
         );
         nodes[0].used_bytes = 0;
         nodes[1].used_bytes = 0;
-        let placements = place(&mut nodes, rules(), 1, &mut rng()).expect("two nodes have free space");
+        let placements =
+            place(&mut nodes, rules(), 1, &mut rng()).expect("two nodes have free space");
         assert!(!placements[0].contains(&NodeId(3)));
     }
 
@@ -489,7 +492,14 @@ mod tests {
             },
         ];
         let best = |availability: &dyn Fn(NodeId) -> Availability| {
-            let best = choose_target(&nodes, &[NodeId(1), NodeId(2)], CHUNK, 0, availability, &mut rng());
+            let best = choose_target(
+                &nodes,
+                &[NodeId(1), NodeId(2)],
+                CHUNK,
+                0,
+                availability,
+                &mut rng(),
+            );
             best.map(|(node, availability)| (node.id, availability))
                 .expect("a target exists")
         };

@@ -294,7 +294,8 @@ impl RebalanceDriver {
                 is_copying(chunk) || awaits_trim
             },
             |chunk, replica_move| {
-                view.has_replica(replica_move.to, chunk) && !view.has_replica(replica_move.from, chunk)
+                view.has_replica(replica_move.to, chunk)
+                    && !view.has_replica(replica_move.from, chunk)
             },
         );
         let now_ns = unix_now_ns();
@@ -326,7 +327,8 @@ impl RebalanceDriver {
         }
         // Wait until excess replicas from an earlier leader are trimmed, because their move source
         // is unknown. Do not wait while a node is unavailable, which blocks trimming.
-        if !has_unavailable_node && view.metadata.counters().over_replicated > state.planner.active() as u64
+        if !has_unavailable_node
+            && view.metadata.counters().over_replicated > state.planner.active() as u64
         {
             return RoundOutcome::Continue;
         }
@@ -486,9 +488,9 @@ impl RebalanceDriver {
         chunk: ChunkId,
         replica_move: ReplicaMove,
     ) -> bool {
-        let is_planned = self
-            .repair
-            .plan_move(chunk, replica_move.to, &view.metadata, &view.candidates);
+        let is_planned =
+            self.repair
+                .plan_move(chunk, replica_move.to, &view.metadata, &view.candidates);
         if is_planned {
             planner.begin(chunk, replica_move);
             usage.apply_move(replica_move);

@@ -53,7 +53,10 @@ impl<'a> Topology<'a> {
             };
             ranks[index] = rank;
             if candidates[index].state == NodeState::Alive && can_accept(&candidates[index]) {
-                racks.entry(&candidates[index].rack).or_default().push(index);
+                racks
+                    .entry(&candidates[index].rack)
+                    .or_default()
+                    .push(index);
             }
         }
         Self {
@@ -112,7 +115,11 @@ impl<'a> Topology<'a> {
             .filter(|other| **other != from && self.candidates[**other].rack == *name)
             .count();
         let mut best: Option<(usize, usize, usize)> = None;
-        for index in rack.iter().copied().filter(|index| !replica_indices.contains(index)) {
+        for index in rack
+            .iter()
+            .copied()
+            .filter(|index| !replica_indices.contains(index))
+        {
             let shared = self.shared_domains(index, from, replica_indices);
             if best.is_none_or(|(best_shared, ..)| shared < best_shared) {
                 best = Some((shared, self.ranks[index], index));

@@ -303,7 +303,8 @@ impl RebalancePlanner {
         if !finished.is_empty() {
             self.invalidate_scans();
         }
-        finished.into_iter()
+        finished
+            .into_iter()
             .filter(|(chunk, replica_move)| is_done(*chunk, *replica_move))
             .map(|(_, replica_move)| replica_move)
             .collect()
@@ -360,7 +361,8 @@ pub fn destination(
     if !replica_states_known(replicas, candidates) {
         return None;
     }
-    let find_alive = |id: NodeId| placement::find(candidates, id).filter(|c| c.state == NodeState::Alive);
+    let find_alive =
+        |id: NodeId| placement::find(candidates, id).filter(|c| c.state == NodeState::Alive);
     let others: Vec<&Candidate> = replicas
         .iter()
         .filter(|id| **id != from)

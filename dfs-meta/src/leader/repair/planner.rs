@@ -402,7 +402,8 @@ impl RepairPlanner {
             .values()
             .filter_map(|job| {
                 let is_overdue = now.saturating_duration_since(job.since) > job.timeout;
-                (is_overdue || !has_usable_nodes(job, candidates)).then_some((job.id, is_overdue && job.issued))
+                (is_overdue || !has_usable_nodes(job, candidates))
+                    .then_some((job.id, is_overdue && job.issued))
             })
             .collect();
         let mut timed_out_jobs = Vec::new();
@@ -713,13 +714,13 @@ impl RepairPlanner {
             best.map(|(node, availability)| (node.id, availability))
         };
         let has_job_slot = |node: NodeId| self.loads.can_receive(node, urgent);
-        let best = find(
-            &|node| match has_job_slot(node) && !self.is_backed_off(request.chunk, node, now) {
-                true => Availability::Now,
-                false if !urgent && self.is_soon_ready(request, node, now) => Availability::Soon,
-                false => Availability::No,
-            },
-        );
+        let best = find(&|node| match has_job_slot(node)
+            && !self.is_backed_off(request.chunk, node, now)
+        {
+            true => Availability::Now,
+            false if !urgent && self.is_soon_ready(request, node, now) => Availability::Soon,
+            false => Availability::No,
+        });
         let slot_availability = |node| {
             if has_job_slot(node) {
                 Availability::Now
@@ -811,7 +812,8 @@ impl RepairPlanner {
             .backoffs
             .get(&(request.chunk, target))
             .filter(|backoff| backoff.cause.code == ErrorCode::TimedOut);
-        let doublings = timeout_backoff.map_or(0, |backoff| backoff.failures.min(TIMEOUT_DOUBLINGS_MAX));
+        let doublings =
+            timeout_backoff.map_or(0, |backoff| backoff.failures.min(TIMEOUT_DOUBLINGS_MAX));
         self.settings.job_timeout_for(request.length) * (1 << doublings)
     }
 
@@ -861,7 +863,9 @@ impl RepairPlanner {
 
     fn is_in_grace(&self, chunk: ChunkId, now: Instant) -> bool {
         match self.grace_periods.get(&chunk) {
-            Some((first_seen, _)) => now.saturating_duration_since(*first_seen) < self.settings.grace,
+            Some((first_seen, _)) => {
+                now.saturating_duration_since(*first_seen) < self.settings.grace
+            }
             None => self.grace_periods.len() < GRACE_PERIODS_MAX,
         }
     }
@@ -893,7 +897,8 @@ impl RepairPlanner {
         self.repair_meter.elapsed(now) < TARGET_WAIT_MAX
             && !self.no_space.get(&node).copied().is_some_and(is_recent)
             && self.loads.stalled_since(node).is_none_or(is_recent)
-            && backoff.is_none_or(|backoff| backoff.failures == 1 && is_recent(backoff.last_failure))
+            && backoff
+                .is_none_or(|backoff| backoff.failures == 1 && is_recent(backoff.last_failure))
     }
 
     fn back_off(&mut self, chunk: ChunkId, node: NodeId, cause: &FailureCause, now: Instant) {

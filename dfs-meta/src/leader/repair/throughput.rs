@@ -55,7 +55,8 @@ struct RepairRun {
 
 impl RepairRun {
     fn is_idle(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.last_result) > IDLE_TIMEOUT.max(self.last_job_duration * 2)
+        now.saturating_duration_since(self.last_result)
+            > IDLE_TIMEOUT.max(self.last_job_duration * 2)
     }
 }
 

@@ -264,7 +264,9 @@ impl SessionTable {
             .copied()
             .filter(|session| !keep(*session))
             .collect();
-        ended_sessions.into_iter().for_each(|session| self.closed(session));
+        ended_sessions
+            .into_iter()
+            .for_each(|session| self.closed(session));
     }
 }
 

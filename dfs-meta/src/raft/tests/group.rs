@@ -138,8 +138,8 @@ impl Group {
         self.nodes[at] = Some(restart(self.settings(at)).await);
     }
 
-    /// Replaces the machine of a stopped node by one with the same name, but without its data. Returns the settings for
-    /// the old data.
+    /// Replaces the machine of a stopped node by one with the same name, but without its data.
+    /// Returns the settings for the old data.
     pub(super) async fn replace_machine(&mut self, at: usize) -> RaftSettings {
         let kept = RaftSettings {
             data_dir: self.path(at).with_extension("kept"),

@@ -145,10 +145,15 @@ proptest! {
 fn large_directory_is_paginated() {
     let mut tree = Tree::new();
     let mut expected: Vec<Vec<u8>> = (0..700).map(|n| format!("/d/{n}").into_bytes()).collect();
-    expected.iter().for_each(|path| assert!(tree.create_file(path)));
+    expected
+        .iter()
+        .for_each(|path| assert!(tree.create_file(path)));
     expected.sort();
     assert_eq!(list_all_pages(&tree.state, b"/", 100, 10), expected);
-    assert_eq!(list_all_pages(&tree.state, b"/d/69", 4096, ENTRIES_PER_READ).len(), 11);
+    assert_eq!(
+        list_all_pages(&tree.state, b"/d/69", 4096, ENTRIES_PER_READ).len(),
+        11
+    );
     assert!(list_all_pages(&tree.state, b"/nothing/here", 10, 10).is_empty());
 }
 
@@ -168,5 +173,8 @@ fn empty_directories_are_walked_within_the_budget() {
     assert!(tree.create_file(b"/zzz"));
     let first = list(&tree.state, b"/", b"", 10, 50).expect("lists");
     assert!(first.files.is_empty() && first.resume.is_some());
-    assert_eq!(list_all_pages(&tree.state, b"/", 10, 50), [b"/zzz".to_vec()]);
+    assert_eq!(
+        list_all_pages(&tree.state, b"/", 10, 50),
+        [b"/zzz".to_vec()]
+    );
 }

@@ -81,7 +81,9 @@ impl TestCluster {
     pub(super) async fn start_from(backup: Option<&Path>, settings: LeaderSettings) -> Self {
         let temp = tempfile::tempdir().expect("temporary directory is created");
         let dir = temp.path().to_owned();
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener binds");
+        let listener = TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("listener binds");
         let address = listener.local_addr().expect("bound");
         let me = Member {
             raft_id: 1,
@@ -183,7 +185,8 @@ impl TestCluster {
     }
 
     pub(super) fn channel(&self) -> Channel {
-        transport::connect(&self.address.to_string(), Duration::from_secs(1)).expect("address is valid")
+        transport::connect(&self.address.to_string(), Duration::from_secs(1))
+            .expect("address is valid")
     }
 
     pub(super) fn meta(&self) -> MetadataServiceClient<Channel> {
@@ -230,7 +233,10 @@ impl TestCluster {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("timed out waiting for node {id} to be {state:?}: {:?}", self.status().await);
+        panic!(
+            "timed out waiting for node {id} to be {state:?}: {:?}",
+            self.status().await
+        );
     }
 
     pub(super) async fn meta_status(&self) -> v1::MetaStatusResponse {

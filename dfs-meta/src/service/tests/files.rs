@@ -64,7 +64,8 @@ async fn large_file_does_not_block_runtime() {
             .expect("file exists")
             .layout
             .expect("a file has a layout");
-        let (Layout::Replicated { chunks, .. }, nodes) = convert::layout(layout).expect("layout is valid");
+        let (Layout::Replicated { chunks, .. }, nodes) =
+            convert::layout(layout).expect("layout is valid");
         assert!(chunks.iter().map(|chunk| chunk.id).eq(ids.iter().copied()));
         assert_eq!(
             nodes.iter().map(|node| node.id.0).collect::<Vec<_>>(),

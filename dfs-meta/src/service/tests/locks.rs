@@ -55,7 +55,9 @@ async fn exclusive_lock_blocks_until_released() {
             .is_some_and(|found| found.exclusive && found.pid == 5)
     );
     assert!(
-        send_lock(&mut b, v1::LockAction::Wait, false).await.is_some(),
+        send_lock(&mut b, v1::LockAction::Wait, false)
+            .await
+            .is_some(),
         "the wait times out with the conflict"
     );
     let request = lock(&b, v1::LockAction::Wait, true);
@@ -68,7 +70,11 @@ async fn exclusive_lock_blocks_until_released() {
         .expect("lock request succeeds")
         .into_inner();
     assert_eq!(granted.conflict, None);
-    assert!(send_lock(&mut a, v1::LockAction::TryLock, false).await.is_some());
+    assert!(
+        send_lock(&mut a, v1::LockAction::TryLock, false)
+            .await
+            .is_some()
+    );
     // Locks end with their session.
     b.meta
         .close_session(v1::CloseSessionRequest {
@@ -76,7 +82,10 @@ async fn exclusive_lock_blocks_until_released() {
         })
         .await
         .expect("closes");
-    assert_eq!(send_lock(&mut a, v1::LockAction::TryLock, false).await, None);
+    assert_eq!(
+        send_lock(&mut a, v1::LockAction::TryLock, false).await,
+        None
+    );
     cluster.stop().await;
 }
 

@@ -70,7 +70,9 @@ impl RaftService for StuckPeer {
 #[tokio::test]
 async fn learner_can_be_removed_after_cancelled_add() {
     let cluster = TestCluster::start(LeaderSettings::default()).await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener binds");
+    let listener = TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("listener binds");
     let address = listener.local_addr().expect("bound").to_string();
     let router = transport::server().add_service(RaftServiceServer::new(StuckPeer));
     let stuck = tokio::spawn(router.serve_with_incoming(transport::incoming(listener)));

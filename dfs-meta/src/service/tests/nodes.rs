@@ -11,7 +11,9 @@ use dfs_proto::{
 };
 use dfs_rpc::transport::Channel;
 
-use super::cluster::{TestClient, TestCluster, code, fast_failure_detection, fast_settings, unlink};
+use super::cluster::{
+    TestClient, TestCluster, code, fast_failure_detection, fast_settings, unlink,
+};
 use crate::leader::{LeaderSettings, RepairSettings};
 
 mod losses;
@@ -186,7 +188,8 @@ impl FakeStorageNode {
             .expect("responds")
             .into_inner();
         for id in response.delete.iter().filter(|_| !self.ignores_deletes) {
-            self.stored.remove(&chunk_id(id).expect("chunk id is valid"));
+            self.stored
+                .remove(&chunk_id(id).expect("chunk id is valid"));
             self.deleted.push(id.clone());
         }
         self.jobs.extend(response.repair.clone());
@@ -321,7 +324,10 @@ impl FakeStorageNodes {
             self.heartbeat_round(unresponsive).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        panic!("timed out waiting for the cluster status: {:?}", cluster.status().await);
+        panic!(
+            "timed out waiting for the cluster status: {:?}",
+            cluster.status().await
+        );
     }
 
     /// Commits a single-chunk file with replicas on the first `replica_count` nodes.
@@ -333,7 +339,12 @@ impl FakeStorageNodes {
     ) -> (FileId, ChunkId) {
         let file = client.create(name).await;
         let chunk = ChunkId::derive(file, 0, 0);
-        let replica_nodes: Vec<u32> = self.0.iter_mut().take(replica_count).map(|node| node.id).collect();
+        let replica_nodes: Vec<u32> = self
+            .0
+            .iter_mut()
+            .take(replica_count)
+            .map(|node| node.id)
+            .collect();
         for id in &replica_nodes {
             self.node(*id).stored.insert(chunk);
         }
@@ -424,7 +435,9 @@ async fn flapping_node_is_recorded() {
     for _ in 0..8 {
         node.heartbeat().await;
         node.deregister().await;
-        cluster.wait_for_node_state(node.id, v1::NodeState::Suspect).await;
+        cluster
+            .wait_for_node_state(node.id, v1::NodeState::Suspect)
+            .await;
         node.incarnation += 1;
         node.register().await;
     }
@@ -462,7 +475,9 @@ async fn placements_use_only_live_nodes() {
     );
     let first = nodes.0[0].id;
     nodes.0[0].deregister().await;
-    cluster.wait_for_node_state(first, v1::NodeState::Suspect).await;
+    cluster
+        .wait_for_node_state(first, v1::NodeState::Suspect)
+        .await;
     let response = client
         .meta
         .allocate_chunks(request.clone())
@@ -481,7 +496,10 @@ async fn placements_use_only_live_nodes() {
         .await
         .expect("responds")
         .into_inner();
-    assert_eq!((fs_stats.capacity_bytes, fs_stats.replication), (4 * CAPACITY, 3));
+    assert_eq!(
+        (fs_stats.capacity_bytes, fs_stats.replication),
+        (4 * CAPACITY, 3)
+    );
     let invalid_request = v1::AllocateChunksRequest {
         session_id: 999,
         ..request
@@ -619,7 +637,10 @@ async fn expired_repair_job_is_reassigned() {
     let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
-    nodes.0.iter_mut().for_each(|node| node.ignores_repair_jobs = true);
+    nodes
+        .0
+        .iter_mut()
+        .for_each(|node| node.ignores_repair_jobs = true);
     nodes.store(&mut client, "f", 2).await;
     for _ in 0..300 {
         nodes.heartbeat_round(&[]).await;
@@ -638,7 +659,10 @@ async fn expired_repair_job_is_reassigned() {
         jobs.len() >= 2 && jobs.iter().collect::<BTreeSet<_>>().len() == jobs.len(),
         "{jobs:?}"
     );
-    nodes.0.iter_mut().for_each(|node| node.ignores_repair_jobs = false);
+    nodes
+        .0
+        .iter_mut()
+        .for_each(|node| node.ignores_repair_jobs = false);
     nodes.until(&cluster, &[], full(1)).await;
     cluster.stop().await;
 }
@@ -865,7 +889,10 @@ async fn scrub_commands_and_results_use_heartbeats() {
     assert_eq!(command_response.node_ids, [second]);
     assert!(nodes.0[0].heartbeat().await.scrub.is_none());
     let command = nodes.0[1].heartbeat().await.scrub.expect("present");
-    assert_eq!((command.seq, command.action), (command_response.seq, action));
+    assert_eq!(
+        (command.seq, command.action),
+        (command_response.seq, action)
+    );
     assert!(
         nodes.0[1].heartbeat().await.scrub.is_none(),
         "the command was acknowledged"
@@ -897,7 +924,10 @@ async fn scrub_commands_and_results_use_heartbeats() {
         .iter()
         .find(|node| node.node_id == second)
         .expect("listed");
-    assert_eq!((node.applied_command, node.disks.len()), (command_response.seq, 1));
+    assert_eq!(
+        (node.applied_command, node.disks.len()),
+        (command_response.seq, 1)
+    );
     for _ in 0..100 {
         if !events(&cluster, "scrub-pass").await.is_empty() {
             break;
@@ -1198,7 +1228,10 @@ async fn repair_admin_rpcs_report_and_control_repair() {
         ErrorCode::InvalidArgument
     );
     nodes.0.push(FakeStorageNode::start(&cluster, 3).await);
-    nodes.0.iter_mut().for_each(|node| node.ignores_repair_jobs = true);
+    nodes
+        .0
+        .iter_mut()
+        .for_each(|node| node.ignores_repair_jobs = true);
     let status = admin
         .repair_status(v1::RepairStatusRequest { failures_limit: 9 })
         .await
@@ -1264,7 +1297,10 @@ async fn repair_admin_rpcs_report_and_control_repair() {
         .expect("responds")
         .into_inner();
     assert!(response.chunks[0].failure.is_some(), "{response:?}");
-    nodes.0.iter_mut().for_each(|node| node.ignores_repair_jobs = false);
+    nodes
+        .0
+        .iter_mut()
+        .for_each(|node| node.ignores_repair_jobs = false);
     admin
         .repair_now(v1::RepairNowRequest::default())
         .await

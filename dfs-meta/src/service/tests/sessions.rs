@@ -14,7 +14,10 @@ async fn retried_mutation_is_applied_once() {
     let cluster = TestCluster::start(LeaderSettings::default()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let first = client.send(1, create("f")).await.expect("creates");
-    let again = client.send(1, create("f")).await.expect("retry returns the cached response");
+    let again = client
+        .send(1, create("f"))
+        .await
+        .expect("retry returns the cached response");
     assert_eq!(
         first,
         v1::MutateResponse {
@@ -23,7 +26,12 @@ async fn retried_mutation_is_applied_once() {
         }
     );
     assert!(
-        first.attr.as_ref().expect("response has attributes").ctime_ns <= first.now_ns
+        first
+            .attr
+            .as_ref()
+            .expect("response has attributes")
+            .ctime_ns
+            <= first.now_ns
             && first.now_ns <= again.now_ns
     );
     assert_eq!(
@@ -104,7 +112,10 @@ async fn file_becomes_visible_at_commit() {
         .await
         .expect("file has a layout")
         .into_inner();
-    assert_eq!(found.layout.expect("file has a layout").chunk_size, CHUNK_SIZE);
+    assert_eq!(
+        found.layout.expect("file has a layout").chunk_size,
+        CHUNK_SIZE
+    );
     let listed = b
         .meta
         .list_files(v1::ListFilesRequest::default())
@@ -123,9 +134,15 @@ async fn file_becomes_visible_at_commit() {
         session_id: a.session,
     };
     a.meta.close_session(close).await.expect("closes");
-    a.meta.close_session(close).await.expect("closing is idempotent");
+    a.meta
+        .close_session(close)
+        .await
+        .expect("closing is idempotent");
     assert_eq!(
-        a.mutate(unlink("f")).await.expect_err("session is closed").code,
+        a.mutate(unlink("f"))
+            .await
+            .expect_err("session is closed")
+            .code,
         ErrorCode::SessionExpired
     );
     cluster.stop().await;
@@ -182,7 +199,9 @@ async fn responses_include_parent_attributes() {
 
 /// Checks that a response has the current attributes of a directory, and returns their generation.
 async fn dir_generation(client: &mut TestClient, response: v1::MutateResponse) -> u64 {
-    let dir_attr = response.dir.expect("response has the directory's attributes");
+    let dir_attr = response
+        .dir
+        .expect("response has the directory's attributes");
     let request = v1::GetAttrRequest {
         ino: dir_attr.ino,
         session_id: client.session,

@@ -68,10 +68,9 @@ impl ScrubPacer {
     /// Records the duration of a step.
     pub(super) fn record_step(&mut self, duration: Duration) {
         let duration = duration.as_secs_f64();
-        self.average_step_s = Some(
-            self.average_step_s
-                .map_or(duration, |average| average + (duration - average) * AVERAGE_WEIGHT),
-        );
+        self.average_step_s = Some(self.average_step_s.map_or(duration, |average| {
+            average + (duration - average) * AVERAGE_WEIGHT
+        }));
     }
 
     /// Returns the delay before the next step. `busy` is the utilization of the I/O pool, 0 to 1.
@@ -80,7 +79,8 @@ impl ScrubPacer {
         let preferred_s =
             average * self.tranquility * (1.0 + (BUSY_FACTOR - 1.0) * busy.clamp(0.0, 1.0));
         let max_s = remaining.time.map_or(f64::INFINITY, |time| {
-            (time.as_secs_f64() * PLANNED_TIME_FRACTION / remaining.chunks.max(1.0) - average).max(0.0)
+            (time.as_secs_f64() * PLANNED_TIME_FRACTION / remaining.chunks.max(1.0) - average)
+                .max(0.0)
         });
         Duration::try_from_secs_f64(preferred_s.min(max_s))
             .unwrap_or(PAUSE_MAX)
@@ -151,7 +151,10 @@ mod tests {
         assert_eq!(pace.next_delay(0.0, NO_DEADLINE).as_millis(), 40);
         assert_eq!(pace.next_delay(1.0, NO_DEADLINE).as_millis(), 320);
         assert!(pace.next_delay(0.5, NO_DEADLINE) > pace.next_delay(0.25, NO_DEADLINE));
-        assert_eq!(paced(Duration::from_secs(100)).next_delay(0.0, NO_DEADLINE), PAUSE_MAX);
+        assert_eq!(
+            paced(Duration::from_secs(100)).next_delay(0.0, NO_DEADLINE),
+            PAUSE_MAX
+        );
     }
 
     #[test]
@@ -213,11 +216,15 @@ mod tests {
                 bytes as f64 / 2000.0,
             );
         }
-        let rate = pace.rate(t0 + Duration::from_secs(199)).expect("the value is present");
+        let rate = pace
+            .rate(t0 + Duration::from_secs(199))
+            .expect("the value is present");
         assert!((rate.bytes_per_s - 10.0).abs() < 0.5, "{rate:?}");
         let eta = rate.eta(0.5).expect("has an ETA").as_secs();
         assert!((98..=102).contains(&eta), "{eta}");
-        let still = pace.rate(t0 + Duration::from_secs(400)).expect("the value is present");
+        let still = pace
+            .rate(t0 + Duration::from_secs(400))
+            .expect("the value is present");
         assert!(still.bytes_per_s < 3.0, "the rate decays: {still:?}");
     }
 }

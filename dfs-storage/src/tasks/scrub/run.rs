@@ -116,7 +116,8 @@ pub(super) async fn save(scrubber: &Arc<Scrubber>, node: &StorageNode) -> Result
         })
         .await
         .inspect_err(|_| scrubber.state().unsaved = true)?;
-    let previous_command = std::mem::replace(&mut scrubber.state().saved_command, checkpoint.last_command);
+    let previous_command =
+        std::mem::replace(&mut scrubber.state().saved_command, checkpoint.last_command);
     if previous_command != checkpoint.last_command {
         // The leader waits until the command is persisted.
         node.changes().wake();
@@ -188,7 +189,13 @@ async fn step(
             None
         }
     };
-    Ok(advance_cursor(scrubber, node, (cursor, id), bytes, duration))
+    Ok(advance_cursor(
+        scrubber,
+        node,
+        (cursor, id),
+        bytes,
+        duration,
+    ))
 }
 
 /// Advances the cursor from `from` to `id`. Returns the delay before the next step.
@@ -215,7 +222,9 @@ fn advance_cursor(
         pass.bytes += u64::from(bytes);
     }
     let pass = *pass;
-    state.pace.record_progress(Instant::now(), pass.bytes, pass.done_fraction());
+    state
+        .pace
+        .record_progress(Instant::now(), pass.bytes, pass.done_fraction());
     let time = scrubber.deadline_ns(pass).map(|deadline| {
         Duration::from_nanos(u64::try_from(deadline.saturating_sub(unix_now_ns())).unwrap_or(0))
     });

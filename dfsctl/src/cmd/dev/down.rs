@@ -132,8 +132,8 @@ fn unmount(spec: &ClusterSpec) -> Result<(), CliError> {
         return Ok(());
     };
     let point = Path::new(point);
-    let remaining_mounts =
-        mounts::mounts_at(point).map_err(|error| CliError::io("cannot read the mount table", &error))?;
+    let remaining_mounts = mounts::mounts_at(point)
+        .map_err(|error| CliError::io("cannot read the mount table", &error))?;
     // Another cluster may have been mounted there in the meantime.
     if remaining_mounts.last().is_some_and(Mount::is_dfs) && mounts::is_dead(point, MOUNT_TIMEOUT) {
         mounts::detach(point)

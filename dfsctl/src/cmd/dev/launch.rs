@@ -66,7 +66,11 @@ impl<'a> Launcher<'a> {
     }
 
     /// Starts the process if it is not running, and resumes it if it is paused.
-    pub(super) fn ensure_running(&mut self, spec: &ClusterSpec, name: ProcessName) -> Result<(), CliError> {
+    pub(super) fn ensure_running(
+        &mut self,
+        spec: &ClusterSpec,
+        name: ProcessName,
+    ) -> Result<(), CliError> {
         let running = spec
             .matcher(name, self.layout)
             .find_all(&self.layout.pid_file(name));
@@ -306,25 +310,29 @@ fn clear_mount_point(spec: &ClusterSpec, out: Output) -> Result<(), CliError> {
     };
     let point = Path::new(point);
     let display_path = point.display();
-    let table =
-        mounts::mounts_at(point).map_err(|error| CliError::io("cannot read the mount table", &error))?;
+    let table = mounts::mounts_at(point)
+        .map_err(|error| CliError::io("cannot read the mount table", &error))?;
     if let Some(other) = table.last() {
         if !other.is_dfs() {
             return Err(CliError::local(format!(
                 "{display_path} has another file system mounted ({})",
                 other.kind
             ))
-            .hint(format!("run `umount {display_path}`, or choose another --mount")));
+            .hint(format!(
+                "run `umount {display_path}`, or choose another --mount"
+            )));
         }
         if !mounts::is_dead(point, MOUNT_TIMEOUT) {
             return Err(
-                CliError::local(format!("another cluster is mounted at {display_path}"))
-                    .hint(format!("run `umount {display_path}`, or choose another --mount")),
+                CliError::local(format!("another cluster is mounted at {display_path}")).hint(
+                    format!("run `umount {display_path}`, or choose another --mount"),
+                ),
             );
         }
         out.note(format!("unmounting {display_path}, whose process has died"));
         // A live mount may be below the dead one.
-        while mounts::mounts_at(point).is_ok_and(|remaining_mounts| remaining_mounts.last().is_some_and(Mount::is_dfs))
+        while mounts::mounts_at(point)
+            .is_ok_and(|remaining_mounts| remaining_mounts.last().is_some_and(Mount::is_dfs))
             && mounts::is_dead(point, MOUNT_TIMEOUT)
         {
             mounts::detach(point).map_err(|error| {
@@ -341,7 +349,9 @@ fn clear_mount_point(spec: &ClusterSpec, out: Output) -> Result<(), CliError> {
             format!("cannot create the mount point {display_path}"),
             &error,
         )),
-        _ if !point.is_dir() => Err(CliError::usage(format!("{display_path} is not a directory"))),
+        _ if !point.is_dir() => Err(CliError::usage(format!(
+            "{display_path} is not a directory"
+        ))),
         _ => Ok(()),
     }
 }

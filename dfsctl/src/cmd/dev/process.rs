@@ -99,7 +99,10 @@ impl ProcessMatcher {
         let mut all: Vec<RunningProcess> = self.find(pid_file).into_iter().collect();
         let first_pid = all.first().map(|first| first.pid);
         for pid in pids() {
-            all.extend(self.match_pid(pid).filter(|found| Some(found.pid) != first_pid));
+            all.extend(
+                self.match_pid(pid)
+                    .filter(|found| Some(found.pid) != first_pid),
+            );
         }
         all
     }
@@ -398,9 +401,21 @@ mod tests {
         while matcher.find(&pid_file).is_none() && Instant::now() < deadline {
             thread::sleep(POLL_INTERVAL);
         }
-        assert_eq!(matcher.find(&pid_file).expect("found through the pid file").pid, pid);
+        assert_eq!(
+            matcher
+                .find(&pid_file)
+                .expect("found through the pid file")
+                .pid,
+            pid
+        );
         fs::remove_file(&pid_file).expect("remove");
-        assert_eq!(matcher.find(&pid_file).expect("found by searching /proc").pid, pid);
+        assert_eq!(
+            matcher
+                .find(&pid_file)
+                .expect("found by searching /proc")
+                .pid,
+            pid
+        );
         started.terminate();
         started.reap(Instant::now() + Duration::from_secs(5));
         assert!(matcher.find(&pid_file).is_none());
@@ -455,7 +470,10 @@ mod tests {
             running.wait_for_exit(Instant::now() + Duration::from_secs(5)),
             "a zombie counts as gone"
         );
-        assert!(running.signal(Signal::Kill).is_ok(), "signalling an exited process succeeds");
+        assert!(
+            running.signal(Signal::Kill).is_ok(),
+            "signalling an exited process succeeds"
+        );
         assert!(started.exit_status().is_some());
     }
 

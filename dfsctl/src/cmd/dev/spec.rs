@@ -147,12 +147,15 @@ impl ProcessOptions {
                 .as_deref()
                 .map_or(Ok(default), str::parse::<HumanDuration>)
         };
-        let invalid_time_error = |error| CliError::local(format!("cluster.json has an invalid time: {error}"));
+        let invalid_time_error =
+            |error| CliError::local(format!("cluster.json has an invalid time: {error}"));
         // These are the defaults of dfs-meta.
-        let heartbeat =
-            time(&self.heartbeat, HumanDuration(Duration::from_secs(3))).map_err(invalid_time_error)?;
-        let suspect = time(&self.suspect, HumanDuration(Duration::from_secs(10))).map_err(invalid_time_error)?;
-        let dead = time(&self.dead, HumanDuration(Duration::from_secs(30))).map_err(invalid_time_error)?;
+        let heartbeat = time(&self.heartbeat, HumanDuration(Duration::from_secs(3)))
+            .map_err(invalid_time_error)?;
+        let suspect = time(&self.suspect, HumanDuration(Duration::from_secs(10)))
+            .map_err(invalid_time_error)?;
+        let dead =
+            time(&self.dead, HumanDuration(Duration::from_secs(30))).map_err(invalid_time_error)?;
         if heartbeat.0.is_zero() || suspect.0 < heartbeat.0 * 2 {
             let message = format!(
                 "--suspect-timeout {suspect} must be at least twice --heartbeat-interval {heartbeat}"
@@ -447,8 +450,9 @@ fn mount_point(args: &UpArgs) -> Result<Option<String>, CliError> {
         return Ok(None);
     };
     let display_path = path.display();
-    let fail =
-        |error: &io::Error| CliError::io(format!("cannot use {display_path} as mount point"), error);
+    let fail = |error: &io::Error| {
+        CliError::io(format!("cannot use {display_path} as mount point"), error)
+    };
     let absolute = std::path::absolute(path).map_err(|error| fail(&error))?;
     // readlink(2) on a mount point does not involve the mounted file system.
     let absolute = match fs::read_link(&absolute) {

@@ -93,7 +93,10 @@ impl DevStatus {
                 responding: responds,
             }
         });
-        let any_meta = spec.metas().iter().any(|name| is_running(&name.to_string()));
+        let any_meta = spec
+            .metas()
+            .iter()
+            .any(|name| is_running(&name.to_string()));
         let leader = if any_meta {
             Probe::new(context, spec)?
                 .cluster()

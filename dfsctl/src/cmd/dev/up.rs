@@ -201,7 +201,13 @@ mod tests {
         let layout = ClusterDir::create(dir.path()).expect("home");
         let inside = layout.dir().to_owned();
         assert!(check_mount_point(&inside, &layout).is_err());
-        assert!(check_mount_point(inside.parent().expect("the directory has a parent"), &layout).is_err());
+        assert!(
+            check_mount_point(
+                inside.parent().expect("the directory has a parent"),
+                &layout
+            )
+            .is_err()
+        );
         assert!(check_mount_point(&inside.join("data/x"), &layout).is_err());
         assert!(check_mount_point(&inside.join("mnt"), &layout).is_ok());
     }

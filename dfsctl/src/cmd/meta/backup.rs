@@ -29,7 +29,8 @@ use crate::{
 const BUFFER_BYTES: usize = 1 << 20;
 
 pub(super) fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
-    let write_error = |error: io::Error| CliError::io(format!("cannot write {}", file.display()), &error);
+    let write_error =
+        |error: io::Error| CliError::io(format!("cannot write {}", file.display()), &error);
     if file.as_os_str() == "-" || is_stdout(file) {
         return stream(context, io::stdout().lock(), |error| {
             CliError::stdout(&error)
@@ -42,7 +43,10 @@ pub(super) fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
         Ok(meta) if !meta.is_file() => {
             return stream(
                 context,
-                File::options().write(true).open(file).map_err(write_error)?,
+                File::options()
+                    .write(true)
+                    .open(file)
+                    .map_err(write_error)?,
                 write_error,
             );
         }
@@ -77,7 +81,8 @@ fn stream(
 }
 
 fn write(context: &Context, path: &Path) -> Result<(), CliError> {
-    let write_error = |error: io::Error| CliError::io(format!("cannot write {}", path.display()), &error);
+    let write_error =
+        |error: io::Error| CliError::io(format!("cannot write {}", path.display()), &error);
     // A backup lists every file name. A leftover temporary file is removed because it may have a
     // wider mode.
     atomic_file::remove_file(path).map_err(write_error)?;

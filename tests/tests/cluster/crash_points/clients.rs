@@ -48,13 +48,15 @@ fn mount_crash_leaves_complete_file_or_none() -> Result<()> {
 }
 
 #[test]
-fn background_commit_is_atomic_across_mount_crash()
--> Result<()> {
+fn background_commit_is_atomic_across_mount_crash() -> Result<()> {
     let mut cluster = builder().start()?;
     let mut crashing_mount = cluster.mount_with("commit_interval=1")?;
     let other = cluster.mount()?;
     files::write(&other.join("log"), b"old ")?;
-    for (point, left) in [("commit-chunks-stored", "old "), ("commit-acknowledged", "old new ")] {
+    for (point, left) in [
+        ("commit-chunks-stored", "old "),
+        ("commit-acknowledged", "old new "),
+    ] {
         crashing_mount.arm(point)?;
         let (mut tee, mut log) = appender(&crashing_mount.join("log"))?;
         log.write_all(b"new ")?;
@@ -154,7 +156,10 @@ impl Upload {
             "--out",
             &out.display().to_string(),
         ])?;
-        ensure!(files::sha256(&out)? == self.sha256, "the downloaded content differs");
+        ensure!(
+            files::sha256(&out)? == self.sha256,
+            "the downloaded content differs"
+        );
         fs::remove_file(out)?;
         ensure!(
             fs::read_dir(&self.manifests)?.next().is_none(),
@@ -190,7 +195,8 @@ fn run_dfsctl_until_crash(args: &[String], point: &str) -> Result<()> {
 fn upload_resumes_after_each_crash_point() -> Result<()> {
     let mut case = CrashFixture::start(builder().meta_flag("--chunk-size", "1M"))?;
     let upload = Upload::new(&case.cluster)?;
-    // At the first crash point, the second chunk is stored but not recorded, so only the first one is reused.
+    // At the first crash point, the second chunk is stored but not recorded, so only the first one
+    // is reused.
     for (point, reused) in [
         ("upload-stored:2", 1),
         ("upload-recorded:2", 2),
@@ -247,10 +253,7 @@ fn backup_file_is_atomic() -> Result<()> {
     ]
     .map(str::to_owned);
     run_dfsctl_until_crash(&args, "backup-written")?;
-    ensure!(
-        !file.exists(),
-        "an incomplete backup has its final name"
-    );
+    ensure!(!file.exists(), "an incomplete backup has its final name");
     case.cluster.dfsctl_ok(&["meta", "backup", &backup_path])?;
     let verified = cluster::dfsctl(&["meta", "backup", "--verify", &backup_path])?;
     ensure!(verified.code == 0, "{verified:?}");

@@ -12,8 +12,8 @@ use dfs_tests::{Cluster, Mount, Output, cluster, wait};
 
 use super::{CrashFixture, builder, name};
 
-/// Keeps adding entries to the log until `done`. Uses two threads, so that new entries arrive while others are being
-/// synced.
+/// Keeps adding entries to the log until `done`. Uses two threads, so that new entries arrive while
+/// others are being synced.
 fn append_log_entries(mount: &Mount, done: &AtomicBool) -> Result<()> {
     let touch = |number: u64| -> Result<()> {
         for mode in (0o600..0o700).cycle() {
@@ -134,7 +134,9 @@ fn unsent_vote_is_durable() -> Result<()> {
         case.cluster.await_crash(&voter, "vote-saved")?;
         case.write_many(2)?;
         case.cluster.start(&leader)?;
-        wait::until("all members have the complete log", || all_members_caught_up(&case.cluster))?;
+        wait::until("all members have the complete log", || {
+            all_members_caught_up(&case.cluster)
+        })?;
     }
     case.finish()
 }
@@ -173,7 +175,8 @@ fn transfer_and_crash(cluster: &mut Cluster, node: &str, point: &str) -> Result<
     })
 }
 
-/// Runs a membership change during which `node` dies at `point`. The result of the command does not matter.
+/// Runs a membership change during which `node` dies at `point`. The result of the command does not
+/// matter.
 fn change_membership_and_crash(
     cluster: &mut Cluster,
     node: &str,
@@ -201,7 +204,12 @@ fn membership_change_completes_or_rolls_back() -> Result<()> {
     let address = case.cluster.join_meta(4)?;
     for (node, point) in [("meta-2", "member-learner"), ("meta-1", "membership-joint")] {
         transfer_and_crash(&mut case.cluster, node, point)?;
-        let response = change_membership_and_crash(&mut case.cluster, node, point, &["add", "meta-4", &address])?;
+        let response = change_membership_and_crash(
+            &mut case.cluster,
+            node,
+            point,
+            &["add", "meta-4", &address],
+        )?;
         println!("{point}: {response:?}");
     }
     wait::until("the node is a voter", || {
@@ -218,7 +226,8 @@ fn membership_change_completes_or_rolls_back() -> Result<()> {
                 .dfsctl(&["meta", "transfer-leader", "meta-4"])
                 .is_err()
     })?;
-    case.cluster.await_crash("meta-4", "leader-transfer-received")?;
+    case.cluster
+        .await_crash("meta-4", "leader-transfer-received")?;
     case.write_many(2)?;
     // The node dies after it was removed, but before it records this. It must detect its removal
     // again after the restart.

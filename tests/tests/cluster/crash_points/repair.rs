@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use dfs_tests::{Cluster, files, wait};
 
-use super::{CrashFixture, restart_after_crashes, builder, count_chunk_and_temp_files};
+use super::{CrashFixture, builder, count_chunk_and_temp_files, restart_after_crashes};
 
 /// The chunk files of a node, sorted.
 fn chunks_of(cluster: &Cluster, node: &str) -> Result<Vec<PathBuf>> {
@@ -106,7 +106,12 @@ fn repair_and_trim_survive_each_crash_point() -> Result<()> {
 /// Repeats a `dfsctl` command until it has made `node` die at `point`, and waits until all nodes
 /// are alive. On a slow machine, a command may time out before it reaches the node. Its result does
 /// not matter.
-fn run_until_crash(case: &mut CrashFixture, node: &str, point: &str, command: &[&str]) -> Result<()> {
+fn run_until_crash(
+    case: &mut CrashFixture,
+    node: &str,
+    point: &str,
+    command: &[&str],
+) -> Result<()> {
     let args = [&["--deadline", "2s"], command].concat();
     wait::until(&format!("{node} dies"), || {
         case.cluster.node(node).ended().is_some() || case.cluster.dfsctl(&args).is_err()
@@ -234,7 +239,8 @@ fn corrupt_replica_is_replaced_despite_leader_crash() -> Result<()> {
         case.cluster
             .dfsctl(&["fsck", "--verify"])
             .is_ok_and(|output| output.code == 0)
-            && count_chunk_and_temp_files(&case.cluster).is_ok_and(|count| count == 3 * case.acknowledged.len())
+            && count_chunk_and_temp_files(&case.cluster)
+                .is_ok_and(|count| count == 3 * case.acknowledged.len())
     })?;
     case.finish()
 }

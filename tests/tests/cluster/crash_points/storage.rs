@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use dfs_tests::{crash, wait};
 
-use super::{CrashFixture, restart_after_crashes, builder};
+use super::{CrashFixture, builder, restart_after_crashes};
 
 #[test]
 fn chunk_write_is_atomic() -> Result<()> {

@@ -1,4 +1,5 @@
-//! access(2): the kernel decides based on owner, group and mode bits, without further requests to the mount.
+//! access(2): the kernel decides based on owner, group and mode bits, without further requests to
+//! the mount.
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
@@ -8,7 +9,9 @@ use rustix::{
     io::Errno,
 };
 
-use super::{as_other_user, write_file, start_with_mount, ensure_errno, ensure_denied_to_other_user};
+use super::{
+    as_other_user, ensure_denied_to_other_user, ensure_errno, start_with_mount, write_file,
+};
 
 #[test]
 fn mode_bits_apply_to_non_root_users() -> Result<()> {

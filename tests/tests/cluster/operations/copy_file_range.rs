@@ -12,7 +12,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{read_content, write_file, start_with_mount, open, ensure_errno};
+use super::{ensure_errno, open, read_content, start_with_mount, write_file};
 
 #[test]
 fn invalid_copies_fail() -> Result<()> {
@@ -77,7 +77,10 @@ fn within_one_file_and_over_its_end() -> Result<()> {
         )?;
     }
     expected.extend_from_within(..1000);
-    ensure!(read_content(&read_write)? == expected, "before it is closed");
+    ensure!(
+        read_content(&read_write)? == expected,
+        "before it is closed"
+    );
     drop(read_write);
     ensure!(fs::read(&path)? == expected, "after it was closed");
     cluster.finish([mount])
@@ -90,11 +93,15 @@ fn to_and_from_another_file_system() -> Result<()> {
     let expected = files::noise(3, 300_000);
     fs::write(here.path(), &expected)?;
     let path = mount.join("f");
-    // The standard library copies within the kernel if possible, and otherwise by reading and writing.
+    // The standard library copies within the kernel if possible, and otherwise by reading and
+    // writing.
     std::io::copy(&mut File::open(here.path())?, &mut File::create(&path)?)?;
     ensure!(fs::read(&path)? == expected);
     let copied_back = tempfile::NamedTempFile::new()?;
-    std::io::copy(&mut File::open(&path)?, &mut File::create(copied_back.path())?)?;
+    std::io::copy(
+        &mut File::open(&path)?,
+        &mut File::create(copied_back.path())?,
+    )?;
     ensure!(fs::read(copied_back.path())? == expected);
     cluster.finish([mount])
 }

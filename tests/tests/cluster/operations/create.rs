@@ -11,7 +11,9 @@ use rustix::{
     io::Errno,
 };
 
-use super::{OTHER_USER_ID, as_other_user, read_content, start_with_mount, open, ensure_errno, write_all};
+use super::{
+    OTHER_USER_ID, as_other_user, ensure_errno, open, read_content, start_with_mount, write_all,
+};
 
 const NEW: OFlags = OFlags::CREATE.union(OFlags::RDWR);
 

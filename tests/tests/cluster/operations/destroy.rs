@@ -9,7 +9,7 @@ use dfs_tests::{
 };
 use std::io::Write as _;
 
-use super::{write_file, start_with_mount};
+use super::{start_with_mount, write_file};
 
 #[test]
 fn busy_mount_survives_umount() -> Result<()> {

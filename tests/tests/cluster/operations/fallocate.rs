@@ -9,7 +9,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{read_content, write_file, start_with_mount, open, ensure_errno};
+use super::{ensure_errno, open, read_content, start_with_mount, write_file};
 
 const KEEP: FallocateFlags = FallocateFlags::KEEP_SIZE;
 const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(KEEP);
@@ -30,7 +30,12 @@ fn ranges_of_every_kind() -> Result<()> {
     fallocate(&read_write, PUNCH, length as u64 + 10, CHUNK as u64)?;
     ensure!(size()? == length && read_content(&read_write)? == expected);
     // A range beyond the end extends the file.
-    fallocate(&read_write, FallocateFlags::empty(), length as u64 - 10, 1010)?;
+    fallocate(
+        &read_write,
+        FallocateFlags::empty(),
+        length as u64 - 10,
+        1010,
+    )?;
     expected.resize(length + 1000, 0);
     ensure!(size()? == expected.len() && read_content(&read_write)? == expected);
     // A hole across a chunk boundary, and one across the end of the file, which does not extend it.

@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::MetadataExt};
 use anyhow::{Result, ensure};
 use rustix::fs::OFlags;
 
-use super::{write_file, start_with_mount, open, write_all};
+use super::{open, start_with_mount, write_all, write_file};
 
 #[test]
 fn each_close_commits_dirty_data() -> Result<()> {

@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::MetadataExt};
 use anyhow::{Result, ensure};
 use rustix::fs::OFlags;
 
-use super::{read_content, write_file, start_with_mount, open};
+use super::{open, read_content, start_with_mount, write_file};
 
 /// Makes the kernel drop all unused names and inodes.
 fn forget() -> Result<()> {

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use dfs_tests::files::{self, CHUNK};
 use rustix::fs::{OFlags, fdatasync, fsync};
 
-use super::{write_file, start_with_mount, open, write_all};
+use super::{open, start_with_mount, write_all, write_file};
 
 #[test]
 fn sync_commits_and_writes_continue() -> Result<()> {

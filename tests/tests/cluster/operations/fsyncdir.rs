@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use dfs_tests::files;
 use rustix::fs::{OFlags, fdatasync, fsync};
 
-use super::{write_file, start_with_mount, open};
+use super::{open, start_with_mount, write_file};
 
 #[test]
 fn entries_survive_kill_of_all_processes() -> Result<()> {

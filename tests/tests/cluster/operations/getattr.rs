@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use dfs_tests::files::CHUNK;
 use rustix::fs::{FileType, Mode, OFlags, fstat, lstat, mknodat, stat};
 
-use super::{write_file, start_with_mount, open, write_all};
+use super::{open, start_with_mount, write_all, write_file};
 
 #[test]
 fn every_file_type_is_reported() -> Result<()> {

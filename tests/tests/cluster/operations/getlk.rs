@@ -6,10 +6,10 @@ use anyhow::{Context, Result, ensure};
 use rustix::fs::OFlags;
 use std::io::{BufRead, BufReader};
 
-use super::{write_file, start_with_mount, open};
+use super::{open, start_with_mount, write_file};
 
-/// A Python program that locks ranges as `sqlite3` does, reports when it has them, and holds them until its standard
-/// input ends.
+/// A Python program that locks ranges as `sqlite3` does, reports when it has them, and holds them
+/// until its standard input ends.
 const HOLDER: &str = r"
 import fcntl, struct, sys
 file = open(sys.argv[1], 'r+')
@@ -43,7 +43,8 @@ fn lock_holder_and_range_are_reported() -> Result<()> {
             l_len: length,
             l_pid: 0,
         };
-        // SAFETY: the descriptor is open, and F_GETLK reads and writes the structure that the pointer refers to.
+        // SAFETY: the descriptor is open, and F_GETLK reads and writes the structure that the
+        // pointer refers to.
         let code = unsafe {
             libc::fcntl(
                 std::os::fd::AsRawFd::as_raw_fd(&read_write),

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use dfs_tests::files;
 use rustix::{fs::OFlags, io::Errno};
 
-use super::{write_file, start_with_mount, open, ensure_errno};
+use super::{ensure_errno, open, start_with_mount, write_file};
 
 #[test]
 fn unsupported_ioctls_fail() -> Result<()> {

@@ -8,7 +8,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user, start_gated_script, write_all};
+use super::{
+    ensure_denied_to_other_user, ensure_errno, open, start_gated_script, start_with_mount,
+    write_all, write_file,
+};
 
 #[test]
 fn invalid_links_fail() -> Result<()> {

@@ -6,7 +6,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{as_other_user, write_file, start_with_mount, ensure_errno};
+use super::{as_other_user, ensure_errno, start_with_mount, write_file};
 
 #[test]
 fn all_names_and_no_others() -> Result<()> {

@@ -9,7 +9,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{write_file, start_with_mount, ensure_errno};
+use super::{ensure_errno, start_with_mount, write_file};
 
 #[test]
 fn missing_names_fail() -> Result<()> {

@@ -7,7 +7,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{write_file, start_with_mount, open, ensure_errno, write_all};
+use super::{ensure_errno, open, start_with_mount, write_all, write_file};
 
 #[test]
 fn seek_set_cur_and_end() -> Result<()> {

@@ -11,7 +11,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{OTHER_USER_ID, as_other_user, write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user};
+use super::{
+    OTHER_USER_ID, as_other_user, ensure_denied_to_other_user, ensure_errno, open,
+    start_with_mount, write_file,
+};
 
 #[test]
 fn invalid_creations_fail() -> Result<()> {
@@ -84,7 +87,8 @@ fn concurrent_mkdir_has_one_winner() -> Result<()> {
             "{created:?}"
         );
         ensure!(
-            created.iter()
+            created
+                .iter()
                 .filter(|outcome| **outcome == Err(Errno::EXIST))
                 .count()
                 == 3,

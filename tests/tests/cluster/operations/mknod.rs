@@ -16,7 +16,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{write_file, start_with_mount, open, ensure_errno};
+use super::{ensure_errno, open, start_with_mount, write_file};
 
 #[test]
 fn pipes_and_sockets_carry_bytes() -> Result<()> {

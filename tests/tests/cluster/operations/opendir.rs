@@ -11,7 +11,9 @@ use rustix::{
     io::Errno,
 };
 
-use super::{read_content, write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user};
+use super::{
+    ensure_denied_to_other_user, ensure_errno, open, read_content, start_with_mount, write_file,
+};
 
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
 

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use dfs_tests::files;
 
-use super::{write_file, start_with_mount};
+use super::{start_with_mount, write_file};
 
 #[test]
 fn file_is_always_ready() -> Result<()> {

@@ -9,7 +9,7 @@ use rustix::{
     io::{Errno, pread, preadv},
 };
 
-use super::{read_content, write_file, start_with_mount, open, ensure_errno, write_all};
+use super::{ensure_errno, open, read_content, start_with_mount, write_all, write_file};
 
 #[test]
 fn reads_at_across_and_past_eof() -> Result<()> {
@@ -26,7 +26,8 @@ fn reads_at_across_and_past_eof() -> Result<()> {
         ensure!(pread(&handle, &mut buffer[..], i64::MAX as u64 - 200)? == 0);
         ensure!(pread(&handle, &mut buffer[..0], 0)? == 0);
         ensure!(
-            pread(&handle, &mut buffer[..], end - 50)? == 50 && buffer[..50] == expected[expected.len() - 50..]
+            pread(&handle, &mut buffer[..], end - 50)? == 50
+                && buffer[..50] == expected[expected.len() - 50..]
         );
         // The buffer behind the bytes that were read is unchanged.
         ensure!(buffer[50..] == [0xEE; 150]);
@@ -77,7 +78,10 @@ fn read_during_write_or_truncate_by_another_handle() -> Result<()> {
     let read_write = open(&path, OFlags::RDWR)?;
     let at = |handle: &OwnedFd| read_content(handle);
     write_all(&read_write, b"AB", 3)?;
-    ensure!(at(&read_write)? == b"012AB56789", "a writer reads what it wrote");
+    ensure!(
+        at(&read_write)? == b"012AB56789",
+        "a writer reads what it wrote"
+    );
     ftruncate(&read_write, 6)?;
     ensure!(at(&read_write)? == b"012AB5");
     ftruncate(&read_write, 8)?;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, os::unix::fs::symlink};
 use anyhow::{Result, ensure};
 use rustix::fs::{CWD, Dir, FileType, Mode, OFlags, SeekFrom, lstat, mknodat, seek, stat};
 
-use super::{write_file, start_with_mount, open};
+use super::{open, start_with_mount, write_file};
 
 /// Name, type and inode of all entries from the current position of the descriptor.
 fn entries(handle: &std::os::fd::OwnedFd) -> Result<BTreeMap<String, (FileType, u64)>> {

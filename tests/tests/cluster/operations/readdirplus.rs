@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 use dfs_tests::files;
 use rustix::fs::OFlags;
 
-use super::{write_file, start_with_mount, open, write_all};
+use super::{open, start_with_mount, write_all, write_file};
 
 type Attributes = (u64, u32, u64, u64, i64, i64);
 
@@ -47,7 +47,8 @@ fn attributes_of_a_listing_are_those_of_stat() -> Result<()> {
     fs::hard_link(dir.join("f7"), dir.join("f7-again"))?;
     let mut other = cluster.mount()?;
     let elsewhere = other.join("d");
-    // Attributes from the listing (cold), from the kernel's cache (warm), and requested one by one must be the same.
+    // Attributes from the listing (cold), from the kernel's cache (warm), and requested one by one
+    // must be the same.
     let cold = listed(&elsewhere)?;
     ensure!(listed(&elsewhere)? == cold);
     other.remount()?;

@@ -5,7 +5,7 @@ use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt, os::unix::fs::symlink};
 use anyhow::{Result, ensure};
 use rustix::{fs::readlink, io::Errno};
 
-use super::{write_file, start_with_mount, ensure_errno};
+use super::{ensure_errno, start_with_mount, write_file};
 
 #[test]
 fn target_round_trips_exactly() -> Result<()> {

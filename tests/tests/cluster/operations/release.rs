@@ -9,7 +9,7 @@ use dfs_tests::{
 };
 use rustix::fs::{FlockOperation, OFlags, flock};
 
-use super::{read_content, write_file, start_with_mount, open};
+use super::{open, read_content, start_with_mount, write_file};
 
 #[test]
 fn unlinked_file_is_readable_until_release_then_freed() -> Result<()> {
@@ -30,7 +30,10 @@ fn unlinked_file_is_readable_until_release_then_freed() -> Result<()> {
     let second = rustix::io::dup(&reader)?;
     fs::remove_file(&path)?;
     drop(reader);
-    ensure!(read_content(&second)? == expected, "the remaining descriptor can still read");
+    ensure!(
+        read_content(&second)? == expected,
+        "the remaining descriptor can still read"
+    );
     drop(second);
     wait::until("the chunks are freed", || {
         chunks().is_ok_and(|count| count == 0)

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use dfs_tests::files;
 
-use super::{write_file, start_with_mount};
+use super::{start_with_mount, write_file};
 
 #[test]
 fn abandoned_listings_do_not_leak() -> Result<()> {
@@ -38,7 +38,8 @@ fn abandoned_listings_do_not_leak() -> Result<()> {
     let before = resident_kib()?;
     abandon_listings(3000)?;
     let after = resident_kib()?;
-    // A listing of 300 names takes more than 10 KiB, so 3000 of them would exceed this limit if they were kept.
+    // A listing of 300 names takes more than 10 KiB, so 3000 of them would exceed this limit if
+    // they were kept.
     ensure!(after < before + 10 * 1024, "{before} KiB, then {after} KiB");
     ensure!(files::names(&dir)?.len() == 300);
     cluster.finish([mount])

@@ -6,7 +6,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{write_file, start_with_mount, ensure_errno, ensure_denied_to_other_user};
+use super::{ensure_denied_to_other_user, ensure_errno, start_with_mount, write_file};
 
 #[test]
 fn attribute_is_removed_once() -> Result<()> {

@@ -8,7 +8,9 @@ use rustix::{
     io::Errno,
 };
 
-use super::{write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user, write_all};
+use super::{
+    ensure_denied_to_other_user, ensure_errno, open, start_with_mount, write_all, write_file,
+};
 
 #[test]
 fn invalid_removals_fail() -> Result<()> {
@@ -50,8 +52,7 @@ fn parent_link_count_decreases() -> Result<()> {
 }
 
 #[test]
-fn uncommitted_file_blocks_rmdir_but_open_handle_does_not() -> Result<()>
-{
+fn uncommitted_file_blocks_rmdir_but_open_handle_does_not() -> Result<()> {
     let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;

@@ -15,7 +15,8 @@ use rustix::{
 };
 
 use super::{
-    OTHER_USER_ID, as_other_user, read_content, write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user, write_all,
+    OTHER_USER_ID, as_other_user, ensure_denied_to_other_user, ensure_errno, open, read_content,
+    start_with_mount, write_all, write_file,
 };
 
 #[test]

@@ -1,4 +1,5 @@
-//! flock(2) and fcntl(2) with F_SETLK on a single mount. The module `locks` tests locks between mounts.
+//! flock(2) and fcntl(2) with F_SETLK on a single mount. The module `locks` tests locks between
+//! mounts.
 
 use anyhow::{Result, ensure};
 use rustix::{
@@ -7,7 +8,7 @@ use rustix::{
 };
 use std::time::Duration;
 
-use super::{write_file, start_with_mount, open, ensure_errno};
+use super::{ensure_errno, open, start_with_mount, write_file};
 
 #[test]
 fn shared_and_exclusive_locks_of_two_descriptors() -> Result<()> {

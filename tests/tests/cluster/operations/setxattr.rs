@@ -8,7 +8,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{write_file, start_with_mount, ensure_errno, ensure_denied_to_other_user};
+use super::{ensure_denied_to_other_user, ensure_errno, start_with_mount, write_file};
 
 #[test]
 fn create_and_replace_flags() -> Result<()> {

@@ -7,7 +7,7 @@ use dfs_tests::{
 };
 use rustix::fs::statvfs;
 
-use super::{write_file, start_with_mount};
+use super::{start_with_mount, write_file};
 
 #[test]
 fn reports_usable_capacity() -> Result<()> {

@@ -8,7 +8,10 @@ use std::{
 use anyhow::{Result, ensure};
 use rustix::{fs::symlink, io::Errno};
 
-use super::{OTHER_USER_ID, as_other_user, write_file, start_with_mount, ensure_errno, ensure_denied_to_other_user};
+use super::{
+    OTHER_USER_ID, as_other_user, ensure_denied_to_other_user, ensure_errno, start_with_mount,
+    write_file,
+};
 
 #[test]
 fn invalid_creations_fail() -> Result<()> {

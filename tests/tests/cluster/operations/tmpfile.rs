@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use dfs_tests::files;
 use rustix::{fs::OFlags, io::Errno};
 
-use super::{start_with_mount, open, ensure_errno};
+use super::{ensure_errno, open, start_with_mount};
 
 #[test]
 fn is_unsupported_and_applications_fall_back() -> Result<()> {

@@ -11,7 +11,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{as_other_user, read_content, write_file, start_with_mount, open, ensure_errno, ensure_denied_to_other_user, write_all};
+use super::{
+    as_other_user, ensure_denied_to_other_user, ensure_errno, open, read_content, start_with_mount,
+    write_all, write_file,
+};
 
 #[test]
 fn invalid_removals_fail() -> Result<()> {
@@ -25,7 +28,8 @@ fn invalid_removals_fail() -> Result<()> {
     ensure_errno(Errno::NOTDIR, unlink(at("f/below")))?;
     ensure_errno(Errno::NAMETOOLONG, unlink(at(&"n".repeat(256))))?;
     ensure_denied_to_other_user("ermission denied", "rm -f \"$1\"", &at("f"))?;
-    // With the sticky bit, only the owner may remove a file, although everyone may write to the directory.
+    // With the sticky bit, only the owner may remove a file, although everyone may write to the
+    // directory.
     fs::set_permissions(at("d"), Permissions::from_mode(0o1777))?;
     write_file(&at("d/of-root"), b"x")?;
     ensure_denied_to_other_user("not permitted", "rm -f \"$1\"", &at("d/of-root"))?;
@@ -111,11 +115,11 @@ fn unlinked_committed_file_stays_writable() -> Result<()> {
 }
 
 #[test]
-fn remote_unlink_before_first_write_is_harmless() -> Result<()>
-{
+fn remote_unlink_before_first_write_is_harmless() -> Result<()> {
     let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
-    // Created on the other mount, because this mount would keep the file for a moment after it is closed.
+    // Created on the other mount, because this mount would keep the file for a moment after it is
+    // closed.
     write_file(&other.join("f"), b"content")?;
     let writer = open(&mount.join("f"), OFlags::WRONLY)?;
     unlink(other.join("f"))?;

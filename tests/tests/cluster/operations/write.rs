@@ -9,7 +9,7 @@ use rustix::{
     io::{Errno, pwrite, pwritev, write},
 };
 
-use super::{read_content, write_file, start_with_mount, open, ensure_errno, write_all};
+use super::{ensure_errno, open, read_content, start_with_mount, write_all, write_file};
 
 #[test]
 fn writes_across_chunk_boundaries() -> Result<()> {

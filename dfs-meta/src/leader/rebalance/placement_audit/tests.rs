@@ -64,7 +64,10 @@ fn replica_moves_to_emptiest_node_of_another_rack() {
         "the spread over two racks is already optimal"
     );
     nodes[4].recently_failed = true;
-    assert_eq!(best_move(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]), Some((2, 4)));
+    assert_eq!(
+        best_move(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]),
+        Some((2, 4))
+    );
     nodes[3].state = NodeState::Suspect;
     assert_eq!(
         best_move(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]),

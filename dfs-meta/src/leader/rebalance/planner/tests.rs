@@ -196,15 +196,8 @@ fn moves_in_progress_count_as_complete() {
         [5, 3],
         "trimmed"
     );
-    assert!(
-        planner
-            .remove_finished(|_, _| true, |_, _| true)
-            .is_empty()
-    );
-    assert_eq!(
-        planner.remove_finished(|_, _| false, |_, _| true),
-        [moved]
-    );
+    assert!(planner.remove_finished(|_, _| true, |_, _| true).is_empty());
+    assert_eq!(planner.remove_finished(|_, _| false, |_, _| true), [moved]);
     assert_eq!(planner.active(), 0);
 }
 

@@ -28,7 +28,9 @@ impl<'a> Redundancy<'a> {
                 .filter_map(|id| placement::find(candidates, *id))
         };
         let sources: Vec<&Candidate> = replica_nodes().filter(|c| can_send(c.state)).collect();
-        let replicas = replica_nodes().filter(|c| !c.draining && !c.is_gone()).count();
+        let replicas = replica_nodes()
+            .filter(|c| !c.draining && !c.is_gone())
+            .count();
         let urgent = sources.len() == 1 && policy.replication > 1;
         Self {
             sources,

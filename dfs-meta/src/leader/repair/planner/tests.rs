@@ -502,7 +502,11 @@ fn limits_apply_from_next_round() {
     for n in 2..5 {
         assert_eq!(fixture.plan(&request(n, &[1, 2, 3])), PlanOutcome::Planned);
     }
-    assert_eq!(fixture.planner.loads.sources(), 1, "a limit of one stream allows one source");
+    assert_eq!(
+        fixture.planner.loads.sources(),
+        1,
+        "a limit of one stream allows one source"
+    );
     assert_eq!(fixture.planner.streams_per_source(), 1);
     fixture.limit(RepairLimits {
         streams_per_node: 6,
@@ -775,7 +779,11 @@ fn failed_source_is_not_chosen_again() {
             job.source
         };
         let failed = attempt(Some(cause(ErrorCode::Indeterminate)));
-        assert_ne!(attempt(None), failed, "the retry uses the source that has not failed");
+        assert_ne!(
+            attempt(None),
+            failed,
+            "the retry uses the source that has not failed"
+        );
     }
 }
 

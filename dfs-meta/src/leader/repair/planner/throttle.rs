@@ -29,7 +29,9 @@ impl Throttle {
 
     /// Adds tokens for the time that has passed, and sets the rate; 0 means no limit.
     pub(super) fn refill(&mut self, bytes_per_s: u64, now: Instant) {
-        let elapsed_s = now.saturating_duration_since(self.last_refill).as_secs_f64();
+        let elapsed_s = now
+            .saturating_duration_since(self.last_refill)
+            .as_secs_f64();
         let rate = self.bytes_per_s as f64;
         if self.bytes_per_s != bytes_per_s {
             // Tokens and debt from the old rate do not carry over.

@@ -33,7 +33,11 @@ async fn volume_failure_triggers_ids_only_rescan() {
     let node = &mut nodes.0[2];
     node.stored.clear();
     node.disk_events.push(disk_failure_event());
-    let report_request = node.heartbeat().await.full_report.expect("a chunk report is requested immediately");
+    let report_request = node
+        .heartbeat()
+        .await
+        .full_report
+        .expect("a chunk report is requested immediately");
     assert!(report_request.ids_only && report_request.after.is_empty());
     assert_eq!(counts(cluster.status().await), [false, false, true]);
     node.heartbeat().await;

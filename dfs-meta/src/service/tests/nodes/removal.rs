@@ -165,7 +165,10 @@ async fn live_node_with_last_replicas_cannot_be_force_removed() {
     }
     let preview = remove(false).await.expect("responds").into_inner();
     assert_eq!(
-        (preview.applied, preview.impact.map(|impact| impact.lost_files)),
+        (
+            preview.applied,
+            preview.impact.map(|impact| impact.lost_files)
+        ),
         (false, Some(1))
     );
     nodes.0[0].incarnation += 1;

@@ -361,14 +361,17 @@ fn leader_with_hung_disk_is_replaced_and_rejoins() -> Result<()> {
     files::write(&mount.join("before"), b"before")?;
     let leader = cluster.leader()?;
     let frozen = cluster.disk(&leader)?.freeze()?;
-    // Waits for the new leader, because only a leader whose disk responds can create the file.
+    // The followers commit this without the leader's disk.
     files::write(&mount.join("meanwhile"), b"meanwhile")?;
-    ensure!(cluster.leader()? != leader, "{leader} still leads");
+    wait::until("another node leads", || {
+        cluster.leader().is_ok_and(|now| now != leader)
+    })?;
+    files::write(&mount.join("replaced"), b"replaced")?;
     drop(frozen);
     wait::until("the old leader rejoins as a voter", || {
         voters(&cluster).is_ok_and(|voters| voters.len() == 3)
     })?;
-    ensure!(files::names(mount.path())? == ["before", "meanwhile"]);
+    ensure!(files::names(mount.path())? == ["before", "meanwhile", "replaced"]);
     cluster.finish([mount])
 }
 

@@ -313,7 +313,7 @@ impl AdminClient {
     pub async fn control_scrub(&self, action: ScrubAction, nodes: &[u32]) -> Result<u64, Error> {
         let action = convert::disk::scrub_action_to_wire(action).into();
         let request = v1::ControlScrubRequest {
-            action: action,
+            action,
             node_ids: nodes.to_vec(),
         };
         Ok(self

@@ -496,7 +496,7 @@ impl Client {
                     uid,
                     gid,
                     exclusive,
-                    nonce: nonce,
+                    nonce,
                 })
             })
             .await?;
@@ -938,10 +938,7 @@ impl Client {
             .inner
             .meta
             .acquire_lease(None, operation, |nonce| {
-                Op::OpenWrite(v1::OpenWrite {
-                    ino: ino.0,
-                    nonce: nonce,
-                })
+                Op::OpenWrite(v1::OpenWrite { ino: ino.0, nonce })
             })
             .await?;
         self.start_writer(lease, required_attr(response.attr)?, truncate)

@@ -408,8 +408,8 @@ impl Checker<'_> {
                     || format!("chunk {id}: node {node} was removed"),
                 );
                 let (count, bytes) = on_node.entry(*node).or_insert((0_u64, 0_u64));
-                *count = *count + 1;
-                *bytes = *bytes + u64::from(chunk.length);
+                *count += 1;
+                *bytes += u64::from(chunk.length);
                 let is_indexed = state
                     .chunks_by_node
                     .get(node)
@@ -458,8 +458,8 @@ impl Checker<'_> {
         let mut delete_totals: BTreeMap<NodeId, PendingDeleteStats> = BTreeMap::new();
         for ((node, _), length) in &state.pending_deletes {
             let on = delete_totals.entry(*node).or_default();
-            on.replicas = on.replicas + 1;
-            on.bytes = on.bytes + u64::from(*length);
+            on.replicas += 1;
+            on.bytes += u64::from(*length);
         }
         self.require(
             delete_totals.iter().eq(state.pending_delete_stats.iter()),

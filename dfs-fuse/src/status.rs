@@ -307,7 +307,7 @@ fn report(runtime: &Handle, source: &StatusSource) -> MountStatus {
         memory_peak_bytes,
         memory_max_bytes: source.dfs.options().memory_bytes,
         requests,
-        rejected: rejected,
+        rejected,
         failed,
         last_error: source.stats.last_error(),
         cache: cache(source.fs.cache().lease_state()),

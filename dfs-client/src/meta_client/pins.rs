@@ -63,7 +63,7 @@ impl PinSet {
         let PinState {
             open,
             changed,
-            acked: acked,
+            acked,
         } = &mut *state;
         changed.retain(|id| open.contains_key(id) != acked.contains(id));
         let (pins, unpins) = changed.iter().partition(|id| open.contains_key(*id));
@@ -84,7 +84,7 @@ impl PinSet {
         let PinState {
             open,
             changed,
-            acked: acked,
+            acked,
         } = &mut *state;
         changed.retain(|id| open.contains_key(id) != acked.contains(id));
     }

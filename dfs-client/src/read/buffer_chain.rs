@@ -41,9 +41,9 @@ impl BufferChain {
             let start = at - (self.ends[i] - piece.len());
             let take = len.min(piece.len() - start);
             out.push(piece.slice(start..start + take));
-            at = at + take;
-            len = len - take;
-            i = i + 1;
+            at += take;
+            len -= take;
+            i += 1;
         }
     }
 }

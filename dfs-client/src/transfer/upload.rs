@@ -250,7 +250,7 @@ async fn start(
         .acquire_lease(None, operation, |nonce| {
             Op::OpenWrite(v1::OpenWrite {
                 ino: found.ino.0,
-                nonce: nonce,
+                nonce,
             })
         })
         .await?;
@@ -663,7 +663,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             size: self.header.size,
             chunks: rows.into_iter().map(|(_, chunk)| chunk).collect(),
             attrs: Some(convert::set_attr_to_wire(lease.ino, &set)),
-            release_lease: release_lease,
+            release_lease,
         });
         let operation = format!("commit \"{}\"", self.header.remote);
         let response = self

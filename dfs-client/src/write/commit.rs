@@ -40,7 +40,7 @@ impl WriterInner {
         let op = |nonce| {
             Op::OpenWrite(v1::OpenWrite {
                 ino: self.ino.0,
-                nonce: nonce,
+                nonce,
             })
         };
         self.shared()

@@ -410,7 +410,7 @@ impl State {
             size,
             chunks: changed,
             attrs: set,
-            release_lease: release_lease,
+            release_lease,
             ..
         } = changes.clone();
         let known = |chunk: v1::ChunkRef| {
@@ -449,7 +449,7 @@ impl State {
             size,
             chunks,
             attrs: set,
-            release_lease: release_lease,
+            release_lease,
         }
     }
 

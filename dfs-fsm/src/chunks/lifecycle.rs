@@ -305,8 +305,8 @@ impl MetaState {
         }
         self.pending_deletes.insert((node, id), length);
         let on = self.pending_delete_stats.entry(node).or_default();
-        on.replicas = on.replicas + 1;
-        on.bytes = on.bytes + u64::from(length);
+        on.replicas += 1;
+        on.bytes += u64::from(length);
     }
 
     pub(crate) fn remove_pending_delete(&mut self, node: NodeId, id: ChunkId) -> bool {
@@ -314,8 +314,8 @@ impl MetaState {
             return false;
         };
         if let Some(on) = self.pending_delete_stats.get_mut(&node) {
-            on.replicas = on.replicas - 1;
-            on.bytes = on.bytes - u64::from(length);
+            on.replicas -= 1;
+            on.bytes -= u64::from(length);
             if on.replicas == 0 {
                 self.pending_delete_stats.remove(&node);
             }

@@ -233,7 +233,7 @@ impl MetaState {
         self.write_leases
             .get(&file_id)
             .filter(|pending| pending.session == session)
-            .ok_or_else(|| ApplyError::NoWriteLease { session, file_id })
+            .ok_or(ApplyError::NoWriteLease { session, file_id })
     }
 
     /// Forgets a write lease and what it held, and also its inode if that has neither names nor

@@ -166,9 +166,7 @@ impl InflightRequests {
         let table = self.table.lock();
         let list = table.values().map(
             |InflightRequest {
-                 request,
-                 started: started,
-                 ..
+                 request, started, ..
              }| BlockedRequest {
                 operation: request.operation.name(),
                 ino: request.ino.0,

@@ -499,7 +499,7 @@ mod tests {
         let info = MountInfo {
             format: FORMAT,
             init,
-            init_reply: init_reply,
+            init_reply,
             root: 1,
             device: 0,
             generation: 1,

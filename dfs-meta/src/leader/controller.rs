@@ -131,7 +131,7 @@ pub async fn run(controller: Controller, cancel: CancellationToken) {
         match controller.try_leader() {
             Ok(leader) => controller.lead(leader, &cancel).await,
             // The loop condition handles cancellation and a closed channel.
-            Err(_) => drop(cancel.run_until_cancelled(leadership.changed()).await),
+            Err(_) => _ = cancel.run_until_cancelled(leadership.changed()).await,
         }
     }
 }

@@ -106,7 +106,7 @@ fn preview(
     if replication > before.replication && needed_bytes > fits {
         return Err(LeaderError::ReplicasDoNotFit {
             replication,
-            needed_bytes: needed_bytes,
+            needed_bytes,
             available_bytes: fits,
         });
     }

@@ -68,7 +68,7 @@ impl VolumeTable {
     fn new(last_command: u64) -> Self {
         Self {
             nodes: HashMap::new(),
-            last_command: last_command,
+            last_command,
         }
     }
 
@@ -252,7 +252,7 @@ mod tests {
         let event = |kind| DiskEvent {
             id: Uuid([1; 16]),
             path: "/d".into(),
-            kind: kind,
+            kind,
         };
         let failed = || {
             event(DiskEventKind::Failed {

@@ -255,7 +255,7 @@ impl HeartbeatTask {
     ) -> Result<(), FatalError> {
         failpoint::hit(Failpoint::NodeRegistered);
         self.identity
-            .save_membership(membership, &self.node.pool())
+            .save_membership(membership, self.node.pool())
             .await?;
         self.update_meta_addresses(&response.meta_addresses);
         if self.node.init_membership(membership).node != membership.node {

@@ -605,7 +605,7 @@ async fn recent_losses_are_reported_to_each_leader() {
             // a report only after the previous part is acknowledged.
             let response = v1::HeartbeatResponse {
                 leader_term,
-                leader_incarnation: leader_incarnation,
+                leader_incarnation,
                 ..Default::default()
             };
             state.responses = vec![response; 1000].into();

@@ -730,7 +730,7 @@ async fn purge(dfs: &Client, filter: &TrashFilter, dry_run: bool) -> Result<(u64
             .admin()
             .empty_trash(filter.clone(), after, dry_run)
             .await?;
-        versions = versions + page.versions;
+        versions += page.versions;
         size = size.saturating_add(page.bytes);
         match page.next {
             Some(next) => after = Some(next),

@@ -83,15 +83,15 @@ impl From<v1::SpaceUsage> for SpaceUsage {
             versions,
             chunks,
             bytes,
-            replicas: replicas,
-            replica_bytes: replica_bytes,
+            replicas,
+            replica_bytes,
         } = wire;
         Self {
             versions,
             chunks,
             bytes,
-            replicas: replicas,
-            replica_bytes: replica_bytes,
+            replicas,
+            replica_bytes,
         }
     }
 }

@@ -215,7 +215,7 @@ impl FaultInjector {
         let after = self.rng.below(if dir_syncs_only { 4 } else { 40 }) as u32;
         let scheduled_crash = ScheduledCrash {
             operations_left: after,
-            dir_syncs_only: dir_syncs_only,
+            dir_syncs_only,
             power_loss: self.rng.once_in(2),
         };
         world.machine(process.node).crash = Some(scheduled_crash);

@@ -493,8 +493,8 @@ impl EventKind {
                     ..
                 },
             ) if *live == same => {
-                *chunks = *chunks + more;
-                *bytes = *bytes + more_bytes;
+                *chunks += more;
+                *bytes += more_bytes;
                 *to_ns = end;
                 Ok(())
             }
@@ -512,8 +512,8 @@ impl EventKind {
                     ..
                 },
             ) => {
-                *chunks = *chunks + more;
-                *bytes = *bytes + more_bytes;
+                *chunks += more;
+                *bytes += more_bytes;
                 *to_ns = end;
                 Ok(())
             }
@@ -571,8 +571,8 @@ impl EventKind {
                     bytes: more_bytes,
                 },
             ) if *node == same => {
-                *copies = *copies + more;
-                *bytes = *bytes + more_bytes;
+                *copies += more;
+                *bytes += more_bytes;
                 Ok(())
             }
             (
@@ -582,8 +582,8 @@ impl EventKind {
                     bytes: more_bytes,
                 },
             ) => {
-                *versions = *versions + more;
-                *bytes = *bytes + more_bytes;
+                *versions += more;
+                *bytes += more_bytes;
                 Ok(())
             }
             (
@@ -598,8 +598,8 @@ impl EventKind {
                     reason: why,
                 },
             ) if *reason == why => {
-                *versions = *versions + more;
-                *bytes = *bytes + more_bytes;
+                *versions += more;
+                *bytes += more_bytes;
                 Ok(())
             }
             (_, later) => Err(later),

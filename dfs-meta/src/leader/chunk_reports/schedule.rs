@@ -129,7 +129,7 @@ impl ReportSchedule {
     #[must_use]
     pub fn new(last_request_id: u64) -> Self {
         Self {
-            last_request_id: last_request_id,
+            last_request_id,
             ..Self::default()
         }
     }
@@ -269,7 +269,7 @@ impl ReportSchedule {
             after,
             limit,
             id: outstanding.id,
-            ids_only: ids_only,
+            ids_only,
         })
     }
 
@@ -558,7 +558,7 @@ mod tests {
             schedule.ensure_scheduled(NODE, now);
             let request_id = poll_request(&mut schedule, now, &[]).expect("due").id;
             let first = ReportPage {
-                request_id: request_id,
+                request_id,
                 chunks: vec![h(7)],
                 last: false,
             };
@@ -576,7 +576,7 @@ mod tests {
                     .compare_page(
                         NODE,
                         ReportPage {
-                            request_id: request_id,
+                            request_id,
                             chunks,
                             last
                         },
@@ -619,7 +619,7 @@ mod tests {
             .id;
         schedule.restart(NODE, now);
         let page = ReportPage {
-            request_id: request_id,
+            request_id,
             chunks: vec![],
             last: true,
         };

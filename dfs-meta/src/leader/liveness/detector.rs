@@ -669,12 +669,12 @@ mod tests {
             }
             if let Some(next) = detector.evaluate(N, health, false, now) {
                 health = next;
-                changes = changes + 1;
+                changes += 1;
             }
             detector.record_heartbeat(N, now);
             if let Some(next) = detector.evaluate(N, health, false, now) {
                 health = next;
-                changes = changes + 1;
+                changes += 1;
                 detector.record_return(N, now);
             }
         }

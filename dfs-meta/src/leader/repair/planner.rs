@@ -221,7 +221,7 @@ impl RepairPlanner {
             loads: LoadTable::new(settings.queue_jobs, settings.queue_bytes),
             settings,
             limits: RepairLimits::default(),
-            last_job_id: last_job_id,
+            last_job_id,
             jobs: BTreeMap::new(),
             moves: 0,
             by_chunk: HashMap::new(),

@@ -369,15 +369,15 @@ async fn catch_up(
         feature_version::check_peer(core, leader)?;
     }
     if core.raft.get().is_none() {
-        let promised = Vote::new_committed(leader.term, leader.raft_id);
+        let leader_vote = Vote::new_committed(leader.term, leader.raft_id);
         let mut log = core.log.clone();
         if log
             .read_vote()
             .await
             .map_err(RaftNodeError::raft)?
-            .is_none_or(|vote| vote < promised)
+            .is_none_or(|vote| vote < leader_vote)
         {
-            log.save_vote(&promised)
+            log.save_vote(&leader_vote)
                 .await
                 .map_err(RaftNodeError::raft)?;
             failpoint::hit(Failpoint::JoinVoted);
@@ -400,7 +400,7 @@ async fn adopt_cluster(
     core: &Arc<RaftNodeState>,
     cluster: ClusterId,
     epoch: u64,
-    witness: &str,
+    peer: &str,
 ) -> Result<(), RaftNodeError> {
     if core.cluster.get().is_none() {
         core.cluster.set_epoch(epoch);
@@ -409,11 +409,11 @@ async fn adopt_cluster(
     if ours != cluster {
         return Err(core
             .dir
-            .other_cluster(ours, cluster, witness.to_owned())
+            .other_cluster(ours, cluster, peer.to_owned())
             .into());
     }
     if core.cluster.epoch() != epoch {
-        return Err(core.dir.stale_epoch(epoch, witness.to_owned()).into());
+        return Err(core.dir.stale_epoch(epoch, peer.to_owned()).into());
     }
     if core.dir.cluster() != Some(cluster) {
         update_identity(core, move |dir| dir.set_cluster(cluster, epoch)).await?;

@@ -43,7 +43,7 @@ pub enum DataDirError {
     },
     /// The directory belongs to another cluster.
     #[error(
-        "data directory {path} belongs to cluster {ours}, but {witness} is in cluster \
+        "data directory {path} belongs to cluster {ours}, but {peer} is in cluster \
          {theirs}: check --peers and --data-dir"
     )]
     OtherCluster {
@@ -54,7 +54,7 @@ pub enum DataDirError {
         /// The peer's cluster id.
         theirs: ClusterId,
         /// Name and address of the peer.
-        witness: String,
+        peer: String,
     },
     /// The node was removed from the cluster.
     #[error(
@@ -83,7 +83,7 @@ pub enum DataDirError {
     /// The directory predates a restore or rescue of the cluster.
     #[error(
         "data directory {path} holds metadata that was replaced when the cluster was restored \
-         or rescued (its epoch is {ours}, but {witness} is in epoch {theirs}). Move it away, \
+         or rescued (its epoch is {ours}, but {peer} is in epoch {theirs}). Move it away, \
          start the node with --join, and run `dfsctl meta add`"
     )]
     StaleEpoch {
@@ -94,7 +94,7 @@ pub enum DataDirError {
         /// The epoch of the cluster.
         theirs: u64,
         /// Name and address of the peer.
-        witness: String,
+        peer: String,
     },
 }
 
@@ -266,12 +266,12 @@ impl DataDir {
     }
 
     /// Builds the error for a peer that is in a later epoch.
-    pub(crate) fn stale_epoch(&self, theirs: u64, witness: String) -> DataDirError {
+    pub(crate) fn stale_epoch(&self, theirs: u64, peer: String) -> DataDirError {
         DataDirError::StaleEpoch {
             path: self.path().to_owned(),
             ours: self.epoch(),
             theirs,
-            witness,
+            peer,
         }
     }
 
@@ -294,13 +294,13 @@ impl DataDir {
         &self,
         ours: ClusterId,
         theirs: ClusterId,
-        witness: String,
+        peer: String,
     ) -> DataDirError {
         DataDirError::OtherCluster {
             path: self.path().to_owned(),
             ours,
             theirs,
-            witness,
+            peer,
         }
     }
 

@@ -93,10 +93,10 @@ pub(super) fn check_candidate(
     if known >= needed {
         return Ok(());
     }
-    let why = format!(
+    let message = format!(
         "the cluster uses feature version {needed}, but {} supports only up to {known}: \
          install the release that `dfsctl meta status` shows for the other nodes",
         candidate.name
     );
-    Err(RpcError::new(ErrorCode::Incompatible, why))
+    Err(RpcError::new(ErrorCode::Incompatible, message))
 }

@@ -341,7 +341,7 @@ impl RaftHandle {
     /// # Errors
     /// The node is starting or has stopped.
     pub async fn write_snapshot(&self) -> Result<u64, RpcError> {
-        let unavailable = |why| RpcError::new(ErrorCode::Unavailable, why);
+        let unavailable = |message| RpcError::new(ErrorCode::Unavailable, message);
         let raft = self
             .core
             .raft

@@ -42,13 +42,13 @@ pub(crate) async fn watch(core: Arc<RaftNodeState>) {
     loop {
         if *core.phase.borrow() == Phase::Member {
             match check_peers(&core, &mut foreign_peers).await {
-                Ok(answered) => responded.extend(answered),
-                Err(why) => return core.fail(why),
+                Ok(ids) => responded.extend(ids),
+                Err(error) => return core.fail(error),
             }
         }
         let others = core.addresses().len();
-        let is_led = leadership.borrow_and_update().leader.is_some();
-        let pause = if is_led && responded.len() >= others {
+        let has_leader = leadership.borrow_and_update().leader.is_some();
+        let pause = if has_leader && responded.len() >= others {
             CHECK_INTERVAL_WITH_LEADER
         } else {
             CHECK_INTERVAL
@@ -132,8 +132,8 @@ fn check_clusters(
             .iter()
             .any(|(_, response)| cluster_of(response) == Some(ours));
     match others.pop() {
-        Some((theirs, witness)) if others.len() + 1 > peers.len() / 2 && !is_known => {
-            Err(core.dir.other_cluster(ours, theirs, witness).into())
+        Some((theirs, peer)) if others.len() + 1 > peers.len() / 2 && !is_known => {
+            Err(core.dir.other_cluster(ours, theirs, peer).into())
         }
         Some(_) | None => Ok(()),
     }
@@ -145,11 +145,11 @@ async fn check_peer(
     address: &str,
     response: &HandshakeResponse,
 ) -> Result<(), RaftNodeError> {
-    let witness = || format!("{} at {address}", response.name);
+    let peer = || format!("{} at {address}", response.name);
     let epoch = core.cluster.epoch();
     if response.epoch != epoch {
         return if response.epoch > epoch {
-            Err(core.dir.stale_epoch(response.epoch, witness()).into())
+            Err(core.dir.stale_epoch(response.epoch, peer()).into())
         } else {
             Ok(())
         };

@@ -190,9 +190,9 @@ fn publish(core: &RaftNodeState, current: ServingState, last: ServingState) {
                 "the chunk size is fixed when a cluster is formed; the option is ignored"
             );
         } else if current.serves() && agreed != configured {
-            let why = "these options only apply when a cluster is formed; use `dfsctl replication set` \
+            let message = "these options only apply when a cluster is formed; use `dfsctl replication set` \
              to change the settings";
-            tracing::info!(?agreed, ?configured, "{why}");
+            tracing::info!(?agreed, ?configured, "{message}");
         }
     }
     core.set_leadership(Leadership {

@@ -232,7 +232,7 @@ pub(crate) async fn add(
             tracing::info!(name = new.name, "adding a metadata node was interrupted; it stays a learner");
             return Err(RpcError::new(ErrorCode::Unavailable, format!("adding {} was interrupted", new.name)));
         }
-        filled = wait_for_catch_up(core, &new, steps) => filled?,
+        progress = wait_for_catch_up(core, &new, steps) => progress?,
     }
     report_step(steps, format!("promoting {} to voter", new.name), 0, 0).await;
     change(core, ChangeMembers::ReplaceAllVoters(after), false).await?;
@@ -262,10 +262,10 @@ pub(crate) async fn remove(core: &Arc<RaftNodeState>, name: &str) -> Result<Vec<
         let mut after = current.voters.clone();
         after.remove(&id);
         if after.is_empty() {
-            let why = format!(
+            let message = format!(
                 "{name} is the only metadata node and cannot be removed. Add another one first"
             );
-            return Err(RpcError::new(ErrorCode::NotPermitted, why));
+            return Err(RpcError::new(ErrorCode::NotPermitted, message));
         }
         current.check_quorum(core, &after, None).await?;
         if id == core.settings.me.raft_id {
@@ -312,27 +312,27 @@ fn check_identity(
     leaves: Option<RaftId>,
 ) -> Result<(), RpcError> {
     if let Some(node) = known.filter(|node| node.name != new.name) {
-        let why = format!(
+        let message = format!(
             "{} and {} have the same raft id, {}, which is derived from the name: choose \
              another name",
             new.name, node.name, new.raft_id
         );
-        return Err(RpcError::new(ErrorCode::InvalidArgument, why));
+        return Err(RpcError::new(ErrorCode::InvalidArgument, message));
     }
     let conflicting = current
         .nodes
         .iter()
         .find(|(id, node)| **id != new.raft_id && node.address == new.address);
     if let Some((_, node)) = conflicting.filter(|(id, _)| Some(**id) != leaves) {
-        let why = format!("{} is the address of {}", new.address, node.name);
-        return Err(RpcError::new(ErrorCode::AlreadyExists, why));
+        let message = format!("{} is the address of {}", new.address, node.name);
+        return Err(RpcError::new(ErrorCode::AlreadyExists, message));
     }
     if leaves == Some(new.raft_id) {
-        let why = format!(
+        let message = format!(
             "{} cannot replace itself; to move it, run `dfsctl meta add` with its new address",
             new.name
         );
-        return Err(RpcError::new(ErrorCode::InvalidArgument, why));
+        return Err(RpcError::new(ErrorCode::InvalidArgument, message));
     }
     Ok(())
 }
@@ -359,37 +359,37 @@ async fn check_candidate(
                 tokio::time::sleep(POLL_INTERVAL).await
             }
             Err(error) => {
-                let why = format!(
+                let message = format!(
                     "cannot reach {address} ({error}): start `dfs-meta --name {name} --listen \
                      0.0.0.0:PORT --advertise {address} --join ...` there first"
                 );
-                return Err(RpcError::new(ErrorCode::TimedOut, why));
+                return Err(RpcError::new(ErrorCode::TimedOut, message));
             }
         }
     };
     if (response.raft_id, response.name.as_str()) != (new.raft_id, name.as_str()) {
-        let why = format!(
+        let message = format!(
             "the node at {address} is {}, not {name}: check name and address",
             response.name
         );
-        return Err(RpcError::new(ErrorCode::WrongNode, why));
+        return Err(RpcError::new(ErrorCode::WrongNode, message));
     }
     let ours = core.cluster.get().copied();
     let theirs = ClusterId::from_slice(&response.cluster_id).filter(|id| !id.is_zero());
     if response.initialized && theirs != ours {
-        let why = format!(
+        let message = format!(
             "{name} belongs to another cluster{}: empty its data directory and start it with --join",
             theirs.map_or_else(String::new, |id| format!(", {id}"))
         );
-        return Err(RpcError::new(ErrorCode::WrongCluster, why));
+        return Err(RpcError::new(ErrorCode::WrongCluster, message));
     }
     let is_former = response.initialized && response.epoch != core.cluster.epoch();
     if (response.ready && !is_known) || is_former {
-        let why = format!(
+        let message = format!(
             "{name} has data from an earlier membership: empty its data directory and start \
              it with --join"
         );
-        return Err(RpcError::new(ErrorCode::NotPermitted, why));
+        return Err(RpcError::new(ErrorCode::NotPermitted, message));
     }
     feature_version::check_candidate(core, &response)
 }
@@ -413,22 +413,22 @@ async fn move_voter(
         ));
     }
     if *raft_id == core.settings.me.raft_id {
-        let why = format!(
+        let message = format!(
             "{name} is the leader, at {}: restart it with --advertise {address} instead",
             node.address
         );
-        return Err(RpcError::new(ErrorCode::NotPermitted, why));
+        return Err(RpcError::new(ErrorCode::NotPermitted, message));
     }
     if core
         .peers
         .last_seen(*raft_id)
-        .is_some_and(|silent| silent < core.settings.election_timeout_max)
+        .is_some_and(|age| age < core.settings.election_timeout_max)
     {
-        let why = format!(
+        let message = format!(
             "{name} is still running at {}: stop it before moving it to {address}",
             node.address
         );
-        return Err(RpcError::new(ErrorCode::NotPermitted, why));
+        return Err(RpcError::new(ErrorCode::NotPermitted, message));
     }
     let response = core
         .peers
@@ -468,11 +468,11 @@ async fn wait_for_catch_up(
     steps: &mpsc::Sender<MembershipProgress>,
 ) -> Result<(), RpcError> {
     let peer = core.peers.at(&new.address);
-    let place = MetaNode {
+    let node = MetaNode {
         name: new.name.clone(),
         address: new.address.clone(),
     };
-    let failed = core.peers.get(new.raft_id, &place).failed_snapshots();
+    let failed = core.peers.get(new.raft_id, &node).failed_snapshots();
     let mut best = 0;
     let mut since = Instant::now();
     loop {
@@ -497,26 +497,28 @@ async fn wait_for_catch_up(
         {
             return Ok(());
         }
-        let responses = || async {
-            peer.handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
-                .await
-                .is_ok()
-        };
-        let filled = core.peers.get(new.raft_id, &place);
-        let is_filled = filled.is_receiving_snapshot()
-            && filled.failed_snapshots() - failed < SNAPSHOT_ATTEMPTS_MAX;
-        if have > best || is_filled && responses().await {
+
+        let progress = core.peers.get(new.raft_id, &node);
+        let is_installing = progress.is_receiving_snapshot()
+            && progress.failed_snapshots() - failed < SNAPSHOT_ATTEMPTS_MAX;
+        if have > best
+            || is_installing
+                && peer
+                    .handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
+                    .await
+                    .is_ok()
+        {
             best = have;
             since = Instant::now();
         }
         if since.elapsed() > STALL_TIMEOUT {
-            let why = format!(
+            let message = format!(
                 "{} has made no progress for {STALL_TIMEOUT:?} (it has entry {have} of \
                  {want}) and stays a learner. Check its log, then run the same command again \
                  or `dfsctl meta remove {}`",
                 new.name, new.name
             );
-            return Err(RpcError::new(ErrorCode::TimedOut, why));
+            return Err(RpcError::new(ErrorCode::TimedOut, message));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -533,11 +535,11 @@ async fn change(
     let changed =
         tokio::time::timeout(CHANGE_TIMEOUT, raft.change_membership(change, retain)).await;
     let changed = changed.map_err(|_| {
-        let why = format!(
+        let message = format!(
             "the change was not committed within {CHANGE_TIMEOUT:?}; `dfsctl meta status` \
              shows whether it took effect"
         );
-        RpcError::new(ErrorCode::Indeterminate, why)
+        RpcError::new(ErrorCode::Indeterminate, message)
     })?;
     changed.map(drop).map_err(|error| match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => core.not_leader(),

@@ -93,10 +93,10 @@ pub(crate) async fn propose(
     }
 }
 
-fn indeterminate(core: &RaftNodeState, why: &str) -> RpcError {
+fn indeterminate(core: &RaftNodeState, message: &str) -> RpcError {
     RpcError {
         leader: core.not_leader().leader,
-        ..RpcError::new(ErrorCode::Indeterminate, why)
+        ..RpcError::new(ErrorCode::Indeterminate, message)
     }
 }
 

@@ -230,11 +230,11 @@ async fn leader_rewrites_unreadable_snapshot() {
 async fn log_is_retained_during_snapshot_transfer() {
     let group = Group::start(1).await;
     let handle = group.handle(group.leader().await).clone();
-    let cut = || Compaction::due(&handle.core, 1 << 40, 0);
-    assert_eq!(cut(), Some(Compaction::Snapshot));
+    let compaction = || Compaction::due(&handle.core, 1 << 40, 0);
+    assert_eq!(compaction(), Some(Compaction::Snapshot));
     // A peer that accepts connections and never responds.
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = silent.local_addr().expect("bound").to_string();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("bound").to_string();
     let peer = handle.core.peers.get(
         9,
         &MetaNode {
@@ -243,16 +243,20 @@ async fn log_is_retained_during_snapshot_transfer() {
         },
     );
     {
-        let mut filling = std::pin::pin!(peer.install(tokio_stream::pending(), TIMEOUT));
-        assert!(futures::poll!(filling.as_mut()).is_pending());
-        assert_eq!(cut(), None, "the peer needs the entries after its snapshot");
+        let mut transfer = std::pin::pin!(peer.install(tokio_stream::pending(), TIMEOUT));
+        assert!(futures::poll!(transfer.as_mut()).is_pending());
+        assert_eq!(
+            compaction(),
+            None,
+            "the peer needs the entries after its snapshot"
+        );
     }
-    assert_eq!(cut(), Some(Compaction::Snapshot));
-    drop(silent);
+    assert_eq!(compaction(), Some(Compaction::Snapshot));
+    drop(listener);
     peer.install(tokio_stream::empty(), TIMEOUT)
         .await
         .expect_err("nobody listens there");
-    assert_eq!(cut(), None, "a retry follows shortly");
+    assert_eq!(compaction(), None, "a retry follows shortly");
     group.end().await;
 }
 
@@ -349,7 +353,7 @@ async fn log_of_few_large_entries_is_compacted() {
     for _ in 0..100 {
         group.open_session_with(&"x".repeat(100 << 10)).await;
     }
-    let cut = timeout(TIMEOUT, async {
+    let compaction = timeout(TIMEOUT, async {
         loop {
             let handle = group.handle(group.leader().await);
             let bytes = handle.core.log.live_bytes();
@@ -360,7 +364,7 @@ async fn log_of_few_large_entries_is_compacted() {
             group.open_session().await;
         }
     });
-    let (bytes, status) = cut.await.expect("the log is cut");
+    let (bytes, status) = compaction.await.expect("the log is compacted");
     assert!(bytes > 0, "what is newer than the snapshot stays");
     assert!(
         status.snapshot_index > 0 && status.applied_index < 8192,
@@ -545,7 +549,7 @@ async fn rescue_of_corrupt_log_reports_lost_entries() {
     let error = group::start(settings.clone())
         .await
         .err()
-        .expect("refused")
+        .expect("rejected")
         .to_string();
     assert!(
         error.contains("journal-0000000001") && error.contains("`dfs-meta rescue`"),
@@ -657,16 +661,16 @@ async fn replaced_machine_cannot_rejoin() {
             .unwrap();
         }
         let back = restart(copy(&kept, "first")).await;
-        let why = timeout(TIMEOUT, back.node.failed())
+        let message = timeout(TIMEOUT, back.node.failed())
             .await
             .expect("ends")
             .to_string();
         assert!(
-            why.contains(&format!(
+            message.contains(&format!(
                 "another process is already running as {}, at {}",
                 place.name, place.address
             )),
-            "{why}"
+            "{message}"
         );
         back.stop().await;
         let again = RaftNode::start(copy_of(&kept, "first"))
@@ -692,11 +696,11 @@ async fn replaced_machine_cannot_rejoin() {
     });
     assert!(has_moved.await.is_err(), "the stale node was readmitted");
     group.restart(lost).await;
-    let why = timeout(TIMEOUT, back.node.failed())
+    let message = timeout(TIMEOUT, back.node.failed())
         .await
         .expect("ends")
         .to_string();
-    assert!(why.contains("another process is"), "{why}");
+    assert!(message.contains("another process is"), "{message}");
     back.stop().await;
     group.stop(leader).await;
     group.open_session().await;
@@ -876,7 +880,7 @@ async fn read_lease_is_bounded_by_shortest_voter_lease() {
         }
     })
     .await
-    .expect("a majority answers");
+    .expect("a quorum responds");
     // With its own settings, the lease would last 22 seconds.
     let voters = u64::try_from(group.settings(1).leader_lease().as_nanos()).unwrap();
     assert!(!core.lease.holds_at(boot_now_ns() + voters));
@@ -888,13 +892,13 @@ async fn read_lease_is_bounded_by_shortest_voter_lease() {
 async fn restarted_voter_honors_longer_previous_lease() {
     let mut group = Group::start(3).await;
     group.open_session().await;
-    let (leader, voter, promised, stopped) = loop {
+    let (leader, voter, granted_lease, stopped) = loop {
         let leader = group.leader().await;
         let voter = (leader + 1) % 3;
         let usual = std::mem::replace(&mut group.election_max[voter], Duration::from_secs(6));
         group.stop(voter).await;
         group.restart(voter).await;
-        let promised = group.settings(voter).leader_lease();
+        let granted_lease = group.settings(voter).leader_lease();
         group.election_max[voter] = usual;
         let mut stopped = Instant::now();
         // The first of these processes exits before the lease expires.
@@ -906,13 +910,13 @@ async fn restarted_voter_honors_longer_previous_lease() {
         // On a busy machine, the third node may have missed heartbeats and been elected, which
         // violates no lease.
         if group.handle(leader).leadership().borrow().is_leader {
-            break (leader, voter, promised, stopped);
+            break (leader, voter, granted_lease, stopped);
         }
     };
     group.stop(leader).await;
     group.leader().await;
     assert!(
-        stopped.elapsed() >= promised,
+        stopped.elapsed() >= granted_lease,
         "a leader was elected after {:?}",
         stopped.elapsed()
     );
@@ -1022,11 +1026,14 @@ async fn node_stops_when_peers_are_in_another_cluster() {
         ..settings
     };
     let node = Arc::new(RaftNode::start(mixed).await.unwrap());
-    let why = timeout(TIMEOUT, node.failed())
+    let message = timeout(TIMEOUT, node.failed())
         .await
         .expect("notices")
         .to_string();
-    assert!(why.contains("cluster") && why.contains("--peers"), "{why}");
+    assert!(
+        message.contains("cluster") && message.contains("--peers"),
+        "{message}"
+    );
     node.stop().await;
     drop(node);
     for group in groups {

@@ -261,7 +261,7 @@ fn bad_value_checksum_is_reported() -> Outcome {
     drop(wal);
     let error = LogStore::open(dir.path())
         .err()
-        .expect("refused")
+        .expect("rejected")
         .to_string();
     assert!(
         error.contains("entry 1")
@@ -294,7 +294,7 @@ fn log_of_other_version_is_not_reported_as_corrupt() -> Outcome {
         drop(wal);
         let path = dir.path().join("journal-0000000001");
         let before = fs::read(&path)?;
-        check(LogStore::open(dir.path()).err().expect("refused"));
+        check(LogStore::open(dir.path()).err().expect("rejected"));
         assert!(fs::read(&path)? == before, "the file must not be modified");
     }
     // Payloads are decoded lazily.
@@ -315,7 +315,7 @@ async fn missing_first_segment_is_reported() -> Outcome {
     fs::remove_file(dir.path().join("journal-0000000001"))?;
     let error = LogStore::open(dir.path())
         .err()
-        .expect("refused")
+        .expect("rejected")
         .to_string();
     assert!(
         error.contains("entry 0") && error.contains("missing"),
@@ -334,7 +334,7 @@ fn missing_entry_is_reported() -> Outcome {
     drop(wal);
     let error = LogStore::open(dir.path())
         .err()
-        .expect("refused")
+        .expect("rejected")
         .to_string();
     assert!(error.contains("entry 1"), "{error}");
     Ok(())
@@ -368,7 +368,7 @@ async fn log_behind_watermark_is_rejected() -> Outcome {
     let open_error = || {
         LogStore::open(dir.path())
             .err()
-            .expect("refused")
+            .expect("rejected")
             .to_string()
     };
     change(&|wal| {
@@ -419,7 +419,7 @@ async fn corrupt_acknowledged_tail_is_rejected_and_preserved() -> Outcome {
     for _ in 0..2 {
         let error = LogStore::open(dir.path())
             .err()
-            .expect("refused")
+            .expect("rejected")
             .to_string();
         assert!(error.contains("up to 9, and it ends at 8"), "{error}");
         assert_eq!(fs::read(&path)?, bytes, "the file must not be modified");
@@ -504,7 +504,7 @@ async fn corrupt_snapshot_is_skipped_if_log_reaches_back() {
     fs::write(&newest, &good[..good.len() - 3]).unwrap();
     let error = open_state_machine(dir.path(), Some(15))
         .err()
-        .expect("refused")
+        .expect("rejected")
         .to_string();
     assert!(
         error.contains("index 15") && error.contains("ends at 10"),
@@ -583,7 +583,9 @@ async fn snapshot_of_other_version_is_preserved() {
         let crc = crc32c(&bytes[..end - 8]);
         bytes[end..].copy_from_slice(&crc.to_le_bytes());
         fs::write(&newest, &bytes).unwrap();
-        let error = open_state_machine(dir.path(), None).err().expect("refused");
+        let error = open_state_machine(dir.path(), None)
+            .err()
+            .expect("rejected");
         assert!(
             matches!(error, StoreError::Version { .. }),
             "byte {at}: {error}"

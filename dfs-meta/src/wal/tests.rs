@@ -244,7 +244,7 @@ fn corrupt_or_missing_sealed_segment_is_reported() -> Outcome {
     let open_error = || {
         Wal::open(dir.path(), SEGMENT_BYTES)
             .err()
-            .expect("refused")
+            .expect("rejected")
             .to_string()
     };
     let path = path_of(dir.path(), 2);

@@ -195,7 +195,7 @@ mod tests {
             if at <= usize::from(good[0]) {
                 let error = WatermarkFile::open(tmp.path())
                     .err()
-                    .expect("refused")
+                    .expect("rejected")
                     .to_string();
                 assert!(
                     error.contains("MARK") && error.contains("remove"),

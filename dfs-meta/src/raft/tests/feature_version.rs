@@ -14,9 +14,9 @@ use crate::raft::{Member, RaftSettings, feature_version::raise, leader_transfer,
 const NEXT_VERSION: u32 = FEATURE_VERSION_MAX + 1;
 
 /// Restarts a node as a release that supports the given feature version.
-async fn install(group: &mut Group, at: usize, rules: u32) {
+async fn install(group: &mut Group, at: usize, version: u32) {
     group.stop(at).await;
-    group.feature_versions[at] = rules;
+    group.feature_versions[at] = version;
     group.restart(at).await;
 }
 
@@ -48,12 +48,12 @@ async fn fatal_error(settings: RaftSettings) -> String {
     match start(settings).await {
         Err(error) => error.to_string(),
         Ok(node) => {
-            let why = timeout(TIMEOUT, node.failed())
+            let message = timeout(TIMEOUT, node.failed())
                 .await
                 .expect("notices")
                 .to_string();
             node.stop().await;
-            why
+            message
         }
     }
 }
@@ -95,8 +95,8 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
     let text = "feature version 2, but this dfs-meta supports only up to 1. Nothing was changed: \
          install the release";
     group.stop(1).await;
-    let why = fatal_error(old.clone()).await;
-    assert!(why.contains(text), "{why}");
+    let message = fatal_error(old.clone()).await;
+    assert!(message.contains(text), "{message}");
     group.restart(1).await;
     let applied = group.handle(group.leader().await).status().applied_index;
     group.applied(1, applied).await;
@@ -105,8 +105,8 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
     ));
     group.stop(1).await;
     fs::remove_dir_all(group.path(1)).expect("it was there");
-    let why = fatal_error(old).await;
-    assert!(why.contains(text), "{why}");
+    let message = fatal_error(old).await;
+    assert!(message.contains(text), "{message}");
 
     // A new member with the old release.
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -130,12 +130,12 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
     )
     .await;
     let (steps, _) = tokio::sync::mpsc::channel(1);
-    let refused = timeout(TIMEOUT, async {
+    let rejected = timeout(TIMEOUT, async {
         loop {
             let leader = group.leader().await;
             let error = members::add(&group.handle(leader).core, me.clone(), None, &steps)
                 .await
-                .expect_err("refused");
+                .expect_err("rejected");
             // One of three nodes is stopped, so one slow response causes a transient error.
             if !error.code.is_retryable() {
                 return (leader, error);
@@ -143,7 +143,7 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     });
-    let (leader, error) = refused.await.expect("answers");
+    let (leader, error) = rejected.await.expect("responds");
     assert!(
         error.code == ErrorCode::Incompatible
             && error.message.contains("meta-9 supports only up to 1"),

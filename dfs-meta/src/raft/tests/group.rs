@@ -66,14 +66,14 @@ impl Group {
             });
             listeners.push(listener);
         }
-        let rules = vec![1; peers.len()];
+        let versions = vec![1; peers.len()];
         let election_max = vec![Duration::from_secs(1); peers.len()];
         let mut group = Self {
             dir,
             peers,
             snapshot_threshold,
             log_bytes_max,
-            feature_versions: rules,
+            feature_versions: versions,
             election_max,
             nodes: Vec::new(),
         };

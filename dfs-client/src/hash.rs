@@ -79,7 +79,7 @@ impl HashPool {
         match task.await {
             Ok(out) => out,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // The runtime is shutting down, so nobody needs the result.
+            // The runtime is shutting down, so the result is not needed.
             Err(_) => std::future::pending().await,
         }
     }

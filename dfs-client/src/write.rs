@@ -48,8 +48,8 @@ use background_commit::{CommitBackoff, CommitTrigger};
 use ranges::SharedSources;
 use slot::SlotMap;
 
-/// Maximum number of consecutive commit responses that may be lost before the writer stops
-/// recognizing its own versions.
+/// Number of version ids that are tried when checking whether a commit with a lost response
+/// succeeded.
 const LOST_RESPONSES_MAX: u64 = 16;
 
 /// A file opened for writing. All write handles of an inode share one writer.
@@ -70,17 +70,17 @@ pub(crate) struct WriterInner {
     dirty: AtomicBool,
     /// Whether a write lease is held. Readable without locking `state`.
     has_lease: AtomicBool,
-    failed: Arc<OnceLock<Error>>,
-    attempts: Arc<AtomicU64>,
-    /// Versions that background commits with lost responses may have created since the last
-    /// acknowledged commit.
-    unacknowledged: parking_lot::Mutex<Vec<FileId>>,
+    poison_error: Arc<OnceLock<Error>>,
+    upload_attempt_seq: Arc<AtomicU64>,
+    /// Version ids of in-doubt background commits (response lost). Cleared by the next acknowledged
+    /// commit.
+    in_doubt_versions: parking_lot::Mutex<Vec<FileId>>,
     /// Attributes of the parent directory after the last commit, until the caller takes them.
-    dir: parking_lot::Mutex<Option<Attr>>,
+    parent_attr: parking_lot::Mutex<Option<Attr>>,
     /// Limits the chunks in flight.
-    uploads: Arc<Semaphore>,
+    upload_permits: Arc<Semaphore>,
     /// Time of the last write, see [`WriterRegistry`].
-    used_ms: AtomicU64,
+    last_write_ms: AtomicU64,
 }
 
 struct WriterState {
@@ -91,13 +91,13 @@ struct WriterState {
     lease_id: Option<FileId>,
     /// Attributes at the last commit, or when the writer was opened.
     attr: Attr,
-    /// Whether `slots` matched the committed content when `dirty` was last cleared.
-    committed: bool,
+    /// False until the first commit if the writer did not start from committed content.
+    has_committed_content: bool,
     /// Pins the version whose chunks the next commit reuses: initially the one opened, then the one
     /// last committed.
     base: Option<VersionPin>,
-    /// Pins the versions whose chunks were shared into this file.
-    sources: SharedSources,
+    /// Pins the source versions of cloned ranges.
+    clone_source_pins: SharedSources,
     /// Number of commits made under the current write lease.
     commits: u64,
     commit_backoff: CommitBackoff,
@@ -137,19 +137,19 @@ impl FileWriter {
         let committed_version = init.attr.file_id.filter(|_| init.committed);
         let pin =
             pin.or_else(|| committed_version.map(|committed| shared.meta.sessions.pin(committed)));
-        let uploads = Arc::new(Semaphore::new(shared.options.parallel_uploads.max(1)));
+        let upload_permits = Arc::new(Semaphore::new(shared.options.parallel_uploads.max(1)));
         let state = WriterState {
             slots,
             write_seq: 0,
             lease_id: Some(init.file_id),
             attr: init.attr.clone(),
-            committed: init.committed,
+            has_committed_content: init.committed,
             base: pin,
-            sources: SharedSources::default(),
+            clone_source_pins: SharedSources::default(),
             commits: 0,
             commit_backoff: CommitBackoff::default(),
         };
-        let core = WriterInner {
+        let inner = WriterInner {
             shared,
             session: init.session,
             ino: init.attr.ino,
@@ -158,16 +158,16 @@ impl FileWriter {
             size: AtomicU64::new(size),
             dirty: AtomicBool::new(!init.committed),
             has_lease: AtomicBool::new(true),
-            failed: Arc::default(),
-            attempts: Arc::default(),
-            unacknowledged: parking_lot::Mutex::default(),
-            dir: parking_lot::Mutex::default(),
-            uploads,
-            used_ms: AtomicU64::new(0),
+            poison_error: Arc::default(),
+            upload_attempt_seq: Arc::default(),
+            in_doubt_versions: parking_lot::Mutex::default(),
+            parent_attr: parking_lot::Mutex::default(),
+            upload_permits,
+            last_write_ms: AtomicU64::new(0),
         };
-        let core = Arc::new(core);
-        core.shared.writers.add(&core);
-        Self { inner: core }
+        let inner = Arc::new(inner);
+        inner.shared.writers.add(&inner);
+        Self { inner: inner }
     }
 
     /// Inode of the file.
@@ -202,30 +202,30 @@ impl FileWriter {
         offset: u64,
         data: &[u8],
     ) -> Result<(), Error> {
-        let core = &self.inner;
-        let end = core.check_size(offset.checked_add(data.len() as u64))?;
+        let inner = &self.inner;
+        let end = inner.check_size(offset.checked_add(data.len() as u64))?;
         if data.is_empty() {
             return Ok(());
         }
-        core.dirty.store(true, Ordering::Release);
-        core.shared.writers.record_use(core);
+        inner.dirty.store(true, Ordering::Release);
+        inner.shared.writers.record_use(inner);
         state.slots.reap();
         let mut at = offset;
         let mut rest = data;
         while !rest.is_empty() {
-            let index = at / core.chunk_size;
-            let offset_in_chunk = at % core.chunk_size;
+            let index = at / inner.chunk_size;
+            let offset_in_chunk = at % inner.chunk_size;
             let space_in_chunk =
-                usize::try_from(core.chunk_size - offset_in_chunk).expect("chunks are small");
+                usize::try_from(inner.chunk_size - offset_in_chunk).expect("chunks are small");
             let (piece, remainder) = rest.split_at(rest.len().min(space_in_chunk));
             let offset_in_chunk = usize::try_from(offset_in_chunk).expect("chunks are small");
-            core.fill(&mut state, index, offset_in_chunk, piece)
+            inner.fill(&mut state, index, offset_in_chunk, piece)
                 .await
-                .map_err(|error| core.fail(error))?;
+                .map_err(|error| inner.fail(error))?;
             at += piece.len() as u64;
             rest = remainder;
         }
-        core.size.fetch_max(end, Ordering::AcqRel);
+        inner.size.fetch_max(end, Ordering::AcqRel);
         Ok(())
     }
 
@@ -243,24 +243,26 @@ impl FileWriter {
     /// # Errors
     /// Same as [`FileWriter::write_at`].
     pub async fn truncate(&self, size: u64) -> Result<(), Error> {
-        let core = &self.inner;
-        core.check_size(Some(size))?;
-        let mut state = core.lock().await?;
-        // Truncating to 0 is a change even if the content is empty, because another writer may have
-        // committed since.
+        let inner = &self.inner;
+        inner.check_size(Some(size))?;
+        let mut state = inner.lock().await?;
+        // Always commit a truncate to 0, even of empty content: another client may have committed
+        // data since this writer was opened.
         if size == self.size() && size > 0 {
             return Ok(());
         }
-        core.dirty.store(true, Ordering::Release);
-        core.cut(&mut state, size)
+        inner.dirty.store(true, Ordering::Release);
+        inner.cut(&mut state, size)
             .await
-            .map_err(|error| core.fail(error))
+            .map_err(|error| inner.fail(error))
     }
 
-    /// Clones `len` bytes at `from_offset` of a committed version to `offset` by sharing chunks,
-    /// without transferring data. Returns the number of leading bytes cloned. Only whole chunks can
-    /// be shared, plus a short last chunk if it also becomes the end of this file. Returns 0 if the
-    /// offsets are not chunk-aligned or the chunk sizes differ; the caller must then copy the data.
+    /// Clones a range of `from` into this file without copying data, like `FICLONERANGE`. The range
+    /// has `len` bytes and starts at `from_offset` in `from` and at `offset` in this file.
+    ///
+    /// Returns the number of leading bytes cloned. Only whole chunks can be shared, plus a short
+    /// last chunk if it also becomes the end of this file. Returns 0 if the offsets are not
+    /// chunk-aligned or the chunk sizes differ; the caller must then copy the data.
     ///
     /// # Errors
     /// Same as [`FileWriter::write_at`].
@@ -315,7 +317,7 @@ impl FileWriter {
     /// Does not block.
     #[must_use]
     pub fn take_dir(&self) -> Option<Attr> {
-        self.inner.dir.lock().take()
+        self.inner.parent_attr.lock().take()
     }
 
     /// Returns whether there are uncommitted changes. Does not block.
@@ -348,8 +350,8 @@ impl FileWriter {
 
     /// Checks with the leader whether the session has expired, if
     /// [`FileWriter::session_may_be_expired`]. Call this before the first change after a commit,
-    /// because changes in an expired session are lost. Gives up after one deadline, leaving the
-    /// next commit to find out.
+    /// because changes in an expired session are lost. Waits at most the client's `deadline`. After
+    /// a timeout, an expired session is detected by the next commit.
     pub async fn verify_session(&self) {
         self.inner
             .shared
@@ -361,7 +363,7 @@ impl FileWriter {
     /// Returns the error that poisoned the writer, if any. Does not block.
     #[must_use]
     pub fn failure(&self) -> Option<Error> {
-        self.inner.failed.get().cloned()
+        self.inner.poison_error.get().cloned()
     }
 
     /// Makes all writes so far durable and visible to other clients. The writer stays open. If
@@ -369,9 +371,9 @@ impl FileWriter {
     /// with the content; if it has no mtime, the leader's clock supplies one.
     ///
     /// # Errors
-    /// `AlreadyExists` if the file is new and empty and another client has committed a file under
-    /// its name; that file stays, and the writer remains usable. Any other error (a failed upload,
-    /// a rejected commit, an expired session) poisons the writer.
+    /// `AlreadyExists` if the file is new and empty and another client has committed a file with
+    /// the same name. The other file is not replaced, and the writer remains usable. Any other
+    /// error (a failed upload, a rejected commit, an expired session) poisons the writer.
     pub async fn commit(&self, set: SetAttr) -> Result<Attr, Error> {
         self.inner.commit(set, false).await
     }
@@ -386,14 +388,16 @@ impl FileWriter {
     }
 
     /// Commits without a request from the application. Unlike [`FileWriter::commit`], a failure
-    /// does not poison the writer, and another client's commit is never overwritten. `current` is
-    /// the file's current version, which the caller has just fetched so that writes do not block
-    /// here during a metadata outage. `is_wanted` is evaluated while no write is in progress.
-    /// Returns `None` if nothing was committed.
+    /// does not poison the writer, and another client's commit is never overwritten. Returns `None`
+    /// if nothing was committed.
+    ///
+    /// `current` is the file's latest version. The caller fetches it, because an RPC under the
+    /// writer lock would block writes during a metadata outage. `is_wanted` is evaluated while no
+    /// write is in progress.
     ///
     /// # Errors
-    /// The commit failed. If chunks may have been uploaded in vain, later calls do nothing for a
-    /// backoff period that doubles with each error.
+    /// The commit failed. If the failed attempt may have uploaded chunks, later calls return `None`
+    /// during an exponential backoff.
     pub async fn background_commit(
         &self,
         current: Option<FileId>,
@@ -424,12 +428,12 @@ impl FileWriter {
     /// `version`. Does not block.
     #[must_use]
     pub fn may_have_committed(&self, version: FileId) -> bool {
-        self.inner.unacknowledged.lock().contains(&version)
+        self.inner.in_doubt_versions.lock().contains(&version)
     }
 
     /// Returns whether the writer holds a write lease, which keeps the file alive if it is
-    /// unlinked. False after [`FileWriter::commit_and_finish`] until later writes are uploaded.
-    /// Does not block.
+    /// unlinked. [`FileWriter::commit_and_finish`] releases the lease; the next chunk upload
+    /// acquires a new one. Does not block.
     #[must_use]
     pub fn has_lease(&self) -> bool {
         self.inner.has_lease.load(Ordering::Acquire)
@@ -455,7 +459,7 @@ impl FileWriter {
     /// `NoWriteLease`. A new file that was never committed disappears.
     pub async fn abort(&self) {
         let mut state = self.inner.state.lock().await;
-        self.inner.failed.get_or_init(|| Error::WriterAborted {
+        self.inner.poison_error.get_or_init(|| Error::WriterAborted {
             ino: self.inner.ino,
         });
         self.inner.dirty.store(false, Ordering::Release);
@@ -465,9 +469,9 @@ impl FileWriter {
 }
 
 impl WriterState {
-    /// Counts `version` as committed if it was created under the write lease `lease_id`. Responses
-    /// to earlier commits may have been lost.
-    fn count_commit(&mut self, lease_id: FileId, version: FileId) -> bool {
+    /// Returns whether this writer committed `version` under `lease_id`, and if so advances
+    /// `commits` past that version. Responses to earlier commits may have been lost.
+    fn recognize_own_commit(&mut self, lease_id: FileId, version: FileId) -> bool {
         let numbers = self.commits..self.commits + LOST_RESPONSES_MAX;
         let number = numbers
             .into_iter()
@@ -480,23 +484,23 @@ impl WriterState {
 impl WriterInner {
     /// Locks the state, unless the writer is poisoned.
     async fn lock(&self) -> Result<MutexGuard<'_, WriterState>, Error> {
-        self.check()?;
+        self.check_not_poisoned()?;
         let state = self.state.lock().await;
-        self.check()?;
+        self.check_not_poisoned()?;
         Ok(state)
     }
 
-    fn check(&self) -> Result<(), Error> {
+    fn check_not_poisoned(&self) -> Result<(), Error> {
         if self.session.is_lost() {
-            self.failed
+            self.poison_error
                 .get_or_init(|| Error::WritesLost { ino: self.ino });
         }
-        self.failed.get().map_or(Ok(()), |error| Err(error.clone()))
+        self.poison_error.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
     /// Poisons the writer, keeping the first error.
     fn fail(&self, error: Error) -> Error {
-        self.failed
+        self.poison_error
             .get_or_init(|| error.context(format!("write inode {}", self.ino)))
             .clone()
     }

@@ -14,7 +14,7 @@ pub fn boot_now_ns() -> u64 {
     };
     // SAFETY: the pointer is to a live timespec, which the call fills.
     let status = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
-    assert_eq!(status, 0, "every Linux since 2.6.39 has this clock");
+    assert_eq!(status, 0, "clock_gettime(CLOCK_BOOTTIME) failed");
     let seconds = time.tv_sec.unsigned_abs();
     let nanos = time.tv_nsec.unsigned_abs();
     seconds * 1_000_000_000 + nanos

@@ -266,7 +266,7 @@ mod tests {
             "701 36 0:61 / /merged rw - overlay overlay rw,lowerdir=/elsewhere/low,upperdir=/u";
         assert!(
             has_submounts_with(&format!("{bound}\n{merged}")),
-            "through a bind mount"
+            "a submount must be detected through a bind mount"
         );
         assert!(
             !has_submounts_with(&format!("{merged}\n{bound}")),

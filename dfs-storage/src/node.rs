@@ -216,7 +216,7 @@ impl StorageNode {
     }
 
     /// Waits until a replica is quarantined.
-    pub(crate) async fn wait_for_quarantine(&self) {
+    pub(crate) async fn wait_for_quarantined_replica(&self) {
         self.quarantined.notified().await;
     }
 

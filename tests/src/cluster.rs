@@ -521,7 +521,7 @@ impl Cluster {
     pub fn wait_alive(&mut self, count: usize) -> Result<()> {
         let mut last = String::new();
         let waited = wait::until_some(&format!("{count} storage nodes are alive"), || {
-            // Without this check, the loop would wait in vain for a dead process.
+            // Without this check, the loop would keep waiting for a dead process.
             if let Some((process, status)) = self
                 .processes
                 .iter_mut()

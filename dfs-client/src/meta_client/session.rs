@@ -34,7 +34,8 @@ impl Session {
         }
     }
 
-    /// Records that the cluster granted `lease` to a request sent at `sent_ns`.
+    /// Extends the lease to `sent_ns + lease`, where `sent_ns` is the send time of the request that
+    /// the cluster granted.
     pub(super) fn extend_lease(&self, sent_ns: u64, lease: Duration) {
         let lease_ns = u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX);
         self.leased_until_ns

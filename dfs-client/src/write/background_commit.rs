@@ -93,7 +93,7 @@ impl WriterInner {
             // latest chunks.
             let made = pending.commit_id(state.commits);
             state
-                .sources
+                .clone_source_pins
                 .keep(made, || self.shared().meta.sessions.pin(made));
         }
         saved.map(Some)
@@ -105,7 +105,7 @@ impl WriterInner {
             return true;
         }
         // The answer to an earlier call may have been lost.
-        let Some(made) = current.filter(|id| state.count_commit(pending, *id)) else {
+        let Some(made) = current.filter(|id| state.recognize_own_commit(pending, *id)) else {
             return false;
         };
         state.base = Some(self.shared().meta.sessions.pin(made));
@@ -139,7 +139,7 @@ impl WriterInner {
         failpoint::hit(Failpoint::CommitChunksStored);
         let made = pending.commit_id(state.commits);
         {
-            let mut unanswered = self.unacknowledged.lock();
+            let mut unanswered = self.in_doubt_versions.lock();
             if !unanswered.contains(&made) {
                 unanswered.push(made);
             }
@@ -197,7 +197,7 @@ impl WriterInner {
             if let Slot::Open(open) = slot {
                 let data = open.buffer.bytes();
                 let chunk =
-                    upload::store(self.shared(), pending, index, &self.attempts, &data).await?;
+                    upload::store(self.shared(), pending, index, &self.upload_attempt_seq, &data).await?;
                 copies.insert(
                     index,
                     Slot::Stored(Box::new(StoredChunk {

@@ -182,7 +182,7 @@ impl WriterInner {
             if let Some(grant) = self.shared.budget.try_acquire_for_write(bytes) {
                 return Ok(grant);
             }
-            self.check()?;
+            self.check_not_poisoned()?;
             state.slots.reap();
             if state.slots.any_sending().is_none()
                 && let Some(oldest) = state.slots.oldest_open(Some(index))
@@ -232,12 +232,12 @@ impl WriterInner {
             return Ok(());
         }
         let permit = self
-            .uploads
+            .upload_permits
             .clone()
             .acquire_owned()
             .await
             .expect("never closed");
-        self.check()?;
+        self.check_not_poisoned()?;
         let file_id = self.ensure_lease(state).await?;
         let Slot::Open(open) = state.slots.set(index, Slot::Hole) else {
             return Err(Error::Internal("the chunk to upload is not open"));
@@ -245,8 +245,8 @@ impl WriterInner {
         let target = UploadTarget {
             shared: self.shared.clone(),
             file_id,
-            attempts: self.attempts.clone(),
-            failed: self.failed.clone(),
+            attempts: self.upload_attempt_seq.clone(),
+            failed: self.poison_error.clone(),
         };
         let keep = (open.buffer.len() as u64) < self.chunk_size;
         let upload = InflightUpload::start(target, index, open.buffer, permit, keep);

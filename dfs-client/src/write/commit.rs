@@ -62,8 +62,8 @@ impl WriterInner {
         let mut state = self.lock().await?;
         let state = &mut *state;
         // Nobody has taken them, and they may be old by now.
-        *self.dir.lock() = None;
-        if state.committed && !self.dirty.load(Ordering::Acquire) {
+        *self.parent_attr.lock() = None;
+        if state.has_committed_content && !self.dirty.load(Ordering::Acquire) {
             if done && state.attr.nlink > 0 {
                 self.release_lease(state);
             }
@@ -184,20 +184,20 @@ impl WriterInner {
         response: v1::MutateResponse,
     ) -> Result<Attr, Error> {
         state.attr = required_attr(response.attr)?;
-        *self.dir.lock() = optional_attr(response.dir);
+        *self.parent_attr.lock() = optional_attr(response.dir);
         state
             .attr
             .file_id
-            .map(|made| state.count_commit(pending, made));
+            .map(|made| state.recognize_own_commit(pending, made));
         state.base = state
             .attr
             .file_id
             .map(|published| self.shared().meta.sessions.pin(published));
         state.slots.mark_committed();
-        state.sources.mark_committed();
+        state.clone_source_pins.mark_committed();
         state.commit_backoff = CommitBackoff::default();
-        self.unacknowledged.lock().clear();
-        state.committed = true;
+        self.in_doubt_versions.lock().clear();
+        state.has_committed_content = true;
         self.dirty.store(false, Ordering::Release);
         Ok(state.attr.clone())
     }

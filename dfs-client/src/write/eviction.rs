@@ -42,7 +42,7 @@ impl WriterRegistry {
 
     /// Notes a write to `core`.
     pub(super) fn record_use(&self, core: &WriterInner) {
-        core.used_ms.store(self.now_ms(), Ordering::Relaxed);
+        core.last_write_ms.store(self.now_ms(), Ordering::Relaxed);
     }
 
     fn now_ms(&self) -> u64 {
@@ -54,7 +54,7 @@ impl WriterRegistry {
         let before = self
             .now_ms()
             .saturating_sub(u64::try_from(least.as_millis()).unwrap_or(u64::MAX));
-        let used = |core: &Arc<WriterInner>| core.used_ms.load(Ordering::Relaxed);
+        let used = |core: &Arc<WriterInner>| core.last_write_ms.load(Ordering::Relaxed);
         let mut found: Vec<_> = {
             let all = self.all.lock();
             all.iter()
@@ -88,7 +88,7 @@ impl WriterRegistry {
 impl WriterInner {
     /// Whether every later operation fails, because the writer has failed or its session has ended.
     fn is_lost(&self) -> bool {
-        self.session.is_lost() || self.failed.get().is_some()
+        self.session.is_lost() || self.poison_error.get().is_some()
     }
 
     /// Sends an open chunk of another writer. Returns an upload of that writer, which frees memory

@@ -85,7 +85,7 @@ impl WriterInner {
             if done == 0 {
                 self.dirty.store(true, Ordering::Release);
                 state
-                    .sources
+                    .clone_source_pins
                     .keep(*file_id, || self.shared.meta.sessions.pin(*file_id));
             }
             state.slots.set(target + done / slot_bytes, slot);

@@ -10,8 +10,8 @@ use tokio::{
     time::{Instant, MissedTickBehavior},
 };
 
-/// Time for which a task may fail with errors that are expected around a failover before a warning
-/// is logged.
+/// Some task errors are expected around a failover. A warning is logged only if they persist for
+/// this long.
 const TRANSIENT_FAILURE_MAX: Duration = Duration::from_secs(10);
 /// Minimum interval between two warnings of one task that keeps failing.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);

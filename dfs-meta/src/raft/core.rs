@@ -67,7 +67,7 @@ pub(crate) struct RaftNodeState {
     pub(super) confirmed: watch::Sender<bool>,
     pub(super) leadership: watch::Sender<Leadership>,
     /// Notified when the newest snapshot could not be read while it was sent to a peer.
-    pub(super) bad_snapshot: Notify,
+    pub(super) snapshot_unreadable: Notify,
     /// Whether a leader transfer is in progress. Requests wait until it ends.
     pub(super) transferring: watch::Sender<bool>,
     /// Serializes membership changes and leader transfers.
@@ -109,7 +109,7 @@ impl RaftNodeState {
             lease: ReadLease::default(),
             confirmed: watch::Sender::new(false),
             leadership: watch::Sender::new(Leadership::default()),
-            bad_snapshot: Notify::new(),
+            snapshot_unreadable: Notify::new(),
             transferring: watch::Sender::new(false),
             membership_lock: tokio::sync::Mutex::default(),
             membership_changed: Notify::new(),

@@ -152,7 +152,7 @@ pub(crate) async fn run(core: Arc<RaftNodeState>, raft: Raft) {
             () = core.cancel.cancelled() => return,
             changed = metrics.changed() => changed.is_ok(),
             changed = confirmed.changed() => changed.is_ok(),
-            () = core.bad_snapshot.notified() => {
+            () = core.snapshot_unreadable.notified() => {
                 core.state_machine.mark_snapshot_unreadable();
                 // This fails only when the node is stopping.
                 drop(proposer::trigger_snapshot(&raft).await);

@@ -22,7 +22,8 @@
 //! **Heartbeats.** The rounds are the only heartbeats. openraft's own timer is disabled, because
 //! its interval doubles as the heartbeat timeout and would limit the round-trip time.
 //!
-//! **Leader transfer.** A transfer releases the voters from the lease. The network layer therefore
+//! **Leader transfer.** After a transfer request, voters may vote before the lease expires.
+//! The network layer therefore
 //! calls [`ReadLease::revoke`] before it sends any transfer request, including those that openraft
 //! initiates. The lease is never taken again in that term.
 //!

@@ -550,7 +550,7 @@ async fn change(
     })
 }
 
-/// Notifies a member of its removal. A member that is down finds out when it starts.
+/// Notifies a member of its removal. A member that is down detects its removal at startup.
 fn notify_removed(core: &Arc<RaftNodeState>, id: RaftId, node: Option<&MetaNode>) {
     let Some(address) = node.map(|node| core.peers.member(id, Some(node)).address) else {
         return;

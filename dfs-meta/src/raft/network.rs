@@ -170,7 +170,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
-        // The request releases its receiver from the lease.
+        // After a transfer request, voters may vote before the read lease expires, so revoke the
+        // lease first.
         self.core.lease.revoke(request.from_leader().leader_id.term);
         self.call(UnaryRpc::TransferLeader, &request).await
     }
@@ -189,10 +190,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         };
         sent.map_err(|error| match error {
             SendError::Peer(error) => Unreachable::new(&error).into(),
-            // A storage error would stop this node, although it has the whole state in memory.
+            // Report `Unreachable`: openraft shuts down on a `StorageError`, but the snapshot can
+            // be rebuilt from memory.
             SendError::Local(error) => {
                 tracing::error!(%error, "the newest snapshot cannot be read; check the disk. Writing a new one");
-                self.core.bad_snapshot.notify_one();
+                self.core.snapshot_unreadable.notify_one();
                 Unreachable::new(&error).into()
             }
         })

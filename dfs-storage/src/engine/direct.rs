@@ -1,8 +1,8 @@
 //! Direct I/O for chunk writes.
 //!
-//! Large chunks are written with `O_DIRECT`. They are rarely read back soon, because the writing
-//! client caches them, and page allocation, write-back and eviction cost more than the copy made
-//! here (measured: a third of the CPU time of a write). The unaligned end of the data and the
+//! Large chunks are written with `O_DIRECT`. The writing client caches new chunks, so the page
+//! cache would rarely be hit. Page allocation, write-back and eviction took a third of the CPU time
+//! of a write, more than the copy into an aligned buffer. The unaligned end of the data and the
 //! footer are written through the page cache.
 
 use std::{
@@ -34,8 +34,8 @@ const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// A buffer for direct writes, backed by huge pages if available.
 ///
-/// A disk accepts a limited number of scatter-gather segments. With 4 KiB pages, one megabyte can
-/// fill the queue of a virtual disk, which then processes one request at a time.
+/// A disk accepts a limited number of scatter-gather segments. With 4 KiB pages, a 1 MiB write
+/// needs 256 segments, which can fill the queue of a virtual disk and reduce the queue depth to 1.
 pub(super) struct AlignedBuffer(MmapMut);
 
 impl AlignedBuffer {
@@ -70,7 +70,7 @@ struct PoolState {
 
 impl std::fmt::Debug for AlignedBufferPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Buffers")
+        f.write_str("AlignedBufferPool")
     }
 }
 
@@ -102,7 +102,7 @@ struct PooledBuffer<'a> {
 
 impl PooledBuffer<'_> {
     fn bytes(&mut self) -> &mut [u8] {
-        self.buffer.as_mut().expect("taken only by drop").bytes()
+        self.buffer.as_mut().expect("the buffer is present until drop").bytes()
     }
 }
 
@@ -205,15 +205,15 @@ impl DirectWriter {
         Ok(())
     }
 
-    /// Writes the buffered data followed by `last`, through the page cache.
+    /// Writes the buffered data followed by `footer`, through the page cache.
     ///
     /// # Errors
     /// An I/O error.
-    pub(super) fn finish(mut self, file: &File, last: &[u8]) -> io::Result<()> {
+    pub(super) fn finish(mut self, file: &File, footer: &[u8]) -> io::Result<()> {
         if !self.buffered {
             clear_direct_flag(file)?;
         }
-        self.partial_block.extend_from_slice(last);
+        self.partial_block.extend_from_slice(footer);
         file.write_all_at(&self.partial_block, self.offset)
     }
 }
@@ -250,11 +250,11 @@ mod tests {
                 };
                 let pieces: Vec<Bytes> = pieces.into_iter().map(|(byte, length)| vec![byte; length].into()).collect();
                 let buffers = AlignedBufferPool::default();
-    let mut tail = DirectWriter::default();
+    let mut writer = DirectWriter::default();
                 for part in pieces.chunks(batch) {
-                    tail.write(&file, &buffers, part).expect("written");
+                    writer.write(&file, &buffers, part).expect("written");
                 }
-                tail.finish(&file, &last).expect("finished");
+                writer.finish(&file, &last).expect("finished");
                 let mut all = pieces.concat();
                 all.extend(last);
                 prop_assert!(std::fs::read(&path).expect("read") == all);

@@ -172,7 +172,7 @@ mod tests {
         let tmp = tempfile::tempdir().expect("tmp");
         let dir = tmp.path().join("quarantine");
         fs::create_dir(&dir).expect("mkdir");
-        fs::write(dir.join("notes.txt"), b"a person's").expect("write");
+        fs::write(dir.join("notes.txt"), b"not a replica").expect("write");
         let quarantine = Quarantine::open(dir.clone()).expect("opens");
         let file = tmp.path().join("x.chunk");
         for n in 0..3 {

@@ -2,8 +2,8 @@
 //! and size limits.
 //!
 //! A replica that is unreadable for half a minute is quarantined even if it is the last one. The
-//! cause may be transient (a cable, a controller reset), so quarantined replicas are verified again
-//! as long as no live node has the chunk.
+//! cause may be transient (a cable, a controller reset), so quarantined replicas are re-verified
+//! periodically while the chunk has no live replica.
 //!
 //! A corrupt replica may be the best data left: three replicas that are corrupt in different places
 //! can be merged by hand. A quarantined replica is therefore deleted only if the chunk is
@@ -38,7 +38,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum number of replicas purged per round. Each requires a full read of another replica.
 const PURGE_BATCH_MAX: usize = 128;
 /// Maximum number of chunks per location request.
-const LOCATE_MAX: usize = 4096;
+const LOCATE_BATCH_MAX: usize = 4096;
 /// Time budget per round for failed re-reads. A bad sector can block its disk for seconds.
 const FAILED_READ_BUDGET: Duration = Duration::from_secs(10);
 /// Retry delay after a slow failed read, as a multiple of the duration of that read.
@@ -64,8 +64,8 @@ pub fn start(node: &Arc<StorageNode>, meta: &Arc<LeaderClient>, limits: Quaranti
 }
 
 async fn run(node: Arc<StorageNode>, meta: Arc<LeaderClient>, limits: QuarantineLimits) {
-    // Replicas that had to be retained when last checked. Later rounds skip them, so that they
-    // cannot starve the others.
+    // Chunks that had no intact replica at the last check. Later rounds skip these chunks, which
+    // could otherwise fill every purge batch.
     let mut retained = HashSet::new();
     let mut failed_reads = HashMap::new();
     loop {
@@ -83,7 +83,7 @@ async fn run(node: Arc<StorageNode>, meta: Arc<LeaderClient>, limits: Quarantine
         }
         tokio::select! {
             () = sleep(ROUND_INTERVAL) => {}
-            () = node.wait_for_quarantine() => {}
+            () = node.wait_for_quarantined_replica() => {}
         }
     }
 }
@@ -115,7 +115,7 @@ async fn restore(
     failed_reads: &mut HashMap<ChunkId, (Instant, Duration)>,
 ) -> Result<(), RpcError> {
     let mut candidates = Vec::new();
-    for replicas in list(node, volume).await?.chunks(LOCATE_MAX) {
+    for replicas in list(node, volume).await?.chunks(LOCATE_BATCH_MAX) {
         let located = locate(meta, replicas.iter().map(|replica| replica.id)).await?;
         let lost = located
             .chunks
@@ -179,17 +179,17 @@ async fn purge(
     if excess.is_empty() {
         return Ok(());
     }
-    let needed = needed(
+    let chunks_to_retain = chunks_without_intact_replica(
         node,
         meta,
         excess.iter().map(|replica| replica.id).collect(),
     )
     .await?;
-    retained.extend(&needed);
+    retained.extend(&chunks_to_retain);
     let volume = volume.clone();
     node.pool()
         .run(move || {
-            for replica in excess.iter().filter(|replica| !needed.contains(&replica.id)) {
+            for replica in excess.iter().filter(|replica| !chunks_to_retain.contains(&replica.id)) {
                 match volume.with_engine(|engine| engine.remove_quarantined(replica)) {
                     Ok(()) => {
                         tracing::info!(chunk = %replica.id, "deleted a quarantined replica")
@@ -199,8 +199,8 @@ async fn purge(
     Ok(())
 }
 
-/// Selects the oldest replicas of `excess` that are not in `retained`. If all replicas are in
-/// `retained`, removes them from that set and starts over.
+/// Selects the oldest replicas of `excess` that are not in `retained`. Once every candidate is in
+/// `retained`, clears those entries so that they are checked again.
 fn select_purge_batch(
     mut excess: Vec<QuarantinedFile>,
     retained: &mut HashSet<ChunkId>,
@@ -279,14 +279,14 @@ async fn locate(
 
 /// Returns the referenced chunks that have no intact replica. The replicas that the leader lists
 /// may have undetected corruption, so they are verified in turn until one is found intact.
-async fn needed(
+async fn chunks_without_intact_replica(
     node: &StorageNode,
     meta: &LeaderClient,
     ids: Vec<ChunkId>,
 ) -> Result<HashSet<ChunkId>, RpcError> {
     let cluster = node.member()?.cluster;
     let located = locate(meta, ids.into_iter()).await?;
-    let mut needed = HashSet::new();
+    let mut without_intact_replica = HashSet::new();
     for chunk in &located.chunks {
         let mut intact = false;
         for peer in located.live_replicas(chunk) {
@@ -303,10 +303,10 @@ async fn needed(
             }
         }
         if !intact {
-            needed.insert(convert::chunk_id(&chunk.chunk_id)?);
+            without_intact_replica.insert(convert::chunk_id(&chunk.chunk_id)?);
         }
     }
-    Ok(needed)
+    Ok(without_intact_replica)
 }
 
 /// Requests a full verification from a node and returns whether its replica is intact.

@@ -9,7 +9,7 @@
 //! `repair queue`.
 //!
 //! `verdict` is `good`, `slow`, `at-risk`, `unknown`, `unavailable` or `not-a-file`. `verified_ns`
-//! is the time since which all replicas on the node are known to be intact, or `null` if the
+//! is the oldest last-scrub time of the file's replicas on the node, or `null` if the
 //! scrubber has not reached all of them yet.
 
 use std::{collections::BTreeMap, ffi::OsString, time::Duration};
@@ -37,7 +37,7 @@ use crate::{
     status::{ClusterStatus, StorageNodeStatus, state_name},
 };
 
-/// Latency above which a node is reported as slow, for listing its replicas or for sending a block.
+/// A node is reported as slow if a replica stat or a block read takes longer than this.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(250);
 /// Maximum number of earlier versions to examine, newest first.
 const EARLIER_MAX: usize = 100;
@@ -83,10 +83,10 @@ struct FileDiagnosis {
     writers: Vec<FileWriter>,
     /// Readers of the current and of earlier versions.
     readers: Vec<FileReader>,
-    /// Versions of this path and of this file in the trash, newest first.
+    /// Trash entries that match the path or the inode, newest first.
     earlier_versions: Vec<TrashEntry>,
     nodes: Vec<ReplicaNode>,
-    total: FsckTotals,
+    fsck_summary: FsckTotals,
     verdict: Verdict,
     reasons: Vec<String>,
     advice: Vec<String>,
@@ -99,7 +99,7 @@ struct ReplicaNode {
     response_time: Option<Duration>,
     /// Time to send one block.
     read_time: Option<Duration>,
-    /// Time since which all replicas on this node are known to be intact.
+    /// The oldest last-verification time of the file's replicas on this node.
     verified_ns: Option<i64>,
 }
 
@@ -149,7 +149,7 @@ pub(super) fn run(context: &Context, args: &ExplainArgs) -> Result<(), CliError>
             .reasons
             .first()
             .filter(|_| matches!(diagnosis.verdict, Verdict::AtRisk | Verdict::Slow));
-        diagnosis.total.verdict(&fsck)?;
+        diagnosis.fsck_summary.to_exit_result(&fsck)?;
         match problem {
             Some(reason) => Err(CliError::unhealthy(reason)),
             None => Ok(()),
@@ -164,19 +164,19 @@ fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), CliError> {
             repair::NodeNames::fetch(dfs).await?,
         ))
     })?;
-    let Some(known) = found.chunks.first() else {
+    let Some(chunk_info) = found.chunks.first() else {
         return Err(CliError::not_found(format!("no file has a chunk {chunk}"))
             .hint("it may have been deleted with its file; see `dfsctl events`"));
     };
     if context.out.json {
         return context
             .out
-            .print_json(&repair::ChunkJson::new(known, &names));
+            .print_json(&repair::ChunkJson::new(chunk_info, &names));
     }
     context
         .out
         .lines(&repair::chunk_lines(&found.chunks, &names))?;
-    let path = escape(&known.path);
+    let path = escape(&chunk_info.path);
     if !path.is_empty() {
         context.out.note(format!(
             "run `dfsctl explain {path}` for details about the file"
@@ -201,8 +201,8 @@ impl FileDiagnosis {
     }
 
     fn name_of(&self, id: NodeId) -> String {
-        let known = self.nodes.iter().find(|entry| entry.node.id == id.0);
-        known.map_or_else(
+        let replica_node = self.nodes.iter().find(|entry| entry.node.id == id.0);
+        replica_node.map_or_else(
             || "a removed node".to_owned(),
             |entry| escape(entry.node.name.as_bytes()),
         )
@@ -252,7 +252,7 @@ impl FileDiagnosis {
             readers: vec![],
             earlier_versions: vec![],
             nodes: vec![],
-            total: FsckTotals::default(),
+            fsck_summary: FsckTotals::default(),
             verdict: Verdict::NotAFile,
             reasons: vec![],
             advice: vec![],
@@ -265,7 +265,8 @@ impl FileDiagnosis {
             return Ok(diagnosis);
         }
         let absolute = [b"/", &diagnosis.path[..]].concat();
-        // Only the content of a file with several names may be listed under another path.
+        // Old versions of a hard-linked file may be in the trash under another path, so also search
+        // by inode.
         let hard_linked_ino = Some(diagnosis.attr.ino).filter(|_| diagnosis.attr.nlink > 1);
         diagnosis.earlier_versions =
             trash::earlier_versions(dfs, &absolute, hard_linked_ino, EARLIER_MAX).await?;
@@ -310,7 +311,7 @@ impl FileDiagnosis {
             path: self.path.clone(),
             ino: self.attr.ino,
         };
-        let total = &mut self.total;
+        let total = &mut self.fsck_summary;
         let found = fsck
             .check(&[target], |stats| total.add_stats(stats))
             .await?;
@@ -349,9 +350,9 @@ impl FileDiagnosis {
             unconfirmed,
             under_replicated,
             ..
-        } = self.total;
-        // The replicas of a dead node stay recorded in case it returns. Once they have been
-        // replaced, the node is irrelevant.
+        } = self.fsck_summary;
+        // The metadata still lists a dead node's replicas, in case the node returns. Report the
+        // node only while the file is degraded.
         let is_degraded = lost + unknown + unconfirmed + under_replicated > 0;
         self.nodes
             .iter()
@@ -381,7 +382,7 @@ impl FileDiagnosis {
             missing_replicas,
             corrupt_replicas,
             ..
-        } = self.total;
+        } = self.fsck_summary;
         if lost > 0 {
             Verdict::Unavailable
         } else if unknown > 0 {
@@ -417,7 +418,7 @@ impl FileDiagnosis {
             );
         }
         if self.verdict() == Verdict::Good && self.attr.file_id.is_some() {
-            reasons.push(match self.total.stats.chunks {
+            reasons.push(match self.fsck_summary.stats.chunks {
                 0 => "the file has no chunks".to_owned(),
                 n => format!(
                     "the file has {} with {} each",
@@ -439,7 +440,7 @@ impl FileDiagnosis {
             missing_replicas,
             corrupt_replicas,
             ..
-        } = self.total;
+        } = self.fsck_summary;
         let mut reasons = Vec::new();
         if self.attr.file_id.is_none() {
             reasons.push(
@@ -491,7 +492,7 @@ impl FileDiagnosis {
             missing_replicas,
             corrupt_replicas,
             ..
-        } = self.total;
+        } = self.fsck_summary;
         let mut advice: Vec<String> = Vec::new();
         if lost > 0 {
             advice.push(
@@ -510,13 +511,13 @@ impl FileDiagnosis {
             advice.push("use `--verify` to check whether these replicas are intact".into());
         }
 
-        let is_repaired = lost == 0
+        let has_repairable_chunks = lost == 0
             || self
-                .total
+                .fsck_summary
                 .findings
                 .iter()
                 .any(|(_, finding)| is_repairable(finding));
-        if missing_replicas + corrupt_replicas > 0 && is_repaired {
+        if missing_replicas + corrupt_replicas > 0 && has_repairable_chunks {
             let subject = if lost > 0 {
                 "the bad replicas of chunks that still have a good one"
             } else {
@@ -637,7 +638,7 @@ impl FileDiagnosis {
             lines.extend(self.node_lines());
         }
         let listed_findings = self
-            .total
+            .fsck_summary
             .findings
             .iter()
             .filter(|(_, f)| f.is_fault() || f.health != ChunkHealth::Full);
@@ -742,14 +743,14 @@ impl FileDiagnosis {
             verdict: self.verdict,
             reasons: &self.reasons,
             advice: &self.advice,
-            chunks: self.total.stats.chunks,
+            chunks: self.fsck_summary.stats.chunks,
             holes,
             writers: &self.writers,
             readers: self.readers_of(current).collect(),
             earlier: earlier.collect(),
             nodes: nodes.collect(),
             unreachable: UnreachableJson::list(fsck),
-            findings: FindingJson::list(fsck, &self.total),
+            findings: FindingJson::list(fsck, &self.fsck_summary),
             layout: None,
         }
     }

@@ -91,7 +91,7 @@ impl FsckTotals {
     }
 
     /// Determines the exit code from the results.
-    pub(super) fn verdict(&self, fsck: &Fsck) -> Result<(), CliError> {
+    pub(super) fn to_exit_result(&self, fsck: &Fsck) -> Result<(), CliError> {
         let unreachable = fsck.unreachable();
         let names: Vec<_> = unreachable.iter().map(|(name, ..)| name.as_str()).collect();
         if self.lost > 0 {
@@ -174,7 +174,7 @@ pub(super) fn run(context: &Context, args: &FsckArgs) -> Result<(), CliError> {
         } else {
             context.out.lines(&lines(&fsck, &total))?;
         }
-        total.verdict(&fsck)
+        total.to_exit_result(&fsck)
     })
 }
 

@@ -424,7 +424,7 @@ async fn find(dfs: &Client, path_or_id: &OsStr) -> Result<TrashEntry, CliError> 
     let path = cluster_path(path_or_id)?;
     let absolute = [b"/", &path[..]].concat();
     let file = match dfs.resolve(&path).await {
-        // Only the content of a file with several names may be listed under another path.
+        // Old versions of a hard-linked file may be in the trash under another path.
         Ok(attr) => Some(attr.ino).filter(|_| attr.kind == FileKind::File && attr.nlink > 1),
         // A path that does not exist is the usual case.
         Err(_) => None,

@@ -160,8 +160,8 @@ impl SimCluster {
 
     /// Starts a process.
     pub(crate) fn start(&mut self, world: &World, index: usize) {
-        let woken = world.net().power_on(world, self.processes[index].node);
-        woken.into_iter().for_each(std::task::Waker::wake);
+        let wakers = world.net().power_on(world, self.processes[index].node);
+        wakers.into_iter().for_each(std::task::Waker::wake);
         let meta = self.meta_addresses();
         let seed = self.seed;
         let disk = self.disk(index);

@@ -14,7 +14,7 @@ use std::{
 
 use dfs_tests::rng::Rng;
 
-use crate::world::Bypass;
+use crate::world::RealIoGuard;
 
 type Errno = i32;
 
@@ -288,7 +288,7 @@ impl Disks {
 
     /// Simulates a power failure of the node in `disk`. Returns a description of what was lost.
     pub(crate) fn crash(&mut self, disk: &Path, rng: &mut Rng) -> String {
-        let _bypass = Bypass::new();
+        let _bypass = RealIoGuard::new();
         self.fds.retain(|_, path| !path.starts_with(disk));
         let (own_changes, others): (Vec<_>, Vec<_>) = std::mem::take(&mut self.changes)
             .into_iter()
@@ -355,7 +355,7 @@ impl Disks {
 
     /// Replaces the disk of the node in `disk` by an empty one.
     pub(crate) fn wipe(&mut self, disk: &Path) {
-        let _bypass = Bypass::new();
+        let _bypass = RealIoGuard::new();
         self.fds.retain(|_, path| !path.starts_with(disk));
         self.files.retain(|path, _| !path.starts_with(disk));
         self.changes.retain(|entry| !entry.change.is_on(disk));
@@ -372,7 +372,7 @@ fn discard_undo(change: &DirChange) {
         | DirChange::Removed { backup, .. } => backup,
         DirChange::Renamed { .. } | DirChange::Created(_) | DirChange::MadeDir(_) => return,
     };
-    let _bypass = Bypass::new();
+    let _bypass = RealIoGuard::new();
     let _ = fs::remove_file(backup);
 }
 

@@ -1,8 +1,7 @@
 //! Decides which faults occur, and when.
 //!
-//! Any number of nodes may fail at a time. Only faults that destroy data are limited: in each run
-//! they hit one storage node and one metadata node, because the cluster tolerates the loss of only
-//! one replica until that replica is replaced.
+//! Any number of nodes may fail at a time. Data loss is limited to one storage node and one
+//! metadata node per run, because the cluster tolerates only one lost replica at a time.
 
 use std::{fs, os::unix::fs::FileExt as _, path::PathBuf};
 
@@ -10,17 +9,17 @@ use dfs_tests::rng::Rng;
 
 use crate::{
     cluster::{Role, SimCluster},
-    world::{Bypass, DiskFault, MS, Ns, SECOND, ScheduledCrash, World},
+    world::{RealIoGuard, DiskFault, MS, Ns, SECOND, ScheduledCrash, World},
 };
 
 /// An action that ends a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Recovery {
-    Start(usize),
-    Heal(usize),
-    Disk(usize),
+    RestartProcess(usize),
+    HealNetwork(usize),
+    ClearDiskFault(usize),
     /// Replaces the disk by an empty one, and restores the network of the node.
-    Replace(usize),
+    ReplaceDisk(usize),
 }
 
 /// The faults of a run.
@@ -29,7 +28,7 @@ pub(crate) struct FaultInjector {
     recoveries: Vec<(Ns, Recovery)>,
     /// The storage node and the metadata node whose data may be destroyed.
     victims: [Option<usize>; 2],
-    /// Inject only faults that can undo directory entry changes, and only on metadata nodes.
+    /// Inject only faults that lose unsynced directory entries, and only on metadata nodes.
     pub(crate) dir_entries_only: bool,
     pub(crate) log: Vec<String>,
 }
@@ -39,7 +38,7 @@ impl FaultInjector {
         let mut rng = Rng::new(seed, 20);
         let victims = [Role::Storage, Role::Meta].map(|role| {
             let nodes = cluster.with_role(role);
-            // A group that is too small could not restore the data of the node.
+            // With fewer than three nodes, lost data cannot be re-replicated.
             (nodes.len() > 2 && rng.once_in(2)).then(|| *rng.pick(&nodes))
         });
         Self {
@@ -65,78 +64,78 @@ impl FaultInjector {
     }
 
     fn schedule_recovery(&mut self, world: &World, from: Ns, to: Ns, recovery: Recovery) {
-        let at = world.now() + self.rng.range(from, to);
-        self.recoveries.push((at, recovery));
+        let due_ns = world.now() + self.rng.range(from, to);
+        self.recoveries.push((due_ns, recovery));
     }
 
     /// Ends the faults that are due, or all faults if `end_all` is set. Also restarts processes
     /// that exited on their own.
     pub(crate) fn recover(&mut self, world: &World, cluster: &mut SimCluster, end_all: bool) {
-        for at in 0..cluster.processes.len() {
-            self.handle_scheduled_crash(world, cluster, at, end_all);
+        for process_index in 0..cluster.processes.len() {
+            self.handle_scheduled_crash(world, cluster, process_index, end_all);
         }
         let now = world.now();
         let (due, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.recoveries)
             .into_iter()
-            .partition(|(at, _)| end_all || *at <= now);
+            .partition(|(due_ns, _)| end_all || *due_ns <= now);
         self.recoveries = rest;
         for (_, recovery) in due {
             match recovery {
-                Recovery::Start(at) => {
-                    if !world.is_up(cluster.processes[at].node) {
-                        cluster.start(world, at);
+                Recovery::RestartProcess(process_index) => {
+                    if !world.is_up(cluster.processes[process_index].node) {
+                        cluster.start(world, process_index);
                     }
                 }
-                Recovery::Heal(at) => world.net().heal_node(world, cluster.processes[at].node),
-                Recovery::Disk(at) => {
-                    let mut machine = world.machine(cluster.processes[at].node);
+                Recovery::HealNetwork(process_index) => world.net().heal_node(world, cluster.processes[process_index].node),
+                Recovery::ClearDiskFault(process_index) => {
+                    let mut machine = world.machine(cluster.processes[process_index].node);
                     machine.disk_fault = DiskFault::None;
-                    machine.disk_ns = MS / 2;
+                    machine.disk_latency_ns = MS / 2;
                 }
-                Recovery::Replace(_) if end_all => {}
-                Recovery::Replace(at) => {
-                    self.replace_disk(world, cluster, at);
-                    world.net().heal_node(world, cluster.processes[at].node);
+                Recovery::ReplaceDisk(_) if end_all => {}
+                Recovery::ReplaceDisk(process_index) => {
+                    self.replace_disk(world, cluster, process_index);
+                    world.net().heal_node(world, cluster.processes[process_index].node);
                 }
             }
         }
         if end_all {
             world.net().heal(world);
         }
-        for at in 0..cluster.processes.len() {
-            if cluster.processes[at].probe().exit_reason.is_some()
-                && world.is_up(cluster.processes[at].node)
+        for process_index in 0..cluster.processes.len() {
+            if cluster.processes[process_index].probe().exit_reason.is_some()
+                && world.is_up(cluster.processes[process_index].node)
             {
-                self.supervise(world, cluster, at);
+                self.supervise(world, cluster, process_index);
             }
         }
     }
 
     /// Restarts a process that exited on its own, as an init system would.
-    fn supervise(&mut self, world: &World, cluster: &mut SimCluster, at: usize) {
-        world.kill(cluster.processes[at].node, false);
-        cluster.processes[at].probe().exit_reason = None;
-        self.schedule_recovery(world, 500 * MS, 1500 * MS, Recovery::Start(at));
+    fn supervise(&mut self, world: &World, cluster: &mut SimCluster, process_index: usize) {
+        world.kill(cluster.processes[process_index].node, false);
+        cluster.processes[process_index].probe().exit_reason = None;
+        self.schedule_recovery(world, 500 * MS, 1500 * MS, Recovery::RestartProcess(process_index));
     }
 
-    /// Either crashes a metadata node at a directory sync, or cuts its power. In sequence, the two
-    /// faults leave a directory entry unsynced and then undo it.
+    /// Either crashes a metadata node at a directory sync, or cuts its power. The crash leaves a
+    /// directory entry unsynced, and a later power failure loses the entry.
     fn inject_dir_entry_fault(&mut self, world: &World, cluster: &mut SimCluster) {
-        let at = *self.rng.pick(&cluster.with_role(Role::Meta));
-        let node = cluster.processes[at].node;
+        let process_index = *self.rng.pick(&cluster.with_role(Role::Meta));
+        let node = cluster.processes[process_index].node;
         if !world.is_up(node) {
             return;
         }
         if self.rng.once_in(2) {
             let after = self.rng.below(3) as u32;
-            world.machine(node).crash = Some(ScheduledCrash {
+            world.machine(node).pending_crash = Some(ScheduledCrash {
                 operations_left: after,
                 dir_syncs_only: true,
                 power_loss: false,
             });
         } else {
             world.kill(node, true);
-            self.handle_crash(world, cluster, at, true, "");
+            self.handle_crash(world, cluster, process_index, true, "");
         }
     }
 
@@ -145,34 +144,34 @@ impl FaultInjector {
         if self.dir_entries_only {
             return self.inject_dir_entry_fault(world, cluster);
         }
-        let at = self.rng.below(cluster.processes.len() as u64) as usize;
-        let node = cluster.processes[at].node;
-        let name = cluster.processes[at].name.clone();
+        let process_index = self.rng.below(cluster.processes.len() as u64) as usize;
+        let node = cluster.processes[process_index].node;
+        let name = cluster.processes[process_index].name.clone();
         match self.rng.below(24) {
-            0..=3 => self.crash(world, cluster, at),
-            19..=21 => self.schedule_crash(world, cluster, at),
+            0..=3 => self.crash(world, cluster, process_index),
+            19..=21 => self.schedule_crash(world, cluster, process_index),
             // All nodes fail at once.
             4 if self.rng.once_in(3) => {
-                for at in 0..cluster.processes.len() {
-                    self.crash(world, cluster, at);
+                for process_index in 0..cluster.processes.len() {
+                    self.crash(world, cluster, process_index);
                 }
             }
-            5 | 6 => self.partition(world, cluster, at),
-            7 | 8 => self.partition_one_way(world, cluster, at),
+            5 | 6 => self.partition(world, cluster, process_index),
+            7 | 8 => self.partition_one_way(world, cluster, process_index),
             9 | 10 => {
-                let typical = self.rng.range(5 * MS, 400 * MS);
+                let typical_latency = self.rng.range(5 * MS, 400 * MS);
                 for other in cluster.processes.iter().map(|process| process.node) {
-                    world.net().slow_down(node, other, typical);
+                    world.net().slow_down(node, other, typical_latency);
                     if self.rng.once_in(2) {
-                        world.net().slow_down(other, node, typical);
+                        world.net().slow_down(other, node, typical_latency);
                     }
                 }
                 self.record(world, format!("{name}: slow network"));
-                self.schedule_recovery(world, SECOND, 5 * SECOND, Recovery::Heal(at));
+                self.schedule_recovery(world, SECOND, 5 * SECOND, Recovery::HealNetwork(process_index));
             }
             11 | 12 => {
-                let woken = world.net().reset_random_connections(world, node);
-                woken.into_iter().for_each(std::task::Waker::wake);
+                let wakers = world.net().reset_random_connections(world, node);
+                wakers.into_iter().for_each(std::task::Waker::wake);
                 self.record(world, format!("{name}: connections break"));
             }
             13 => {
@@ -182,7 +181,7 @@ impl FaultInjector {
                     self.record(world, format!("{name}: paused"));
                 }
             }
-            14 => self.disk_fault(world, cluster, at),
+            14 => self.disk_fault(world, cluster, process_index),
             15 => {
                 let offset = self.rng.below(240 * SECOND) as i64 - 120 * SECOND as i64;
                 world.machine(node).wall_offset_ns = offset;
@@ -195,19 +194,19 @@ impl FaultInjector {
         }
     }
 
-    fn crash(&mut self, world: &World, cluster: &mut SimCluster, at: usize) {
-        let node = cluster.processes[at].node;
+    fn crash(&mut self, world: &World, cluster: &mut SimCluster, process_index: usize) {
+        let node = cluster.processes[process_index].node;
         if world.is_up(node) {
             let power_loss = self.rng.once_in(2);
             world.kill(node, power_loss);
-            self.handle_crash(world, cluster, at, power_loss, "");
+            self.handle_crash(world, cluster, process_index, power_loss, "");
         }
     }
 
-    /// Schedules a server crash between two disk operations. Other faults hit a task only at an
-    /// await point, so the code between two awaits runs either completely or not at all.
-    fn schedule_crash(&mut self, world: &World, cluster: &SimCluster, at: usize) {
-        let process = &cluster.processes[at];
+    /// Schedules a server crash between two disk operations. Other faults occur only at await
+    /// points and so never interrupt a sequence of synchronous disk operations.
+    fn schedule_crash(&mut self, world: &World, cluster: &SimCluster, process_index: usize) {
+        let process = &cluster.processes[process_index];
         if process.role == Role::Client || !world.is_up(process.node) {
             return;
         }
@@ -218,7 +217,7 @@ impl FaultInjector {
             dir_syncs_only,
             power_loss: self.rng.once_in(2),
         };
-        world.machine(process.node).crash = Some(scheduled_crash);
+        world.machine(process.node).pending_crash = Some(scheduled_crash);
         let steps = if dir_syncs_only {
             "directory syncs"
         } else {
@@ -236,22 +235,22 @@ impl FaultInjector {
         &mut self,
         world: &World,
         cluster: &mut SimCluster,
-        at: usize,
+        process_index: usize,
         end_all: bool,
     ) {
-        let mut machine = world.machine(cluster.processes[at].node);
-        let crashed = machine.crashed.take();
+        let mut machine = world.machine(cluster.processes[process_index].node);
+        let crashed = machine.triggered_crash.take();
         if end_all {
-            machine.crash = None;
+            machine.pending_crash = None;
         }
         drop(machine);
         if let Some(scheduled_crash) = crashed {
             self.handle_crash(
                 world,
                 cluster,
-                at,
+                process_index,
                 scheduled_crash.power_loss,
-                " in the middle of a change",
+                " between two disk operations",
             );
         }
     }
@@ -261,13 +260,13 @@ impl FaultInjector {
         &mut self,
         world: &World,
         cluster: &mut SimCluster,
-        at: usize,
+        process_index: usize,
         power_loss: bool,
         when: &str,
     ) {
-        *cluster.processes[at].probe() = crate::cluster::ProcessProbe::default();
+        *cluster.processes[process_index].probe() = crate::cluster::ProcessProbe::default();
         let lost = if power_loss {
-            world.disks().crash(&cluster.disk(at), &mut self.rng)
+            world.disks().crash(&cluster.disk(process_index), &mut self.rng)
         } else {
             String::new()
         };
@@ -278,26 +277,26 @@ impl FaultInjector {
         };
         self.record(
             world,
-            format!("{}: {description}", cluster.processes[at].name),
+            format!("{}: {description}", cluster.processes[process_index].name),
         );
-        self.schedule_recovery(world, 50 * MS, 6 * SECOND, Recovery::Start(at));
+        self.schedule_recovery(world, 50 * MS, 6 * SECOND, Recovery::RestartProcess(process_index));
     }
 
-    fn partition(&mut self, world: &World, cluster: &SimCluster, at: usize) {
-        let node = cluster.processes[at].node;
+    fn partition(&mut self, world: &World, cluster: &SimCluster, process_index: usize) {
+        let node = cluster.processes[process_index].node;
         for other in &cluster.processes {
             if self.rng.below(4) > 0 {
                 world.net().cut(node, other.node);
                 world.net().cut(other.node, node);
             }
         }
-        let name = &cluster.processes[at].name;
+        let name = &cluster.processes[process_index].name;
         self.record(world, format!("{name}: partitioned"));
-        self.schedule_recovery(world, 200 * MS, 7 * SECOND, Recovery::Heal(at));
+        self.schedule_recovery(world, 200 * MS, 7 * SECOND, Recovery::HealNetwork(process_index));
     }
 
-    fn partition_one_way(&mut self, world: &World, cluster: &SimCluster, at: usize) {
-        let node = cluster.processes[at].node;
+    fn partition_one_way(&mut self, world: &World, cluster: &SimCluster, process_index: usize) {
+        let node = cluster.processes[process_index].node;
         let outward = self.rng.once_in(2);
         for other in &cluster.processes {
             if self.rng.below(3) > 0 {
@@ -309,7 +308,7 @@ impl FaultInjector {
                 world.net().cut(from, to);
             }
         }
-        let name = &cluster.processes[at].name;
+        let name = &cluster.processes[process_index].name;
         self.record(
             world,
             format!(
@@ -317,47 +316,47 @@ impl FaultInjector {
                 if outward { "outward" } else { "inward" }
             ),
         );
-        self.schedule_recovery(world, 200 * MS, 7 * SECOND, Recovery::Heal(at));
+        self.schedule_recovery(world, 200 * MS, 7 * SECOND, Recovery::HealNetwork(process_index));
     }
 
-    fn disk_fault(&mut self, world: &World, cluster: &SimCluster, at: usize) {
+    fn disk_fault(&mut self, world: &World, cluster: &SimCluster, process_index: usize) {
         let kind = self.rng.below(4);
-        let role = cluster.processes[at].role;
-        let name = &cluster.processes[at].name;
-        let mut machine = world.machine(cluster.processes[at].node);
+        let role = cluster.processes[process_index].role;
+        let name = &cluster.processes[process_index].name;
+        let mut machine = world.machine(cluster.processes[process_index].node);
         match (kind, role) {
             (0, _) => machine.disk_fault = DiskFault::Full,
             (1, Role::Storage) => machine.disk_fault = DiskFault::Broken,
-            _ => machine.disk_ns = self.rng.range(20 * MS, 300 * MS),
+            _ => machine.disk_latency_ns = self.rng.range(20 * MS, 300 * MS),
         }
         let line = format!(
             "{name}: disk {:?}, {} ms",
             machine.disk_fault,
-            machine.disk_ns / MS
+            machine.disk_latency_ns / MS
         );
         drop(machine);
         self.record(world, line);
-        self.schedule_recovery(world, SECOND, 5 * SECOND, Recovery::Disk(at));
+        self.schedule_recovery(world, SECOND, 5 * SECOND, Recovery::ClearDiskFault(process_index));
     }
 
     fn pause_leader(&mut self, world: &World, cluster: &SimCluster) {
-        let Some(at) = cluster.leader_index() else {
+        let Some(process_index) = cluster.leader_index() else {
             return;
         };
         let time = self.rng.range(300 * MS, 5 * SECOND);
-        world.pause(cluster.processes[at].node, time);
+        world.pause(cluster.processes[process_index].node, time);
         self.record(
             world,
-            format!("{}: leader paused", cluster.processes[at].name),
+            format!("{}: leader paused", cluster.processes[process_index].name),
         );
     }
 
     /// Flips a bit in some chunks of the storage node whose data may be destroyed.
     fn corrupt_chunks(&mut self, world: &World, cluster: &SimCluster) {
-        let Some(at) = self.victims[0] else { return };
-        let _bypass = Bypass::new();
+        let Some(process_index) = self.victims[0] else { return };
+        let _bypass = RealIoGuard::new();
         let mut flipped = 0;
-        for path in chunk_files(cluster.disk(at)) {
+        for path in chunk_files(cluster.disk(process_index)) {
             if !self.rng.once_in(4) {
                 continue;
             }
@@ -374,7 +373,7 @@ impl FaultInjector {
         }
         self.record(
             world,
-            format!("{}: {flipped} chunks corrupted", cluster.processes[at].name),
+            format!("{}: {flipped} chunks corrupted", cluster.processes[process_index].name),
         );
     }
 
@@ -382,19 +381,19 @@ impl FaultInjector {
     /// first partitioned from the other storage nodes, so that its disk often has the only replica
     /// of recently written chunks.
     fn wipe(&mut self, world: &World, cluster: &mut SimCluster) {
-        let which = self.rng.below(2) as usize;
-        let Some(at) = self.victims[which].take() else {
+        let victim_index = self.rng.below(2) as usize;
+        let Some(process_index) = self.victims[victim_index].take() else {
             return;
         };
-        let node = cluster.processes[at].node;
-        let role = cluster.processes[at].role;
+        let node = cluster.processes[process_index].node;
+        let role = cluster.processes[process_index].role;
         if role != Role::Storage || !world.is_up(node) || self.rng.once_in(4) {
-            return self.replace_disk(world, cluster, at);
+            return self.replace_disk(world, cluster, process_index);
         }
         for other in cluster
             .with_role(role)
             .into_iter()
-            .filter(|other| *other != at)
+            .filter(|other| *other != process_index)
         {
             let other = cluster.processes[other].node;
             world.net().cut(node, other);
@@ -404,24 +403,24 @@ impl FaultInjector {
             world,
             format!(
                 "{}: partitioned from the other storage nodes",
-                cluster.processes[at].name
+                cluster.processes[process_index].name
             ),
         );
-        self.schedule_recovery(world, SECOND, 6 * SECOND, Recovery::Replace(at));
+        self.schedule_recovery(world, SECOND, 6 * SECOND, Recovery::ReplaceDisk(process_index));
     }
 
-    fn replace_disk(&mut self, world: &World, cluster: &mut SimCluster, at: usize) {
-        world.kill(cluster.processes[at].node, true);
-        *cluster.processes[at].probe() = crate::cluster::ProcessProbe::default();
-        world.disks().wipe(&cluster.disk(at));
+    fn replace_disk(&mut self, world: &World, cluster: &mut SimCluster, process_index: usize) {
+        world.kill(cluster.processes[process_index].node, true);
+        *cluster.processes[process_index].probe() = crate::cluster::ProcessProbe::default();
+        world.disks().wipe(&cluster.disk(process_index));
         self.record(
             world,
             format!(
                 "{}: disk replaced by an empty one",
-                cluster.processes[at].name
+                cluster.processes[process_index].name
             ),
         );
-        self.schedule_recovery(world, SECOND, 4 * SECOND, Recovery::Start(at));
+        self.schedule_recovery(world, SECOND, 4 * SECOND, Recovery::RestartProcess(process_index));
     }
 }
 

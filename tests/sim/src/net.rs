@@ -148,12 +148,12 @@ impl Net {
     }
 
     fn delay(&mut self, from: NodeIndex, to: NodeIndex) -> Ns {
-        let typical = self
+        let typical_latency = self
             .slow_links
             .get(&(from, to))
             .copied()
             .unwrap_or(self.typical_ns);
-        self.rng.delay(typical)
+        self.rng.delay(typical_latency)
     }
 
     /// Breaks some connections of a machine.
@@ -162,29 +162,29 @@ impl Net {
         world: &World,
         node: NodeIndex,
     ) -> Vec<Waker> {
-        let mut woken = Vec::new();
+        let mut wakers = Vec::new();
         for link in self.links.keys().copied().collect::<Vec<_>>() {
             if self.links[&link].iter().any(|end| end.node == node) && self.rng.once_in(2) {
-                woken.extend(self.break_link(world, link, [true, true]));
+                wakers.extend(self.break_link(world, link, [true, true]));
             }
         }
-        woken
+        wakers
     }
 
     fn break_link(&mut self, world: &World, link: u64, sides: [bool; 2]) -> Vec<Waker> {
-        let mut woken = Vec::new();
+        let mut wakers = Vec::new();
         let Some(ends) = self.links.get_mut(&link) else {
-            return woken;
+            return wakers;
         };
         for (end, _) in ends.iter_mut().zip(sides).filter(|(_, hit)| *hit) {
             end.broken = true;
             end.in_flight.clear();
             end.in_flight_bytes = 0;
-            woken.extend(end.reader.take());
-            woken.extend(end.writer.take());
+            wakers.extend(end.reader.take());
+            wakers.extend(end.writer.take());
             world.mark_runnable(end.node);
         }
-        woken
+        wakers
     }
 
     /// Handles the death of the process on a machine.
@@ -193,7 +193,7 @@ impl Net {
         if power_loss {
             self.powered_off_nodes.insert(node);
         }
-        let mut woken = Vec::new();
+        let mut wakers = Vec::new();
         for link in self.links.keys().copied().collect::<Vec<_>>() {
             let ends = &self.links[&link];
             let Some(local_end) = ends.iter().position(|end| end.node == node) else {
@@ -217,19 +217,19 @@ impl Net {
             if !power_loss {
                 let mut sides = [false; 2];
                 sides[1 - local_end] = true;
-                woken.extend(self.break_link(world, link, sides));
+                wakers.extend(self.break_link(world, link, sides));
             }
         }
-        woken.into_iter().for_each(Waker::wake);
+        wakers.into_iter().for_each(Waker::wake);
         self.links
             .retain(|_, ends| !(ends[0].closed && ends[1].closed));
     }
 
     /// Restores the power of a machine, which resets its connections from before the power failure.
     pub(crate) fn power_on(&mut self, world: &World, node: NodeIndex) -> Vec<Waker> {
-        let mut woken = Vec::new();
+        let mut wakers = Vec::new();
         if !self.powered_off_nodes.remove(&node) {
-            return woken;
+            return wakers;
         }
         for link in self.links.keys().copied().collect::<Vec<_>>() {
             let ends = &self.links[&link];
@@ -239,10 +239,10 @@ impl Net {
             {
                 let mut sides = [false; 2];
                 sides[1 - dead] = true;
-                woken.extend(self.break_link(world, link, sides));
+                wakers.extend(self.break_link(world, link, sides));
             }
         }
-        woken
+        wakers
     }
 
     fn send(&mut self, world: &World, link: u64, from: usize, segment: Segment) {
@@ -279,14 +279,14 @@ impl Net {
 
     /// Delivers the data that has arrived by now, and returns the tasks that wait for it.
     pub(crate) fn deliver(&mut self, world: &World, link: u64, end: usize) -> Vec<Waker> {
-        let mut woken = Vec::new();
+        let mut wakers = Vec::new();
         let Some(ends) = self.links.get(&link) else {
-            return woken;
+            return wakers;
         };
         let from = ends[1 - end].node;
         let to = ends[end].node;
         if self.is_cut(from, to) || self.powered_off_nodes.contains(&to) {
-            return woken;
+            return wakers;
         }
         let ends = self.links.get_mut(&link).expect("looked up");
         let mut bytes = 0;
@@ -309,7 +309,7 @@ impl Net {
             }
         }
         if bytes == 0 && !last {
-            return woken;
+            return wakers;
         }
         if world.keeps_trace_text() {
             world.trace_line(&format!(
@@ -320,14 +320,14 @@ impl Net {
             world.trace_line(&format!("{from}{to}{bytes}"));
         }
         if let Some(reader) = ends[end].reader.take() {
-            woken.push(reader);
+            wakers.push(reader);
             world.mark_runnable(to);
         }
         if let Some(writer) = ends[1 - end].writer.take() {
-            woken.push(writer);
+            wakers.push(writer);
             world.mark_runnable(from);
         }
-        woken
+        wakers
     }
 
     fn open(&mut self, from: NodeIndex, to: NodeIndex) -> (Socket, Socket) {

@@ -16,7 +16,7 @@ use crate::{
     cluster::{Role, SimCluster, SimulatedMachine, has_default_elections},
     faults::{FaultInjector, chunk_files},
     shim, workload,
-    world::{Bypass, MS, Ns, SECOND, World},
+    world::{RealIoGuard, MS, Ns, SECOND, World},
 };
 
 /// A bug that is injected on purpose, to check that the simulation detects it.
@@ -457,7 +457,7 @@ impl Run {
 
     /// Compares the chunks on the disks with those recorded in the metadata.
     fn find_disk_mismatch(&self, state: &MetaState) -> Option<String> {
-        let _bypass = Bypass::new();
+        let _bypass = RealIoGuard::new();
         for at in self.cluster.with_role(Role::Storage) {
             let name = &self.cluster.processes[at].name;
             let Some(node) = current_nodes(state).find(|node| node.name == *name) else {

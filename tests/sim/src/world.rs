@@ -47,16 +47,16 @@ thread_local! {
 /// While this value lives, file operations are not simulated. Used when the simulation itself
 /// accesses the files.
 #[derive(Debug)]
-pub(crate) struct Bypass;
+pub(crate) struct RealIoGuard;
 
-impl Bypass {
+impl RealIoGuard {
     pub(crate) fn new() -> Self {
         BYPASS.set(BYPASS.get() + 1);
         Self
     }
 }
 
-impl Drop for Bypass {
+impl Drop for RealIoGuard {
     fn drop(&mut self) {
         BYPASS.set(BYPASS.get() - 1);
     }
@@ -109,13 +109,13 @@ pub(crate) struct Machine {
     pub(crate) wall_offset_ns: i64,
     pub(crate) disk_fault: DiskFault,
     /// Typical duration of a disk operation.
-    pub(crate) disk_ns: Ns,
+    pub(crate) disk_latency_ns: Ns,
     /// Injected defect: syncs have no effect.
     pub(crate) drops_syncs: bool,
     /// Scheduled crash of the machine's process.
-    pub(crate) crash: Option<ScheduledCrash>,
+    pub(crate) pending_crash: Option<ScheduledCrash>,
     /// A crash that has happened and has not been handled yet.
-    pub(crate) crashed: Option<ScheduledCrash>,
+    pub(crate) triggered_crash: Option<ScheduledCrash>,
 }
 
 /// The complete state of a run.
@@ -204,14 +204,14 @@ impl World {
         unsafe { world.as_ref() }.map(f)
     }
 
-    /// As [`World::with`], for file operations. Does nothing while a [`Bypass`] exists. During `f`,
+    /// As [`World::with`], for file operations. Does nothing while a [`RealIoGuard`] exists. During `f`,
     /// file operations are not simulated.
     pub(crate) fn on_files<R>(f: impl FnOnce(&Self) -> R) -> Option<R> {
         if BYPASS.get() > 0 {
             return None;
         }
         Self::with(|world| {
-            let _bypass = Bypass::new();
+            let _bypass = RealIoGuard::new();
             f(world)
         })
     }
@@ -253,11 +253,11 @@ impl World {
     }
 
     pub(crate) fn disk_delay(&self) -> Duration {
-        let typical = self
+        let typical_latency = self
             .current
             .get()
-            .map_or(MS, |node| self.machines.borrow()[node].disk_ns);
-        Duration::from_nanos(self.delays.borrow_mut().delay(typical))
+            .map_or(MS, |node| self.machines.borrow()[node].disk_latency_ns);
+        Duration::from_nanos(self.delays.borrow_mut().delay(typical_latency))
     }
 
     /// Called when a runtime has nothing to do for `timeout_ms` (negative: until an event arrives).
@@ -291,7 +291,7 @@ impl World {
         };
         let mut machine = self.machine(node);
         let Some(crash) = machine
-            .crash
+            .pending_crash
             .as_mut()
             .filter(|crash| is_dir_sync || !crash.dir_syncs_only)
         else {
@@ -301,7 +301,7 @@ impl World {
             crash.operations_left -= 1;
             return true;
         }
-        machine.crashed = machine.crash.take();
+        machine.triggered_crash = machine.pending_crash.take();
         self.dying.set(true);
         false
     }
@@ -356,10 +356,10 @@ impl World {
             drift_ppm,
             wall_offset_ns,
             disk_fault: DiskFault::None,
-            disk_ns: MS / 2,
+            disk_latency_ns: MS / 2,
             drops_syncs: false,
-            crash: None,
-            crashed: None,
+            pending_crash: None,
+            triggered_crash: None,
         });
         machines.len() - 1
     }
@@ -396,7 +396,7 @@ impl World {
             machine.wake_at = None;
             machine.paused_until = None;
             machine.runnable = false;
-            machine.crash = None;
+            machine.pending_crash = None;
             machine.generation += 1;
             machine.runtime.take()
         };
@@ -467,8 +467,8 @@ impl World {
                     }
                 }
                 Event::Deliver { link, end } => {
-                    let woken = self.net().deliver(self, link, end);
-                    woken.into_iter().for_each(Waker::wake);
+                    let wakers = self.net().deliver(self, link, end);
+                    wakers.into_iter().for_each(Waker::wake);
                 }
             }
         }
@@ -521,7 +521,7 @@ impl World {
         let mut machine = self.machine(node);
         machine.runtime = Some(runtime);
         if self.dying.replace(false) {
-            let power_loss = machine.crashed.is_some_and(|crash| crash.power_loss);
+            let power_loss = machine.triggered_crash.is_some_and(|crash| crash.power_loss);
             drop(machine);
             self.kill(node, power_loss);
             return;

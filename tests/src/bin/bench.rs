@@ -95,7 +95,7 @@ fn settings(args: &[String]) -> Result<Settings> {
 }
 
 /// CPU time (user and system) of each process with one of these names, by pid and start time.
-fn cpu(names: &[String]) -> HashMap<(OsString, u64), u64> {
+fn cpu_ticks_by_process(names: &[String]) -> HashMap<(OsString, u64), u64> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes
         .filter_map(|entry| {
@@ -114,12 +114,12 @@ fn cpu(names: &[String]) -> HashMap<(OsString, u64), u64> {
         .collect()
 }
 
-/// CPU seconds spent since `before` by the processes that exist now. A mount that was replaced may
-/// be ending at the same time.
+/// CPU seconds spent since `before`. Exited processes are ignored: after a remount, the old FUSE
+/// process may exit during the measurement.
 fn cpu_since(names: &[String], before: &HashMap<(OsString, u64), u64>) -> f64 {
     let ticks_spent =
         |(process, now): (_, u64)| now - before.get(&process).copied().unwrap_or(0).min(now);
-    let ticks: u64 = cpu(names).into_iter().map(ticks_spent).sum();
+    let ticks: u64 = cpu_ticks_by_process(names).into_iter().map(ticks_spent).sum();
     // USER_HZ is 100 on every Linux that dfs supports.
     #[expect(
         clippy::cast_precision_loss,
@@ -138,7 +138,7 @@ impl Settings {
         is_data: bool,
         work: impl FnOnce() -> Result<()>,
     ) -> Result<Measurement> {
-        let before = cpu(&self.procs);
+        let before = cpu_ticks_by_process(&self.procs);
         let start_time = Instant::now();
         work().with_context(|| test.to_owned())?;
         let wall = start_time.elapsed();
@@ -175,7 +175,7 @@ fn run(settings: &Settings) -> Result<()> {
         let dir = root.join(format!("run-{round}"));
         fs::create_dir_all(&dir)?;
         let mut measurements = bench_small_files(settings, &dir)?;
-        measurements.extend(list(settings, &dir)?);
+        measurements.extend(bench_directory_ops(settings, &dir)?);
         measurements.extend(bench_large_file(settings, &dir)?);
         all.push(measurements);
     }
@@ -298,7 +298,7 @@ fn bench_small_files(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>
     Ok(measurements)
 }
 
-fn list(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
+fn bench_directory_ops(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
     let sub = dir.join("list");
     fs::create_dir(&sub)?;
     let paths: Vec<_> = (0..settings.entries)
@@ -364,36 +364,36 @@ fn table(paths: &[String]) -> Result<()> {
         }
         systems.push((name, results));
     }
-    let (own, others) = systems.split_first().context("no results")?;
+    let (subject, others) = systems.split_first().context("no results")?;
     let names: Vec<_> = others
         .iter()
         .map(|(name, _)| format!(" {name} | ratio |"))
         .collect();
-    println!("| | unit | {} |{}", own.0, names.concat());
+    println!("| | unit | {} |{}", subject.0, names.concat());
     println!("|---|---|---:|{}", "---:|---:|".repeat(others.len()));
     for test in &tests {
-        let Some(mine) = own.1.get(test) else {
+        let Some(subject_value) = subject.1.get(test) else {
             continue;
         };
         row(
             test,
-            mine["unit"].as_str().unwrap_or_default(),
+            subject_value["unit"].as_str().unwrap_or_default(),
             "median",
-            own,
+            subject,
             others,
         );
     }
     for test in &tests {
-        if own
+        if subject
             .1
             .get(test)
-            .is_some_and(|mine| mine["daemon_cpu_s_per_gb"].is_number())
+            .is_some_and(|subject_value| subject_value["daemon_cpu_s_per_gb"].is_number())
         {
             row(
                 &format!("CPU of daemons, {test}"),
                 "s/GB",
                 "daemon_cpu_s_per_gb",
-                own,
+                subject,
                 others,
             );
         }
@@ -401,29 +401,29 @@ fn table(paths: &[String]) -> Result<()> {
     Ok(())
 }
 
-type Results = (String, HashMap<String, Value>);
+type SystemResults = (String, HashMap<String, Value>);
 
-fn row(label: &str, unit: &str, field: &str, own: &Results, others: &[Results]) {
+fn row(label: &str, unit: &str, field: &str, subject: &SystemResults, others: &[SystemResults]) {
     let test = label
         .rsplit_once("daemons, ")
         .map_or(label, |(_, test)| test);
-    let value = |results: &Results| results.1.get(test).and_then(|value| value[field].as_f64());
+    let value = |results: &SystemResults| results.1.get(test).and_then(|value| value[field].as_f64());
     let number = |measurement: Option<f64>| match measurement {
         Some(measurement) if measurement >= 100.0 => format!("{measurement:.0}"),
         Some(measurement) if measurement > 0.0 => format!("{measurement:.2}"),
         _ => "-".to_owned(),
     };
-    let mine = value(own);
+    let subject_value = value(subject);
     let cells: Vec<_> = others
         .iter()
         .map(|other| {
-            let theirs = value(other);
-            let ratio = mine
-                .zip(theirs)
-                .filter(|(_, theirs)| *theirs > 0.0)
-                .map(|(mine, theirs)| mine / theirs);
-            format!(" {} | {} |", number(theirs), number(ratio))
+            let other_value = value(other);
+            let ratio = subject_value
+                .zip(other_value)
+                .filter(|(_, other_value)| *other_value > 0.0)
+                .map(|(subject_value, other_value)| subject_value / other_value);
+            format!(" {} | {} |", number(other_value), number(ratio))
         })
         .collect();
-    println!("| {label} | {unit} | {} |{}", number(mine), cells.concat());
+    println!("| {label} | {unit} | {} |{}", number(subject_value), cells.concat());
 }

@@ -40,7 +40,7 @@ fn acknowledged_entries_survive_each_wal_crash_point() -> Result<()> {
     let builder = flags.into_iter().fold(builder(), |builder, (flag, value)| {
         builder.meta_flag(flag, value)
     });
-    let mut case = CrashFixture::start(builder)?;
+    let mut fixture = CrashFixture::start(builder)?;
     let points = [
         "log-written:20",
         "log-flushed:20",
@@ -53,9 +53,9 @@ fn acknowledged_entries_survive_each_wal_crash_point() -> Result<()> {
         "log-shortened",
     ];
     for point in points {
-        case.crash_under_load("meta-1", point)?;
+        fixture.crash_under_load("meta-1", point)?;
     }
-    case.finish()
+    fixture.finish()
 }
 
 /// Name of a metadata node that is not the leader.
@@ -73,20 +73,20 @@ fn purge_and_snapshot_install_survive_each_crash_point() -> Result<()> {
         .metas(3)
         .meta_flag("--snapshot-threshold", "100")
         .meta_flag("--log-retain-entries", "50");
-    let mut case = CrashFixture::start(builder)?;
-    case.write_many(4)?;
-    let purging = follower(&case.cluster)?;
-    case.cluster.arm(&purging, "log-purged")?;
+    let mut fixture = CrashFixture::start(builder)?;
+    fixture.write_many(4)?;
+    let purging_follower = follower(&fixture.cluster)?;
+    fixture.cluster.arm(&purging_follower, "log-purged")?;
     let done = AtomicBool::new(false);
-    let CrashFixture { cluster, mount, .. } = &mut case;
+    let CrashFixture { cluster, mount, .. } = &mut fixture;
     thread::scope(|scope| {
         let appender = scope.spawn(|| append_log_entries(mount, &done));
-        let crashed = cluster.await_crash(&purging, "log-purged");
+        let crashed = cluster.await_crash(&purging_follower, "log-purged");
         done.store(true, Ordering::Relaxed);
         crashed.and(appender.join().expect("does not panic"))
     })?;
-    case.cluster.wait_alive(3)?;
-    let wiped_node = follower(&case.cluster)?;
+    fixture.cluster.wait_alive(3)?;
+    let wiped_node = follower(&fixture.cluster)?;
     for points in [
         &[
             "join-started",
@@ -96,49 +96,49 @@ fn purge_and_snapshot_install_survive_each_crash_point() -> Result<()> {
         ][..],
         &["snapshot-installed", "join-caught-up"],
     ] {
-        let node = case.cluster.node(&wiped_node);
+        let node = fixture.cluster.node(&wiped_node);
         if node.pid().is_some() {
             node.kill()?;
         }
-        fs::remove_dir_all(case.cluster.data_dir(&wiped_node))?;
+        fs::remove_dir_all(fixture.cluster.data_dir(&wiped_node))?;
         for point in points {
-            let node = case.cluster.node(&wiped_node);
+            let node = fixture.cluster.node(&wiped_node);
             node.arm(point)?;
             node.await_crash(point)?;
         }
     }
-    case.cluster.start_joining(&wiped_node)?;
-    case.write_many(2)?;
-    // Without the leader, the majority includes the node that installed the snapshot, so that node
-    // must have all entries.
-    let leader = case.cluster.leader()?;
-    case.cluster.kill(&leader)?;
-    case.check()?;
-    case.cluster.start(&leader)?;
-    case.finish()
+    fixture.cluster.start_joining(&wiped_node)?;
+    fixture.write_many(2)?;
+    // Kill the leader, so that every quorum includes the rebuilt node. This checks that its log is
+    // complete.
+    let leader = fixture.cluster.leader()?;
+    fixture.cluster.kill(&leader)?;
+    fixture.check()?;
+    fixture.cluster.start(&leader)?;
+    fixture.finish()
 }
 
 #[test]
-fn unsent_vote_is_durable() -> Result<()> {
-    let mut case = CrashFixture::start(builder().metas(3))?;
-    case.write_many(2)?;
+fn vote_survives_crash_before_response() -> Result<()> {
+    let mut fixture = CrashFixture::start(builder().metas(3))?;
+    fixture.write_many(2)?;
     for _ in 0..2 {
-        let voter = follower(&case.cluster)?;
-        case.cluster.arm(&voter, "vote-saved")?;
-        // The voter has already died if there was an election for another reason.
+        let voter = follower(&fixture.cluster)?;
+        fixture.cluster.arm(&voter, "vote-saved")?;
+        // An unrelated election may already have triggered the crash point.
         wait::until("all members have the complete log", || {
-            case.cluster.node(&voter).ended().is_some() || all_members_caught_up(&case.cluster)
+            fixture.cluster.node(&voter).ended().is_some() || all_members_caught_up(&fixture.cluster)
         })?;
-        let leader = case.cluster.leader()?;
-        case.cluster.kill(&leader)?;
-        case.cluster.await_crash(&voter, "vote-saved")?;
-        case.write_many(2)?;
-        case.cluster.start(&leader)?;
+        let leader = fixture.cluster.leader()?;
+        fixture.cluster.kill(&leader)?;
+        fixture.cluster.await_crash(&voter, "vote-saved")?;
+        fixture.write_many(2)?;
+        fixture.cluster.start(&leader)?;
         wait::until("all members have the complete log", || {
-            all_members_caught_up(&case.cluster)
+            all_members_caught_up(&fixture.cluster)
         })?;
     }
-    case.finish()
+    fixture.finish()
 }
 
 /// Whether all three metadata nodes have the leader's log.
@@ -160,13 +160,14 @@ fn bootstrap_survives_crash_of_first_node() -> Result<()> {
     cluster.arm("meta-1", "bootstrap-started")?;
     cluster.await_crash("meta-1", "bootstrap-started")?;
     cluster.start_all()?;
-    let mut case = CrashFixture::with_cluster(cluster)?;
-    case.write_many(2)?;
-    case.finish()
+    let mut fixture = CrashFixture::with_cluster(cluster)?;
+    fixture.write_many(2)?;
+    fixture.finish()
 }
 
-/// Makes `node` the leader, so that it dies at `point`.
-fn transfer_and_crash(cluster: &mut Cluster, node: &str, point: &str) -> Result<()> {
+/// Arms `point` on `node` and transfers leadership to `node`. The next membership change triggers
+/// the crash.
+fn arm_and_transfer_leadership(cluster: &mut Cluster, node: &str, point: &str) -> Result<()> {
     cluster.arm(node, point)?;
     wait::until(&format!("{node} leads"), || {
         cluster
@@ -186,9 +187,9 @@ fn change_membership_and_crash(
     let addresses = cluster.meta_addresses();
     let args = [&["--meta", &addresses, "--deadline", "5s", "meta"], change].concat();
     thread::scope(|scope| {
-        let changing = scope.spawn(|| cluster::dfsctl(&args));
+        let dfsctl_thread = scope.spawn(|| cluster::dfsctl(&args));
         cluster.await_crash(node, point)?;
-        changing.join().expect("does not panic")
+        dfsctl_thread.join().expect("does not panic")
     })
 }
 
@@ -199,13 +200,13 @@ fn membership_change_completes_or_rolls_back() -> Result<()> {
         .metas(3)
         .meta_flag("--election-timeout-min", "4s")
         .meta_flag("--election-timeout-max", "8s");
-    let mut case = CrashFixture::start(builder)?;
-    case.write_many(2)?;
-    let address = case.cluster.join_meta(4)?;
+    let mut fixture = CrashFixture::start(builder)?;
+    fixture.write_many(2)?;
+    let address = fixture.cluster.join_meta(4)?;
     for (node, point) in [("meta-2", "member-learner"), ("meta-1", "membership-joint")] {
-        transfer_and_crash(&mut case.cluster, node, point)?;
+        arm_and_transfer_leadership(&mut fixture.cluster, node, point)?;
         let response = change_membership_and_crash(
-            &mut case.cluster,
+            &mut fixture.cluster,
             node,
             point,
             &["add", "meta-4", &address],
@@ -213,36 +214,36 @@ fn membership_change_completes_or_rolls_back() -> Result<()> {
         println!("{point}: {response:?}");
     }
     wait::until("the node is a voter", || {
-        let again = case.cluster.dfsctl(&["meta", "add", "meta-4", &address]);
+        let again = fixture.cluster.dfsctl(&["meta", "add", "meta-4", &address]);
         again.is_ok_and(|output| output.code == 0 || output.stderr.contains("is already a member"))
     })?;
     // The transfer target dies after it received the request, but before it starts an election. The
     // others must continue.
-    case.cluster.arm("meta-4", "leader-transfer-received")?;
+    fixture.cluster.arm("meta-4", "leader-transfer-received")?;
     wait::until("the leader transfer is requested", || {
-        case.cluster.node("meta-4").ended().is_some()
-            || case
+        fixture.cluster.node("meta-4").ended().is_some()
+            || fixture
                 .cluster
                 .dfsctl(&["meta", "transfer-leader", "meta-4"])
                 .is_err()
     })?;
-    case.cluster
+    fixture.cluster
         .await_crash("meta-4", "leader-transfer-received")?;
-    case.write_many(2)?;
+    fixture.write_many(2)?;
     // The node dies after it was removed, but before it records this. It must detect its removal
     // again after the restart.
-    case.cluster.arm("meta-4", "removal-received")?;
+    fixture.cluster.arm("meta-4", "removal-received")?;
     wait::until("meta-4 is removed", || {
-        case.cluster
+        fixture.cluster
             .dfsctl(&["meta", "remove", "meta-4"])
             .is_ok_and(|output| output.code == 0)
     })?;
-    case.cluster.await_crash("meta-4", "removal-received")?;
-    let ended = case.cluster.node("meta-4").wait_exit()?;
-    let log = fs::read_to_string(case.cluster.log("meta-4"))?;
+    fixture.cluster.await_crash("meta-4", "removal-received")?;
+    let exit_status = fixture.cluster.node("meta-4").wait_exit()?;
+    let log = fs::read_to_string(fixture.cluster.log("meta-4"))?;
     ensure!(
-        !ended.success() && log.contains("was removed from its cluster"),
-        "{ended}: {log}"
+        !exit_status.success() && log.contains("was removed from its cluster"),
+        "{exit_status}: {log}"
     );
-    case.finish()
+    fixture.finish()
 }

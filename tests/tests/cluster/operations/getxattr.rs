@@ -11,7 +11,7 @@ use rustix::{
 use super::{ensure_denied_to_other_user, ensure_errno, start_with_mount, write_file};
 
 #[test]
-fn sizes_and_buffers() -> Result<()> {
+fn returns_value_size_or_erange() -> Result<()> {
     let (cluster, mount) = start_with_mount()?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
@@ -50,7 +50,7 @@ fn directories_symlinks_and_other_users() -> Result<()> {
     let mut value = [0_u8; 100];
     ensure!(
         getxattr(&link, "user.a", &mut value[..])? == 16,
-        "through the link"
+        "getxattr must follow the symlink"
     );
     // The kernel does not allow `user` attributes on symbolic links themselves.
     ensure!(matches!(

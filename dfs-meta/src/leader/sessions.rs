@@ -119,6 +119,9 @@ impl SessionManager {
             // Read under the lock, so that a session that was just opened is included.
             let metadata = self.term.snapshot();
             state.table.retain(|id| metadata.session(id).is_some());
+            state
+                .table
+                .start_leases(metadata.sessions().map(|session| session.id), now);
             let expired = state
                 .table
                 .expired(metadata.sessions().map(|session| session.id), now);

@@ -215,6 +215,19 @@ impl SessionTable {
         readers
     }
 
+    /// Starts a lease at `now` for each of the `known` sessions that has none. A new session is in
+    /// the replicated state a moment before [`Self::opened`] is called, and must not expire then.
+    pub fn start_leases(&mut self, known: impl Iterator<Item = SessionId>, now: Instant) {
+        for session in known {
+            self.sessions.entry(session).or_insert(SessionEntry {
+                renewed_at: now,
+                reported_at: self.leader_since,
+                has_full_pins: false,
+                pins: HashSet::new(),
+            });
+        }
+    }
+
     /// Returns the `known` sessions whose lease has expired. A session that has not contacted this
     /// leader gets a full lease from the start of the term.
     pub fn expired(&self, known: impl Iterator<Item = SessionId>, now: Instant) -> Vec<SessionId> {
@@ -299,6 +312,21 @@ mod tests {
             unpins: files(unpins),
             age: Duration::ZERO,
         }
+    }
+
+    #[test]
+    fn session_not_yet_opened_on_an_old_leader_gets_a_full_lease() {
+        let start = Instant::now();
+        let mut table = SessionTable::new(LEASE, start);
+        let known = || [SessionId(1)].into_iter();
+        let applied = start + 10 * LEASE;
+        table.start_leases(known(), applied);
+        assert_eq!(table.expired(known(), applied + LEASE), []);
+        assert!(!table.all_pins_known(known()));
+
+        let later = applied + 2 * LEASE;
+        table.start_leases(known(), later);
+        assert_eq!(table.expired(known(), later), [SessionId(1)]);
     }
 
     #[test]

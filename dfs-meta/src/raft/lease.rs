@@ -19,6 +19,10 @@
 //! Before the first read of a term, an entry of that term must have been applied; see
 //! [`super::leadership`].
 //!
+//! **Evidence.** A round also waits until a quorum has accepted a heartbeat that was sent after the
+//! round began. ReadIndex alone does not prove that: with pipelining, openraft credits the response
+//! to one append with the send time of a later, empty append that may never have arrived.
+//!
 //! **Heartbeats.** The rounds are the only heartbeats. openraft's own timer is disabled, because
 //! its interval doubles as the heartbeat timeout and would limit the round-trip time.
 //!
@@ -31,7 +35,11 @@
 //! [`RaftSettings::disk_stall_timeout`] stops its rounds and proposals, so that the followers elect
 //! another leader.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
 use dfs_common::ErrorCode;
 use dfs_daemon::clock::boot_now_ns;
@@ -41,9 +49,16 @@ use openraft::{
     errors::{LinearizableReadError, RaftError},
 };
 use parking_lot::Mutex;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::{
+    sync::watch,
+    time::{Instant, MissedTickBehavior},
+};
 
-use super::{core::RaftNodeState, settings::RaftSettings, types::Raft};
+use super::{
+    core::RaftNodeState,
+    settings::RaftSettings,
+    types::{Raft, RaftId, Vote},
+};
 
 /// The period in which this node may serve reads without contacting a quorum.
 #[derive(Debug, Default)]
@@ -51,6 +66,39 @@ pub(crate) struct ReadLease {
     state: Mutex<LeaseState>,
     /// Locked while a round runs.
     last_round: tokio::sync::Mutex<LastRound>,
+    heartbeats: watch::Sender<AcceptedHeartbeats>,
+}
+
+/// For each peer, the term and send time of the latest heartbeat that it accepted.
+#[derive(Debug, Default)]
+struct AcceptedHeartbeats(HashMap<RaftId, (u64, u64)>);
+
+impl AcceptedHeartbeats {
+    fn record(&mut self, peer: RaftId, term: u64, sent_ns: u64) {
+        let latest = self.0.entry(peer).or_default();
+        *latest = (*latest).max((term, sent_ns));
+    }
+
+    /// Whether a majority of each voter set has accepted a heartbeat that `leader` sent in `term`
+    /// at or after `since_ns`. There are two sets during a membership change.
+    fn has_quorum(
+        &self,
+        voter_sets: &[BTreeSet<RaftId>],
+        leader: RaftId,
+        term: u64,
+        since_ns: u64,
+    ) -> bool {
+        let has_accepted = |id: &&RaftId| {
+            **id == leader
+                || self
+                    .0
+                    .get(id)
+                    .is_some_and(|(of_term, sent_ns)| *of_term == term && *sent_ns >= since_ns)
+        };
+        voter_sets
+            .iter()
+            .all(|voters| voters.iter().filter(has_accepted).count() > voters.len() / 2)
+    }
 }
 
 /// Times are on the clock of [`boot_now_ns`].
@@ -95,7 +143,7 @@ impl ReadLease {
         let mut last = self.last_round.lock().await;
         if last.start_ns < requested_ns {
             let start_ns = boot_now_ns();
-            let result = quorum_round(core).await;
+            let result = quorum_round(core, start_ns).await;
             if let Ok((term, leader_lease)) = result {
                 let mut state = self.state.lock();
                 state.term = term;
@@ -107,6 +155,13 @@ impl ReadLease {
             };
         }
         last.error.clone().map_or(Ok(()), Err)
+    }
+
+    /// Records that `peer` accepted a heartbeat of `term` that was sent at `sent_ns`, on the clock
+    /// of [`boot_now_ns`].
+    pub(super) fn record_heartbeat(&self, peer: RaftId, term: u64, sent_ns: u64) {
+        self.heartbeats
+            .send_modify(|heartbeats| heartbeats.record(peer, term, sent_ns));
     }
 
     /// Revokes the lease for the rest of `term`.
@@ -122,7 +177,7 @@ fn nanos(duration: Duration) -> u64 {
 
 /// Confirms the leadership with a quorum. Returns the term and the shortest leader lease of any
 /// voter.
-async fn quorum_round(core: &RaftNodeState) -> Result<(u64, Duration), RpcError> {
+async fn quorum_round(core: &RaftNodeState, start_ns: u64) -> Result<(u64, Duration), RpcError> {
     let (Some(raft), Some((vote, membership))) = (core.raft.get(), core.leading()) else {
         return Err(core.not_leader());
     };
@@ -136,7 +191,7 @@ async fn quorum_round(core: &RaftNodeState) -> Result<(u64, Duration), RpcError>
         return Ok((vote.leader_id.term, own_lease));
     }
     core.check_disk()?;
-    tokio::time::timeout(own_lease, read_index(core, raft))
+    tokio::time::timeout(own_lease, confirm(core, raft, vote, start_ns))
         .await
         .map_err(|_| no_quorum())??;
     // Read the membership again: the quorum may belong to one that took effect during the round.
@@ -150,20 +205,38 @@ async fn quorum_round(core: &RaftNodeState) -> Result<(u64, Duration), RpcError>
     Ok((vote.leader_id.term, shortest))
 }
 
-/// Sends heartbeats until a quorum has acknowledged one.
-async fn read_index(core: &RaftNodeState, raft: &Raft) -> Result<(), RpcError> {
-    let mut confirmed = std::pin::pin!(raft.get_read_linearizer(ReadPolicy::ReadIndex));
+/// Sends heartbeats until a quorum has accepted one that was sent at or after `start_ns`.
+async fn confirm(
+    core: &RaftNodeState,
+    raft: &Raft,
+    vote: Vote,
+    start_ns: u64,
+) -> Result<(), RpcError> {
+    let mut confirmed = std::pin::pin!(async {
+        match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+            Ok(_) => {}
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
+                return Err(core.not_leader());
+            }
+            Err(_) => return Err(no_quorum()),
+        }
+        let me = core.settings.me.raft_id;
+        let membership = core.membership();
+        let voter_sets = membership.membership().get_joint_config();
+        let mut heartbeats = core.lease.heartbeats.subscribe();
+        heartbeats
+            .wait_for(|accepted| accepted.has_quorum(voter_sets, me, vote.leader_id.term, start_ns))
+            .await
+            .map(drop)
+            .map_err(|_| no_quorum())
+    });
     // Not every heartbeat interval: with a long round trip, the next round would queue behind the
     // retransmission.
     let settings = &core.settings;
     let retransmit = (settings.heartbeat_interval * 3).min(settings.rpc_timeout());
     loop {
         match tokio::time::timeout(retransmit, &mut confirmed).await {
-            Ok(Ok(_)) => return Ok(()),
-            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_)))) => {
-                return Err(core.not_leader());
-            }
-            Ok(Err(_)) => return Err(no_quorum()),
+            Ok(result) => return result,
             Err(_) => drop(raft.trigger().heartbeat().await),
         }
     }
@@ -217,5 +290,35 @@ pub(crate) async fn run(core: Arc<RaftNodeState>) {
         let confirmed = core.lease.was_confirmed_within(grace);
         core.confirmed
             .send_if_modified(|was| std::mem::replace(was, confirmed) != confirmed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_heartbeats_of_this_round_and_term_form_a_quorum() {
+        let voters = [BTreeSet::from([1, 2, 3])];
+        let mut heartbeats = AcceptedHeartbeats::default();
+        heartbeats.record(2, 7, 99);
+        heartbeats.record(3, 6, 100);
+        heartbeats.record(4, 7, 100);
+        assert!(!heartbeats.has_quorum(&voters, 1, 7, 100));
+
+        heartbeats.record(2, 7, 100);
+        heartbeats.record(2, 7, 50);
+        assert!(heartbeats.has_quorum(&voters, 1, 7, 100));
+    }
+
+    #[test]
+    fn joint_membership_needs_both_majorities() {
+        let voters = [BTreeSet::from([1, 2, 3]), BTreeSet::from([3, 4, 5])];
+        let mut heartbeats = AcceptedHeartbeats::default();
+        heartbeats.record(3, 7, 100);
+        assert!(!heartbeats.has_quorum(&voters, 1, 7, 100));
+
+        heartbeats.record(4, 7, 100);
+        assert!(heartbeats.has_quorum(&voters, 1, 7, 100));
     }
 }

@@ -7,6 +7,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::ErrorCode;
+use dfs_daemon::clock::boot_now_ns;
 use dfs_fsm::decode_exact;
 use dfs_proto::status::RpcError;
 use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
@@ -120,7 +121,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        self.call(UnaryRpc::Heartbeat, &request).await
+        let sent_ns = boot_now_ns();
+        let response = self.call(UnaryRpc::Heartbeat, &request).await?;
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            let term = request.vote.leader_id.term;
+            self.core.lease.record_heartbeat(self.target, term, sent_ns);
+        }
+        Ok(response)
     }
 
     fn stream_append<'s, S>(

@@ -350,6 +350,12 @@ impl RaftService for RaftRpcService {
     async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
         let (raft, vote) = self.decode_vote(request.get_ref())?;
         let response = raft.vote(vote).await.map_err(stopped)?;
+        if response.vote_granted {
+            // A deposed leader may still hold its lease, which must end before the candidate wins.
+            self.core
+                .lease
+                .revoke(response.vote.leader_id.term.saturating_sub(1));
+        }
         Ok(Response::new(self.encode_response(&response)?))
     }
 

@@ -208,9 +208,9 @@ impl LeaderClient {
         self.endpoints.update_voters(addresses)
     }
 
-    /// Switches to the next endpoint, because the current one responds but must not be trusted.
+    /// Switches to another endpoint, because the current one responds but must not be trusted.
     pub fn rotate(&self) {
-        self.endpoints.rotate(&self.endpoints.current());
+        self.endpoints.skip_current();
     }
 
     /// Switches endpoints as [`Self::call`] does after `error`. For streaming calls, whose errors

@@ -7,7 +7,13 @@
 //! Invariant: the endpoint changes only if it has failed or another node is confirmed as leader.
 //! Concurrent failures of one endpoint cause a single rotation.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
@@ -39,6 +45,8 @@ pub(super) struct EndpointList {
     known: Mutex<Vec<Arc<str>>>,
     current: watch::Sender<CurrentEndpoint>,
     last_failure: Mutex<Option<(Arc<str>, Instant)>>,
+    /// Number of calls of [`Self::skip_current`].
+    skips: AtomicUsize,
 }
 
 impl EndpointList {
@@ -57,6 +65,7 @@ impl EndpointList {
             seeds,
             current: watch::Sender::new(current),
             last_failure: Mutex::new(None),
+            skips: AtomicUsize::new(0),
         })
     }
 
@@ -124,11 +133,23 @@ impl EndpointList {
 
     /// Switches from `failed` to the next known node. A hinted address that is not among the known
     /// nodes is forgotten.
-    pub(super) fn rotate(&self, failed: &CurrentEndpoint) {
+    fn rotate(&self, failed: &CurrentEndpoint) {
         let known = self.known();
         let position = known.iter().position(|address| *address == failed.address);
         let next = position.map_or(0, |position| (position + 1) % known.len());
         self.switch(failed, known[next].clone());
+    }
+
+    /// Switches to the known nodes in turn. Unlike [`Self::rotate`], this reaches every node even if
+    /// the next one keeps redirecting to the current one.
+    pub(super) fn skip_current(&self) {
+        let current = self.current();
+        let mut others = self.known();
+        others.retain(|address| *address != current.address);
+        if !others.is_empty() {
+            let next = self.skips.fetch_add(1, Ordering::Relaxed) % others.len();
+            self.switch(&current, others[next].clone());
+        }
     }
 
     /// Switches to `address`, unless another call has already switched away from `from`.
@@ -208,6 +229,16 @@ mod tests {
             EndpointList::new(&["nonsense".to_owned()]),
             Err(EndpointError::Malformed(_))
         ));
+    }
+
+    #[test]
+    fn skipping_escapes_a_redirect_loop() {
+        let endpoints = endpoints();
+        endpoints.skip_current();
+        assert_eq!(&*endpoints.current().address, "b:1");
+        fail_current(&endpoints, &not_leader("a:1"));
+        endpoints.skip_current();
+        assert_eq!(&*endpoints.current().address, "c:1");
     }
 
     #[test]

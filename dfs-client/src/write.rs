@@ -219,7 +219,8 @@ impl FileWriter {
                 usize::try_from(inner.chunk_size - offset_in_chunk).expect("chunks are small");
             let (piece, remainder) = rest.split_at(rest.len().min(space_in_chunk));
             let offset_in_chunk = usize::try_from(offset_in_chunk).expect("chunks are small");
-            inner.fill(&mut state, index, offset_in_chunk, piece)
+            inner
+                .fill(&mut state, index, offset_in_chunk, piece)
                 .await
                 .map_err(|error| inner.fail(error))?;
             at += piece.len() as u64;
@@ -252,7 +253,8 @@ impl FileWriter {
             return Ok(());
         }
         inner.dirty.store(true, Ordering::Release);
-        inner.cut(&mut state, size)
+        inner
+            .cut(&mut state, size)
             .await
             .map_err(|error| inner.fail(error))
     }
@@ -459,9 +461,11 @@ impl FileWriter {
     /// `NoWriteLease`. A new file that was never committed disappears.
     pub async fn abort(&self) {
         let mut state = self.inner.state.lock().await;
-        self.inner.poison_error.get_or_init(|| Error::WriterAborted {
-            ino: self.inner.ino,
-        });
+        self.inner
+            .poison_error
+            .get_or_init(|| Error::WriterAborted {
+                ino: self.inner.ino,
+            });
         self.inner.dirty.store(false, Ordering::Release);
         state.slots = SlotMap::default();
         self.inner.release_lease(&mut state);
@@ -495,7 +499,9 @@ impl WriterInner {
             self.poison_error
                 .get_or_init(|| Error::WritesLost { ino: self.ino });
         }
-        self.poison_error.get().map_or(Ok(()), |error| Err(error.clone()))
+        self.poison_error
+            .get()
+            .map_or(Ok(()), |error| Err(error.clone()))
     }
 
     /// Poisons the writer, keeping the first error.

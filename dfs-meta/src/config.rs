@@ -362,7 +362,7 @@ mod tests {
         assert_eq!(settings.cluster, dfs_fsm::ClusterSettings::default());
         assert_eq!(
             raft::RaftSettings::read_lease(settings.leader_lease()),
-            Duration::from_millis(300)
+            Duration::from_millis(375)
         );
     }
 

@@ -72,7 +72,10 @@ impl BufferPool {
 impl ReadBuffer {
     /// Returns the content for writing.
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
-        &mut self.bytes.as_mut().expect("the buffer is present until drop")[..self.length]
+        &mut self
+            .bytes
+            .as_mut()
+            .expect("the buffer is present until drop")[..self.length]
     }
 
     /// Converts the buffer to [`Bytes`]. It returns to the pool when the last reference is dropped.
@@ -84,7 +87,10 @@ impl ReadBuffer {
 
 impl AsRef<[u8]> for ReadBuffer {
     fn as_ref(&self) -> &[u8] {
-        &self.bytes.as_ref().expect("the buffer is present until drop")[..self.length]
+        &self
+            .bytes
+            .as_ref()
+            .expect("the buffer is present until drop")[..self.length]
     }
 }
 

@@ -196,8 +196,14 @@ impl WriterInner {
         for (index, slot) in state.slots.differences() {
             if let Slot::Open(open) = slot {
                 let data = open.buffer.bytes();
-                let chunk =
-                    upload::store(self.shared(), pending, index, &self.upload_attempt_seq, &data).await?;
+                let chunk = upload::store(
+                    self.shared(),
+                    pending,
+                    index,
+                    &self.upload_attempt_seq,
+                    &data,
+                )
+                .await?;
                 copies.insert(
                     index,
                     Slot::Stored(Box::new(StoredChunk {

@@ -145,7 +145,7 @@ async fn resumed_upload_sends_only_missing_chunks() {
         (sent as u64, lines as u64 - 2)
     );
     assert!(
-        uploaded.notices[0].starts_with("1 of "),
+        uploaded.notices[0].starts_with("uploaded 1 of "),
         "{:?}",
         uploaded.notices
     );

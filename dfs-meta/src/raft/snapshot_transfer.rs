@@ -188,8 +188,8 @@ impl SnapshotReceiver {
     /// The whole file is decoded here, because it may come from a newer version and a failure
     /// during installation would stop the node. It is also renamed to its final name here: openraft
     /// purges the log while the snapshot is still being installed, and a node that crashed in
-    /// between would have neither the log nor the snapshot. The rename is safe for any sender, because a snapshot contains
-    /// only committed entries.
+    /// between would have neither the log nor the snapshot. The rename is safe for any sender,
+    /// because a snapshot contains only committed entries.
     pub(crate) async fn receive(
         &self,
         header: TransferHeader,

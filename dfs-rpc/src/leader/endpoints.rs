@@ -140,8 +140,8 @@ impl EndpointList {
         self.switch(failed, known[next].clone());
     }
 
-    /// Switches to the known nodes in turn. Unlike [`Self::rotate`], this reaches every node even if
-    /// the next one keeps redirecting to the current one.
+    /// Switches to the known nodes in turn. Unlike [`Self::rotate`], this reaches every node even
+    /// if the next one keeps redirecting to the current one.
     pub(super) fn skip_current(&self) {
         let current = self.current();
         let mut others = self.known();

@@ -102,7 +102,10 @@ struct PooledBuffer<'a> {
 
 impl PooledBuffer<'_> {
     fn bytes(&mut self) -> &mut [u8] {
-        self.buffer.as_mut().expect("the buffer is present until drop").bytes()
+        self.buffer
+            .as_mut()
+            .expect("the buffer is present until drop")
+            .bytes()
     }
 }
 

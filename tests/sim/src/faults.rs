@@ -9,7 +9,7 @@ use dfs_tests::rng::Rng;
 
 use crate::{
     cluster::{Role, SimCluster},
-    world::{RealIoGuard, DiskFault, MS, Ns, SECOND, ScheduledCrash, World},
+    world::{DiskFault, MS, Ns, RealIoGuard, SECOND, ScheduledCrash, World},
 };
 
 /// An action that ends a fault.
@@ -86,7 +86,9 @@ impl FaultInjector {
                         cluster.start(world, process_index);
                     }
                 }
-                Recovery::HealNetwork(process_index) => world.net().heal_node(world, cluster.processes[process_index].node),
+                Recovery::HealNetwork(process_index) => world
+                    .net()
+                    .heal_node(world, cluster.processes[process_index].node),
                 Recovery::ClearDiskFault(process_index) => {
                     let mut machine = world.machine(cluster.processes[process_index].node);
                     machine.disk_fault = DiskFault::None;
@@ -95,7 +97,9 @@ impl FaultInjector {
                 Recovery::ReplaceDisk(_) if end_all => {}
                 Recovery::ReplaceDisk(process_index) => {
                     self.replace_disk(world, cluster, process_index);
-                    world.net().heal_node(world, cluster.processes[process_index].node);
+                    world
+                        .net()
+                        .heal_node(world, cluster.processes[process_index].node);
                 }
             }
         }
@@ -103,7 +107,10 @@ impl FaultInjector {
             world.net().heal(world);
         }
         for process_index in 0..cluster.processes.len() {
-            if cluster.processes[process_index].probe().exit_reason.is_some()
+            if cluster.processes[process_index]
+                .probe()
+                .exit_reason
+                .is_some()
                 && world.is_up(cluster.processes[process_index].node)
             {
                 self.supervise(world, cluster, process_index);
@@ -115,7 +122,12 @@ impl FaultInjector {
     fn supervise(&mut self, world: &World, cluster: &mut SimCluster, process_index: usize) {
         world.kill(cluster.processes[process_index].node, false);
         cluster.processes[process_index].probe().exit_reason = None;
-        self.schedule_recovery(world, 500 * MS, 1500 * MS, Recovery::RestartProcess(process_index));
+        self.schedule_recovery(
+            world,
+            500 * MS,
+            1500 * MS,
+            Recovery::RestartProcess(process_index),
+        );
     }
 
     /// Either crashes a metadata node at a directory sync, or cuts its power. The crash leaves a
@@ -167,7 +179,12 @@ impl FaultInjector {
                     }
                 }
                 self.record(world, format!("{name}: slow network"));
-                self.schedule_recovery(world, SECOND, 5 * SECOND, Recovery::HealNetwork(process_index));
+                self.schedule_recovery(
+                    world,
+                    SECOND,
+                    5 * SECOND,
+                    Recovery::HealNetwork(process_index),
+                );
             }
             11 | 12 => {
                 let wakers = world.net().reset_random_connections(world, node);
@@ -266,7 +283,9 @@ impl FaultInjector {
     ) {
         *cluster.processes[process_index].probe() = crate::cluster::ProcessProbe::default();
         let lost = if power_loss {
-            world.disks().crash(&cluster.disk(process_index), &mut self.rng)
+            world
+                .disks()
+                .crash(&cluster.disk(process_index), &mut self.rng)
         } else {
             String::new()
         };
@@ -279,7 +298,12 @@ impl FaultInjector {
             world,
             format!("{}: {description}", cluster.processes[process_index].name),
         );
-        self.schedule_recovery(world, 50 * MS, 6 * SECOND, Recovery::RestartProcess(process_index));
+        self.schedule_recovery(
+            world,
+            50 * MS,
+            6 * SECOND,
+            Recovery::RestartProcess(process_index),
+        );
     }
 
     fn partition(&mut self, world: &World, cluster: &SimCluster, process_index: usize) {
@@ -292,7 +316,12 @@ impl FaultInjector {
         }
         let name = &cluster.processes[process_index].name;
         self.record(world, format!("{name}: partitioned"));
-        self.schedule_recovery(world, 200 * MS, 7 * SECOND, Recovery::HealNetwork(process_index));
+        self.schedule_recovery(
+            world,
+            200 * MS,
+            7 * SECOND,
+            Recovery::HealNetwork(process_index),
+        );
     }
 
     fn partition_one_way(&mut self, world: &World, cluster: &SimCluster, process_index: usize) {
@@ -316,7 +345,12 @@ impl FaultInjector {
                 if outward { "outward" } else { "inward" }
             ),
         );
-        self.schedule_recovery(world, 200 * MS, 7 * SECOND, Recovery::HealNetwork(process_index));
+        self.schedule_recovery(
+            world,
+            200 * MS,
+            7 * SECOND,
+            Recovery::HealNetwork(process_index),
+        );
     }
 
     fn disk_fault(&mut self, world: &World, cluster: &SimCluster, process_index: usize) {
@@ -336,7 +370,12 @@ impl FaultInjector {
         );
         drop(machine);
         self.record(world, line);
-        self.schedule_recovery(world, SECOND, 5 * SECOND, Recovery::ClearDiskFault(process_index));
+        self.schedule_recovery(
+            world,
+            SECOND,
+            5 * SECOND,
+            Recovery::ClearDiskFault(process_index),
+        );
     }
 
     fn pause_leader(&mut self, world: &World, cluster: &SimCluster) {
@@ -353,7 +392,9 @@ impl FaultInjector {
 
     /// Flips a bit in some chunks of the storage node whose data may be destroyed.
     fn corrupt_chunks(&mut self, world: &World, cluster: &SimCluster) {
-        let Some(process_index) = self.victims[0] else { return };
+        let Some(process_index) = self.victims[0] else {
+            return;
+        };
         let _bypass = RealIoGuard::new();
         let mut flipped = 0;
         for path in chunk_files(cluster.disk(process_index)) {
@@ -373,7 +414,10 @@ impl FaultInjector {
         }
         self.record(
             world,
-            format!("{}: {flipped} chunks corrupted", cluster.processes[process_index].name),
+            format!(
+                "{}: {flipped} chunks corrupted",
+                cluster.processes[process_index].name
+            ),
         );
     }
 
@@ -406,7 +450,12 @@ impl FaultInjector {
                 cluster.processes[process_index].name
             ),
         );
-        self.schedule_recovery(world, SECOND, 6 * SECOND, Recovery::ReplaceDisk(process_index));
+        self.schedule_recovery(
+            world,
+            SECOND,
+            6 * SECOND,
+            Recovery::ReplaceDisk(process_index),
+        );
     }
 
     fn replace_disk(&mut self, world: &World, cluster: &mut SimCluster, process_index: usize) {
@@ -420,7 +469,12 @@ impl FaultInjector {
                 cluster.processes[process_index].name
             ),
         );
-        self.schedule_recovery(world, SECOND, 4 * SECOND, Recovery::RestartProcess(process_index));
+        self.schedule_recovery(
+            world,
+            SECOND,
+            4 * SECOND,
+            Recovery::RestartProcess(process_index),
+        );
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
     cluster::{Role, SimCluster, SimulatedMachine, has_default_elections},
     faults::{FaultInjector, chunk_files},
     shim, workload,
-    world::{RealIoGuard, MS, Ns, SECOND, World},
+    world::{MS, Ns, RealIoGuard, SECOND, World},
 };
 
 /// A bug that is injected on purpose, to check that the simulation detects it.

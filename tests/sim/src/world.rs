@@ -204,8 +204,8 @@ impl World {
         unsafe { world.as_ref() }.map(f)
     }
 
-    /// As [`World::with`], for file operations. Does nothing while a [`RealIoGuard`] exists. During `f`,
-    /// file operations are not simulated.
+    /// As [`World::with`], for file operations. Does nothing while a [`RealIoGuard`] exists. During
+    /// `f`, file operations are not simulated.
     pub(crate) fn on_files<R>(f: impl FnOnce(&Self) -> R) -> Option<R> {
         if BYPASS.get() > 0 {
             return None;
@@ -521,7 +521,9 @@ impl World {
         let mut machine = self.machine(node);
         machine.runtime = Some(runtime);
         if self.dying.replace(false) {
-            let power_loss = machine.triggered_crash.is_some_and(|crash| crash.power_loss);
+            let power_loss = machine
+                .triggered_crash
+                .is_some_and(|crash| crash.power_loss);
             drop(machine);
             self.kill(node, power_loss);
             return;

@@ -71,13 +71,13 @@ fn assert_detected(defect: &str, first: u32) {
         |line: &str| line.contains("VIOLATION: ") && !line.contains("VIOLATION: panic");
     let batch = |from: u32| {
         let output = sim(&["4", "--from", &from.to_string(), "--defect", defect]);
-        let assert_detected = text(&output).lines().any(is_violation);
+        let is_detected = text(&output).lines().any(is_violation);
         assert_eq!(
             output.status.code(),
-            Some(if assert_detected { 3 } else { 0 }),
+            Some(if is_detected { 3 } else { 0 }),
             "{output:?}"
         );
-        assert_detected
+        is_detected
     };
     assert!(
         (first..first + 400).step_by(4).any(batch),

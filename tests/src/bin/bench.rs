@@ -119,7 +119,10 @@ fn cpu_ticks_by_process(names: &[String]) -> HashMap<(OsString, u64), u64> {
 fn cpu_since(names: &[String], before: &HashMap<(OsString, u64), u64>) -> f64 {
     let ticks_spent =
         |(process, now): (_, u64)| now - before.get(&process).copied().unwrap_or(0).min(now);
-    let ticks: u64 = cpu_ticks_by_process(names).into_iter().map(ticks_spent).sum();
+    let ticks: u64 = cpu_ticks_by_process(names)
+        .into_iter()
+        .map(ticks_spent)
+        .sum();
     // USER_HZ is 100 on every Linux that dfs supports.
     #[expect(
         clippy::cast_precision_loss,
@@ -407,7 +410,8 @@ fn row(label: &str, unit: &str, field: &str, subject: &SystemResults, others: &[
     let test = label
         .rsplit_once("daemons, ")
         .map_or(label, |(_, test)| test);
-    let value = |results: &SystemResults| results.1.get(test).and_then(|value| value[field].as_f64());
+    let value =
+        |results: &SystemResults| results.1.get(test).and_then(|value| value[field].as_f64());
     let number = |measurement: Option<f64>| match measurement {
         Some(measurement) if measurement >= 100.0 => format!("{measurement:.0}"),
         Some(measurement) if measurement > 0.0 => format!("{measurement:.2}"),
@@ -425,5 +429,9 @@ fn row(label: &str, unit: &str, field: &str, subject: &SystemResults, others: &[
             format!(" {} | {} |", number(other_value), number(ratio))
         })
         .collect();
-    println!("| {label} | {unit} | {} |{}", number(subject_value), cells.concat());
+    println!(
+        "| {label} | {unit} | {} |{}",
+        number(subject_value),
+        cells.concat()
+    );
 }

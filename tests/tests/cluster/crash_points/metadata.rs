@@ -127,7 +127,8 @@ fn vote_survives_crash_before_response() -> Result<()> {
         fixture.cluster.arm(&voter, "vote-saved")?;
         // An unrelated election may already have triggered the crash point.
         wait::until("all members have the complete log", || {
-            fixture.cluster.node(&voter).ended().is_some() || all_members_caught_up(&fixture.cluster)
+            fixture.cluster.node(&voter).ended().is_some()
+                || all_members_caught_up(&fixture.cluster)
         })?;
         let leader = fixture.cluster.leader()?;
         fixture.cluster.kill(&leader)?;
@@ -227,14 +228,16 @@ fn membership_change_completes_or_rolls_back() -> Result<()> {
                 .dfsctl(&["meta", "transfer-leader", "meta-4"])
                 .is_err()
     })?;
-    fixture.cluster
+    fixture
+        .cluster
         .await_crash("meta-4", "leader-transfer-received")?;
     fixture.write_many(2)?;
     // The node dies after it was removed, but before it records this. It must detect its removal
     // again after the restart.
     fixture.cluster.arm("meta-4", "removal-received")?;
     wait::until("meta-4 is removed", || {
-        fixture.cluster
+        fixture
+            .cluster
             .dfsctl(&["meta", "remove", "meta-4"])
             .is_ok_and(|output| output.code == 0)
     })?;

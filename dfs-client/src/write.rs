@@ -167,7 +167,7 @@ impl FileWriter {
         };
         let inner = Arc::new(inner);
         inner.shared.writers.add(&inner);
-        Self { inner: inner }
+        Self { inner }
     }
 
     /// Inode of the file.

@@ -5,10 +5,10 @@
 //! new field needs a new variant.
 //!
 //! All metadata nodes must derive the same state from the same log, also during a rolling upgrade.
-//! Behaviour therefore depends on the cluster's **feature version**, [`State::version`], never on
-//! the software release. The leader raises the feature version once every member supports the
-//! higher one. A release that changes any of the following increments [`FEATURE_VERSION_MAX`] and
-//! keeps the old behaviour until the new version is active:
+//! Behaviour therefore depends on the cluster's **feature version**,
+//! [`MetaState::feature_version`], never on the software release. The leader raises the feature
+//! version once every member supports the higher one. A release that changes any of the following
+//! increments [`FEATURE_VERSION_MAX`] and keeps the old behaviour until the new version is active:
 //!
 //! - the effects of commands, including their errors and events;
 //! - the limits that commands enforce, such as [`EVENTS_MAX`](crate::EVENTS_MAX);
@@ -17,7 +17,7 @@
 //!
 //! The `recorded` test detects most accidental changes.
 //!
-//! [`State::version`]: crate::State::rules
+//! [`MetaState::feature_version`]: crate::MetaState::feature_version
 
 use dfs_common::{
     Attr, ChunkId, ClusterId, FileId, FileKind, InodeId, NodeId, SessionId, SetAttr, Uuid,
@@ -284,7 +284,7 @@ pub enum Command {
         change: RebalanceChange,
     },
     /// Continues the reclassification after a node state change or a `SetReplication`. The leader
-    /// proposes it until [`State::is_recounting`](crate::State::is_recounting) returns false.
+    /// proposes it until [`crate::MetaState::is_reclassifying`] returns false.
     Reclassify,
     /// Marks the start of a backup. All current versions go to the trash when they are replaced,
     /// even short-lived ones, so that a restored namespace finds its chunks.

@@ -8,7 +8,7 @@
 //!
 //! Reading `/proc` can block: execve(2) closes FD_CLOEXEC descriptors while holding a lock that
 //! some of these files need, and waits for the FLUSH reply. Reads therefore run on helper threads
-//! with a timeout ([`query`]).
+//! with a timeout (`query`).
 
 use std::{
     fs, io,

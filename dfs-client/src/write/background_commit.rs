@@ -52,7 +52,7 @@ impl CommitBackoff {
 }
 
 impl WriterInner {
-    /// See [`super::Writer::background_commit`] and [`super::Writer::save_last`].
+    /// See [`super::FileWriter::background_commit`] and `commit_before_takeover`.
     pub(super) async fn background_commit(
         &self,
         trigger: CommitTrigger,

@@ -22,14 +22,23 @@ enum Recovery {
     ReplaceDisk(usize),
 }
 
+/// The kinds of fault that a run injects.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum FaultMix {
+    All,
+    /// Only faults that lose unsynced directory entries on metadata nodes.
+    LostDirEntries,
+    /// Only faults that lose responses to storage nodes, without a failover.
+    LostResponses,
+}
+
 /// The faults of a run.
 pub(crate) struct FaultInjector {
     rng: Rng,
     recoveries: Vec<(Ns, Recovery)>,
     /// The storage node and the metadata node whose data may be destroyed.
     victims: [Option<usize>; 2],
-    /// Inject only faults that lose unsynced directory entries, and only on metadata nodes.
-    pub(crate) dir_entries_only: bool,
+    pub(crate) mix: FaultMix,
     pub(crate) log: Vec<String>,
 }
 
@@ -45,7 +54,7 @@ impl FaultInjector {
             rng,
             recoveries: Vec::new(),
             victims,
-            dir_entries_only: false,
+            mix: FaultMix::All,
             log: Vec::new(),
         }
     }
@@ -153,9 +162,36 @@ impl FaultInjector {
 
     /// Injects a random fault.
     pub(crate) fn inject(&mut self, world: &World, cluster: &mut SimCluster) {
-        if self.dir_entries_only {
-            return self.inject_dir_entry_fault(world, cluster);
+        match self.mix {
+            FaultMix::All => self.inject_any_fault(world, cluster),
+            FaultMix::LostDirEntries => self.inject_dir_entry_fault(world, cluster),
+            FaultMix::LostResponses => self.lose_responses(world, cluster),
         }
+    }
+
+    /// Resets connections of the storage nodes while responses from the metadata nodes are in
+    /// flight, and sometimes isolates one node so that there are chunks to repair.
+    fn lose_responses(&mut self, world: &World, cluster: &SimCluster) {
+        let storage_nodes = cluster.with_role(Role::Storage);
+        for storage in &storage_nodes {
+            let node = cluster.processes[*storage].node;
+            for meta in cluster.with_role(Role::Meta) {
+                world
+                    .net()
+                    .slow_down(cluster.processes[meta].node, node, 300 * MS);
+            }
+            let wakers = world.net().reset_random_connections(world, node);
+            wakers.into_iter().for_each(std::task::Waker::wake);
+        }
+        self.record(world, "storage nodes: connections break".to_owned());
+        if self.rng.once_in(3) {
+            let isolated = *self.rng.pick(&storage_nodes);
+            self.partition_from_peers(world, cluster, isolated);
+            self.schedule_recovery(world, SECOND, 2 * SECOND, Recovery::HealNetwork(isolated));
+        }
+    }
+
+    fn inject_any_fault(&mut self, world: &World, cluster: &mut SimCluster) {
         let process_index = self.rng.below(cluster.processes.len() as u64) as usize;
         let node = cluster.processes[process_index].node;
         let name = cluster.processes[process_index].name.clone();
@@ -434,8 +470,20 @@ impl FaultInjector {
         if role != Role::Storage || !world.is_up(node) || self.rng.once_in(4) {
             return self.replace_disk(world, cluster, process_index);
         }
+        self.partition_from_peers(world, cluster, process_index);
+        self.schedule_recovery(
+            world,
+            SECOND,
+            6 * SECOND,
+            Recovery::ReplaceDisk(process_index),
+        );
+    }
+
+    /// Partitions a storage node from the other storage nodes.
+    fn partition_from_peers(&mut self, world: &World, cluster: &SimCluster, process_index: usize) {
+        let node = cluster.processes[process_index].node;
         for other in cluster
-            .with_role(role)
+            .with_role(Role::Storage)
             .into_iter()
             .filter(|other| *other != process_index)
         {
@@ -449,12 +497,6 @@ impl FaultInjector {
                 "{}: partitioned from the other storage nodes",
                 cluster.processes[process_index].name
             ),
-        );
-        self.schedule_recovery(
-            world,
-            SECOND,
-            6 * SECOND,
-            Recovery::ReplaceDisk(process_index),
         );
     }
 

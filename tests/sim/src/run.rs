@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use crate::{
     cluster::{Role, SimCluster, SimulatedMachine, has_default_elections},
-    faults::{FaultInjector, chunk_files},
+    faults::{FaultInjector, FaultMix, chunk_files},
     shim, workload,
     world::{MS, Ns, RealIoGuard, SECOND, World},
 };
@@ -212,9 +212,12 @@ impl Run {
         let (settings, seed) = (settings.clone(), settings.seed);
         let cluster = SimCluster::new(world, seed, root, [3, 4, 3], settings.defect);
         let mut faults = FaultInjector::new(seed, &cluster);
-        // This defect shows only after three specific faults in a row, which would be rare among
-        // all the others.
-        faults.dir_entries_only = settings.defect == Some(Defect::NamesNotSynced);
+        // These defects show only after specific faults, which would be rare among all the others.
+        faults.mix = match settings.defect {
+            Some(Defect::NamesNotSynced) => FaultMix::LostDirEntries,
+            Some(Defect::JobsNotLeased) => FaultMix::LostResponses,
+            _ => FaultMix::All,
+        };
         let run = Self {
             cluster,
             faults,

@@ -112,7 +112,7 @@ fn detects_stale_reads_after_lease_expiry() {
 
 #[test]
 fn detects_stuck_repair() {
-    assert_detected("jobs-not-leased", 17);
+    assert_detected("jobs-not-leased", 1);
 }
 
 #[test]

@@ -375,12 +375,16 @@ fn status_shows_leader_and_chunks() -> Result<()> {
     for zero in ["under_replicated", "endangered", "missing"] {
         ensure!(chunks[zero] == 0, "{chunks}");
     }
-    for verb in ["nodes", "df", "status"] {
+    for command in [&["node", "list"][..], &["df"], &["status"]] {
         ensure!(
-            !cluster.dfsctl_ok(&[verb])?.is_empty(),
-            "{verb} prints nothing"
+            !cluster.dfsctl_ok(command)?.is_empty(),
+            "{command:?} prints nothing"
         );
-        json(&run_expecting_code(&cluster, 0, &[verb, "--json"])?)?;
+        json(&run_expecting_code(
+            &cluster,
+            0,
+            &[command, &["--json"]].concat(),
+        )?)?;
     }
     for args in [
         &["ls", "/", "--json"][..],

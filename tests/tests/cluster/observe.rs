@@ -213,7 +213,8 @@ fn orphans_of_killed_writer_show_in_status() -> Result<()> {
         // A slow upload may have been repeated, and the size of footers is only estimated.
         let replicas = cluster.count_chunk_files().unwrap_or(0);
         let is_near = |bytes: u64| bytes.abs_diff((replicas * CHUNK) as u64) < 1 << 20;
-        replicas >= 9
+        // A primary deletes its replica if the client died before the acknowledgement.
+        replicas >= 6
             && reclaimable["orphan_replicas"] == replicas
             && reclaimable["uncommitted_bytes"]
                 .as_u64()

@@ -16,6 +16,7 @@ use crate::{
         wait,
     },
     help::{HelpArgs, examples},
+    path::PathChange,
 };
 
 /// Manage a dfs cluster and its files
@@ -235,6 +236,27 @@ pub enum Command {
 }
 
 impl Command {
+    /// The path arguments that the command modifies.
+    pub(crate) fn changed_paths(&self) -> Vec<(&OsString, PathChange)> {
+        use PathChange::{Remove, Write};
+        match self {
+            Self::Upload(args) => vec![(&args.name, Write)],
+            Self::Delete(args) => args.name.iter().map(|path| (path, Remove)).collect(),
+            Self::Mkdir(args) => args.paths.iter().map(|path| (path, Write)).collect(),
+            Self::Rm(args) => args.paths.iter().map(|path| (path, Remove)).collect(),
+            Self::Mv(args) => vec![(&args.source, Remove), (&args.destination, Write)],
+            Self::Clone(args) => vec![(&args.destination, Write)],
+            Self::Trash(args) => match &args.command {
+                TrashCommand::Restore(args) => {
+                    vec![(args.to.as_ref().unwrap_or(&args.what), Write)]
+                }
+                TrashCommand::Empty(args) => args.path.iter().map(|path| (path, Write)).collect(),
+                TrashCommand::List(_) | TrashCommand::Retention(_) => vec![],
+            },
+            _ => vec![],
+        }
+    }
+
     /// The arguments that are cluster paths or path prefixes. Chunk ids and file ids are omitted.
     pub(crate) fn paths_mut(&mut self) -> Vec<&mut OsString> {
         match self {

@@ -32,7 +32,7 @@ use crate::{
 /// An error for the user, with the exit code of the process.
 pub fn run(mut cli: Cli) -> Result<(), CliError> {
     context::init_logging(&cli.global)?;
-    let context = Context::new(cli.global, cli.command.paths_mut())?;
+    let context = Context::new(cli.global, &mut cli.command)?;
     match cli.command {
         Command::Upload(args) => transfer::upload(&context, &args),
         Command::Download(args) => transfer::download(&context, &args),

@@ -1,12 +1,7 @@
 //! What every command needs: options, a runtime, and a connection that is closed even if the user
 //! interrupts.
 
-use std::{
-    ffi::{CStr, OsString},
-    mem::MaybeUninit,
-    pin::Pin,
-    time::Duration,
-};
+use std::{ffi::CStr, mem::MaybeUninit, pin::Pin, time::Duration};
 
 use dfs_client::{Client, Options};
 use dfs_common::ErrorCode;
@@ -14,7 +9,7 @@ use dfs_daemon::logging::{self, LogOutput};
 use tokio::runtime::Runtime;
 
 use crate::{
-    cli::GlobalArgs,
+    cli::{Command, GlobalArgs},
     error::CliError,
     format::escape,
     output::Output,
@@ -37,15 +32,19 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Creates the context and translates the `paths` that are below a dfs mount to cluster paths.
-    /// If no metadata address was given, takes the addresses of the mount that contains the first
-    /// such path, or else the working directory.
+    /// Creates the context and translates the paths of `command` below a dfs mount to cluster
+    /// paths. If no metadata address was given, takes the addresses of the mount that contains the
+    /// first such path, or else the working directory.
     ///
     /// # Errors
-    /// The threads of the runtime cannot be started.
-    pub(crate) fn new(mut global: GlobalArgs, paths: Vec<&mut OsString>) -> Result<Self, CliError> {
+    /// A path must not be modified, or the threads of the runtime cannot be started.
+    pub(crate) fn new(mut global: GlobalArgs, command: &mut Command) -> Result<Self, CliError> {
         let translator = PathTranslator::new();
-        let mut mounts: Vec<MountedCluster> = paths
+        for (path, change) in command.changed_paths() {
+            translator.check_change(path, change)?;
+        }
+        let mut mounts: Vec<MountedCluster> = command
+            .paths_mut()
             .into_iter()
             .filter_map(|path| translator.translate(path))
             .collect();

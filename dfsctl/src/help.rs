@@ -58,8 +58,9 @@ A path argument is either a path in the cluster or a local path below a dfs moun
   /data/a, data/a  Anywhere else: a path from the root of the cluster.
   //mnt/dfs/a      Two leading slashes: always a path from the root of the cluster.
 
-Mounts of a subtree and bind mounts are supported. Symbolic links are not followed, and `..` is
-allowed only at the start of a relative path. Output always shows paths in the cluster.
+Mounts of a subtree, bind mounts and symbolic links to a mount are supported. Inside a mount, links
+are not followed, and `..` is allowed only at the start of a relative path. A path on a read-only
+mount cannot be modified. Output always shows paths in the cluster.
 
 Without --meta or DFS_META_ADDRS, dfsctl connects to the cluster of the mount that contains the
 path or the working directory. A path on a mount of another cluster is rejected.";

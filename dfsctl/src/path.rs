@@ -1,7 +1,7 @@
 //! Path arguments: validation of cluster paths, and translation of local paths below a dfs mount.
 //!
-//! Translation reads only the kernel's mount table and the working directory. It never accesses a
-//! mount, so it also works while the mount hangs.
+//! Translation reads the kernel's mount table, the working directory and symbolic links outside dfs
+//! mounts. It never accesses a dfs mount, so it also works while the mount hangs.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -13,6 +13,18 @@ use dfs_common::{ErrorCode, name};
 use dfs_daemon::mount_table::{self, Mount};
 
 use crate::{error::CliError, format::escape};
+
+/// Most symbolic links that are followed in one path, as in Linux.
+const LINKS_MAX: usize = 40;
+
+/// How a command modifies the file at a path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum PathChange {
+    /// Creates or replaces it, or changes something below it.
+    Write,
+    /// Removes or renames it.
+    Remove,
+}
 
 /// The cluster behind a dfs mount.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,11 +59,7 @@ impl PathTranslator {
     /// spelling its name (`.`, or the mount point), so that it also works as a prefix.
     pub(crate) fn translate(&self, path: &mut OsString) -> Option<MountedCluster> {
         let bytes = path.as_bytes();
-        if bytes.is_empty() || bytes.starts_with(b"//") {
-            return None;
-        }
-        let local = self.absolute(Path::new(path))?;
-        let mount = self.dfs_mount_of(&local)?;
+        let (local, mount) = self.locate(path)?;
         let (cluster, subtree) = parse_source(mount);
         let below_mount = local.strip_prefix(&mount.path).ok()?;
         // `root` is the directory of the file system that a bind mount shows.
@@ -64,6 +72,81 @@ impl PathTranslator {
         }
         *path = translated.into_os_string();
         Some(cluster)
+    }
+
+    /// Rejects a change that the kernel or rm(1) would reject for the local path. Cluster paths are
+    /// always accepted.
+    ///
+    /// # Errors
+    /// The mount is read-only, or the path to remove does not name an entry of a directory in it.
+    pub(crate) fn check_change(&self, path: &OsStr, change: PathChange) -> Result<(), CliError> {
+        let Some((_, mount)) = self.locate(path) else {
+            return Ok(());
+        };
+        let shown = escape(path.as_bytes());
+        if mount.options.split(',').any(|option| option == "ro") {
+            let mount_point = mount.path.display();
+            let message = format!("cannot modify {shown}: {mount_point} is mounted read-only");
+            return Err(
+                CliError::usage(message).hint("use a writable mount or the path in the cluster")
+            );
+        }
+        if change == PathChange::Write {
+            return Ok(());
+        }
+        let last_name = path
+            .as_bytes()
+            .rsplit(|byte| *byte == b'/')
+            .find(|name| !name.is_empty());
+        let parent_mount = Path::new(path)
+            .parent()
+            .and_then(|parent| self.dfs_mount_of(&self.resolve(parent)?));
+        if matches!(last_name, Some(b"." | b"..")) || parent_mount != Some(mount) {
+            let message = format!(
+                "cannot remove or rename {shown}: it is `.`, `..`, a mount point or a link to a mount"
+            );
+            return Err(CliError::usage(message).hint("use the path in the cluster"));
+        }
+        Ok(())
+    }
+
+    /// The absolute local path for `path` and the dfs mount that contains it, if there is one.
+    fn locate(&self, path: &OsStr) -> Option<(PathBuf, &Mount)> {
+        if path.is_empty() || path.as_bytes().starts_with(b"//") {
+            return None;
+        }
+        let local = self.resolve(Path::new(path))?;
+        let mount = self.dfs_mount_of(&local)?;
+        Some((local, mount))
+    }
+
+    /// Makes `path` absolute, and follows symbolic links until the path enters a dfs mount.
+    fn resolve(&self, path: &Path) -> Option<PathBuf> {
+        let mut path = self.absolute(path)?;
+        'restart: for _ in 0..LINKS_MAX {
+            let mut prefix = PathBuf::new();
+            let mut components = path.components();
+            while let Some(component) = components.next() {
+                if component == Component::ParentDir {
+                    prefix.pop();
+                } else {
+                    prefix.push(component);
+                }
+                if self.dfs_mount_of(&prefix).is_some() {
+                    prefix.extend(components);
+                    return Some(prefix);
+                }
+                if let Ok(target) = std::fs::read_link(&prefix) {
+                    prefix.pop();
+                    prefix.push(target);
+                    prefix.extend(components);
+                    path = prefix;
+                    continue 'restart;
+                }
+            }
+            return Some(prefix);
+        }
+        None
     }
 
     /// The cluster whose mount contains the working directory.
@@ -172,7 +255,7 @@ mod tests {
 1 0 8:1 / / rw - ext4 /dev/sda1 rw
 2 1 0:50 / /mnt/dfs rw - fuse.dfs a:1,b:2 rw
 3 1 0:51 / /mnt/sub rw - fuse.dfs c:3:/data/set rw
-4 1 0:51 /deep /srv/bind rw - fuse.dfs c:3:/data/set rw
+4 1 0:51 /deep /srv/bind rw - fuse.dfs c:3:/data/set ro,user_id=0
 5 2 0:52 / /mnt/dfs/tmp rw - tmpfs tmpfs rw
 6 1 0:53 / /old/dfs rw - fuse.dfs a:1 rw
 7 1 0:54 / /old rw - tmpfs tmpfs rw
@@ -204,6 +287,57 @@ mod tests {
             let mut path = OsString::from(argument);
             assert!(translator(working_dir).translate(&mut path).is_some());
             assert_eq!(path, expected, "{argument} in {working_dir}");
+        }
+    }
+
+    #[test]
+    fn links_to_a_mount_are_followed() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink("/mnt/dfs/a", &link).expect("the link is created");
+        std::os::unix::fs::symlink("loop", dir.path().join("loop")).expect("the link is created");
+        let translator = translator("/");
+
+        let mut path = link.join("f").into_os_string();
+        assert!(translator.translate(&mut path).is_some());
+        assert_eq!(path, "/a/f");
+        assert_eq!(
+            translator.translate(&mut dir.path().join("loop/f").into()),
+            None
+        );
+        assert!(
+            translator
+                .check_change(link.as_os_str(), PathChange::Remove)
+                .is_err()
+        );
+        assert_eq!(
+            translator.check_change(link.join("f").as_os_str(), PathChange::Remove),
+            Ok(())
+        );
+    }
+
+    #[test]
+    fn unsafe_changes_are_rejected() {
+        use PathChange::{Remove, Write};
+        for (argument, change, is_accepted) in [
+            ("f", Remove, true),
+            ("../f/", Remove, true),
+            (".", Write, true),
+            ("/mnt/sub", Write, true),
+            ("/data/set", Remove, true),
+            (".", Remove, false),
+            ("../", Remove, false),
+            ("f/.", Remove, false),
+            ("/mnt/sub/", Remove, false),
+            ("/srv/bind/f", Write, false),
+            ("/srv/bind/f", Remove, false),
+        ] {
+            let result = translator("/mnt/dfs/a/b").check_change(argument.as_ref(), change);
+            assert_eq!(
+                result.is_ok(),
+                is_accepted,
+                "{change:?} {argument}: {result:?}"
+            );
         }
     }
 

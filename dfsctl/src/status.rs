@@ -305,6 +305,8 @@ impl ClusterStatus {
             .iter()
             .filter(|(voter, member)| *voter && member.reachable)
             .count();
+        let mut nodes: Vec<_> = wire.nodes.into_iter().map(StorageNodeStatus::new).collect();
+        nodes.sort_by(|a, b| a.name.cmp(&b.name));
         let mut status = Self {
             healthy: matches!(
                 health.level(),
@@ -322,7 +324,7 @@ impl ClusterStatus {
                 quorum: reachable * 2 > voters,
                 members: members.into_iter().map(|(_, member)| member).collect(),
             },
-            nodes: wire.nodes.into_iter().map(StorageNodeStatus::new).collect(),
+            nodes,
             chunks: Some(ChunkCounts {
                 total: chunks.total,
                 full: chunks.full,
@@ -563,7 +565,7 @@ impl ClusterStatus {
             .iter()
             .filter(|member| member.reachable)
             .count();
-        let leader = self.meta.leader.as_deref().unwrap_or("none");
+        let leader = self.meta.leader.as_deref().unwrap_or("no node");
         let mut details = vec![(
             "metadata",
             format!(

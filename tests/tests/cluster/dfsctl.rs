@@ -530,6 +530,18 @@ fn paths_below_a_mount_point_are_accepted() -> Result<()> {
 }
 
 #[test]
+fn path_on_a_read_only_mount_is_not_modified() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    cluster.dfsctl_ok(&["mkdir", "/d"])?;
+    let mount = cluster.mount_with("ro")?;
+    let path = mount.join("d").display().to_string();
+    let rejected = run_expecting_code(&cluster, 2, &["rm", "-r", &path])?;
+    ensure!(rejected.stderr.contains("read-only"), "{rejected:?}");
+    ensure!(cluster.dfsctl_ok(&["ls", "/"])? == "d/\n");
+    cluster.finish([mount])
+}
+
+#[test]
 fn path_on_a_mount_of_another_cluster_is_rejected() -> Result<()> {
     let mut mounted = Cluster::builder().start()?;
     let other = Cluster::builder().start()?;

@@ -179,7 +179,8 @@ impl ClusterDir {
             .ok()
             .and_then(|exe| exe.parent().map(Path::to_owned));
         let path = self.env_file();
-        let written = atomic_file::write_file(&path, &env_text(spec, programs.as_deref()));
+        let written =
+            atomic_file::write_file(&path, &env_text(spec, &self.dir, programs.as_deref()));
         written.map_err(|error| CliError::io(format!("cannot write {}", path.display()), &error))
     }
 
@@ -203,11 +204,13 @@ fn no_cluster(dir: &Path) -> CliError {
 
 /// Content of the environment file, in POSIX shell syntax. Sourcing it twice does not extend `PATH`
 /// twice.
-fn env_text(spec: &ClusterSpec, programs: Option<&Path>) -> Vec<u8> {
+fn env_text(spec: &ClusterSpec, dir: &Path, programs: Option<&Path>) -> Vec<u8> {
     let quoted = |word: &str| shell_quote(word.as_ref());
     let mut text =
         OsString::from("# Written by dfsctl dev up. Use: . ./env\nexport DFS_META_ADDRS=");
     text.push(quoted(&spec.meta_addresses().join(",")));
+    text.push("\nexport DFS_DEV_DIR=");
+    text.push(shell_quote(dir.as_os_str()));
     match &spec.mount {
         Some(mount) => {
             text.push("\nexport DFS_MOUNT=");
@@ -238,7 +241,7 @@ mod tests {
     fn run_with_env_file(spec: &ClusterSpec, programs: &Path, script: &str) -> String {
         let dir = tempfile::tempdir().expect("tmp");
         let file = dir.path().join("env");
-        fs::write(&file, env_text(spec, Some(programs))).expect("write");
+        fs::write(&file, env_text(spec, Path::new("/cluster"), Some(programs))).expect("write");
         let output = Command::new("/bin/sh")
             .args(["-c", &format!(". \"$1\"; . \"$1\"; {script}"), "sh"])
             .arg(&file)

@@ -67,6 +67,8 @@ step_test() {
     have ip || need_pkg ip iproute2
     have mkfs.ext4 || need_pkg mkfs.ext4 e2fsprogs
     nextest
+    # nextest does not run the examples in the API documentation.
+    cargo test --profile "$BUILD_PROFILE" --workspace --doc --locked
 }
 
 step_posix() {

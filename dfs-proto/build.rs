@@ -7,8 +7,7 @@ use std::path::Path;
 const SERIALIZED: &[(&str, &[&str])] = &[
     ("ChunkCounts", &[]),
     ("ChunkTotals", &[]),
-    ("FileReader", &["file_id"]),
-    ("FileWriter", &["file_id"]),
+    ("FileUser", &[]),
     ("MembershipProgress", &["done"]),
     (
         "MetaStatusResponse",
@@ -24,7 +23,7 @@ const SERIALIZED: &[(&str, &[&str])] = &[
     ("RepairProgress", &[]),
     ("RestoreInfo", &[]),
     ("SetReplicationResponse", &[]),
-    ("TrashEntry", &["file_id", "path", "parent", "reason"]),
+    ("TrashEntry", &["path", "parent", "reason", "mtime"]),
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

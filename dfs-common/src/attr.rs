@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{FileId, InodeId};
+use crate::{id::InodeId, time::Timestamp};
 
 /// The type of an inode.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -23,7 +23,7 @@ pub enum FileKind {
     BlockDevice,
 }
 
-/// Attributes of an inode. Times are nanoseconds since the Unix epoch, negative before it.
+/// Attributes of an inode.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attr {
     /// Inode number.
@@ -38,21 +38,26 @@ pub struct Attr {
     pub gid: u32,
     /// Size in bytes; for a symbolic link, the length of its target.
     pub size: u64,
-    /// Number of hard links; for a directory, 2 plus the number of its subdirectories.
+    /// Number of hard links; for a directory, 2 plus the number of its subdirectories. It is 0 for
+    /// an inode that has been removed.
     pub nlink: u32,
-    /// Access time in nanoseconds.
-    pub atime_ns: i64,
-    /// Modification time in nanoseconds.
-    pub mtime_ns: i64,
-    /// Change time in nanoseconds.
-    pub ctime_ns: i64,
+    /// Access time.
+    pub atime: Timestamp,
+    /// Modification time.
+    pub mtime: Timestamp,
+    /// Change time.
+    pub ctime: Timestamp,
+    /// Birth time.
+    pub btime: Timestamp,
     /// Device number of a device node.
     pub rdev: u32,
     /// Incremented by every change to the inode.
     pub generation: u64,
-    /// Committed version of a regular file; `None` before the first commit and for other inode
-    /// types.
-    pub file_id: Option<FileId>,
+    /// Incremented by every commit that changes the content of a regular file, and by nothing else.
+    /// It is 1 after the first commit, and 0 before it and for other inode types.
+    pub data_version: u64,
+    /// Bytes of a regular file that are not holes.
+    pub allocated_bytes: u64,
 }
 
 /// The new value of a timestamp.
@@ -60,31 +65,31 @@ pub struct Attr {
 pub enum SetTime {
     /// The metadata leader's clock.
     Now,
-    /// Nanoseconds since the Unix epoch.
-    At(i64),
+    /// An explicit time.
+    At(Timestamp),
     /// Like `At`, for a write that is committed after it happened. Applications have already
     /// observed the ctime of that write, so the commit must preserve it.
     Observed {
-        /// Nanoseconds since the Unix epoch.
-        at_ns: i64,
-        /// The ctime that applications have observed, in nanoseconds since the Unix epoch.
-        ctime_ns: i64,
+        /// The new value.
+        at: Timestamp,
+        /// The ctime that applications have observed.
+        ctime: Timestamp,
     },
 }
 
 impl SetTime {
-    /// Resolves to nanoseconds since the Unix epoch, given the current time `now_ns`.
+    /// Resolves to a timestamp, given the current time.
     #[must_use]
-    pub fn at(self, now_ns: i64) -> i64 {
+    pub fn at(self, now: Timestamp) -> Timestamp {
         match self {
-            Self::Now => now_ns,
-            Self::At(at_ns) | Self::Observed { at_ns, .. } => at_ns,
+            Self::Now => now,
+            Self::At(at) | Self::Observed { at, .. } => at,
         }
     }
 }
 
-/// Attributes to change; `None` leaves one unchanged. The size is not included, because a new size
-/// is a new version.
+/// Attributes to change; `None` leaves one unchanged. The size is part of the content, and changes
+/// with a [commit](crate::commit).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SetAttr {
     /// Permission bits.

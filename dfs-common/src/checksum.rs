@@ -2,7 +2,7 @@
 //!
 //! The writer computes the SHA-256 of each chunk once, and it is committed to the metadata. It is
 //! checked when a whole chunk is verified, and by readers whose processor has SHA instructions. The
-//! CRC32C of each 64 KiB block is much cheaper, so it is checked at every network hop and on every
+//! CRC32C of each 4 KiB block is much cheaper, so it is checked at every network hop and on every
 //! disk read.
 
 mod sha256;
@@ -11,9 +11,9 @@ use crc_fast::{CrcAlgorithm, Digest as CrcDigest};
 
 pub use self::sha256::{Sha256, sha256, sha256_is_fast};
 
-/// Bytes covered by one CRC32C: small enough that a random 4 KiB read is cheap, and large enough
-/// that the table of a 4 MiB chunk takes only 256 bytes.
-pub const BLOCK_BYTES: usize = 64 << 10;
+/// Bytes covered by one CRC32C, so that a 4 KiB read transfers only 4 KiB. The table adds 0.1 % to
+/// a chunk.
+pub const BLOCK_BYTES: usize = 4 << 10;
 
 /// CRC32C (Castagnoli, RFC 3720 appendix B.4) of `bytes`.
 #[must_use]
@@ -29,7 +29,7 @@ pub fn crc32c_of(parts: &[&[u8]]) -> u32 {
     u32::try_from(digest.finalize()).expect("a 32-bit CRC fits")
 }
 
-/// CRC32C of each 64 KiB block of `bytes`; the last block may be shorter.
+/// CRC32C of each 4 KiB block of `bytes`; the last block may be shorter.
 #[must_use]
 pub fn block_crcs(bytes: &[u8]) -> Vec<u32> {
     bytes.chunks(BLOCK_BYTES).map(crc32c).collect()

@@ -8,7 +8,7 @@
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error, strum::VariantArray)]
 #[repr(u32)]
 pub enum ErrorCode {
-    /// No such file, directory, version or chunk.
+    /// No such file, directory or chunk.
     #[error("not found")]
     NotFound = 1,
     /// The name already exists.
@@ -77,12 +77,9 @@ pub enum ErrorCode {
     #[error("no space left yet")]
     NoSpaceYet = 38,
 
-    /// The session has expired, and its write leases are released.
+    /// The session has expired, and its locks and name reservations are lost.
     #[error("session expired")]
     SessionExpired = 48,
-    /// The requested file version has been deleted.
-    #[error("version deleted")]
-    VersionDeleted = 49,
     /// Data does not match its checksum.
     #[error("corrupt")]
     Corrupt = 50,
@@ -104,12 +101,6 @@ pub enum ErrorCode {
     /// A bug in dfs.
     #[error("internal error")]
     Internal = 56,
-    /// An incremental commit is based on a version that is no longer the current one.
-    #[error("version conflict")]
-    VersionConflict = 57,
-    /// The write lease has been released or belongs to another session.
-    #[error("no write lease")]
-    NoWriteLease = 58,
     /// A delayed duplicate of a mutation whose response the client has already acknowledged.
     #[error("request already acknowledged")]
     AlreadyAcknowledged = 59,
@@ -160,9 +151,6 @@ impl ErrorCode {
             | Self::ReadOnly
             | Self::NotSupported
             | Self::SessionExpired
-            | Self::VersionDeleted
-            | Self::VersionConflict
-            | Self::NoWriteLease
             | Self::AlreadyAcknowledged
             | Self::NodeStateConflict
             | Self::Corrupt
@@ -194,11 +182,7 @@ impl ErrorCode {
             Self::NoSpace | Self::NoSpaceYet => libc::ENOSPC,
             Self::ReadOnly => libc::EROFS,
             Self::NotSupported => libc::EOPNOTSUPP,
-            Self::VersionDeleted
-            | Self::VersionConflict
-            | Self::NoWriteLease
-            | Self::AlreadyAcknowledged
-            | Self::NodeStateConflict => libc::ESTALE,
+            Self::AlreadyAcknowledged | Self::NodeStateConflict => libc::ESTALE,
             Self::NotLeader
             | Self::Unavailable
             | Self::Indeterminate

@@ -1,7 +1,7 @@
 //! Identifiers. Each kind has its own type, so that a chunk id cannot be passed as a file id.
 //!
-//! Identifiers are never reused: numeric ids only increase, and the others are 128 random bits or a
-//! hash of such bits.
+//! Identifiers are never reused: numeric ids only increase, and the others contain random bits or
+//! are a hash of such bits.
 
 use std::{fmt, str::FromStr};
 
@@ -96,8 +96,8 @@ bytes_id!(
     ClusterId, 16
 );
 bytes_id!(
-    /// One version of a file's content; never reused. The upper bytes leave room for a metadata
-    /// group.
+    /// Identifies the chunks that one writer uploads for one commit: the inode number (big endian)
+    /// followed by 64 random bits. Never reused.
     FileId, 16
 );
 bytes_id!(
@@ -141,34 +141,31 @@ impl ClusterId {
 }
 
 impl FileId {
-    /// A fresh random identifier.
+    /// A fresh identifier for chunks of the file `ino`.
     #[must_use]
-    pub fn random() -> Self {
-        Self(rand::random())
+    pub fn generate(ino: InodeId) -> Self {
+        let id = u128::from(ino.0) << 64 | u128::from(rand::random::<u64>());
+        Self(id.to_be_bytes())
     }
 
-    /// Derives the id of a write lease from a client's `nonce`. Hashing prevents a client from
-    /// choosing the id of another version, existing or future.
+    /// The file that the chunks were written for.
     #[must_use]
-    pub fn from_nonce(nonce: [u8; Self::LEN]) -> Self {
-        let hash = sha256(&[b"pending version".as_slice(), &nonce].concat());
-        Self(std::array::from_fn(|i| hash[i]))
-    }
-
-    /// Derives the id of the version that this write lease commits after `predecessors` earlier
-    /// commits.
-    #[must_use]
-    pub fn commit_id(self, predecessors: u64) -> Self {
-        if predecessors == 0 {
-            return self;
-        }
-        let hash = sha256(&[&self.0[..], &predecessors.to_be_bytes()].concat());
-        Self(std::array::from_fn(|i| hash[i]))
+    pub fn ino(self) -> InodeId {
+        InodeId((u128::from_be_bytes(self.0) >> 64) as u64)
     }
 }
 
+/// An object that a client uses and that the leader must not garbage-collect.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Pin {
+    /// An open file, which survives being unlinked.
+    Inode(InodeId),
+    /// Chunks that are stored but not committed yet.
+    Upload(FileId),
+}
+
 impl ChunkId {
-    /// The id of chunk `index` of version `file_id` in attempt `attempt`. Each attempt has a new
+    /// The id of chunk `index` of `file_id` in attempt `attempt`. Each attempt has a new
     /// id, because the bytes stored under an id never change.
     #[must_use]
     pub fn derive(file_id: FileId, index: u64, attempt: u64) -> Self {

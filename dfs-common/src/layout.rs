@@ -1,9 +1,9 @@
-//! Where the bytes of a file version are stored.
+//! Where the bytes of a file are stored.
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use crate::id::{ChunkId, FileId, NodeId};
+use crate::id::{ChunkId, NodeId};
 
 /// Default chunk size in bytes: 4 MiB amortizes one metadata entry and one RPC over about 2 ms of
 /// disk time.
@@ -16,12 +16,15 @@ pub const CHUNK_SIZE_MAX: u32 = 64 << 20;
 /// Node ids of a chunk's replicas; up to three are stored inline.
 pub type Replicas = SmallVec<[NodeId; 3]>;
 
-/// One chunk of a version.
+/// Maximum file size in bytes: the largest `off_t`.
+pub const FILE_SIZE_MAX: u64 = i64::MAX as u64;
+
+/// A chunk and its replica locations.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChunkRef {
-    /// Identifier of the chunk; zero for a hole.
+    /// Identifier of the chunk.
     pub id: ChunkId,
-    /// Bytes in the chunk; 0 only in a hole.
+    /// Length in bytes, at least 1.
     pub length: u32,
     /// SHA-256 of the chunk's bytes.
     pub sha256: [u8; 32],
@@ -29,79 +32,53 @@ pub struct ChunkRef {
     pub replicas: Replicas,
 }
 
-impl ChunkRef {
-    /// A slot of a sparse file that was never written: it is not stored anywhere and reads as
-    /// zeros.
-    pub const HOLE: Self = Self {
-        id: ChunkId([0; 32]),
-        length: 0,
-        sha256: [0; 32],
-        replicas: SmallVec::new_const(),
-    };
+/// A byte range of a chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ChunkSlice {
+    /// Index into the chunk list of the enclosing [`Layout`] or commit.
+    pub chunk: u32,
+    /// Offset in the chunk, in bytes.
+    pub offset: u32,
+    /// Length in bytes, at least 1.
+    pub length: u32,
+}
 
-    /// Whether this is a hole.
+impl ChunkSlice {
+    /// Whether the slice is not empty and lies within one of `chunks`.
     #[must_use]
-    pub fn is_hole(&self) -> bool {
-        self.id.is_zero()
+    pub fn is_within(self, chunks: &[ChunkRef]) -> bool {
+        let end = u64::from(self.offset) + u64::from(self.length);
+        let chunk = chunks.get(self.chunk as usize);
+        self.length > 0 && chunk.is_some_and(|chunk| end <= u64::from(chunk.length))
     }
 }
 
-/// Immutable layout of a version. There is one variant today; erasure-coded versions could be a
-/// second one.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Layout {
-    /// Whole chunks, replicated on several nodes.
-    Replicated {
-        /// The id of the file version.
-        file_id: FileId,
-        /// Size of the file in bytes.
-        size: u64,
-        /// Chunk `i` holds the bytes from `i * chunk_size`.
-        chunk_size: u32,
-        /// The chunks in order, one per slot. Bytes of a slot that its chunk does not cover read as
-        /// zeros, as does a hole.
-        chunks: Vec<ChunkRef>,
-    },
+/// Maps a byte range of a file to a slice of a chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Extent {
+    /// Offset in the file, in bytes.
+    pub offset: u64,
+    /// Where the bytes are stored.
+    pub data: ChunkSlice,
 }
 
-impl Layout {
-    /// Size of the file in bytes.
+impl Extent {
+    /// The file offset after the last byte.
     #[must_use]
-    pub fn size(&self) -> u64 {
-        match self {
-            Self::Replicated { size, .. } => *size,
-        }
-    }
-
-    /// The id of the file version.
-    #[must_use]
-    pub fn file_id(&self) -> FileId {
-        match self {
-            Self::Replicated { file_id, .. } => *file_id,
-        }
+    pub fn end(self) -> u64 {
+        self.offset.saturating_add(self.data.length.into())
     }
 }
 
-/// Maximum number of chunks per file: 1 TiB with 4 MiB chunks. A commit lists every chunk, so this
-/// bounds the size of that message (about 20 MB).
-pub const CHUNKS_MAX: u64 = 1 << 18;
-
-/// Number of chunks of a file of `size` bytes.
-#[must_use]
-pub fn chunk_count(size: u64, chunk_size: u32) -> u64 {
-    size.div_ceil(u64::from(chunk_size))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn chunk_count_rounds_up() {
-        let c = CHUNK_SIZE_DEFAULT;
-        assert_eq!(chunk_count(0, c), 0);
-        assert_eq!(chunk_count(1, c), 1);
-        assert_eq!(chunk_count(u64::from(c), c), 1);
-        assert_eq!(chunk_count(u64::from(c) + 1, c), 2);
-    }
+/// The extents of a file that overlap `start..end`. Gaps between them are holes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Layout {
+    /// First file offset that the layout describes.
+    pub start: u64,
+    /// End of the described range; `u64::MAX` if the file has no further extents.
+    pub end: u64,
+    /// In ascending order, without overlaps. The first one may begin before `start`.
+    pub extents: Vec<Extent>,
+    /// The chunks that `extents` refer to.
+    pub chunks: Vec<ChunkRef>,
 }

@@ -5,6 +5,7 @@
 
 pub mod attr;
 pub mod checksum;
+pub mod commit;
 pub mod disk_report;
 pub mod error;
 pub mod id;
@@ -14,9 +15,11 @@ pub mod name;
 pub mod node;
 pub mod ports;
 pub mod text;
+pub mod time;
 pub mod units;
 
 pub use attr::{Attr, FileKind, SetAttr, SetTime};
 pub use error::ErrorCode;
 pub use id::{ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, Uuid};
-pub use layout::{ChunkRef, Layout};
+pub use layout::{ChunkRef, ChunkSlice, Extent, Layout};
+pub use time::Timestamp;

@@ -20,9 +20,8 @@
 //! [`MetaState::feature_version`]: crate::MetaState::feature_version
 
 use dfs_common::{
-    Attr, ChunkId, ClusterId, FileId, FileKind, InodeId, NodeId, SessionId, SetAttr, Uuid,
-    layout::{CHUNK_SIZE_DEFAULT, Replicas},
-    node::NodeLiveness,
+    Attr, ChunkId, ChunkRef, ClusterId, FileKind, InodeId, NodeId, SessionId, SetAttr, Uuid,
+    commit::FileCommit, layout::CHUNK_SIZE_DEFAULT, node::NodeLiveness,
 };
 use serde::{Deserialize, Serialize};
 
@@ -44,14 +43,12 @@ pub fn decode_exact<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> postcard::Result
     }
 }
 
-/// One Raft log entry: a batch of commands with the time and entropy needed to apply them
+/// One Raft log entry: a batch of commands with the time needed to apply them
 /// deterministically.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CommandBatch {
     /// The leader's clock, nanoseconds since the Unix epoch.
     pub now_ns: i64,
-    /// Random bits. Currently unused, because proposers generate all identifiers.
-    pub entropy: u64,
     /// Applied in order.
     pub commands: Vec<Command>,
 }
@@ -163,7 +160,7 @@ pub enum Command {
         sessions: Vec<SessionId>,
     },
     /// Changes the file tree for a client, exactly once for each sequence number. Returns
-    /// [`CommandReply::Mutated`].
+    /// [`CommandReply::Mutated`], unless the operation names another reply.
     Mutate {
         /// The session of the client.
         session: SessionId,
@@ -206,12 +203,6 @@ pub enum Command {
         /// The health that the detector based its decision on.
         from: NodeLiveness,
     },
-    /// Records replica acks from primaries. Returns [`CommandReply::Chunks`] with the chunks that
-    /// belong to no write lease or version.
-    CommitChunks {
-        /// One for each stored chunk.
-        acks: Vec<ReplicaAck>,
-    },
     /// Records replicas from chunk reports. Returns [`CommandReply::Chunks`] with the orphan
     /// chunks.
     ReplicasAdded {
@@ -226,10 +217,22 @@ pub enum Command {
         /// The chunks of these replicas.
         chunks: Vec<ChunkId>,
     },
-    /// Releases garbage versions that have no readers left. Those that are not garbage are skipped.
-    ReleaseVersions {
-        /// The versions to release.
-        file_ids: Vec<FileId>,
+    /// Deletes garbage: unlinked files that are neither in the trash nor open. Inodes that are not
+    /// garbage are skipped.
+    ReleaseInodes {
+        /// The files to delete.
+        inodes: Vec<InodeId>,
+    },
+    /// Repoints parts of a file to a chunk that holds copies of the same bytes. Each byte is
+    /// repointed only if the file still maps it to the same place, so the content never changes.
+    /// Returns [`CommandReply::Compacted`].
+    Compact {
+        /// The file.
+        ino: InodeId,
+        /// The new chunk: the concatenation of `sources`.
+        chunk: ChunkRef,
+        /// The extents that were copied, in ascending order.
+        sources: Vec<FileExtent>,
     },
     /// Acknowledges pending deletes.
     ConfirmDeleted {
@@ -239,12 +242,12 @@ pub enum Command {
         chunks: Vec<ChunkId>,
     },
     /// Schedules orphan chunks for deletion. Returns [`CommandReply::Chunks`] with those that are
-    /// kept because a version references them or their write lease is still active.
+    /// kept because a file references them.
     DeleteOrphans {
         /// The storage node.
         node: NodeId,
-        /// Chunks, each with the file id in its footer.
-        chunks: Vec<(ChunkId, FileId)>,
+        /// The orphan chunks.
+        chunks: Vec<ChunkId>,
     },
     /// Sets how long removed or replaced content stays in the trash.
     SetTrashRetention {
@@ -254,8 +257,8 @@ pub enum Command {
     },
     /// Deletes content from the trash. Returns [`CommandReply::TrashDropped`].
     DropTrash {
-        /// The versions to delete; those that are not in the trash are skipped.
-        file_ids: Vec<FileId>,
+        /// The entries to delete; those that are not in the trash are skipped.
+        ids: Vec<InodeId>,
     },
     /// Sets the repair limits.
     SetRepairLimits {
@@ -286,7 +289,7 @@ pub enum Command {
     /// Continues the reclassification after a node state change or a `SetReplication`. The leader
     /// proposes it until [`crate::MetaState::is_reclassifying`] returns false.
     Reclassify,
-    /// Marks the start of a backup. All current versions go to the trash when they are replaced,
+    /// Marks the start of a backup. All current files go to the trash when they are replaced,
     /// even short-lived ones, so that a restored namespace finds its chunks.
     NoteBackup,
     /// Raises the feature version for all later entries. A lower version has no effect. A node that
@@ -304,56 +307,32 @@ pub enum Command {
     },
 }
 
-/// Acknowledges that a chunk is durable on a set of nodes.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ReplicaAck {
-    /// The stored chunk.
-    pub chunk: ChunkId,
-    /// Its length in bytes.
+/// An extent that names its chunk by id.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FileExtent {
+    /// Offset in the file, in bytes.
+    pub offset: u64,
+    /// Length in bytes, at least 1.
     pub length: u32,
-    /// SHA-256 of the bytes.
-    pub sha256: [u8; 32],
-    /// Nodes that hold it.
-    pub replicas: Replicas,
-    /// The write lease that it was written for.
-    pub file: FileId,
-}
-
-/// A chunk of a version that is being committed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct CommittedChunk {
-    /// Chunk id; all zeros for a hole.
+    /// The chunk that holds the bytes.
     pub chunk: ChunkId,
-    /// Length in bytes; 0 only for a hole.
-    pub length: u32,
-    /// SHA-256 of the bytes.
-    pub sha256: [u8; 32],
-    /// Nodes that acknowledged it; empty for a chunk that is already recorded.
-    pub replicas: Replicas,
-    /// Number of consecutive slots that this entry covers: at least 1, and more only for a hole.
-    /// Run-length encoding keeps the command for a huge sparse file small.
-    pub hole_run: u32,
+    /// Offset in the chunk, in bytes.
+    pub chunk_offset: u32,
 }
 
 /// A file system operation. Names are raw bytes, as the application passed them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum FsOp {
-    /// Reserves a name and grants a write lease.
-    Create {
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: Vec<u8>,
-        /// Permission bits.
-        mode: u32,
-        /// Owner.
-        uid: u32,
-        /// Group.
-        gid: u32,
-        /// Fail with `AlreadyExists` if the name is committed, or reserved by any session.
-        exclusive: bool,
-        /// Random id for the write lease.
-        file_id: FileId,
+    /// Leases consecutive inode numbers to the session. Returns [`CommandReply::InodesLeased`].
+    LeaseInodes {
+        /// From 1 to [`INODE_LEASE_MAX`](dfs_common::commit::INODE_LEASE_MAX).
+        count: u32,
+    },
+    /// Commits changes to files, in order. Each file succeeds or fails as a whole, independently of
+    /// the others. Returns [`CommandReply::Committed`].
+    Commit {
+        /// The changes.
+        files: Vec<FileCommit>,
     },
     /// Creates a directory.
     Mkdir {
@@ -397,8 +376,6 @@ pub enum FsOp {
         gid: u32,
         /// Device number.
         rdev: u32,
-        /// Version of an empty regular file; unused for the other kinds.
-        file_id: FileId,
     },
     /// Adds a name to an inode.
     Link {
@@ -465,64 +442,14 @@ pub enum FsOp {
         /// Name.
         name: Vec<u8>,
     },
-    /// Grants a write lease on an existing file.
-    OpenWrite {
-        /// Inode.
-        ino: InodeId,
-        /// Random id for the write lease.
-        file_id: FileId,
-    },
-    /// Commits the complete content of a file under a write lease.
-    CommitFile {
-        /// The write lease.
-        file_id: FileId,
-        /// Size of the file in bytes.
-        size: u64,
-        /// The chunks in order; together, they cover every slot.
-        chunks: Vec<CommittedChunk>,
-        /// Attributes to change at the same time. Without a modification time, the leader's clock
-        /// is used.
-        attrs: SetAttr,
-        /// Release the write lease with this commit.
-        release_lease: bool,
-    },
-    /// Releases a write lease and deletes its staged chunks. Idempotent.
-    AbortFile {
-        /// The write lease.
-        file_id: FileId,
-    },
     /// Restores content from the trash as a file.
     Restore {
-        /// The version in the trash.
-        file_id: FileId,
+        /// The trash entry.
+        id: InodeId,
         /// Directory.
         parent: InodeId,
         /// Name in it; it must be free.
         name: Vec<u8>,
-    },
-    /// Releases a write lease but leaves its staged chunks as orphans, so that a resumed upload can
-    /// reference them within the grace period.
-    AbandonFile {
-        /// The write lease.
-        file_id: FileId,
-    },
-    /// Incremental `CommitFile`: lists only the slots that differ from `base`. Rejected if the
-    /// current version is not `base`, unless it already has the new content.
-    CommitChanges {
-        /// The write lease.
-        file_id: FileId,
-        /// The version that the writer opened or last committed. Zero for a new file; the commit
-        /// then fails with `AlreadyExists` if another session has committed a file under the name.
-        base: FileId,
-        /// Size of the file in bytes.
-        size: u64,
-        /// The changed chunks, each with the index of its first slot, in order. Other slots stay as
-        /// they are; those behind the end of `base` are holes.
-        chunks: Vec<(u32, CommittedChunk)>,
-        /// As in `CommitFile`.
-        attrs: SetAttr,
-        /// As in `CommitFile`.
-        release_lease: bool,
     },
 }
 
@@ -553,13 +480,25 @@ pub enum CommandReply {
     },
     /// Of `Mutate`.
     Mutated {
-        /// The created or changed inode after the operation. After an `Unlink`, the link count is
-        /// that of the remaining names.
-        attr: Option<Attr>,
-        /// The created write lease, or the committed version.
-        file_id: Option<FileId>,
-        /// For `Create` without `exclusive`: whether the name already existed.
-        existed: bool,
+        /// The inode that was created, changed, renamed or unlinked, after the operation.
+        attr: Attr,
+        /// For `Rename`: the inode that had the new name, after the operation.
+        replaced: Option<Box<Attr>>,
+    },
+    /// Of [`FsOp::Commit`].
+    Committed {
+        /// For each file, its attributes directly after its commit, or why the commit failed.
+        files: Vec<Result<Attr, ApplyError>>,
+    },
+    /// Of [`FsOp::LeaseInodes`].
+    InodesLeased {
+        /// The first number of the range.
+        first: InodeId,
+    },
+    /// Of `Compact`.
+    Compacted {
+        /// Bytes of the file that now refer to the new chunk. If 0, the chunk is deleted.
+        bytes: u64,
     },
     /// Of the commands about chunks.
     Chunks {
@@ -569,7 +508,7 @@ pub enum CommandReply {
     /// Of `DropTrash`.
     TrashDropped {
         /// Number of deleted entries.
-        versions: u64,
+        files: u64,
         /// Bytes of their content. Less space becomes free if other files share chunks with them.
         bytes: u64,
     },

@@ -1,12 +1,14 @@
 //! Conversion between wire messages and domain types. Data from the wire is validated here and
 //! nowhere else.
 
+pub mod commit;
 pub mod disk;
 
 use bytes::Bytes;
 use dfs_common::{
-    Attr, ChunkId, ChunkRef, ErrorCode, FileId, FileKind, InodeId, Layout, NodeId, SessionId,
-    SetAttr, SetTime,
+    Attr, ChunkId, ChunkRef, ChunkSlice, ErrorCode, Extent, FileId, FileKind, InodeId, Layout,
+    NodeId, SessionId, SetAttr, SetTime, Timestamp,
+    id::Pin,
     layout::Replicas,
     lock::{Lock, LockClass, LockMode, LockOwner},
     node::NodeState,
@@ -203,6 +205,56 @@ pub fn state(number: i32) -> Result<NodeState, RpcError> {
     }
 }
 
+impl From<Timestamp> for v1::Timestamp {
+    fn from(time: Timestamp) -> Self {
+        Self {
+            seconds: time.seconds(),
+            nanos: time.nanos(),
+        }
+    }
+}
+
+impl TryFrom<v1::Timestamp> for Timestamp {
+    type Error = RpcError;
+
+    fn try_from(wire: v1::Timestamp) -> Result<Self, RpcError> {
+        Self::new(wire.seconds, wire.nanos).ok_or_else(|| malformed("timestamp"))
+    }
+}
+
+/// Parses a timestamp field. An absent one is the Unix epoch.
+///
+/// # Errors
+/// Fails if the nanoseconds are out of range.
+pub fn timestamp(wire: Option<v1::Timestamp>) -> Result<Timestamp, RpcError> {
+    wire.unwrap_or_default().try_into()
+}
+
+/// Converts pins to the wire.
+pub fn pins_to_wire(pins: impl IntoIterator<Item = Pin>) -> v1::PinSet {
+    let mut wire = v1::PinSet::default();
+    for pin in pins {
+        match pin {
+            Pin::Inode(ino) => wire.inodes.push(ino.0),
+            Pin::Upload(id) => wire.uploads.push(id_bytes(id.as_bytes())),
+        }
+    }
+    wire
+}
+
+/// Parses a set of pins. An absent one is empty.
+///
+/// # Errors
+/// Fails if a file id is malformed.
+pub fn pins(wire: Option<&v1::PinSet>) -> Result<Vec<Pin>, RpcError> {
+    let Some(wire) = wire else {
+        return Ok(Vec::new());
+    };
+    let inodes = wire.inodes.iter().map(|ino| Ok(Pin::Inode(InodeId(*ino))));
+    let uploads = wire.uploads.iter().map(|id| file_id(id).map(Pin::Upload));
+    inodes.chain(uploads).collect()
+}
+
 impl From<&Attr> for v1::Attr {
     fn from(attr: &Attr) -> Self {
         Self {
@@ -213,15 +265,14 @@ impl From<&Attr> for v1::Attr {
             gid: attr.gid,
             size: attr.size,
             nlink: attr.nlink,
-            atime_ns: attr.atime_ns,
-            mtime_ns: attr.mtime_ns,
-            ctime_ns: attr.ctime_ns,
+            atime: Some(attr.atime.into()),
+            mtime: Some(attr.mtime.into()),
+            ctime: Some(attr.ctime.into()),
+            btime: Some(attr.btime.into()),
             rdev: attr.rdev,
             generation: attr.generation,
-            file_id: attr
-                .file_id
-                .map(|id| id_bytes(id.as_bytes()))
-                .unwrap_or_default(),
+            data_version: attr.data_version,
+            allocated_bytes: attr.allocated_bytes,
         }
     }
 }
@@ -238,16 +289,14 @@ impl TryFrom<v1::Attr> for Attr {
             gid: wire.gid,
             size: wire.size,
             nlink: wire.nlink,
-            atime_ns: wire.atime_ns,
-            mtime_ns: wire.mtime_ns,
-            ctime_ns: wire.ctime_ns,
+            atime: timestamp(wire.atime)?,
+            mtime: timestamp(wire.mtime)?,
+            ctime: timestamp(wire.ctime)?,
+            btime: timestamp(wire.btime)?,
             rdev: wire.rdev,
             generation: wire.generation,
-            file_id: if wire.file_id.is_empty() {
-                None
-            } else {
-                Some(file_id(&wire.file_id)?)
-            },
+            data_version: wire.data_version,
+            allocated_bytes: wire.allocated_bytes,
         })
     }
 }
@@ -271,24 +320,6 @@ impl From<&ChunkRef> for v1::ChunkRef {
             length: chunk.length,
             sha256: id_bytes(&chunk.sha256),
             replicas: replicas_to_wire(&chunk.replicas),
-        }
-    }
-}
-
-impl From<&ChunkRef> for v1::CommittedChunk {
-    fn from(chunk: &ChunkRef) -> Self {
-        let v1::ChunkRef {
-            chunk_id,
-            length,
-            sha256,
-            replicas,
-        } = chunk.into();
-        Self {
-            chunk_id,
-            length,
-            sha256,
-            replicas,
-            hole_run: 1,
         }
     }
 }
@@ -343,117 +374,141 @@ impl From<&NodeAddress> for v1::NodeAddress {
     }
 }
 
+impl From<ChunkSlice> for v1::ChunkSlice {
+    fn from(slice: ChunkSlice) -> Self {
+        Self {
+            chunk: slice.chunk,
+            offset: slice.offset,
+            length: slice.length,
+        }
+    }
+}
+
+impl From<v1::ChunkSlice> for ChunkSlice {
+    fn from(wire: v1::ChunkSlice) -> Self {
+        Self {
+            chunk: wire.chunk,
+            offset: wire.offset,
+            length: wire.length,
+        }
+    }
+}
+
+impl From<Extent> for v1::Extent {
+    fn from(extent: Extent) -> Self {
+        Self {
+            offset: extent.offset,
+            data: Some(extent.data.into()),
+        }
+    }
+}
+
+impl From<v1::Extent> for Extent {
+    fn from(wire: v1::Extent) -> Self {
+        Self {
+            offset: wire.offset,
+            data: wire.data.unwrap_or_default().into(),
+        }
+    }
+}
+
 /// Converts a layout to the wire, with the addresses of its nodes.
 #[must_use]
 pub fn layout_to_wire(layout: &Layout, nodes: &[NodeAddress]) -> v1::Layout {
-    match layout {
-        Layout::Replicated {
-            file_id,
-            size,
-            chunk_size,
-            chunks,
-        } => v1::Layout {
-            file_id: id_bytes(file_id.as_bytes()),
-            size: *size,
-            chunk_size: *chunk_size,
-            kind: Some(v1::layout::Kind::Replicated(v1::ReplicatedLayout {
-                chunks: chunks.iter().map(Into::into).collect(),
-                nodes: nodes.iter().map(Into::into).collect(),
-            })),
-        },
+    v1::Layout {
+        start: layout.start,
+        end: layout.end,
+        extents: layout.extents.iter().copied().map(Into::into).collect(),
+        chunks: layout.chunks.iter().map(Into::into).collect(),
+        nodes: nodes.iter().map(Into::into).collect(),
     }
 }
 
 /// Parses a layout and the addresses of its nodes.
 ///
 /// # Errors
-/// Fails if a field is malformed or the kind of layout is unknown.
+/// Fails if a field is malformed, the range is empty, or the extents overlap or exceed their chunks.
 pub fn layout(wire: v1::Layout) -> Result<(Layout, Vec<NodeAddress>), RpcError> {
-    let Some(v1::layout::Kind::Replicated(replicated)) = wire.kind else {
-        return Err(RpcError::new(
-            ErrorCode::Incompatible,
-            "the file's layout is not supported by this version of dfs",
-        ));
-    };
-    if wire.chunk_size == 0 {
-        return Err(malformed("layout: chunk size 0"));
-    }
-    let chunks = replicated
+    let chunks = wire
         .chunks
         .into_iter()
         .map(ChunkRef::try_from)
         .collect::<Result<Vec<_>, _>>()?;
-    if chunks
-        .iter()
-        .any(|chunk| chunk.is_hole() != (chunk.length == 0) || chunk.length > wire.chunk_size)
-        || chunks.len() as u64 != dfs_common::layout::chunk_count(wire.size, wire.chunk_size)
-    {
-        return Err(malformed("layout: chunks do not match the file size"));
+    let extents: Vec<Extent> = wire.extents.into_iter().map(Into::into).collect();
+    if wire.start >= wire.end {
+        return Err(malformed("layout: empty range"));
     }
-    let nodes = replicated
+    if !extents.iter().all(|extent| extent.data.is_within(&chunks)) {
+        return Err(malformed("layout: an extent exceeds its chunk"));
+    }
+    if !extents.is_sorted_by(|a, b| a.end() <= b.offset) {
+        return Err(malformed("layout: extents overlap"));
+    }
+    let nodes = wire
         .nodes
         .into_iter()
         .map(NodeAddress::try_from)
         .collect::<Result<_, _>>()?;
-    let layout = Layout::Replicated {
-        file_id: file_id(&wire.file_id)?,
-        size: wire.size,
-        chunk_size: wire.chunk_size,
+    let layout = Layout {
+        start: wire.start,
+        end: wire.end,
+        extents,
         chunks,
     };
     Ok((layout, nodes))
 }
 
 /// Parses an attribute update.
-#[must_use]
-pub fn set_attr(wire: &v1::SetAttr) -> SetAttr {
-    let time = |now: bool, at: Option<i64>| {
-        if now {
-            Some(SetTime::Now)
-        } else {
-            at.map(SetTime::At)
-        }
+///
+/// # Errors
+/// Fails if a timestamp is malformed.
+pub fn set_attr(wire: &v1::SetAttr) -> Result<SetAttr, RpcError> {
+    let atime = match wire.atime {
+        _ if wire.atime_now => Some(SetTime::Now),
+        Some(at) => Some(SetTime::At(at.try_into()?)),
+        None => None,
     };
-    let mtime = match time(wire.mtime_now, wire.mtime_ns) {
-        Some(SetTime::At(at_ns)) => Some(match wire.observed_ctime_ns {
-            Some(ctime_ns) => SetTime::Observed { at_ns, ctime_ns },
-            None => SetTime::At(at_ns),
+    let mtime = match (wire.mtime, wire.observed_ctime) {
+        _ if wire.mtime_now => Some(SetTime::Now),
+        (Some(at), Some(ctime)) => Some(SetTime::Observed {
+            at: at.try_into()?,
+            ctime: ctime.try_into()?,
         }),
-        other => other,
+        (Some(at), None) => Some(SetTime::At(at.try_into()?)),
+        (None, _) => None,
     };
-    SetAttr {
+    Ok(SetAttr {
         mode: wire.mode,
         uid: wire.uid,
         gid: wire.gid,
-        atime: time(wire.atime_now, wire.atime_ns),
+        atime,
         mtime,
-    }
+    })
 }
 
 /// Converts an attribute update for `ino` to the wire.
 #[must_use]
 pub fn set_attr_to_wire(ino: InodeId, attrs: &SetAttr) -> v1::SetAttr {
-    let time_to_wire = |time: Option<SetTime>| match time {
-        Some(SetTime::At(ns) | SetTime::Observed { at_ns: ns, .. }) => (Some(ns), false),
-        Some(SetTime::Now) => (None, true),
-        None => (None, false),
-    };
-    let (atime_ns, atime_now) = time_to_wire(attrs.atime);
-    let (mtime_ns, mtime_now) = time_to_wire(attrs.mtime);
-    let observed_ctime_ns = match attrs.mtime {
-        Some(SetTime::Observed { ctime_ns, .. }) => Some(ctime_ns),
+    let observed_ctime = match attrs.mtime {
+        Some(SetTime::Observed { ctime, .. }) => Some(ctime.into()),
         _ => None,
     };
-    let SetAttr { mode, uid, gid, .. } = *attrs;
     v1::SetAttr {
         ino: ino.0,
-        mode,
-        uid,
-        gid,
-        atime_ns,
-        mtime_ns,
-        atime_now,
-        mtime_now,
-        observed_ctime_ns,
+        mode: attrs.mode,
+        uid: attrs.uid,
+        gid: attrs.gid,
+        atime: attrs.atime.and_then(explicit_time),
+        mtime: attrs.mtime.and_then(explicit_time),
+        atime_now: attrs.atime == Some(SetTime::Now),
+        mtime_now: attrs.mtime == Some(SetTime::Now),
+        observed_ctime,
+    }
+}
+
+fn explicit_time(time: SetTime) -> Option<v1::Timestamp> {
+    match time {
+        SetTime::At(at) | SetTime::Observed { at, .. } => Some(at.into()),
+        SetTime::Now => None,
     }
 }

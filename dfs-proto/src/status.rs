@@ -98,9 +98,6 @@ fn grpc_code(code: ErrorCode) -> Code {
         | ErrorCode::TooManyLinks
         | ErrorCode::NotLeader
         | ErrorCode::SessionExpired
-        | ErrorCode::VersionDeleted
-        | ErrorCode::VersionConflict
-        | ErrorCode::NoWriteLease
         | ErrorCode::AlreadyAcknowledged
         | ErrorCode::NodeStateConflict
         | ErrorCode::WrongNode

@@ -1,0 +1,133 @@
+//! Commits: atomic changes to the content and attributes of a file.
+//!
+//! A commit lists edits, not the resulting content. The state machine applies them to whatever the
+//! file contains at that point, so commits of different clients merge.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{ChunkRef, ChunkSlice, Extent, InodeId, SetAttr, Timestamp};
+
+/// Maximum number of inode numbers that a session can lease at once.
+pub const INODE_LEASE_MAX: u32 = 1 << 16;
+
+/// Changes to one file, applied atomically.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FileCommit {
+    /// The file.
+    pub ino: InodeId,
+    /// Creates the inode. Ignored if a session that shares the reservation has already created it.
+    pub create: Option<NewInode>,
+    /// Moves the current content to the trash and starts from an empty file (`O_TRUNC`).
+    pub replace: bool,
+    /// Chunks that were uploaded for this commit, with the nodes that acknowledged them.
+    pub chunks: Vec<ChunkRef>,
+    /// Applied in order.
+    pub edits: Vec<Edit>,
+    /// Attributes to set. If the content changes and no modification time is given, the leader's
+    /// clock is used.
+    pub attrs: SetAttr,
+}
+
+impl FileCommit {
+    /// A commit that changes nothing.
+    #[must_use]
+    pub fn new(ino: InodeId) -> Self {
+        Self {
+            ino,
+            create: None,
+            replace: false,
+            chunks: Vec::new(),
+            edits: Vec::new(),
+            attrs: SetAttr::default(),
+        }
+    }
+}
+
+/// A regular file that its first commit creates.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NewInode {
+    /// What happens to the name.
+    pub link: NewLink,
+    /// Directory; unused with [`NewLink::None`].
+    pub parent: InodeId,
+    /// Name in the directory; unused with [`NewLink::None`].
+    pub name: Vec<u8>,
+    /// Permission bits.
+    pub mode: u32,
+    /// Owner.
+    pub uid: u32,
+    /// Group. The client has already applied the inheritance from a set-group-id directory.
+    pub gid: u32,
+    /// When the file was opened. Also the initial value of its other times.
+    pub btime: Timestamp,
+    /// Extended attributes, as names and values.
+    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+/// How a new file enters the namespace.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum NewLink {
+    /// The file has no name, and exists only while it is pinned.
+    None,
+    /// The file gets its name. If another file has taken the name, it goes to the trash instead.
+    Shared,
+    /// The file gets its name. If another file has taken the name, the commit fails.
+    Exclusive,
+    /// The file goes to the trash under its name.
+    Trash,
+}
+
+/// One change to the content of a file. Offsets, lengths and sizes are in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Edit {
+    /// Writes at an offset, extending the file if necessary.
+    Write(Extent),
+    /// Writes at the end of the file.
+    Append(ChunkSlice),
+    /// Sets the size.
+    Truncate {
+        /// The new size.
+        size: u64,
+    },
+    /// Sets the size unless the file is already larger.
+    Extend {
+        /// The minimum size.
+        size: u64,
+    },
+    /// Turns a range into a hole, without changing the size.
+    PunchHole {
+        /// Start of the range.
+        offset: u64,
+        /// Length of the range.
+        length: u64,
+    },
+    /// Replaces a range by the extents and holes of another range, sharing their chunks. The copy
+    /// stops at the end of the source, and extends the file if necessary.
+    Copy {
+        /// The source file, which may be this one. It is read as it was before the commit.
+        source: InodeId,
+        /// Start of the range in the source.
+        source_offset: u64,
+        /// Start of the range in this file.
+        offset: u64,
+        /// Length of the range.
+        length: u64,
+    },
+}
+
+/// Claims a name for a file until its first commit.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NameReservation {
+    /// Directory.
+    pub parent: InodeId,
+    /// Name in the directory.
+    pub name: Vec<u8>,
+    /// The inode number that the file will have.
+    pub ino: InodeId,
+    /// Permission bits.
+    pub mode: u32,
+    /// Owner.
+    pub uid: u32,
+    /// Group.
+    pub gid: u32,
+}

@@ -1,0 +1,174 @@
+//! Conversion of commits and name reservations. The state machine validates their ranges and names.
+
+use bytes::Bytes;
+use dfs_common::{
+    ChunkRef, InodeId,
+    commit::{Edit, FileCommit, NameReservation, NewInode, NewLink},
+};
+
+use super::{malformed, set_attr, set_attr_to_wire, timestamp};
+use crate::{
+    status::RpcError,
+    v1::{self, edit::Kind, new_inode::Link},
+};
+
+impl From<&FileCommit> for v1::FileCommit {
+    fn from(commit: &FileCommit) -> Self {
+        Self {
+            ino: commit.ino.0,
+            create: commit.create.as_ref().map(Into::into),
+            replace: commit.replace,
+            chunks: commit.chunks.iter().map(Into::into).collect(),
+            edits: commit.edits.iter().copied().map(Into::into).collect(),
+            attrs: Some(set_attr_to_wire(InodeId(0), &commit.attrs)),
+        }
+    }
+}
+
+impl TryFrom<v1::FileCommit> for FileCommit {
+    type Error = RpcError;
+
+    fn try_from(wire: v1::FileCommit) -> Result<Self, RpcError> {
+        Ok(Self {
+            ino: InodeId(wire.ino),
+            create: wire.create.map(NewInode::try_from).transpose()?,
+            replace: wire.replace,
+            chunks: wire
+                .chunks
+                .into_iter()
+                .map(ChunkRef::try_from)
+                .collect::<Result<_, _>>()?,
+            edits: wire
+                .edits
+                .into_iter()
+                .map(Edit::try_from)
+                .collect::<Result<_, _>>()?,
+            attrs: set_attr(&wire.attrs.unwrap_or_default())?,
+        })
+    }
+}
+
+impl From<&NewInode> for v1::NewInode {
+    fn from(new: &NewInode) -> Self {
+        let link = match new.link {
+            NewLink::None => Link::None,
+            NewLink::Shared => Link::Shared,
+            NewLink::Exclusive => Link::Exclusive,
+            NewLink::Trash => Link::Trash,
+        };
+        let xattrs = new.xattrs.iter().map(|(name, value)| v1::Xattr {
+            name: Bytes::copy_from_slice(name),
+            value: Bytes::copy_from_slice(value),
+        });
+        Self {
+            link: link.into(),
+            parent: new.parent.0,
+            name: Bytes::copy_from_slice(&new.name),
+            mode: new.mode,
+            uid: new.uid,
+            gid: new.gid,
+            btime: Some(new.btime.into()),
+            xattrs: xattrs.collect(),
+        }
+    }
+}
+
+impl TryFrom<v1::NewInode> for NewInode {
+    type Error = RpcError;
+
+    fn try_from(wire: v1::NewInode) -> Result<Self, RpcError> {
+        let link = match Link::try_from(wire.link).map_err(|_| malformed("link mode"))? {
+            Link::None => NewLink::None,
+            Link::Shared => NewLink::Shared,
+            Link::Exclusive => NewLink::Exclusive,
+            Link::Trash => NewLink::Trash,
+        };
+        let xattrs = wire
+            .xattrs
+            .into_iter()
+            .map(|xattr| (xattr.name.into(), xattr.value.into()));
+        Ok(Self {
+            link,
+            parent: InodeId(wire.parent),
+            name: wire.name.into(),
+            mode: wire.mode,
+            uid: wire.uid,
+            gid: wire.gid,
+            btime: timestamp(wire.btime)?,
+            xattrs: xattrs.collect(),
+        })
+    }
+}
+
+impl From<Edit> for v1::Edit {
+    fn from(edit: Edit) -> Self {
+        let kind = match edit {
+            Edit::Write(extent) => Kind::Write(extent.into()),
+            Edit::Append(slice) => Kind::Append(slice.into()),
+            Edit::Truncate { size } => Kind::Truncate(size),
+            Edit::Extend { size } => Kind::Extend(size),
+            Edit::PunchHole { offset, length } => Kind::PunchHole(v1::ByteRange { offset, length }),
+            Edit::Copy {
+                source,
+                source_offset,
+                offset,
+                length,
+            } => Kind::Copy(v1::CopyRange {
+                source: source.0,
+                source_offset,
+                offset,
+                length,
+            }),
+        };
+        Self { kind: Some(kind) }
+    }
+}
+
+impl TryFrom<v1::Edit> for Edit {
+    type Error = RpcError;
+
+    fn try_from(wire: v1::Edit) -> Result<Self, RpcError> {
+        Ok(match wire.kind.ok_or_else(|| malformed("edit"))? {
+            Kind::Write(extent) => Self::Write(extent.into()),
+            Kind::Append(slice) => Self::Append(slice.into()),
+            Kind::Truncate(size) => Self::Truncate { size },
+            Kind::Extend(size) => Self::Extend { size },
+            Kind::PunchHole(range) => Self::PunchHole {
+                offset: range.offset,
+                length: range.length,
+            },
+            Kind::Copy(copy) => Self::Copy {
+                source: InodeId(copy.source),
+                source_offset: copy.source_offset,
+                offset: copy.offset,
+                length: copy.length,
+            },
+        })
+    }
+}
+
+impl From<&NameReservation> for v1::NameReservation {
+    fn from(reservation: &NameReservation) -> Self {
+        Self {
+            parent: reservation.parent.0,
+            name: Bytes::copy_from_slice(&reservation.name),
+            ino: reservation.ino.0,
+            mode: reservation.mode,
+            uid: reservation.uid,
+            gid: reservation.gid,
+        }
+    }
+}
+
+impl From<v1::NameReservation> for NameReservation {
+    fn from(wire: v1::NameReservation) -> Self {
+        Self {
+            parent: InodeId(wire.parent),
+            name: wire.name.into(),
+            ino: InodeId(wire.ino),
+            mode: wire.mode,
+            uid: wire.uid,
+            gid: wire.gid,
+        }
+    }
+}

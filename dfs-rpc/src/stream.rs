@@ -33,9 +33,9 @@ use dfs_proto::status::RpcError;
 
 /// Payload bytes per message. Larger messages gain nothing; smaller ones cost more system calls.
 pub const MESSAGE_BYTES: usize = 1 << 20;
-/// Largest accepted header in bytes. The header of a 64 MiB chunk has 4 KiB of checksums; the rest
+/// Largest accepted header in bytes. The header of a 64 MiB chunk has 64 KiB of checksums; the rest
 /// is headroom.
-const HEADER_BYTES_MAX: usize = 64 << 10;
+const HEADER_BYTES_MAX: usize = 128 << 10;
 /// Largest accepted message in bytes, so that a hostile length cannot make a receiver wait forever.
 const MESSAGE_BYTES_MAX: usize = 128 << 20;
 /// Payloads up to this many bytes are copied into the frame with their prefix, because one frame is

@@ -38,13 +38,13 @@ pub(crate) use space::statvfs;
 pub struct ChunkInfo {
     /// Chunk id.
     pub id: ChunkId,
-    /// The file version that the chunk was written for.
+    /// The upload that the chunk belongs to.
     pub file_id: FileId,
     /// Length in bytes, at most 64 MiB and never 0.
     pub length: u32,
     /// SHA-256 of the data.
     pub sha256: [u8; 32],
-    /// CRC32C of each 64 KiB block.
+    /// CRC32C of each 4 KiB block.
     pub block_crcs: Vec<u32>,
 }
 
@@ -66,7 +66,7 @@ impl ChunkInfo {
 }
 
 impl ChunkInfo {
-    /// Verifies `bytes`, which start at `offset` (a multiple of 64 KiB) and end at a block boundary
+    /// Verifies `bytes`, which start at `offset` (a multiple of 4 KiB) and end at a block boundary
     /// or at the end of the chunk.
     ///
     /// # Errors
@@ -93,7 +93,7 @@ impl ChunkInfo {
 pub struct ChunkEntry {
     /// Chunk id.
     pub id: ChunkId,
-    /// The file version that the chunk was written for.
+    /// The upload that the chunk belongs to.
     pub file_id: FileId,
     /// Length in bytes.
     pub length: u32,

@@ -1,5 +1,5 @@
 //! Everything that a storage node reports to the metadata leader: registration, heartbeats, chunk
-//! reports, late replica acks and repair results.
+//! reports and repair results.
 
 pub mod chunk_report;
 pub mod heartbeat;

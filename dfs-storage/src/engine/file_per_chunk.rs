@@ -45,10 +45,11 @@ use super::{
 };
 
 /// Capacity of the open-chunk cache of a volume. Random reads of one file touch many chunks
-/// repeatedly.
+/// repeatedly. An entry holds the chunk's checksum table, so the cache takes 1 MiB with chunks of
+/// 4 MiB, and at most 16 MiB.
 const OPEN_CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
-/// Size of the first read from the end of a file. It covers the whole footer of chunks up to 8 MiB.
-const TAIL_BYTES: usize = 4 * 128 + TRAILER_BYTES;
+/// Size of the first read from the end of a file. It covers the whole footer of chunks up to 4 MiB.
+const TAIL_BYTES: usize = 4 * 1024 + TRAILER_BYTES;
 /// Read size when verifying a whole chunk.
 const VERIFY_BYTES: usize = 1 << 20;
 const STRIPES: usize = 64;

@@ -1,7 +1,7 @@
 //! The footer of a chunk file.
 //!
 //! ```text
-//! | chunk data | CRC32C of each 64 KiB block, u32 LE | trailer, 108 bytes |
+//! | chunk data | CRC32C of each 4 KiB block, u32 LE | trailer, 108 bytes |
 //!
 //! trailer: magic "dfschunk" | version u32 | block bytes u32 | length u32 | reserved u32
 //!          | chunk id 32 | file id 16 | SHA-256 32 | CRC32C of the footer up to here, u32

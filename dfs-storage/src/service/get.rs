@@ -1,6 +1,6 @@
 //! `GetChunk`: sends a chunk or a range of it.
 //!
-//! The range is extended to 64 KiB block boundaries, so that the client can verify it with the
+//! The range is extended to 4 KiB block boundaries, so that the client can verify it with the
 //! block checksums in the header. A small range is read by one I/O job and sent as one message. A
 //! larger one is streamed with a few messages of read-ahead.
 
@@ -36,8 +36,10 @@ const FRAMES: usize = 8;
 /// The stall timeout for readers, as a multiple of that for writers. A reader may be waiting for
 /// its own consumer.
 const READER_STALL_FACTOR: u32 = 6;
+/// Size of the buffer that each stream has outside the memory budget; a multiple of the block size.
+const RESERVED_BYTES: u32 = 64 << 10;
 /// How long a stream with no message in flight waits for shared memory before it uses its reserved
-/// block.
+/// buffer.
 const MEMORY_WAIT: Duration = Duration::from_millis(20);
 
 pub(super) async fn get_chunk(node: Arc<StorageNode>, body: Body) -> Response<Body> {
@@ -263,7 +265,7 @@ async fn send_range(
 /// Allocates memory for the messages of one stream.
 struct StreamMemory<'a> {
     shared: &'a MemoryBudget,
-    /// One block reserved for this stream, so that stalled readers cannot starve it. Used when the
+    /// One buffer reserved for this stream, so that stalled readers cannot starve it. Used when the
     /// shared budget is exhausted and no message is in flight.
     reserved: MemoryBudget,
     /// A request for shared memory that is still waiting. It keeps its queue position, so that the
@@ -277,7 +279,7 @@ impl<'a> StreamMemory<'a> {
     fn new(shared: &'a MemoryBudget) -> Self {
         Self {
             shared,
-            reserved: MemoryBudget::new(BLOCK_BYTES as u64),
+            reserved: MemoryBudget::new(RESERVED_BYTES.into()),
             waiting: None,
             in_flight: Arc::default(),
         }
@@ -310,7 +312,7 @@ impl<'a> StreamMemory<'a> {
                 sleep(MEMORY_WAIT).await;
                 is_waiting = Arc::strong_count(&self.in_flight) > 1;
             }
-            self.reserved.acquire(BLOCK_BYTES as u64).await
+            self.reserved.acquire(RESERVED_BYTES.into()).await
         };
         let either = async {
             tokio::select! {
@@ -330,7 +332,7 @@ impl<'a> StreamMemory<'a> {
         let length = if is_shared {
             requested_bytes
         } else {
-            requested_bytes.min(BLOCK_BYTES as u32)
+            requested_bytes.min(RESERVED_BYTES)
         };
         Ok((
             length,
@@ -359,7 +361,7 @@ mod tests {
         assert_eq!(length, ALL);
         for _ in 0..3 {
             let (length, _guard) = stream.acquire(ALL, stall).await.expect("reserved block");
-            assert_eq!(length, BLOCK_BYTES as u32);
+            assert_eq!(length, RESERVED_BYTES);
         }
         let mut third = StreamMemory::new(&budget);
         let _block = third.acquire(ALL, stall).await.expect("reserved block");
@@ -372,7 +374,7 @@ mod tests {
         drop(stalled);
         assert_eq!(
             later.acquire(ALL, stall).await.expect("reserved block").0,
-            BLOCK_BYTES as u32,
+            RESERVED_BYTES,
             "an earlier waiter has priority"
         );
         let (length, _message) = stream.acquire(ALL, stall).await.expect("free again");
@@ -386,7 +388,7 @@ mod tests {
             file_id: FileId([0; 16]),
             length: 200_000,
             sha256: [0; 32],
-            block_crcs: vec![1, 2, 3, 4],
+            block_crcs: (0..49).collect(),
         };
         let range = |offset, length| {
             BlockRange::aligned(&info, offset, length)
@@ -394,18 +396,18 @@ mod tests {
                 .ok()
         };
         assert_eq!(range(0, 0), Some((0, 200_000)));
-        assert_eq!(range(65_535, 2), Some((0, 131_072)));
-        assert_eq!(range(65_536, 1), Some((65_536, 65_536)));
+        assert_eq!(range(65_535, 2), Some((61_440, 8_192)));
+        assert_eq!(range(65_536, 1), Some((65_536, 4_096)));
         assert_eq!(range(199_999, 1), Some((196_608, 3_392)));
         assert_eq!(range(199_999, 2), None);
         assert_eq!(range(200_000, 0), None);
         assert_eq!(range(1, u32::MAX), None);
-        let header = BlockRange::aligned(&info, 70_000, 70_000)
+        let header = BlockRange::aligned(&info, 70_000, 5_000)
             .expect("inside")
             .header(&info);
         assert_eq!(
             (header.offset, header.length, header.block_crc32c),
-            (65_536, 131_072, vec![2, 3])
+            (69_632, 8_192, vec![17, 18])
         );
     }
 }

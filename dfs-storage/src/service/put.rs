@@ -5,7 +5,7 @@
 //! 2. Collect: wait until a write quorum is durable, then briefly for the remaining replicas. If
 //!    the quorum becomes unreachable or times out, the local replica is deleted and the response
 //!    lists every failed node.
-//! 3. Respond. Replicas that become durable later are reported with `CommitChunk`.
+//! 3. Respond. A replica that becomes durable later is reported in its own node's heartbeat.
 //!
 //! The consumers (the local write and each replica) are separate tasks, so a client that
 //! disconnects after its last byte does not cancel them. Remote replicas of a failed upload are
@@ -13,12 +13,11 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use dfs_common::{ErrorCode, NodeId};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
-    v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaAck, ReplicaFailure},
+    v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaFailure},
 };
 use dfs_rpc::{
     memory_budget::MemoryPermit,
@@ -49,8 +48,8 @@ use crate::{
 };
 
 /// Maximum time that the response waits for replicas beyond the quorum. The wait is also limited to
-/// the time that reaching the quorum took. A late replica costs an RPC and a Raft log entry, and
-/// the chunk appears under-replicated until then.
+/// the time that reaching the quorum took. A late replica costs a Raft log entry, and the chunk
+/// appears under-replicated until the next heartbeat.
 const STRAGGLER_MAX: Duration = Duration::from_millis(20);
 
 pub(super) async fn put_chunk(
@@ -319,8 +318,7 @@ impl PrimaryUpload {
         let response = self.response();
         if !self.pending.is_empty() {
             let node = self.node.clone();
-            node.tasks()
-                .spawn(request_id::propagate(self.report_late()));
+            node.tasks().spawn(request_id::propagate(self.log_late()));
         }
         response
     }
@@ -341,28 +339,15 @@ impl PrimaryUpload {
         }
     }
 
-    /// Reports replicas that become durable after the response.
-    async fn report_late(mut self) {
+    /// Logs the results of replicas that finish after the response.
+    async fn log_late(mut self) {
         while let Some(ReplicaOutcome { node, result }) = self.outcomes.recv().await {
             match result {
-                Ok(()) => {
-                    failpoint::hit(Failpoint::LateReplicaStored);
-                    self.node.outbox().report_replica(self.replica_ack(node));
-                }
+                Ok(()) => failpoint::hit(Failpoint::LateReplicaStored),
                 Err(error) => {
                     tracing::info!(chunk = %self.info.id, %node, %error, "a late replica failed; repair will replace it");
                 }
             }
-        }
-    }
-
-    fn replica_ack(&self, node: NodeId) -> ReplicaAck {
-        ReplicaAck {
-            chunk_id: Bytes::copy_from_slice(self.info.id.as_bytes()),
-            length: self.info.length,
-            sha256: Bytes::copy_from_slice(&self.info.sha256),
-            replicas: vec![node.0],
-            file_id: Bytes::copy_from_slice(self.info.file_id.as_bytes()),
         }
     }
 }

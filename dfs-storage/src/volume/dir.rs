@@ -195,7 +195,7 @@ impl From<NodeMembership> for MembershipTable {
 
 impl data_dir::Identity for VolumeIdentity {
     const KIND: &'static str = "storage";
-    const FORMAT: u32 = 3;
+    const FORMAT: u32 = 4;
     const RECOVERY_HINT: &'static str =
         "restore it from a backup, or remove the directory and let repair refill the node";
     // These may be written to the bare mount point while the disk is being unmounted.

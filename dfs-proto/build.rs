@@ -29,7 +29,7 @@ const SERIALIZED: &[(&str, &[&str])] = &[
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new("../proto");
     println!("cargo:rerun-if-changed=../proto");
-    let files = ["common", "metadata", "storage", "raft", "admin"]
+    let files = ["common", "metadata", "storage", "raft", "admin", "log"]
         .map(|name| root.join(format!("dfs/v1/{name}.proto")));
     let descriptors = protox::compile(files, [root])?;
     let mut builder = tonic_prost_build::configure();

@@ -158,6 +158,7 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
             .map(|chunk| id_bytes(chunk.as_bytes()))
             .collect(),
         repair: repair.collect(),
+        compact: Vec::new(),
         full_report: commands.full_report.map(|page| v1::ChunkReportRequest {
             after: page
                 .after

@@ -1,18 +1,15 @@
 //! Verifies the invariants of the state by recomputing all derived data.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{ChunkId, FileId, InodeId, NodeId, layout::chunk_count};
+use dfs_common::{ChunkId, InodeId, NodeId, layout::FILE_SIZE_MAX};
 use imbl::OrdSet;
 
 use crate::{
     chunks::replica_index::prefix,
     cluster::session::OUTCOMES_MAX,
-    content::{chunk_map::RefCountedBlock, trash::TrashCursor, version::VersionState},
-    record::{InodeKind, PendingDeleteStats, ReplicaClass, ReservedName, Shared},
+    content::trash::TrashCursor,
+    record::{InodeKind, PendingDeleteStats, ReplicaClass},
     state::MetaState,
 };
 
@@ -30,11 +27,9 @@ pub fn check(state: &MetaState) -> Result<(), Vec<String>> {
     }
     check.names();
     check.directories();
-    check.uncommitted();
-    check.places();
-    check.versions();
-    check.trash();
-    check.write_leases();
+    check.dentry_index();
+    check.extents();
+    check.unlinked_files();
     check.references();
     check.replicas();
     check.counters();
@@ -53,9 +48,9 @@ struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    fn require(&mut self, holds: bool, fault: impl FnOnce() -> String) {
+    fn require(&mut self, holds: bool, violation: impl FnOnce() -> String) {
         if !holds {
-            self.violations.push(fault());
+            self.violations.push(violation());
         }
     }
 
@@ -70,30 +65,16 @@ impl Checker<'_> {
                 format!("{}: no such directory", entry())
             });
             self.require(state.inodes.contains_key(ino), || {
-                format!("{}: inode {ino} is not there", entry())
+                format!("{}: inode {ino} does not exist", entry())
             });
-            self.require(!state.uncommitted.contains_key(ino), || {
-                format!("{}: {ino} is uncommitted", entry())
-            });
-        }
-        for ino in state.reservations.values() {
-            *names.entry(*ino).or_default() += 1;
         }
         for (ino, inode) in &state.inodes {
             let counted = names.get(ino).copied().unwrap_or(0);
-            self.require(counted == inode.names, || {
-                format!("inode {ino}: {} names, {counted} found", inode.names)
-            });
-            let is_written = state
-                .leases_by_ino
-                .range((*ino, FileId([0; 16]))..)
-                .next()
-                .is_some_and(|p| p.0 == *ino);
-            self.require(counted > 0 || is_written, || {
-                format!("inode {ino}: neither named nor written")
+            self.require(counted == inode.nlink, || {
+                format!("inode {ino}: {} names, {counted} found", inode.nlink)
             });
             self.require(ino.0 < state.next_ino, || {
-                format!("inode {ino}: number not given yet")
+                format!("inode {ino}: number not allocated")
             });
         }
     }
@@ -103,12 +84,13 @@ impl Checker<'_> {
         let state = self.state;
         let mut subdirs: BTreeMap<InodeId, u32> = BTreeMap::new();
         for ((parent, _), ino) in &state.dentries {
-            if let Some(InodeKind::Directory { parent: above, .. }) =
-                state.inodes.get(ino).map(|inode| &inode.kind)
+            if let Some(InodeKind::Directory {
+                parent: ancestor, ..
+            }) = state.inodes.get(ino).map(|inode| &inode.kind)
             {
                 *subdirs.entry(*parent).or_default() += 1;
-                self.require(above == parent, || {
-                    format!("directory {ino} in {parent} says it is in {above}")
+                self.require(ancestor == parent, || {
+                    format!("directory {ino} in {parent} has the parent {ancestor}")
                 });
             }
         }
@@ -124,167 +106,114 @@ impl Checker<'_> {
             self.require(counted == *recorded, || {
                 format!("directory {ino}: {recorded} sub-directories, {counted} found")
             });
-            self.require(inode.names == 1, || {
-                format!("directory {ino} has {} names", inode.names)
+            self.require(inode.nlink == 1, || {
+                format!("directory {ino} has {} names", inode.nlink)
             });
-            let mut above = *parent;
+            let mut ancestor = *parent;
             let mut seen = BTreeSet::from([*ino]);
-            while above != InodeId::ROOT && seen.insert(above) {
-                above = match state.inodes.get(&above).map(|inode| &inode.kind) {
+            while ancestor != InodeId::ROOT && seen.insert(ancestor) {
+                ancestor = match state.inodes.get(&ancestor).map(|inode| &inode.kind) {
                     Some(InodeKind::Directory { parent, .. }) => *parent,
                     Some(_) | None => break,
                 };
             }
-            self.require(above == InodeId::ROOT, || {
+            self.require(ancestor == InodeId::ROOT, || {
                 format!("directory {ino} is not below the root")
             });
         }
     }
 
-    fn uncommitted(&mut self) {
+    /// Extents are ordered, merged, and within their file and their chunk.
+    fn extents(&mut self) {
         let state = self.state;
-        let mut reserved = 0;
-        for (ino, unpublished) in &state.uncommitted {
-            let session = unpublished.session;
-            let body = state.inodes.get(ino).map(|inode| &inode.kind);
-            self.require(body == Some(&InodeKind::File { version: None }), || {
-                format!("uncommitted {ino} is {body:?}")
-            });
-            self.require(state.sessions.contains_key(&session), || {
-                format!("uncommitted {ino}: no session {session}")
-            });
-            for ReservedName { parent, name, .. } in &unpublished.names {
-                reserved += 1;
-                let found = state.reservations.get(&(*parent, name.clone(), session));
-                self.require(found == Some(ino), || {
-                    format!("uncommitted {ino}: reservation says {found:?}")
-                });
-                let published = state.committed(*parent, name);
-                let is_directory = published.is_some_and(|other| state.directory(other).is_ok());
-                self.require(!is_directory, || {
-                    format!("uncommitted {ino} would replace directory {published:?}")
-                });
-            }
-        }
-        self.require(reserved == state.reservations.len(), || {
-            format!("{reserved} of all reservations belong to inodes")
-        });
-    }
-
-    /// A version is either the current one of exactly one inode, or in the trash, or garbage.
-    fn versions(&mut self) {
-        let state = self.state;
-        let mut named: BTreeMap<FileId, u32> = BTreeMap::new();
         for (ino, inode) in &state.inodes {
-            if let InodeKind::File { version } = inode.kind {
-                let is_uncommitted = state.uncommitted.contains_key(ino);
-                self.require(version.is_some() != is_uncommitted, || {
-                    format!("file {ino}: version {version:?}")
+            let Some(content) = inode.content() else {
+                continue;
+            };
+            self.require(
+                content.size <= FILE_SIZE_MAX && content.data_version > 0,
+                || {
+                    format!(
+                        "file {ino}: size {}, data version {}",
+                        content.size, content.data_version
+                    )
+                },
+            );
+            let extents: Vec<_> = content.extents.iter().collect();
+            self.require(
+                extents.is_sorted_by(|a, b| a.end() <= b.offset && !a.is_continued_by(*b)),
+                || format!("file {ino}: overlapping or unmerged extents in {extents:?}"),
+            );
+            let mut bytes = 0;
+            for extent in &extents {
+                bytes += u64::from(extent.length);
+                let chunk_length = state.chunk(extent.chunk).map_or(0, |chunk| chunk.length);
+                let is_in_bounds = extent.length > 0
+                    && extent.end() <= content.size
+                    && extent.chunk_end() <= u64::from(chunk_length);
+                self.require(is_in_bounds, || {
+                    format!("file {ino}: {extent:?} is out of bounds")
                 });
-                version
-                    .into_iter()
-                    .for_each(|id| *named.entry(id).or_default() += 1);
             }
-        }
-        for (id, version) in &state.versions {
-            let names = named.remove(id).unwrap_or(0);
-            let is_old = state.garbage.contains_key(id) || state.trash.contains_key(id);
-            let wanted = u32::from(!is_old);
-            self.require(names == wanted, || {
-                format!("version {id}: named {names} times, not {wanted}")
-            });
-            let slots = chunk_count(version.size, version.chunk_size);
-            self.require(slots == version.chunks.len() as u64, || {
-                format!("version {id}: {slots} slots expected")
-            });
-            let full = version
-                .chunks
-                .blocks()
-                .split_last()
-                .map_or(&[][..], |(_, full)| full);
-            let is_paged = version.chunks.len() > state.block_slots;
-            let is_cut = is_paged != full.is_empty()
-                && full
-                    .iter()
-                    .all(|page| page.chunks.len() == state.block_slots);
-            self.require(is_cut, || {
-                format!("version {id}: {slots} slots in {} full pages", full.len())
+            let recorded = content.extents.allocated_bytes();
+            self.require(recorded == bytes, || {
+                format!("file {ino}: {recorded} bytes allocated, {bytes} found")
             });
         }
-        self.require(named.is_empty(), || {
-            format!("versions that are not there: {named:?}")
-        });
-        let by_age: Vec<_> = state
-            .garbage_by_age
-            .iter()
-            .map(|(at, id)| (*id, *at))
-            .collect();
-        let by_id: BTreeMap<_, _> = by_age.iter().copied().collect();
-        self.require(
-            by_id.len() == by_age.len() && by_id.iter().eq(state.garbage.iter()),
-            || "garbage is not indexed by age".to_owned(),
-        );
-        let lost: Vec<_> = state
-            .garbage
-            .keys()
-            .filter(|id| !state.versions.contains_key(*id))
-            .collect();
-        self.require(lost.is_empty(), || {
-            format!("garbage that is not there: {lost:?}")
-        });
     }
 
-    /// Each entry of the trash is a version that nothing else holds, and is indexed.
-    fn trash(&mut self) {
+    /// Exactly the inodes without a name are trash entries or garbage, and both sets are indexed.
+    fn unlinked_files(&mut self) {
         let state = self.state;
-        for (id, entry) in &state.trash {
-            self.require(state.versions.contains_key(id), || {
-                format!("trash {id} is no version")
+        let mut unlinked = Vec::new();
+        for (ino, inode) in state.inodes.iter().filter(|(_, inode)| inode.nlink == 0) {
+            unlinked.push(ino);
+            self.require(inode.content().is_some(), || {
+                format!("inode {ino} has no name, but is not a regular file")
             });
-            self.require(!state.garbage.contains_key(id), || {
-                format!("trash {id} is garbage")
-            });
-            let by_path = TrashCursor {
-                path: Arc::clone(&entry.path),
-                at_ns: entry.at_ns,
-                id: *id,
-            };
-            let is_indexed = state.trash_by_age.contains(&(entry.at_ns, *id))
-                && state.trash_by_path.contains(&by_path);
-            self.require(is_indexed, || format!("trash {id} is not indexed"));
         }
-        let count = state.trash.len();
-        let indexed = (state.trash_by_age.len(), state.trash_by_path.len());
-        self.require(indexed == (count, count), || {
-            format!("{count} entries of the trash, {indexed:?} indexed")
+        let mut listed: Vec<_> = state.trash.keys().chain(state.garbage.keys()).collect();
+        listed.sort();
+        self.require(unlinked == listed, || {
+            format!("unlinked inodes are {unlinked:?}, but trash and garbage are {listed:?}")
         });
-        for ino in state.unlinked_open.keys() {
-            let names = state.inodes.get(ino).map(|inode| inode.names);
-            self.require(names == Some(0), || {
-                format!("file {ino} without names has {names:?}")
-            });
+
+        let mut by_age = OrdSet::new();
+        let mut by_path = OrdSet::new();
+        for (id, entry) in &state.trash {
+            by_age.insert((entry.at_ns, *id));
+            by_path.insert(TrashCursor::of(*id, entry));
         }
+        self.require(
+            by_age == state.trash_by_age && by_path == state.trash_by_path,
+            || "the trash indexes are wrong".to_owned(),
+        );
+        let garbage = state.garbage.iter();
+        let by_age: OrdSet<(i64, InodeId)> = garbage.map(|(ino, at_ns)| (*at_ns, *ino)).collect();
+        self.require(by_age == state.garbage_by_age, || {
+            "the garbage index is wrong".to_owned()
+        });
     }
 
     /// The names recorded for each inode match the dentries.
-    fn places(&mut self) {
+    fn dentry_index(&mut self) {
         let state = self.state;
-        let mut places: BTreeMap<InodeId, Vec<_>> = BTreeMap::new();
+        let mut dentries: BTreeMap<InodeId, Vec<_>> = BTreeMap::new();
         for ((parent, name), ino) in &state.dentries {
-            places
+            dentries
                 .entry(*ino)
                 .or_default()
                 .push((*parent, name.clone()));
         }
         let mut linked = 0;
         for (ino, inode) in &state.inodes {
-            let counted = places.remove(ino).unwrap_or_default();
-            let recorded: Vec<_> = state.places(*ino).collect();
+            let counted = dentries.remove(ino).unwrap_or_default();
+            let recorded: Vec<_> = state.dentries_of(*ino).collect();
             self.require(recorded == counted, || {
                 format!("inode {ino} is at {recorded:?}, found at {counted:?}")
             });
-            self.require(inode.place.is_some() == (counted.len() == 1), || {
-                format!("inode {ino}: {:?}", inode.place)
+            self.require(inode.dentry.is_some() == (counted.len() == 1), || {
+                format!("inode {ino}: {:?}", inode.dentry)
             });
             linked += if counted.len() > 1 { counted.len() } else { 0 };
         }
@@ -293,115 +222,45 @@ impl Checker<'_> {
         });
     }
 
-    fn write_leases(&mut self) {
-        let state = self.state;
-        for (id, pending) in &state.write_leases {
-            let is_indexed = state.leases_by_ino.contains(&(pending.ino, *id))
-                && state.leases_by_session.contains(&(pending.session, *id));
-            self.require(is_indexed, || format!("pending {id} is not indexed"));
-            self.require(state.sessions.contains_key(&pending.session), || {
-                format!("pending {id} has no session")
-            });
-            let is_file = state
-                .inodes
-                .get(&pending.ino)
-                .is_some_and(|inode| matches!(inode.kind, InodeKind::File { .. }));
-            self.require(is_file, || {
-                format!("pending {id}: {} is not a file", pending.ino)
-            });
-        }
-        let count = state.write_leases.len();
-        let indexed = (state.leases_by_ino.len(), state.leases_by_session.len());
-        self.require(indexed == (count, count), || {
-            format!("{count} write leases, {indexed:?} indexed")
-        });
-    }
-
-    /// Reference counts match the slots and write leases, and every recorded chunk has a reference.
+    /// Reference counts match the extents, and every recorded chunk has a reference.
     fn references(&mut self) {
         let state = self.state;
-        let mut counts: BTreeMap<ChunkId, (u32, u32, u32, u32)> = BTreeMap::new();
-        let mut count = |version_state: VersionState,
-                         chunks: &mut dyn Iterator<Item = &ChunkId>| {
-            for chunk in chunks.filter(|chunk| !chunk.is_zero()) {
-                let count = counts.entry(*chunk).or_default();
-                match version_state {
-                    VersionState::Current => count.0 += 1,
-                    VersionState::Trashed => count.1 += 1,
-                    VersionState::Garbage => count.2 += 1,
-                }
+        let mut counts: BTreeMap<ChunkId, ([u32; 3], u64)> = BTreeMap::new();
+        for (ino, inode) in &state.inodes {
+            for extent in state.extents(*ino, 0) {
+                let (refs, bytes) = counts.entry(extent.chunk).or_default();
+                refs[state.state_of(*ino, inode.nlink) as usize] += 1;
+                *bytes += u64::from(extent.length);
             }
-        };
-        let mut pages: BTreeMap<u64, RefCountedBlock> = BTreeMap::new();
-        for (id, version) in &state.versions {
-            let version_state = state.version_state_of(*id);
-            for page in version.chunks.blocks() {
-                let listed = pages
-                    .entry(page.id)
-                    .or_insert_with(|| RefCountedBlock::new(Shared::clone(page)));
-                listed.versions[version_state as usize] += 1;
-                self.require(listed.block == *page, || {
-                    format!("version {id}: page {} has other chunks", page.id)
-                });
-            }
-            if version.chunks.blocks().is_empty() {
-                count(version_state, &mut version.chunks.iter());
-            }
-        }
-        for listed in pages.values() {
-            let best = listed.versions.iter().position(|versions| *versions > 0);
-            let version_state = [
-                VersionState::Current,
-                VersionState::Trashed,
-                VersionState::Garbage,
-            ][best.unwrap_or_default()];
-            count(version_state, &mut listed.block.chunks.iter());
-        }
-        self.require(pages.iter().eq(state.blocks.iter()), || {
-            let of = |listed: &RefCountedBlock| (listed.block.id, listed.versions);
-            let recorded = state.blocks.values().map(of);
-            let counted = pages.values().map(of);
-            format!(
-                "pages {:?}, counted {:?}",
-                recorded.collect::<Vec<_>>(),
-                counted.collect::<Vec<_>>()
-            )
-        });
-        for chunk in state
-            .write_leases
-            .values()
-            .flat_map(|pending| pending.staged.iter())
-        {
-            counts.entry(*chunk).or_default().3 += 1;
         }
         for (id, chunk) in &state.chunks {
-            let recorded = (chunk.current, chunk.trashed, chunk.garbage, chunk.staged);
+            let recorded = (chunk.refs, chunk.referenced_bytes);
             let counted = counts.remove(id).unwrap_or_default();
             self.require(recorded == counted && chunk.refs() > 0, || {
                 format!(
-                    "chunk {id}: references {recorded:?} (committed, trashed, garbage, held), \
-                 {counted:?} found"
+                    "chunk {id}: references {recorded:?} ([linked, trashed, garbage], bytes), \
+                     {counted:?} found"
                 )
             });
         }
         self.require(counts.is_empty(), || {
-            format!("chunks that are not there: {counts:?}")
+            format!("referenced chunks without a record: {counts:?}")
         });
     }
 
     fn replicas(&mut self) {
         let state = self.state;
-        let mut copies = 0;
+        let mut replicas = 0;
         let mut prefixes = BTreeSet::new();
         let mut on_node = BTreeMap::new();
         for (id, chunk) in &state.chunks {
             let mut live = 0;
-            let mut leaving = 0;
+            let mut draining = 0;
             for node in &chunk.replicas {
-                copies += 1;
+                replicas += 1;
                 let class = state.replica_class_of(*node, *id);
                 live += u16::from(class != ReplicaClass::Lost);
-                leaving += u16::from(class == ReplicaClass::Draining);
+                draining += u16::from(class == ReplicaClass::Draining);
                 let is_member = state.node(*node).is_some_and(|node| node.is_member());
                 self.require(
                     is_member || state.reclassifications.contains_key(node),
@@ -423,18 +282,18 @@ impl Checker<'_> {
                 });
             }
             let recorded = (chunk.live, chunk.draining);
-            self.require(recorded == (live, leaving), || {
+            self.require(recorded == (live, draining), || {
                 format!(
-                    "chunk {id}: {recorded:?} live and leaving replicas, {live} and {leaving} found"
+                    "chunk {id}: {recorded:?} live and draining replicas, {live} and {draining} found"
                 )
             });
             self.require(chunk.replicas.is_sorted_by(|a, b| a < b), || {
-                format!("chunk {id}: replicas in disorder")
+                format!("chunk {id}: replicas are not sorted")
             });
         }
         let indexed: usize = state.chunks_by_node.values().map(OrdSet::len).sum();
         self.require(prefixes.len() == indexed, || {
-            format!("{copies} replicas, but {indexed} entries in the index")
+            format!("{replicas} replicas, but {indexed} entries in the index")
         });
         for node in state.nodes() {
             let counted = on_node.remove(&node.id).unwrap_or_default();
@@ -481,25 +340,27 @@ impl Checker<'_> {
             format!("stats {recorded:?}, counted {counted:?}")
         });
         let is_ordered = self.state.under_replicated == recomputed.under_replicated;
-        self.require(is_ordered, || "the order of danger is wrong".to_owned());
+        self.require(is_ordered, || {
+            "the under-replication index is wrong".to_owned()
+        });
         let is_indexed = self.state.over_replicated == recomputed.over_replicated;
         self.require(is_indexed, || {
             "chunks with too many replicas are not indexed".to_owned()
         });
-        let said_risks = &self.state.risks;
+        let recorded_risks = &self.state.risks;
         let counted_risks = &recomputed.risks;
-        self.require(said_risks == counted_risks, || {
-            format!("risks {said_risks:?}, counted {counted_risks:?}")
+        self.require(recorded_risks == counted_risks, || {
+            format!("risks {recorded_risks:?}, counted {counted_risks:?}")
         });
         let recorded_remaining = &self.state.drain_remaining;
         let counted_remaining = &recomputed.drain_remaining;
         self.require(recorded_remaining == counted_remaining, || {
-            format!("resting {recorded_remaining:?}, counted {counted_remaining:?}")
+            format!("drain remaining {recorded_remaining:?}, counted {counted_remaining:?}")
         });
-        let said_ties = &self.state.dependencies;
-        let counted_ties = &recomputed.dependencies;
-        self.require(said_ties == counted_ties, || {
-            format!("ties {said_ties:?}, counted {counted_ties:?}")
+        let recorded_dependencies = &self.state.dependencies;
+        let counted_dependencies = &recomputed.dependencies;
+        self.require(recorded_dependencies == counted_dependencies, || {
+            format!("dependencies {recorded_dependencies:?}, counted {counted_dependencies:?}")
         });
         self.require(
             recorded.chunks == recorded.full + recorded.under_replicated + recorded.missing,

@@ -1,6 +1,8 @@
-//! File content: versions, write leases, chunk maps and the trash.
+//! File content: extent maps, commits, compaction, the trash and garbage.
 
-pub(crate) mod chunk_map;
 pub(crate) mod clock_jump;
+pub(crate) mod commit;
+pub(crate) mod compact;
+pub(crate) mod editor;
+pub(crate) mod extent_map;
 pub(crate) mod trash;
-pub(crate) mod version;

@@ -4,14 +4,15 @@
 //! appended, and their fields never change.
 
 use dfs_common::{
-    ChunkId, ErrorCode, FileId, InodeId, NodeId, SessionId,
-    layout::CHUNKS_MAX,
+    ChunkId, ErrorCode, InodeId, NodeId, SessionId,
+    commit::INODE_LEASE_MAX,
+    layout::FILE_SIZE_MAX,
     node::{NodeLiveness, NodeState},
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ClusterSettings, RefcountUnderflow, RepairLimits,
+    COMMIT_COPY_EXTENTS_MAX, COMMIT_FILES_MAX, ClusterSettings, RefcountUnderflow, RepairLimits,
     cluster::{admin::MAINTENANCE_HOURS_MAX, node::TEXT_MAX, session::OUTCOMES_MAX},
 };
 
@@ -34,31 +35,33 @@ pub enum ApplyError {
         #[serde(with = "code_number")]
         code: ErrorCode,
     },
-    #[error("cannot commit empty inode {ino}: its name was removed or belongs to another file")]
-    LostCreateRace { ino: InodeId },
 
-    #[error("file id {file_id} is zero or in use")]
-    InvalidFileId { file_id: FileId },
-    #[error("session {session} does not hold write lease {file_id}")]
-    NoWriteLease { session: SessionId, file_id: FileId },
-    #[error("version {base} is not the current version of inode {ino}")]
-    VersionConflict { ino: InodeId, base: FileId },
-    #[error("a file of {size} bytes is too large: the limit is {CHUNKS_MAX} chunks")]
-    FileTooLarge { size: u64 },
-    #[error("a file of {size} bytes needs {expected} chunks, but the commit lists {given}")]
-    WrongChunkCount {
-        size: u64,
-        expected: u64,
-        given: u64,
-    },
-    #[error("chunk {index} ({chunk}): {source}")]
-    InvalidChunk {
+    #[error(
+        "cannot lease {count} inode numbers: the count must be between 1 and {INODE_LEASE_MAX}"
+    )]
+    InvalidLeaseCount { count: u32 },
+    #[error("cannot create inode {ino}: the number has not been leased")]
+    InodeNotLeased { ino: InodeId },
+    #[error("cannot commit {count} files at once: the limit is {COMMIT_FILES_MAX}")]
+    TooManyFiles { count: u64 },
+    #[error("cannot apply edit {index} to inode {ino}: {source}")]
+    InvalidEdit {
+        ino: InodeId,
         index: u64,
+        source: InvalidEdit,
+    },
+    #[error("cannot commit chunk {chunk}: {source}")]
+    InvalidChunk {
         chunk: ChunkId,
         source: InvalidChunk,
     },
-    #[error("version {file_id} is not in the trash")]
-    NotInTrash { file_id: FileId },
+    #[error(
+        "cannot compact inode {ino} into chunk {chunk}: the sources must be ascending extents of \
+         other chunks whose lengths add up to the length of the chunk"
+    )]
+    InvalidCompaction { ino: InodeId, chunk: ChunkId },
+    #[error("entry {id} is not in the trash")]
+    NotInTrash { id: InodeId },
 
     #[error("session {session} has expired")]
     SessionExpired { session: SessionId },
@@ -179,11 +182,15 @@ impl ApplyError {
             Self::NotInTrash { .. } | Self::UnknownNode { .. } | Self::NotRestored => {
                 ErrorCode::NotFound
             }
-            Self::LostCreateRace { .. }
-            | Self::NodeAddressInUse { .. }
-            | Self::NodeNameInUse { .. } => ErrorCode::AlreadyExists,
-            Self::InvalidFileId { .. }
-            | Self::WrongChunkCount { .. }
+            Self::NodeAddressInUse { .. } | Self::NodeNameInUse { .. } => ErrorCode::AlreadyExists,
+            Self::InvalidEdit { source, .. } => match source {
+                InvalidEdit::SliceOutOfRange => ErrorCode::InvalidArgument,
+                InvalidEdit::FileTooLarge | InvalidEdit::TooManyExtents => ErrorCode::TooLarge,
+            },
+            Self::InvalidLeaseCount { .. }
+            | Self::InodeNotLeased { .. }
+            | Self::TooManyFiles { .. }
+            | Self::InvalidCompaction { .. }
             | Self::InvalidChunk { .. }
             | Self::SelfAcknowledged { .. }
             | Self::InvalidRegistration
@@ -205,33 +212,34 @@ impl ApplyError {
             | Self::DrainIncomplete { .. }
             | Self::MaintenanceExtended { .. } => ErrorCode::NodeStateConflict,
             Self::TooManyUnacknowledged { .. } | Self::Reclassifying => ErrorCode::Overloaded,
-            Self::FileTooLarge { .. } => ErrorCode::TooLarge,
-            Self::NoWriteLease { .. } => ErrorCode::NoWriteLease,
-            Self::VersionConflict { .. } => ErrorCode::VersionConflict,
             Self::SessionExpired { .. } => ErrorCode::SessionExpired,
             Self::AlreadyAcknowledged { .. } => ErrorCode::AlreadyAcknowledged,
         }
     }
 }
 
+/// Why one edit of a commit is invalid.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum InvalidEdit {
+    #[error("the slice is empty or does not lie within a chunk of the commit")]
+    SliceOutOfRange,
+    #[error("the file would be larger than {FILE_SIZE_MAX} bytes")]
+    FileTooLarge,
+    #[error("a commit can copy at most {COMMIT_COPY_EXTENTS_MAX} extents; copy smaller ranges")]
+    TooManyExtents,
+}
+
 /// Why one chunk of a commit is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum InvalidChunk {
-    #[error("the slot is out of order or beyond the end of the file")]
-    SlotOutOfRange,
-    #[error("the entry covers no slot")]
-    EmptyRun,
-    #[error("a hole must have length 0")]
-    HoleWithData,
-    #[error("only a hole can cover several slots")]
-    DataRun,
-    #[error("{length} bytes do not fit a slot of {chunk_size}")]
+    #[error("the id is zero")]
+    ZeroId,
+    #[error("the length is {length} bytes, but must be between 1 and {chunk_size}")]
     InvalidLength { length: u32, chunk_size: u32 },
     #[error("the chunk is recorded with another length or SHA-256")]
     ContentMismatch,
-    #[error("the chunk is unknown, and the commit lists no replicas")]
-    Unknown,
     #[error("{replicas} known nodes have a replica, but the write quorum is {write_quorum}")]
     BelowQuorum {
         replicas: usize,

@@ -6,14 +6,13 @@
 //! and random identifiers arrive in the commands.
 //!
 //! ```text
-//!   dentry ──► inode ──► version ──► chunk ──► replicas on storage nodes
-//!                ▲        ▲   ▲        ▲
-//!                │    trash   garbage  │ staged
-//!   session ──► write lease ───────────┘
+//!   dentry ──► inode ──► extents ──► chunk ──► replicas on storage nodes
+//!               ▲  ▲
+//!           trash  garbage
 //! ```
 //!
 //! - `namespace`: directories, names, links and attributes.
-//! - `content`: file versions, write leases, chunk maps and the trash.
+//! - `content`: extent maps, commits, compaction, the trash and garbage.
 //! - `chunks`: reference counts, replica locations and redundancy statistics.
 //! - `cluster`: storage nodes, sessions, administrative operations and the event log.
 //! - [`command`]: the log commands, and the rules for changing them.
@@ -29,7 +28,6 @@
 //! let mut state = MetaState::default();
 //! let results = state.apply(&CommandBatch {
 //!     now_ns: 1,
-//!     entropy: 0,
 //!     commands: vec![Command::OpenSession {
 //!         client_id: Uuid([1; 16]),
 //!         description: "example".into(),
@@ -55,7 +53,6 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use apply_cost::ReleaseCost;
 pub use chunks::{
     reclassify::RECLASSIFY_STEP,
     redundancy_stats::{ChunkTotals, ClusterRisks, NodeRisk},
@@ -69,16 +66,20 @@ pub use cluster::{
     restore::RestoreInfo,
 };
 pub use command::{
-    ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, CommittedChunk,
-    FEATURE_VERSION_MAX, FsOp, RepairLimits, ReplicaAck, decode_exact,
+    ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FEATURE_VERSION_MAX,
+    FileExtent, FsOp, RepairLimits, decode_exact,
 };
-pub use content::{clock_jump::CLOCK_JUMP_MIN_NS, trash::TrashCursor};
-pub use error::{ApplyError, InvalidChunk};
+pub use content::{
+    clock_jump::CLOCK_JUMP_MIN_NS,
+    commit::{COMMIT_COPY_EXTENTS_MAX, COMMIT_FILES_MAX},
+    trash::TrashCursor,
+};
+pub use error::{ApplyError, InvalidChunk, InvalidEdit};
 pub use namespace::{dentry::EntryName, invalidation::Invalidation};
-pub use query::{DirEntry, DirPage, FileLayout, READDIR_MAX};
+pub use query::{DirEntry, DirPage, FileLayout, LAYOUT_EXTENTS_MAX, READDIR_MAX};
 pub use record::{
-    AdminState, ChunkRecord, ClusterCounters, PendingDeleteStats, ReplicaClass, SessionRecord,
-    StorageNode, TrashEntry, TrashReason, WriteLease,
+    AdminState, ChunkRecord, ClusterCounters, FileState, PendingDeleteStats, ReplicaClass,
+    SessionRecord, StorageNode, TrashEntry, TrashReason,
 };
 pub use snapshot::SnapshotError;
 pub use state::MetaState;

@@ -1,24 +1,26 @@
 //! Read-only queries. Their cost is proportional to the result unless documented otherwise.
 
-use std::ops::Bound;
+use std::{collections::BTreeMap, ops::Bound};
 
 use dfs_common::{
-    Attr, ChunkId, ChunkRef, ClusterId, ErrorCode, FileId, InodeId, Layout, NodeId, SessionId,
-    layout::Replicas,
+    Attr, ChunkId, ChunkRef, ChunkSlice, ClusterId, ErrorCode, Extent, InodeId, Layout, NodeId,
+    SessionId, layout::Replicas,
 };
 
 use crate::{
-    command::{ClusterSettings, RepairLimits},
-    namespace::dentry::{EntryName, EntryRef},
+    command::{ClusterSettings, FileExtent, RepairLimits},
+    namespace::dentry::EntryRef,
     record::{
-        ChunkRecord, ClusterCounters, InodeKind, PendingDeleteStats, SessionRecord, StorageNode,
-        WriteLease,
+        ChunkRecord, ClusterCounters, FileState, InodeKind, PendingDeleteStats, SessionRecord,
+        StorageNode,
     },
     state::MetaState,
 };
 
 /// Maximum number of entries in one page of a directory: with attributes about 1 MiB on the wire.
 pub const READDIR_MAX: usize = 4096;
+/// Maximum number of extents in one layout: with their chunks about 500 KiB on the wire.
+pub const LAYOUT_EXTENTS_MAX: usize = 4096;
 
 /// One entry of a directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,11 +42,11 @@ pub struct DirPage {
     pub parent: InodeId,
 }
 
-/// Layout of a version and attributes of its file.
+/// A range of a file's layout, and the attributes of the file at the same instant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileLayout {
-    /// Attributes of the inode that the version was committed for; `None` if the inode is gone.
-    pub attr: Option<Attr>,
+    /// Attributes of the file.
+    pub attr: Attr,
     /// The layout.
     pub layout: Layout,
 }
@@ -73,12 +75,10 @@ impl MetaState {
     #[must_use]
     pub fn counters(&self) -> ClusterCounters {
         ClusterCounters {
-            inodes: self.inodes.len() as u64,
+            inodes: (self.inodes.len() - self.trash.len() - self.garbage.len()) as u64,
             sessions: self.sessions.len() as u64,
-            write_leases: self.write_leases.len() as u64,
-            versions: self.versions.len() as u64,
-            trash_versions: self.trash.len() as u64,
-            garbage_versions: self.garbage.len() as u64,
+            trash_files: self.trash.len() as u64,
+            garbage_files: self.garbage.len() as u64,
             pending_deletes: self.pending_deletes.len() as u64,
             ..self.counters
         }
@@ -87,90 +87,57 @@ impl MetaState {
 
 /// The namespace.
 impl MetaState {
-    /// Attributes of an entry. A reserved name is visible only to its own session; the others see
-    /// what is committed there. `.` and `..` are supported.
+    /// Attributes of an entry. `.` and `..` are supported.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NameTooLong`, `InvalidArgument`.
-    pub fn lookup(
-        &self,
-        session: Option<SessionId>,
-        parent: InodeId,
-        name: &[u8],
-    ) -> Result<Attr, ErrorCode> {
+    pub fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr, ErrorCode> {
         let directory = self.directory(parent)?;
         let ino = match (name, &directory.kind) {
             (b".", _) => parent,
             (b"..", InodeKind::Directory { parent, .. }) => *parent,
             _ => {
                 dfs_common::name::check(name)?;
-                self.resolve(session, parent, name)
-                    .ok_or(ErrorCode::NotFound)?
-                    .ino()
+                self.dentry(parent, name).ok_or(ErrorCode::NotFound)?
             }
         };
-        self.attr(ino).ok_or(ErrorCode::NotFound)
+        self.getattr(ino)
     }
 
-    /// Attributes of an inode.
+    /// Attributes of an inode, which may be an unlinked file.
     ///
     /// # Errors
-    /// `NotFound`, also for an inode that another session has not committed yet.
-    pub fn getattr(&self, session: Option<SessionId>, ino: InodeId) -> Result<Attr, ErrorCode> {
-        let inode = self.visible(session, ino)?;
-        Ok(self.attr_of(ino, inode))
+    /// `NotFound`.
+    pub fn getattr(&self, ino: InodeId) -> Result<Attr, ErrorCode> {
+        Ok(self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?.attr(ino))
+    }
+
+    /// Whether the inode number has been assigned or leased, whether or not the inode exists.
+    #[must_use]
+    pub fn is_inode_allocated(&self, ino: InodeId) -> bool {
+        (InodeId::ROOT.0..self.next_ino).contains(&ino.0)
     }
 
     /// Returns up to `limit` entries (at most [`READDIR_MAX`]) after the name `after`, or from the
-    /// start if it is empty. Includes the session's own uncommitted entries, but not `.` and `..`.
+    /// start if it is empty. `.` and `..` are not included.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`.
-    pub fn readdir(
-        &self,
-        session: Option<SessionId>,
-        ino: InodeId,
-        after: &[u8],
-        limit: usize,
-    ) -> Result<DirPage, ErrorCode> {
-        let parent = match self.directory(ino)?.kind {
-            InodeKind::Directory { parent, .. } => parent,
-            InodeKind::File { .. } | InodeKind::Symlink { .. } | InodeKind::Special { .. } => {
-                return Err(ErrorCode::NotDirectory);
-            }
+    pub fn readdir(&self, ino: InodeId, after: &[u8], limit: usize) -> Result<DirPage, ErrorCode> {
+        let InodeKind::Directory { parent, .. } = self.directory(ino)?.kind else {
+            return Err(ErrorCode::NotDirectory);
         };
-        let limit = limit.clamp(1, READDIR_MAX);
-        let mut published = self.names_after(ino, after).peekable();
-        let mut own = self.reserved_after(session, ino, after).peekable();
-        let mut entries = Vec::with_capacity(limit.min(64));
-        let end = loop {
-            let (name, child) = match (published.peek(), own.peek()) {
-                (None, None) => break true,
-                _ if entries.len() == limit => break false,
-                (Some((a, _)), Some((b, _))) if a == b => {
-                    // A reservation of this session hides an entry that another one has committed
-                    // under the same name.
-                    published.next();
-                    continue;
-                }
-                (Some((a, ino)), Some((b, _))) if a < b => (*a, *ino),
-                (Some((a, ino)), None) => (*a, *ino),
-                (_, Some((b, ino))) => (*b, *ino),
-            };
-            match published.peek() {
-                Some((a, _)) if *a == name => drop(published.next()),
-                Some(_) | None => drop(own.next()),
-            }
-            if let Some(attr) = self.attr(child) {
-                entries.push(DirEntry {
-                    name: name.to_vec(),
-                    attr,
-                });
-            }
-        };
+        let mut names = self.names_after(ino, after);
+        let mut entries = Vec::new();
+        for (name, child) in names.by_ref().take(limit.clamp(1, READDIR_MAX)) {
+            entries.push(DirEntry {
+                name: name.to_vec(),
+                attr: self.getattr(child)?,
+            });
+        }
         Ok(DirPage {
             entries,
-            end,
+            end: names.next().is_none(),
             parent,
         })
     }
@@ -188,23 +155,7 @@ impl MetaState {
             .range::<_, EntryRef<'_>>((start, Bound::Unbounded))
             .take_while(move |((parent, _), _)| *parent == ino)
             .map(|((_, name), child)| (name.as_slice(), *child))
-    }
-
-    fn reserved_after<'a>(
-        &'a self,
-        session: Option<SessionId>,
-        ino: InodeId,
-        after: &[u8],
-    ) -> impl Iterator<Item = (&'a [u8], InodeId)> + use<'a> {
-        let start = match after {
-            [] => Bound::Included((ino, EntryName::from_slice(b""), SessionId(0))),
-            after => Bound::Excluded((ino, EntryName::from_slice(after), SessionId(u64::MAX))),
-        };
-        self.reservations
-            .range::<_, (InodeId, EntryName, SessionId)>((start, Bound::Unbounded))
-            .take_while(move |((parent, _, _), _)| *parent == ino)
-            .filter(move |((_, _, owner), _)| Some(*owner) == session)
-            .map(|((_, name, _), child)| (name.as_slice(), *child))
+            .fuse()
     }
 
     /// Target of a symbolic link.
@@ -214,7 +165,7 @@ impl MetaState {
     pub fn readlink(&self, ino: InodeId) -> Result<Vec<u8>, ErrorCode> {
         match &self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?.kind {
             InodeKind::Symlink { target } => Ok(target.to_vec()),
-            InodeKind::File { .. } | InodeKind::Directory { .. } | InodeKind::Special { .. } => {
+            InodeKind::File(_) | InodeKind::Directory { .. } | InodeKind::Special { .. } => {
                 Err(ErrorCode::InvalidArgument)
             }
         }
@@ -248,127 +199,84 @@ impl MetaState {
     }
 }
 
-/// Versions.
+/// File content.
 impl MetaState {
-    /// Layout of a file's current version.
+    /// Returns the layout of a file from `offset`, with up to `limit` extents (at least 1, and at
+    /// most [`LAYOUT_EXTENTS_MAX`]). The file may be unlinked.
     ///
     /// # Errors
-    /// `NotFound` if the inode does not exist or has no version yet; `IsDirectory`;
-    /// `InvalidArgument` for other kinds.
-    pub fn layout(&self, ino: InodeId) -> Result<FileLayout, ErrorCode> {
-        match self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?.kind {
-            InodeKind::File { version } => self.layout_of(version.ok_or(ErrorCode::NotFound)?),
-            InodeKind::Directory { .. } => Err(ErrorCode::IsDirectory),
-            InodeKind::Symlink { .. } | InodeKind::Special { .. } => {
-                Err(ErrorCode::InvalidArgument)
-            }
-        }
-    }
-
-    /// Layout of a version: current, in the trash, or garbage that has not been released.
-    ///
-    /// # Errors
-    /// `VersionDeleted` if the version does not exist (any more).
-    pub fn layout_of(&self, file_id: FileId) -> Result<FileLayout, ErrorCode> {
-        let version = self
-            .versions
-            .get(&file_id)
-            .ok_or(ErrorCode::VersionDeleted)?;
-        let chunks = version
-            .chunks
-            .iter()
-            .map(|id| self.chunk_ref(*id).unwrap_or(ChunkRef::HOLE))
-            .collect();
-        let layout = Layout::Replicated {
-            file_id,
-            size: version.size,
-            chunk_size: version.chunk_size,
-            chunks,
+    /// `NotFound`; `IsDirectory`; `InvalidArgument` for other inodes that are not regular files.
+    /// `Internal` if a chunk has no record, which is a bug.
+    pub fn layout(&self, ino: InodeId, offset: u64, limit: usize) -> Result<FileLayout, ErrorCode> {
+        let limit = limit.clamp(1, LAYOUT_EXTENTS_MAX);
+        let mut layout = Layout {
+            start: offset,
+            end: u64::MAX,
+            extents: Vec::new(),
+            chunks: Vec::new(),
         };
-        Ok(FileLayout {
-            attr: self.attr(version.ino),
-            layout,
-        })
+        let mut indexes = BTreeMap::new();
+        for extent in self.file(ino)?.extents.iter_from(offset) {
+            if layout.extents.len() == limit {
+                layout.end = extent.offset;
+                break;
+            }
+            let next_index = layout.chunks.len() as u32;
+            let index = *indexes.entry(extent.chunk).or_insert(next_index);
+            if index == next_index {
+                let chunk = self.chunk_ref(extent.chunk).ok_or(ErrorCode::Internal)?;
+                layout.chunks.push(chunk);
+            }
+            layout.extents.push(Extent {
+                offset: extent.offset,
+                data: ChunkSlice {
+                    chunk: index,
+                    offset: extent.chunk_offset,
+                    length: extent.length,
+                },
+            });
+        }
+        let attr = self.getattr(ino)?;
+        Ok(FileLayout { attr, layout })
     }
 
-    /// Size of a version in bytes.
+    /// The extents of a file that end after `offset`, in ascending order. Other inodes have none.
+    pub fn extents(&self, ino: InodeId, offset: u64) -> impl Iterator<Item = FileExtent> + '_ {
+        let content = self.file(ino).ok().into_iter();
+        content.flat_map(move |content| content.extents.iter_from(offset))
+    }
+
+    /// The number of extents of a file, in O(1); 0 for other inodes.
     #[must_use]
-    pub fn version_size(&self, file_id: FileId) -> Option<u64> {
-        self.versions.get(&file_id).map(|version| version.size)
+    pub fn extent_count(&self, ino: InodeId) -> u64 {
+        self.file(ino)
+            .map_or(0, |content| content.extents.len() as u64)
     }
 
-    /// How many chunks a version lists.
+    /// The regular files after `after`, including unlinked ones, in ascending order. Visits the
+    /// other inodes between them too.
+    pub fn files(&self, after: Option<InodeId>) -> impl Iterator<Item = InodeId> + '_ {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.inodes
+            .range::<_, InodeId>((start, Bound::Unbounded))
+            .filter(|(_, inode)| inode.content().is_some())
+            .map(|(ino, _)| *ino)
+    }
+
+    /// Whether a file is linked, in the trash or garbage; `None` if there is no such regular file.
     #[must_use]
-    pub fn chunks_of(&self, file_id: FileId) -> u64 {
-        self.versions
-            .get(&file_id)
-            .map_or(0, |version| version.chunks.len() as u64)
+    pub fn file_state(&self, ino: InodeId) -> Option<FileState> {
+        let inode = self.inodes.get(&ino)?;
+        inode.content().map(|_| self.state_of(ino, inode.nlink))
     }
 
-    /// Write leases of a session.
-    pub fn leases_of(&self, session: SessionId) -> impl Iterator<Item = FileId> + '_ {
-        let from = (session, FileId([0; 16]));
-        let of_it = self
-            .leases_by_session
-            .range(from..)
-            .take_while(move |(owner, _)| *owner == session);
-        of_it.map(|(_, file)| *file)
-    }
-
-    /// A write lease.
-    #[must_use]
-    pub fn write_lease(&self, file_id: FileId) -> Option<&WriteLease> {
-        self.write_leases.get(&file_id)
-    }
-
-    /// When the oldest write lease was opened, in nanoseconds since the Unix epoch. Visits all
-    /// write leases.
-    #[must_use]
-    pub fn oldest_lease_ns(&self) -> Option<i64> {
-        self.write_leases
-            .values()
-            .map(|pending| pending.opened_ns)
-            .min()
-    }
-
-    /// Returns the replicas of the staged chunks that only this write lease references. They become
-    /// orphans if it is abandoned.
-    #[must_use]
-    pub fn staged_by(&self, file_id: FileId) -> Vec<(NodeId, ChunkId, FileId)> {
-        let held = self
-            .write_leases
-            .get(&file_id)
-            .map(|pending| pending.staged.iter());
-        let only = held
-            .into_iter()
-            .flatten()
-            .filter_map(|id| Some((*id, self.chunks.get(id)?)));
-        only.filter(|(_, chunk)| chunk.refs() == 1)
-            .flat_map(|(id, chunk)| chunk.replicas.iter().map(move |node| (*node, id, file_id)))
-            .collect()
-    }
-
-    /// Like [`MetaState::staged_by`], for all write leases of a session.
-    #[must_use]
-    pub fn staged_by_session(&self, session: SessionId) -> Vec<(NodeId, ChunkId, FileId)> {
-        let files = self.leases_by_session.range((session, FileId([0; 16]))..);
-        files
-            .take_while(|(of, _)| *of == session)
-            .flat_map(|(_, file)| self.staged_by(*file))
-            .collect()
-    }
-
-    /// Write leases of a file.
-    pub fn writers_of(&self, ino: InodeId) -> impl Iterator<Item = (FileId, &WriteLease)> + '_ {
-        self.leases_by_ino
-            .range((ino, FileId([0; 16]))..)
-            .take_while(move |(of, _)| *of == ino)
-            .filter_map(|(_, id)| Some((*id, self.write_leases.get(id)?)))
-    }
-
-    /// Garbage versions, each with the time when it became garbage (nanoseconds), oldest first.
-    pub fn garbage(&self) -> impl DoubleEndedIterator<Item = (i64, FileId)> + '_ {
-        self.garbage_by_age.iter().copied()
+    /// The state of the regular file `ino`, which has `nlink` names.
+    pub(crate) fn state_of(&self, ino: InodeId, nlink: u32) -> FileState {
+        match nlink {
+            1.. => FileState::Linked,
+            0 if self.trash.contains_key(&ino) => FileState::Trashed,
+            0 => FileState::Garbage,
+        }
     }
 }
 
@@ -438,18 +346,14 @@ impl MetaState {
     /// are hashes, so the first ones are as good as any.
     #[must_use]
     pub fn excess_bytes(&self, sample: usize) -> u64 {
-        let surplus = |chunk: &ChunkRecord| {
-            let copies = chunk.counted().saturating_sub(self.settings.replication);
-            u64::from(copies) * u64::from(chunk.length)
-        };
-        let found = self
-            .over_replicated(None)
-            .take(sample)
-            .filter_map(|id| self.chunk(id))
-            .map(surplus);
-        let (count, bytes) = found.fold((0, 0_u64), |(count, sum), bytes| {
-            (count + 1, sum.saturating_add(bytes))
-        });
+        let mut count = 0;
+        let mut bytes = 0_u64;
+        let sampled = self.over_replicated(None).take(sample);
+        for chunk in sampled.filter_map(|id| self.chunk(id)) {
+            let excess = chunk.counted().saturating_sub(self.settings.replication);
+            count += 1;
+            bytes = bytes.saturating_add(u64::from(excess) * u64::from(chunk.length));
+        }
         (bytes / u64::max(count, 1)).saturating_mul(self.over_replicated.len() as u64)
     }
 
@@ -471,7 +375,7 @@ impl MetaState {
     pub fn pending_delete_stats(&self) -> impl Iterator<Item = (NodeId, PendingDeleteStats)> + '_ {
         self.pending_delete_stats
             .iter()
-            .map(|(node, on)| (*node, *on))
+            .map(|(node, stats)| (*node, *stats))
     }
 }
 

@@ -3,21 +3,21 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_common::{
-    ChunkId, FileId, FileKind, InodeId, NodeId, SessionId, Uuid,
+    Attr, FileKind, InodeId, NodeId, SessionId, SetAttr, Timestamp, Uuid,
     node::{NodeLiveness, NodeState},
 };
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     chunks::{redundancy_stats::ChunkTotals, replica_index::ReplicaSet},
     command::ApplyResult,
-    content::{chunk_map::ChunkMap, version::VersionState},
-    namespace::dentry::{Entry, EntryName},
+    content::{extent_map::ExtentMap, trash::seconds},
+    namespace::{attr::observed_ctime, dentry::Entry},
 };
 
-/// An inode or version in a map. Can be shared with a snapshot that is being written, and costs
-/// only one word of overhead.
+/// An inode in a map. It can be shared with a snapshot that is being written, and costs only one
+/// word of overhead.
 pub(crate) type Shared<T> = triomphe::Arc<T>;
 
 /// Extended attributes of an inode; `None` if it has none, which is the usual case.
@@ -26,8 +26,8 @@ pub(crate) type Xattrs = Option<Arc<BTreeMap<Vec<u8>, Vec<u8>>>>;
 /// The kind of an inode, with the data that only this kind has.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum InodeKind {
-    /// Regular file; no version before its first commit.
-    File { version: Option<FileId> },
+    /// Regular file.
+    File(FileContent),
     /// Directory. The root is its own parent.
     Directory { parent: InodeId, subdirs: u32 },
     /// Symbolic link.
@@ -36,61 +36,171 @@ pub(crate) enum InodeKind {
     Special { kind: FileKind, rdev: u32 },
 }
 
-/// An inode. `names` counts dentries, or reservations while it is uncommitted; 0 means that it is
-/// unlinked, but still being written.
+/// The content of a regular file.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct FileContent {
+    /// Size in bytes. No extent reaches beyond it.
+    pub(crate) size: u64,
+    /// See [`Attr::data_version`].
+    pub(crate) data_version: u64,
+    /// When the file was created, replaced or restored, in seconds of cluster time.
+    pub(crate) created_s: u32,
+    /// Stored as separate snapshot records, because their number is unbounded.
+    #[serde(skip)]
+    pub(crate) extents: ExtentMap,
+}
+
+impl FileContent {
+    /// Empty content before its first commit.
+    pub(crate) fn new(now_ns: i64) -> Self {
+        Self {
+            size: 0,
+            data_version: 0,
+            created_s: seconds(now_ns),
+            extents: ExtentMap::default(),
+        }
+    }
+}
+
+/// Whether a regular file has a name. References to chunks are counted separately for each state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FileState {
+    /// It has at least one name.
+    Linked,
+    /// It is a trash entry.
+    Trashed,
+    /// It is deleted once no session has it open.
+    Garbage,
+}
+
+/// A [`Timestamp`] in 12 bytes instead of 16, because every inode has four.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[repr(Rust, packed(4))]
+#[serde(from = "Timestamp", into = "Timestamp")]
+pub(crate) struct PackedTimestamp {
+    seconds: i64,
+    nanos: u32,
+}
+
+impl From<Timestamp> for PackedTimestamp {
+    fn from(time: Timestamp) -> Self {
+        Self {
+            seconds: time.seconds(),
+            // Deserializing a `Timestamp` does not validate it.
+            nanos: time.nanos().min(999_999_999),
+        }
+    }
+}
+
+impl From<PackedTimestamp> for Timestamp {
+    fn from(time: PackedTimestamp) -> Self {
+        Self::new(time.seconds, time.nanos).expect("the nanoseconds are less than a second")
+    }
+}
+
+/// An inode.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Inode {
     pub(crate) kind: InodeKind,
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    pub(crate) names: u32,
-    pub(crate) atime_ns: i64,
-    pub(crate) mtime_ns: i64,
-    pub(crate) ctime_ns: i64,
+    /// Number of dentries; 1 for the root. Only a regular file can have none.
+    pub(crate) nlink: u32,
+    pub(crate) atime: PackedTimestamp,
+    pub(crate) mtime: PackedTimestamp,
+    pub(crate) ctime: PackedTimestamp,
+    pub(crate) btime: PackedTimestamp,
     pub(crate) generation: u64,
     pub(crate) xattrs: Xattrs,
-    /// Index: its committed name if it has exactly one.
+    /// Index: its dentry, if it has exactly one.
     #[serde(skip)]
-    pub(crate) place: Option<Entry>,
+    pub(crate) dentry: Option<Entry>,
 }
 
-/// An inode that only its own session sees, because it has not been committed yet.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct UncommittedInode {
-    pub(crate) session: SessionId,
-    /// Reserved names in the order of their creation; empty if all were unlinked or taken away.
-    pub(crate) names: Vec<ReservedName>,
-}
-
-/// A name of an uncommitted inode.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct ReservedName {
-    pub(crate) parent: InodeId,
-    pub(crate) name: EntryName,
-    /// The committed inode that the session has replaced by a rename to this name. Others see it
-    /// until the new file is committed, but it also goes when the session removes the name or moves
-    /// it away.
-    pub(crate) replaces: Option<InodeId>,
-}
-
-impl ReservedName {
-    pub(crate) fn is_at(&self, parent: InodeId, name: &[u8]) -> bool {
-        (self.parent, self.name.as_slice()) == (parent, name)
+impl Inode {
+    /// An inode with one link, whose times are all `btime`.
+    pub(crate) fn new(kind: InodeKind, mode: u32, uid: u32, gid: u32, btime: Timestamp) -> Self {
+        let time = btime.into();
+        Self {
+            kind,
+            mode: mode & 0o7777,
+            uid,
+            gid,
+            nlink: 1,
+            atime: time,
+            mtime: time,
+            ctime: time,
+            btime: time,
+            generation: 1,
+            xattrs: None,
+            dentry: None,
+        }
     }
-}
 
-/// Content of a file, immutable.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct FileVersion {
-    /// Inode it was committed for.
-    pub(crate) ino: InodeId,
-    pub(crate) size: u64,
-    pub(crate) chunk_size: u32,
-    /// When it became current, seconds since the Unix epoch.
-    pub(crate) committed_s: u32,
-    /// The chunk of each slot.
-    pub(crate) chunks: ChunkMap,
+    /// The content, if this is a regular file.
+    pub(crate) fn content(&self) -> Option<&FileContent> {
+        match &self.kind {
+            InodeKind::File(content) => Some(content),
+            InodeKind::Directory { .. } | InodeKind::Symlink { .. } | InodeKind::Special { .. } => {
+                None
+            }
+        }
+    }
+
+    pub(crate) fn attr(&self, ino: InodeId) -> Attr {
+        let mut attr = Attr {
+            ino,
+            kind: FileKind::File,
+            mode: self.mode,
+            uid: self.uid,
+            gid: self.gid,
+            size: 0,
+            nlink: self.nlink,
+            atime: self.atime.into(),
+            mtime: self.mtime.into(),
+            ctime: self.ctime.into(),
+            btime: self.btime.into(),
+            rdev: 0,
+            generation: self.generation,
+            data_version: 0,
+            allocated_bytes: 0,
+        };
+        match &self.kind {
+            InodeKind::File(content) => {
+                attr.size = content.size;
+                attr.data_version = content.data_version;
+                attr.allocated_bytes = content.extents.allocated_bytes();
+            }
+            InodeKind::Directory { subdirs, .. } => {
+                attr.kind = FileKind::Directory;
+                if self.nlink > 0 {
+                    attr.nlink = subdirs.saturating_add(2);
+                }
+            }
+            InodeKind::Symlink { target } => {
+                attr.kind = FileKind::Symlink;
+                attr.size = target.len() as u64;
+            }
+            InodeKind::Special { kind, rdev } => {
+                attr.kind = *kind;
+                attr.rdev = *rdev;
+            }
+        }
+        attr
+    }
+
+    /// Changes attributes and updates the ctime.
+    pub(crate) fn set_attrs(&mut self, now: Timestamp, attrs: &SetAttr) {
+        self.mode = attrs.mode.map_or(self.mode, |mode| mode & 0o7777);
+        self.uid = attrs.uid.unwrap_or(self.uid);
+        self.gid = attrs.gid.unwrap_or(self.gid);
+        self.atime = attrs.atime.map_or(self.atime, |time| time.at(now).into());
+        self.mtime = attrs.mtime.map_or(self.mtime, |time| time.at(now).into());
+        // An observed ctime that is not newer than the inode's has been superseded.
+        let observed = observed_ctime(now, attrs).filter(|ctime| *ctime > self.ctime.into());
+        self.ctime = observed.unwrap_or(now).into();
+    }
 }
 
 /// Why content is in the trash.
@@ -102,18 +212,11 @@ pub enum TrashReason {
     Replaced,
 }
 
-/// The last location of content that lost its name.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct TrashOrigin {
-    pub(crate) parent: InodeId,
-    pub(crate) path: Arc<[u8]>,
-    pub(crate) reason: TrashReason,
-}
-
-/// An entry of the trash, with everything that is needed to restore the version as a file.
+/// Where and when a file in the trash lost its name. Its attributes and content are those of an
+/// unlinked inode, whose number is the id of the entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TrashEntry {
-    /// Inode it was committed for.
+    /// The inode that had the path. It differs from the id if the content was replaced.
     pub ino: InodeId,
     /// Directory it was in.
     pub parent: InodeId,
@@ -123,20 +226,6 @@ pub struct TrashEntry {
     pub reason: TrashReason,
     /// When it entered the trash, in nanoseconds.
     pub at_ns: i64,
-    /// Permission bits.
-    pub mode: u32,
-    /// Owner.
-    pub uid: u32,
-    /// Group.
-    pub gid: u32,
-    /// Last access, nanoseconds.
-    pub atime_ns: i64,
-    /// Last modification, nanoseconds.
-    pub mtime_ns: i64,
-    /// Last change of the inode, nanoseconds.
-    pub ctime_ns: i64,
-    /// Extended attributes.
-    pub(crate) xattrs: Xattrs,
 }
 
 /// Totals of the pending deletes of one node.
@@ -146,31 +235,6 @@ pub struct PendingDeleteStats {
     pub replicas: u64,
     /// Their size in bytes. Orphan chunks, whose length is unknown, count as 0.
     pub bytes: u64,
-}
-
-/// A write lease: a session's right to stage chunks for a file and to commit them.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WriteLease {
-    /// Session of the writer.
-    pub session: SessionId,
-    /// The file that is being written.
-    pub ino: InodeId,
-    /// Chunk size in bytes.
-    pub chunk_size: u32,
-    /// Number of commits so far.
-    pub commits: u64,
-    /// When it was opened, nanoseconds.
-    pub opened_ns: i64,
-    /// Staged chunks: acknowledged by primaries, but not committed yet. Each holds a reference.
-    pub(crate) staged: OrdSet<ChunkId>,
-}
-
-impl WriteLease {
-    /// Returns the number of staged chunks.
-    #[must_use]
-    pub fn staged_count(&self) -> u64 {
-        self.staged.len() as u64
-    }
 }
 
 /// The record of a referenced chunk.
@@ -186,18 +250,26 @@ pub struct ChunkRecord {
     pub(crate) live: u16,
     /// Number of live replicas on draining nodes.
     pub(crate) draining: u16,
-    /// Slots of current versions that list it. Versions share pages of slots, which count once: see
-    /// `chunk_map`.
-    pub(crate) current: u32,
-    /// Slots of versions in the trash that list it.
-    pub(crate) trashed: u32,
-    /// Slots of garbage versions that list it.
-    pub(crate) garbage: u32,
-    /// Write leases that have staged it.
-    pub(crate) staged: u32,
+    /// Number of extents that reference it, indexed by the [`FileState`] of their files.
+    pub(crate) refs: [u32; 3],
+    /// The sum of the lengths of these extents.
+    pub(crate) referenced_bytes: u64,
 }
 
 impl ChunkRecord {
+    /// A record without replicas and references.
+    pub(crate) fn new(length: u32, sha256: [u8; 32]) -> Self {
+        Self {
+            length,
+            sha256,
+            replicas: ReplicaSet::NONE,
+            live: 0,
+            draining: 0,
+            refs: [0; 3],
+            referenced_bytes: 0,
+        }
+    }
+
     /// Number of live replicas.
     #[must_use]
     pub fn live(&self) -> u32 {
@@ -211,67 +283,79 @@ impl ChunkRecord {
         self.live.saturating_sub(self.draining).into()
     }
 
-    /// Adds (`more`) or removes a replica that counts like this.
-    pub(crate) fn count_replica(&mut self, class: ReplicaClass, more: bool) {
-        let change = |figure: &mut u16| {
-            *figure = if more {
-                figure.saturating_add(1)
-            } else {
-                figure.saturating_sub(1)
-            }
+    /// Adds a replica of this class to the counts, or subtracts it.
+    pub(crate) fn count_replica(&mut self, class: ReplicaClass, tally: Tally) {
+        let change = match tally {
+            Tally::Add => 1,
+            Tally::Subtract => -1,
         };
-        match class {
-            ReplicaClass::Lost => {}
-            ReplicaClass::Counted => change(&mut self.live),
-            ReplicaClass::Draining => {
-                change(&mut self.live);
-                change(&mut self.draining);
-            }
+        if class != ReplicaClass::Lost {
+            self.live = self.live.saturating_add_signed(change);
+        }
+        if class == ReplicaClass::Draining {
+            self.draining = self.draining.saturating_add_signed(change);
         }
     }
 
-    /// Number of all references.
+    /// Number of extents that reference the chunk, including those of the trash and of garbage. It
+    /// is 0 only while garbage collection is halted.
     #[must_use]
     pub fn refs(&self) -> u64 {
-        u64::from(self.current)
-            + u64::from(self.trashed)
-            + u64::from(self.garbage)
-            + u64::from(self.staged)
+        self.refs.into_iter().map(u64::from).sum()
     }
 
-    /// Returns whether any version references the chunk, even one in the trash or garbage. Such a
-    /// chunk was acknowledged to a writer and must stay fully replicated, because applications may
-    /// keep garbage open for weeks.
+    /// The sum of the lengths of the extents that reference the chunk. Bytes that clones share
+    /// count once per extent, so it can exceed the length.
     #[must_use]
-    pub fn is_acknowledged(&self) -> bool {
-        self.refs() > u64::from(self.staged)
+    pub fn referenced_bytes(&self) -> u64 {
+        self.referenced_bytes
     }
 
-    /// The number of slots that list it in versions of this state.
-    pub(crate) fn slots_mut(&mut self, version_state: VersionState) -> &mut u32 {
-        match version_state {
-            VersionState::Current => &mut self.current,
-            VersionState::Trashed => &mut self.trashed,
-            VersionState::Garbage => &mut self.garbage,
-        }
+    /// Changes the references from files in `state`. Returns `None`, changing nothing, if a count
+    /// would leave its range.
+    #[must_use]
+    pub(crate) fn change_refs(&mut self, state: FileState, extents: i64, bytes: i64) -> Option<()> {
+        let refs = &mut self.refs[state as usize];
+        let new_refs = u32::try_from(i64::from(*refs) + extents).ok()?;
+        self.referenced_bytes = self.referenced_bytes.checked_add_signed(bytes)?;
+        *refs = new_refs;
+        Some(())
     }
 
-    /// Whether a current version lists it.
+    /// Whether a file that has a name references it.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        self.current > 0
+        matches!(self.refs, [(1..), _, _])
     }
 
     /// Whether it is kept only for the trash.
     #[must_use]
     pub fn is_trash(&self) -> bool {
-        self.current == 0 && self.staged == 0 && self.trashed > 0
+        matches!(self.refs, [0, (1..), _])
     }
 
-    /// Whether only garbage lists it.
+    /// Whether only garbage references it.
     #[must_use]
     pub fn is_garbage(&self) -> bool {
-        self.current == 0 && self.staged == 0 && self.trashed == 0 && self.garbage > 0
+        matches!(self.refs, [0, 0, (1..)])
+    }
+}
+
+/// The direction in which a statistic changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Tally {
+    Add,
+    Subtract,
+}
+
+impl Tally {
+    /// Changes `counter` by `amount`. Statistics saturate, because no decision to delete data
+    /// depends on them.
+    pub(crate) fn apply(self, counter: &mut u64, amount: u64) {
+        *counter = match self {
+            Self::Add => counter.saturating_add(amount),
+            Self::Subtract => counter.saturating_sub(amount),
+        };
     }
 }
 
@@ -408,7 +492,11 @@ pub struct SessionRecord {
     pub opened_ns: i64,
     /// The client has received all responses up to this sequence number and will not retry them.
     pub acked: u64,
-    /// Outcomes above `acked`.
+    /// Whether it has ever leased inode numbers. Only such a session can hold name reservations.
+    pub has_leased_inodes: bool,
+    /// The lowest write quorum that was replaced during the session; see `replication`.
+    pub(crate) earlier_write_quorum: Option<u32>,
+    /// The results of the mutations above `acked`.
     pub(crate) outcomes: OrdMap<u64, Arc<ApplyResult>>,
 }
 
@@ -423,16 +511,12 @@ impl SessionRecord {
 /// Cluster-wide counters, maintained incrementally.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClusterCounters {
-    /// Inodes, uncommitted ones included.
+    /// Inodes that have a name.
     pub inodes: u64,
     /// Sessions.
     pub sessions: u64,
-    /// Write leases.
-    pub write_leases: u64,
-    /// Versions, including those in the trash and garbage.
-    pub versions: u64,
-    /// Versions in the trash.
-    pub trash_versions: u64,
+    /// Trash entries.
+    pub trash_files: u64,
     /// Chunks that are kept only for the trash.
     pub trash_chunks: u64,
     /// Bytes of these, counting one replica.
@@ -448,9 +532,9 @@ pub struct ClusterCounters {
     pub trash_endangered: u64,
     /// Chunks kept only for the trash that have no live replica.
     pub trash_missing: u64,
-    /// Versions that nothing names any more, but that have not been released.
-    pub garbage_versions: u64,
-    /// Chunks that only garbage versions list.
+    /// Unlinked files that are not in the trash and have not been released.
+    pub garbage_files: u64,
+    /// Chunks that only garbage references.
     pub garbage_chunks: u64,
     /// Bytes of these, counting one replica.
     pub garbage_bytes: u64,
@@ -458,11 +542,11 @@ pub struct ClusterCounters {
     pub garbage_replicas: u64,
     /// Bytes of all these replicas.
     pub garbage_replica_bytes: u64,
-    /// Totals of the pending deletes of one node.
+    /// Replicas that are waiting to be deleted.
     pub pending_deletes: u64,
-    /// Chunks that current versions list: `full + under_replicated + missing`.
+    /// Chunks that linked files reference: `full + under_replicated + missing`.
     pub chunks: u64,
-    /// Those with all wanted live replicas.
+    /// Those with at least as many live replicas as the replication factor.
     pub full: u64,
     /// Those with at least one live replica, but fewer than the replication factor.
     pub under_replicated: u64,
@@ -470,7 +554,7 @@ pub struct ClusterCounters {
     pub endangered: u64,
     /// Those without a live replica.
     pub missing: u64,
-    /// Bytes of the chunks that current versions list, counting one replica.
+    /// Bytes of the chunks that linked files reference, counting one replica.
     pub file_bytes: u64,
     /// Chunks of files, trash and garbage with more replicas than the replication factor, not
     /// counting those on draining nodes.
@@ -481,7 +565,7 @@ pub struct ClusterCounters {
     pub missing_replicas: u64,
     /// Bytes of these replicas.
     pub missing_bytes: u64,
-    /// The chunks that current versions list, by number of live replicas: none, one, two, three,
+    /// The chunks that linked files reference, by number of live replicas: none, one, two, three,
     /// more.
     pub by_live: [ChunkTotals; 5],
 }

@@ -15,30 +15,26 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, Uuid, layout::Replicas};
+use dfs_common::{ChunkId, ClusterId, InodeId, NodeId, SessionId, Uuid, layout::Replicas};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     RefcountUnderflow,
-    chunks::replication::EarlierQuorum,
     cluster::{event::Event, rebalance::RebalanceState, restore::RestoreInfo},
-    command::{ApplyResult, ClusterSettings, FEATURE_VERSION_MAX, RepairLimits},
+    command::{ApplyResult, ClusterSettings, FEATURE_VERSION_MAX, FileExtent, RepairLimits},
     namespace::dentry::EntryName,
-    record::{
-        AdminState, FileVersion, Inode, ReplicaClass, ReservedName, Shared, StorageNode,
-        TrashEntry, TrashOrigin, WriteLease,
-    },
+    record::{AdminState, Inode, ReplicaClass, Shared, StorageNode, TrashEntry},
     state::MetaState,
 };
 
 /// Version of the format. Members of two releases read each other's snapshots, so records change
-/// with the rules and not with this number.
-const FORMAT: u32 = 5;
-/// Longest record in bytes. The longest ones are inodes with as many extended attributes as
-/// allowed; long lists are split.
-const RECORD_MAX: usize = 1 << 20;
-/// Chunk ids in one record.
-const RECORD_IDS_MAX: usize = 4096;
+/// with the feature version and not with this number.
+const FORMAT: u32 = 6;
+/// Longest record in bytes. The longest ones are the cached results of commits with the maximum
+/// number of files; long lists are split.
+const RECORD_MAX: usize = 2 << 20;
+/// Maximum number of extents or chunk ids in one record.
+const RECORD_ITEMS_MAX: usize = 4096;
 
 /// A snapshot cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -104,6 +100,8 @@ pub(crate) enum SnapshotRecord {
         description: String,
         opened_ns: i64,
         acked: u64,
+        has_leased_inodes: bool,
+        earlier_write_quorum: Option<u32>,
     },
     Outcome {
         session: SessionId,
@@ -119,45 +117,13 @@ pub(crate) enum SnapshotRecord {
         name: EntryName,
         ino: InodeId,
     },
-    Uncommitted {
-        ino: InodeId,
-        session: SessionId,
-    },
-    Reserved {
-        ino: InodeId,
-        parent: InodeId,
-        name: EntryName,
-        replaces: Option<InodeId>,
-    },
+    /// Extents of the preceding inode, in ascending order. Comes after the chunks.
+    Extents(Vec<FileExtent>),
     Chunk {
         id: ChunkId,
         length: u32,
         sha256: [u8; 32],
         replicas: Replicas,
-    },
-    Version {
-        id: FileId,
-        ino: InodeId,
-        size: u64,
-        chunk_size: u32,
-        committed_s: u32,
-        freed_ns: Option<i64>,
-    },
-    Slots {
-        id: FileId,
-        chunks: Vec<ChunkId>,
-    },
-    WriteLease {
-        id: FileId,
-        session: SessionId,
-        ino: InodeId,
-        chunk_size: u32,
-        commits: u64,
-        opened_ns: i64,
-    },
-    Staged {
-        id: FileId,
-        chunks: Vec<ChunkId>,
     },
     PendingDeletes {
         node: NodeId,
@@ -166,13 +132,14 @@ pub(crate) enum SnapshotRecord {
     End {
         records: u64,
     },
+    /// Comes before the inodes.
     Trashed {
-        id: FileId,
+        id: InodeId,
         entry: Arc<TrashEntry>,
     },
-    UnlinkedOpen {
+    Garbage {
         ino: InodeId,
-        origin: TrashOrigin,
+        unlinked_ns: i64,
     },
     RepairLimits(RepairLimits),
     /// Number of the newest event. The events follow in order.
@@ -187,7 +154,7 @@ pub(crate) enum SnapshotRecord {
         admin: AdminState,
     },
     Rebalance(RebalanceState),
-    /// How the replicas on a node count while they are being recounted. Comes before the chunks.
+    /// The classes of a node's replicas during a reclassification. Comes before the chunks.
     Reclassification {
         node: NodeId,
         ranges: Vec<(u32, ReplicaClass)>,
@@ -197,26 +164,14 @@ pub(crate) enum SnapshotRecord {
     },
     /// Directly follows the header, because it determines which other records can occur.
     FeatureVersion(u32),
-    /// Comes before the versions.
-    Block {
-        id: u64,
-        chunks: Vec<ChunkId>,
-    },
-    /// The pages of a version that consists of such.
-    Blocks {
-        id: FileId,
-        pages: Vec<u64>,
-    },
-    /// A leap of cluster time.
     ClockJump {
         to_ns: i64,
         by_ns: i64,
     },
-    /// By which number of replicas the chunks count while they are being recounted.
+    /// The replication factors of the chunks during a reclassification.
     ReplicationChange {
         ranges: Vec<(u32, u32)>,
     },
-    EarlierQuorum(EarlierQuorum),
     GcHalt(RefcountUnderflow),
 }
 
@@ -247,12 +202,12 @@ impl<W: Write> RecordWriter<W> {
     /// Writes a long list as several records.
     fn put_pieces<T>(
         &mut self,
-        ids: impl Iterator<Item = T>,
+        items: impl Iterator<Item = T>,
         record: impl Fn(Vec<T>) -> SnapshotRecord,
     ) -> io::Result<()> {
-        let mut ids = ids.peekable();
-        while ids.peek().is_some() {
-            let piece = ids.by_ref().take(RECORD_IDS_MAX).collect();
+        let mut items = items.peekable();
+        while items.peek().is_some() {
+            let piece = items.by_ref().take(RECORD_ITEMS_MAX).collect();
             self.put(&record(piece))?;
         }
         Ok(())
@@ -302,12 +257,9 @@ impl MetaState {
                 ranges: reclassification.ranges().to_vec(),
             })?;
         }
-        if let Some(earlier) = self.earlier_quorum {
-            out.put(&SnapshotRecord::EarlierQuorum(earlier))?;
-        }
         self.write_sessions(&mut out)?;
+        self.write_chunks(&mut out)?;
         self.write_tree(&mut out)?;
-        self.write_content(&mut out)?;
         out.put(&SnapshotRecord::Events {
             last: self.events.last(),
         })?;
@@ -345,6 +297,8 @@ impl MetaState {
                 description: session.description.clone(),
                 opened_ns: session.opened_ns,
                 acked: session.acked,
+                has_leased_inodes: session.has_leased_inodes,
+                earlier_write_quorum: session.earlier_write_quorum,
             })?;
             for (seq, outcome) in &session.outcomes {
                 out.put(&SnapshotRecord::Outcome {
@@ -358,11 +312,26 @@ impl MetaState {
     }
 
     fn write_tree(&self, out: &mut RecordWriter<impl Write>) -> io::Result<()> {
+        for (id, entry) in &self.trash {
+            out.put(&SnapshotRecord::Trashed {
+                id: *id,
+                entry: Arc::clone(entry),
+            })?;
+        }
+        for (ino, unlinked_ns) in &self.garbage {
+            out.put(&SnapshotRecord::Garbage {
+                ino: *ino,
+                unlinked_ns: *unlinked_ns,
+            })?;
+        }
         for (ino, inode) in &self.inodes {
             out.put(&SnapshotRecord::Inode {
                 ino: *ino,
                 inode: Shared::clone(inode),
             })?;
+            if let Some(content) = inode.content() {
+                out.put_pieces(content.extents.iter(), SnapshotRecord::Extents)?;
+            }
         }
         for ((parent, name), ino) in &self.dentries {
             out.put(&SnapshotRecord::Dentry {
@@ -371,37 +340,10 @@ impl MetaState {
                 ino: *ino,
             })?;
         }
-        for (ino, unpublished) in &self.uncommitted {
-            out.put(&SnapshotRecord::Uncommitted {
-                ino: *ino,
-                session: unpublished.session,
-            })?;
-            for ReservedName {
-                parent,
-                name,
-                replaces,
-            } in &unpublished.names
-            {
-                let parent = *parent;
-                let replaces = *replaces;
-                out.put(&SnapshotRecord::Reserved {
-                    ino: *ino,
-                    parent,
-                    name: name.clone(),
-                    replaces,
-                })?;
-            }
-        }
-        for (ino, origin) in &self.unlinked_open {
-            out.put(&SnapshotRecord::UnlinkedOpen {
-                ino: *ino,
-                origin: origin.clone(),
-            })?;
-        }
         Ok(())
     }
 
-    fn write_content(&self, out: &mut RecordWriter<impl Write>) -> io::Result<()> {
+    fn write_chunks(&self, out: &mut RecordWriter<impl Write>) -> io::Result<()> {
         for (id, chunk) in &self.chunks {
             let length = chunk.length;
             let sha256 = chunk.sha256;
@@ -411,67 +353,6 @@ impl MetaState {
                 length,
                 sha256,
                 replicas,
-            })?;
-        }
-        // Must come before the versions: how references count has to be known when the slots of a
-        // version are read.
-        for (id, entry) in &self.trash {
-            out.put(&SnapshotRecord::Trashed {
-                id: *id,
-                entry: Arc::clone(entry),
-            })?;
-        }
-        for (id, listed) in &self.blocks {
-            out.put(&SnapshotRecord::Block {
-                id: *id,
-                chunks: listed.block.chunks.to_vec(),
-            })?;
-        }
-        for (id, version) in &self.versions {
-            let FileVersion {
-                ino,
-                size,
-                chunk_size,
-                committed_s,
-                ..
-            } = **version;
-            let freed_ns = self.garbage.get(id).copied();
-            out.put(&SnapshotRecord::Version {
-                id: *id,
-                ino,
-                size,
-                chunk_size,
-                committed_s,
-                freed_ns,
-            })?;
-            match version.chunks.blocks() {
-                [] => out.put_pieces(version.chunks.iter().copied(), |chunks| {
-                    SnapshotRecord::Slots { id: *id, chunks }
-                })?,
-                pages => out.put_pieces(pages.iter().map(|page| page.id), |pages| {
-                    SnapshotRecord::Blocks { id: *id, pages }
-                })?,
-            }
-        }
-        for (id, pending) in &self.write_leases {
-            let WriteLease {
-                session,
-                ino,
-                chunk_size,
-                commits,
-                opened_ns,
-                ..
-            } = *pending;
-            out.put(&SnapshotRecord::WriteLease {
-                id: *id,
-                session,
-                ino,
-                chunk_size,
-                commits,
-                opened_ns,
-            })?;
-            out.put_pieces(pending.staged.iter().copied(), |chunks| {
-                SnapshotRecord::Staged { id: *id, chunks }
             })?;
         }
         for node in self.nodes.keys() {

@@ -6,46 +6,59 @@
 use std::sync::Arc;
 
 use dfs_common::{
-    Attr, ChunkId, ClusterId, ErrorCode, FileId, FileKind, InodeId, NodeId, SessionId, Uuid,
+    Attr, ChunkId, ClusterId, ErrorCode, InodeId, NodeId, SessionId, Timestamp, Uuid,
+    name::NAME_MAX,
 };
 use imbl::{OrdMap, OrdSet};
 
 use crate::{
-    RefcountUnderflow,
+    COMMIT_COPY_EXTENTS_MAX, RECLASSIFY_STEP, RefcountUnderflow,
     chunks::{
         reclassify::Reclassification,
         redundancy_stats::{ChunkTotals, NodeDependency, NodeRisk},
-        replication::EarlierQuorum,
     },
     cluster::{
         event::{EventKind, EventLog},
+        node::Registration,
         rebalance::RebalanceState,
         restore::RestoreInfo,
     },
     command::{
         ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FsOp, RepairLimits,
     },
-    content::{
-        chunk_map::{BLOCK_SLOTS, RefCountedBlock},
-        trash::TrashCursor,
-        version::{FullCommit, IncrementalCommit},
-    },
+    content::trash::TrashCursor,
     error::ApplyError,
-    namespace::{dentry::EntryName, invalidation::Invalidation},
+    namespace::{
+        attr::XattrMode,
+        dentry::EntryName,
+        entries::NewEntry,
+        invalidation::Invalidation,
+        rename::{DentryKey, RenameMode},
+    },
     record::{
-        ChunkRecord, ClusterCounters, FileVersion, Inode, InodeKind, PendingDeleteStats,
-        SessionRecord, Shared, StorageNode, TrashEntry, TrashOrigin, UncommittedInode, WriteLease,
+        ChunkRecord, ClusterCounters, FileContent, Inode, InodeKind, PendingDeleteStats,
+        SessionRecord, Shared, StorageNode, TrashEntry,
     },
 };
 
 /// Sessions cache errors, and a rejected name can be as long as a request, so errors keep only this
 /// many bytes of it.
-const ERROR_NAME_MAX: usize = 1024;
+const ERROR_NAME_MAX: usize = NAME_MAX + 1;
+
+/// Bounds on the work of one command. They are the same on all nodes; tests use smaller ones.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct WorkLimits {
+    /// See [`RECLASSIFY_STEP`].
+    pub(crate) reclassify_step: usize,
+    /// See [`COMMIT_COPY_EXTENTS_MAX`].
+    pub(crate) commit_copy_extents: u64,
+}
 
 /// The replicated metadata state. Cloning is O(1).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MetaState {
-    /// See [`MetaState::version`].
+    pub(crate) limits: WorkLimits,
+    /// See [`MetaState::feature_version`].
     pub(crate) feature_version: u32,
     pub(crate) cluster_id: Option<ClusterId>,
     pub(crate) settings: ClusterSettings,
@@ -56,41 +69,25 @@ pub struct MetaState {
 
     pub(crate) inodes: OrdMap<InodeId, Shared<Inode>>,
     pub(crate) dentries: OrdMap<(InodeId, EntryName), InodeId>,
-    /// Index of `dentries`: inode, directory and name of inodes with several committed names.
+    /// Index of `dentries`: inode, directory and name of inodes with several names.
     pub(crate) links: OrdSet<(InodeId, InodeId, EntryName)>,
-    pub(crate) uncommitted: OrdMap<InodeId, UncommittedInode>,
-    /// Index of `unpublished` by name.
-    pub(crate) reservations: OrdMap<(InodeId, EntryName, SessionId), InodeId>,
 
-    pub(crate) versions: OrdMap<FileId, Shared<FileVersion>>,
-    /// The pages that versions list, by their id.
-    pub(crate) blocks: OrdMap<u64, RefCountedBlock>,
-    /// Slots of a page: [`BLOCK_SLOTS`]. Tests have smaller pages.
-    pub(crate) block_slots: usize,
     /// How long content stays in the trash; 0 if nothing is kept.
     pub(crate) trash_retention_ns: i64,
-    /// Versions that can be restored.
-    pub(crate) trash: OrdMap<FileId, Arc<TrashEntry>>,
+    /// Unlinked files that can be restored.
+    pub(crate) trash: OrdMap<InodeId, Arc<TrashEntry>>,
     /// Index of `trash`.
-    pub(crate) trash_by_age: OrdSet<(i64, FileId)>,
+    pub(crate) trash_by_age: OrdSet<(i64, InodeId)>,
     /// Index of `trash`.
     pub(crate) trash_by_path: OrdSet<TrashCursor>,
     /// Time of the last backup, seconds since the Unix epoch.
     pub(crate) backup_s: Option<u32>,
-    /// Orphans (files that lost their last name while they are being written), with their last
-    /// location.
-    pub(crate) unlinked_open: OrdMap<InodeId, TrashOrigin>,
-    /// When each garbage version was freed.
-    pub(crate) garbage: OrdMap<FileId, i64>,
+    /// The other unlinked files, with the time when each lost its name.
+    pub(crate) garbage: OrdMap<InodeId, i64>,
     /// Index of `garbage` by age.
-    pub(crate) garbage_by_age: OrdSet<(i64, FileId)>,
-    /// Where cluster time was after each leap, and how far it leapt: see `clock_jump`.
+    pub(crate) garbage_by_age: OrdSet<(i64, InodeId)>,
+    /// The cluster time after each clock jump, and the length of the jump: see `clock_jump`.
     pub(crate) clock_jumps: OrdMap<i64, i64>,
-    pub(crate) write_leases: OrdMap<FileId, WriteLease>,
-    /// Index of `pending`.
-    pub(crate) leases_by_ino: OrdSet<(InodeId, FileId)>,
-    /// Index of `pending`.
-    pub(crate) leases_by_session: OrdSet<(SessionId, FileId)>,
 
     /// Contains exactly those chunks that have references.
     pub(crate) chunks: OrdMap<ChunkId, ChunkRecord>,
@@ -98,7 +95,7 @@ pub struct MetaState {
     pub(crate) chunks_by_node: OrdMap<NodeId, OrdSet<u32>>,
     /// Replicas to be deleted, with their length in bytes, or 0 if it is unknown.
     pub(crate) pending_deletes: OrdMap<(NodeId, ChunkId), u32>,
-    /// Index of `doomed`: totals of each node.
+    /// Index of `pending_deletes`: totals of each node.
     pub(crate) pending_delete_stats: OrdMap<NodeId, PendingDeleteStats>,
     /// Index: chunks of files, trash and garbage with fewer replicas than the replication factor,
     /// not counting those on draining nodes. The key starts with the number of live replicas.
@@ -125,12 +122,10 @@ pub struct MetaState {
     /// cost.
     pub(crate) dependencies: OrdMap<NodeId, NodeDependency>,
 
-    /// Nodes whose replicas are being recounted or forgotten: see `reclassify`.
+    /// Nodes whose replicas are being reclassified or dropped: see `reclassify`.
     pub(crate) reclassifications: OrdMap<NodeId, Reclassification>,
-    /// By which number of replicas the chunks count while they are being recounted: see
-    /// `replication`.
+    /// The effective replication factors while chunks are being reclassified: see `replication`.
     pub(crate) replication_change: Option<Reclassification<u32>>,
-    pub(crate) earlier_quorum: Option<EarlierQuorum>,
 
     pub(crate) events: EventLog,
 
@@ -154,22 +149,11 @@ pub struct MetaState {
 impl Default for MetaState {
     /// An empty root directory, in a cluster without an id.
     fn default() -> Self {
-        let root = Inode {
-            kind: InodeKind::Directory {
-                parent: InodeId::ROOT,
-                subdirs: 0,
-            },
-            mode: 0o755,
-            uid: 0,
-            gid: 0,
-            names: 1,
-            atime_ns: 0,
-            mtime_ns: 0,
-            ctime_ns: 0,
-            generation: 1,
-            xattrs: None,
-            place: None,
+        let kind = InodeKind::Directory {
+            parent: InodeId::ROOT,
+            subdirs: 0,
         };
+        let root = Inode::new(kind, 0o755, 0, 0, Timestamp::default());
         Self {
             inodes: OrdMap::unit(InodeId::ROOT, Shared::new(root)),
             ..Self::empty()
@@ -181,6 +165,10 @@ impl MetaState {
     /// A state without even a root directory, into which a snapshot is read.
     pub(crate) fn empty() -> Self {
         Self {
+            limits: WorkLimits {
+                reclassify_step: RECLASSIFY_STEP,
+                commit_copy_extents: COMMIT_COPY_EXTENTS_MAX,
+            },
             feature_version: 1,
             cluster_id: None,
             settings: ClusterSettings::default(),
@@ -191,23 +179,14 @@ impl MetaState {
             inodes: OrdMap::new(),
             dentries: OrdMap::new(),
             links: OrdSet::new(),
-            uncommitted: OrdMap::new(),
-            reservations: OrdMap::new(),
-            versions: OrdMap::new(),
-            blocks: OrdMap::new(),
-            block_slots: BLOCK_SLOTS,
             trash_retention_ns: 0,
             trash: OrdMap::new(),
             trash_by_age: OrdSet::new(),
             trash_by_path: OrdSet::new(),
             backup_s: None,
-            unlinked_open: OrdMap::new(),
             garbage: OrdMap::new(),
             garbage_by_age: OrdSet::new(),
             clock_jumps: OrdMap::new(),
-            write_leases: OrdMap::new(),
-            leases_by_ino: OrdSet::new(),
-            leases_by_session: OrdSet::new(),
             chunks: OrdMap::new(),
             chunks_by_node: OrdMap::new(),
             pending_deletes: OrdMap::new(),
@@ -223,7 +202,6 @@ impl MetaState {
             dependencies: OrdMap::new(),
             reclassifications: OrdMap::new(),
             replication_change: None,
-            earlier_quorum: None,
             events: EventLog::default(),
             rebalance: RebalanceState::default(),
             restored: None,
@@ -243,14 +221,13 @@ impl MetaState {
     /// Returns the feature version that will be active after `batch`.
     #[must_use]
     pub fn feature_version_after(&self, batch: &CommandBatch) -> u32 {
-        let set = |command: &Command| match command {
-            Command::SetFeatureVersion { version: rules } => Some(*rules),
-            _ => None,
-        };
         batch
             .commands
             .iter()
-            .filter_map(set)
+            .filter_map(|command| match command {
+                Command::SetFeatureVersion { version } => Some(*version),
+                _ => None,
+            })
             .fold(self.feature_version, u32::max)
     }
 
@@ -297,13 +274,13 @@ impl MetaState {
                 description,
             } => self.open_session(now_ns, *client_id, description),
             Command::CloseSession { session } => {
-                self.end_session(now_ns, *session);
+                self.end_session(*session);
                 Ok(CommandReply::Done)
             }
             Command::ExpireSessions { sessions } => {
                 sessions
                     .iter()
-                    .for_each(|session| self.end_session(now_ns, *session));
+                    .for_each(|session| self.end_session(*session));
                 Ok(CommandReply::Done)
             }
             Command::Mutate {
@@ -320,7 +297,7 @@ impl MetaState {
                 capacity_bytes,
                 incarnation,
             } => {
-                let asked = crate::cluster::node::Registration {
+                let registration = Registration {
                     uuid: *uuid,
                     name,
                     address,
@@ -328,7 +305,7 @@ impl MetaState {
                     capacity_bytes: *capacity_bytes,
                     incarnation: *incarnation,
                 };
-                self.register_node(now_ns, &asked)
+                self.register_node(now_ns, &registration)
             }
             Command::DeregisterNode { node, incarnation } => {
                 self.deregister_node(now_ns, *node, *incarnation)
@@ -336,21 +313,21 @@ impl MetaState {
             Command::SetNodeHealth { node, health, from } => {
                 self.set_node_health(now_ns, *node, *health, *from)
             }
-            Command::CommitChunks { acks } => Ok(self.commit_chunks(acks)),
             Command::ReplicasAdded { replicas } => Ok(self.replicas_added(replicas)),
             Command::ReplicasLost { node, chunks } => Ok(self.replicas_lost(*node, chunks)),
-            Command::ReleaseVersions { file_ids } => {
-                self.check_gc_running()?;
-                file_ids.iter().for_each(|id| self.release_version(*id));
-                Ok(CommandReply::Done)
-            }
+            Command::ReleaseInodes { inodes } => self.release_inodes(inodes),
+            Command::Compact {
+                ino,
+                chunk,
+                sources,
+            } => self.compact(*ino, chunk, sources),
             Command::ConfirmDeleted { node, chunks } => Ok(self.confirm_deleted(*node, chunks)),
             Command::DeleteOrphans { node, chunks } => self.delete_orphans(*node, chunks),
             Command::SetTrashRetention { retention_ns } => self.set_trash_retention(*retention_ns),
-            Command::DropTrash { file_ids } => Ok(self.drop_trash(file_ids)),
+            Command::DropTrash { ids } => Ok(self.drop_trash(ids)),
             Command::SetRepairLimits { limits } => self.set_repair_limits(*limits),
-            Command::RecordEvents { events: event_list } => {
-                for kind in event_list {
+            Command::RecordEvents { events } => {
+                for kind in events {
                     self.record_rebalance_progress(kind);
                     self.event(now_ns, kind.clone());
                 }
@@ -361,8 +338,8 @@ impl MetaState {
             Command::Administer { node, action } => self.administer(now_ns, *node, *action),
             Command::Reclassify => Ok(self.continue_reclassification(now_ns)),
             Command::NoteBackup => Ok(self.note_backup(now_ns)),
-            Command::SetFeatureVersion { version: rules } => {
-                self.feature_version = self.feature_version.max(*rules);
+            Command::SetFeatureVersion { version } => {
+                self.feature_version = self.feature_version.max(*version);
                 Ok(CommandReply::Done)
             }
             Command::SetReplication {
@@ -376,24 +353,8 @@ impl MetaState {
     /// changed anything.
     pub(crate) fn run(&mut self, now_ns: i64, session: SessionId, op: &FsOp) -> ApplyResult {
         match op {
-            FsOp::Create {
-                parent,
-                name,
-                mode,
-                uid,
-                gid,
-                exclusive,
-                file_id,
-            } => {
-                let new = crate::namespace::entries::NewEntry {
-                    parent: *parent,
-                    name,
-                    mode: *mode,
-                    uid: *uid,
-                    gid: *gid,
-                };
-                self.create(now_ns, session, &new, *exclusive, *file_id)
-            }
+            FsOp::LeaseInodes { count } => self.lease_inodes(session, *count),
+            FsOp::Commit { files } => self.commit_files(now_ns, session, files),
             FsOp::Mkdir {
                 parent,
                 name,
@@ -401,7 +362,7 @@ impl MetaState {
                 uid,
                 gid,
             } => {
-                let new = crate::namespace::entries::NewEntry {
+                let new = NewEntry {
                     parent: *parent,
                     name,
                     mode: *mode,
@@ -417,7 +378,7 @@ impl MetaState {
                 uid,
                 gid,
             } => {
-                let new = crate::namespace::entries::NewEntry {
+                let new = NewEntry {
                     parent: *parent,
                     name,
                     mode: 0o777,
@@ -434,20 +395,19 @@ impl MetaState {
                 uid,
                 gid,
                 rdev,
-                file_id,
             } => {
-                let new = crate::namespace::entries::NewEntry {
+                let new = NewEntry {
                     parent: *parent,
                     name,
                     mode: *mode,
                     uid: *uid,
                     gid: *gid,
                 };
-                self.mknod(now_ns, &new, *kind, *rdev, *file_id)
+                self.mknod(now_ns, &new, *kind, *rdev)
             }
-            FsOp::Link { ino, parent, name } => self.link(now_ns, session, *ino, *parent, name),
-            FsOp::Unlink { parent, name } => self.unlink(now_ns, session, *parent, name),
-            FsOp::Rmdir { parent, name } => self.rmdir(now_ns, session, *parent, name),
+            FsOp::Link { ino, parent, name } => self.link(now_ns, *ino, *parent, name),
+            FsOp::Unlink { parent, name } => self.unlink(now_ns, *parent, name),
+            FsOp::Rmdir { parent, name } => self.rmdir(now_ns, *parent, name),
             FsOp::Rename {
                 parent,
                 name,
@@ -456,63 +416,42 @@ impl MetaState {
                 no_replace,
                 exchange,
             } => {
-                let from = crate::namespace::rename::DentryKey {
+                let from = DentryKey {
                     parent: *parent,
                     name,
                 };
-                let to = crate::namespace::rename::DentryKey {
+                let to = DentryKey {
                     parent: *new_parent,
                     name: new_name,
                 };
-                self.rename(now_ns, session, from, to, *no_replace, *exchange)
+                let mode = match (no_replace, exchange) {
+                    (false, false) => RenameMode::Replace,
+                    (true, false) => RenameMode::NoReplace,
+                    (false, true) => RenameMode::Exchange,
+                    (true, true) => return Err(from.error(ErrorCode::InvalidArgument)),
+                };
+                self.rename(now_ns, from, to, mode)
             }
-            FsOp::SetAttr { ino, attrs: set } => self.set_attr(now_ns, session, *ino, set),
+            FsOp::SetAttr { ino, attrs } => self.set_attr(now_ns, *ino, attrs),
             FsOp::SetXattr {
                 ino,
                 name,
                 value,
                 create,
                 replace,
-            } => self.set_xattr(now_ns, session, *ino, name, value, *create, *replace),
-            FsOp::RemoveXattr { ino, name } => self.remove_xattr(now_ns, session, *ino, name),
-            FsOp::OpenWrite { ino, file_id } => self.open_write(now_ns, session, *ino, *file_id),
-            FsOp::CommitFile {
-                file_id,
-                size,
-                chunks,
-                attrs: set,
-                release_lease: done,
             } => {
-                let content = FullCommit {
-                    size: *size,
-                    chunks,
-                    set,
+                let mode = match (create, replace) {
+                    (false, false) => XattrMode::Set,
+                    (true, false) => XattrMode::Create,
+                    (false, true) => XattrMode::Replace,
+                    (true, true) => {
+                        return Err(Self::inode_error(ErrorCode::InvalidArgument, *ino));
+                    }
                 };
-                self.commit_file(now_ns, session, *file_id, &content, *done)
+                self.set_xattr(now_ns, *ino, name, value, mode)
             }
-            FsOp::AbortFile { file_id } => self.abort_file(now_ns, session, *file_id),
-            FsOp::Restore {
-                file_id,
-                parent,
-                name,
-            } => self.restore(now_ns, *file_id, *parent, name),
-            FsOp::AbandonFile { file_id } => self.abandon_file(now_ns, session, *file_id),
-            FsOp::CommitChanges {
-                file_id,
-                base,
-                size,
-                chunks,
-                attrs: set,
-                release_lease: done,
-            } => {
-                let changes = IncrementalCommit {
-                    base: *base,
-                    size: *size,
-                    chunks,
-                    set,
-                };
-                self.commit_changes(now_ns, session, *file_id, &changes, *done)
-            }
+            FsOp::RemoveXattr { ino, name } => self.remove_xattr(now_ns, *ino, name),
+            FsOp::Restore { id, parent, name } => self.restore(now_ns, *id, *parent, name),
         }
     }
 
@@ -525,9 +464,9 @@ impl MetaState {
         if let Some(cluster_id) = self.cluster_id {
             return Ok(CommandReply::Cluster { cluster_id });
         }
-        let sane =
+        let is_valid =
             settings.chunk_size > 0 && (1..=settings.replication).contains(&settings.write_quorum);
-        if cluster_id.is_zero() || !sane {
+        if cluster_id.is_zero() || !is_valid {
             return Err(ApplyError::InvalidClusterSettings { settings });
         }
         self.cluster_id = Some(cluster_id);
@@ -546,11 +485,20 @@ impl MetaState {
             },
         );
         if let Some(root) = self.inode_mut(InodeId::ROOT) {
-            root.atime_ns = now_ns;
-            root.mtime_ns = now_ns;
-            root.ctime_ns = now_ns;
+            let now = Timestamp::from_ns(now_ns).into();
+            root.atime = now;
+            root.mtime = now;
+            root.ctime = now;
+            root.btime = now;
         }
         Ok(CommandReply::Cluster { cluster_id })
+    }
+
+    /// Returns the first of `count` consecutive unused inode numbers.
+    pub(crate) fn allocate_inodes(&mut self, count: u32) -> InodeId {
+        let first = InodeId(self.next_ino);
+        self.next_ino += u64::from(count);
+        first
     }
 
     pub(crate) fn inode_mut(&mut self, ino: InodeId) -> Option<&mut Inode> {
@@ -567,16 +515,11 @@ impl MetaState {
         }
     }
 
-    /// The inode, if this session may see it.
-    pub(crate) fn visible(
-        &self,
-        session: Option<SessionId>,
-        ino: InodeId,
-    ) -> Result<&Inode, ErrorCode> {
-        let inode = self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?;
-        match self.uncommitted.get(&ino) {
-            Some(unpublished) if Some(unpublished.session) != session => Err(ErrorCode::NotFound),
-            Some(_) | None => Ok(inode),
+    /// The inode, which must exist.
+    pub(crate) fn inode(&self, ino: InodeId) -> Result<&Inode, ApplyError> {
+        match self.inodes.get(&ino) {
+            Some(inode) => Ok(inode),
+            None => Err(Self::inode_error(ErrorCode::NotFound, ino)),
         }
     }
 
@@ -585,56 +528,33 @@ impl MetaState {
         let inode = self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?;
         match inode.kind {
             InodeKind::Directory { .. } => Ok(inode),
-            InodeKind::File { .. } | InodeKind::Symlink { .. } | InodeKind::Special { .. } => {
+            InodeKind::File(_) | InodeKind::Symlink { .. } | InodeKind::Special { .. } => {
                 Err(ErrorCode::NotDirectory)
             }
         }
     }
 
-    /// Attributes of an inode, even if it is uncommitted.
-    pub(crate) fn attr(&self, ino: InodeId) -> Option<Attr> {
-        self.inodes.get(&ino).map(|inode| self.attr_of(ino, inode))
-    }
-
-    pub(crate) fn attr_of(&self, ino: InodeId, inode: &Inode) -> Attr {
-        let (kind, size, nlink, rdev, file_id) = match &inode.kind {
-            InodeKind::File { version } => {
-                let size = version
-                    .and_then(|id| self.versions.get(&id))
-                    .map_or(0, |version| version.size);
-                (FileKind::File, size, inode.names, 0, *version)
+    /// The content of the inode, which must be a regular file.
+    pub(crate) fn file(&self, ino: InodeId) -> Result<&FileContent, ErrorCode> {
+        match &self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?.kind {
+            InodeKind::File(content) => Ok(content),
+            InodeKind::Directory { .. } => Err(ErrorCode::IsDirectory),
+            InodeKind::Symlink { .. } | InodeKind::Special { .. } => {
+                Err(ErrorCode::InvalidArgument)
             }
-            InodeKind::Directory { subdirs, .. } => {
-                (FileKind::Directory, 0, subdirs.saturating_add(2), 0, None)
-            }
-            InodeKind::Symlink { target } => {
-                (FileKind::Symlink, target.len() as u64, inode.names, 0, None)
-            }
-            InodeKind::Special { kind, rdev } => (*kind, 0, inode.names, *rdev, None),
-        };
-        Attr {
-            ino,
-            kind,
-            mode: inode.mode,
-            uid: inode.uid,
-            gid: inode.gid,
-            size,
-            nlink,
-            atime_ns: inode.atime_ns,
-            mtime_ns: inode.mtime_ns,
-            ctime_ns: inode.ctime_ns,
-            rdev,
-            generation: inode.generation,
-            file_id,
         }
     }
 
-    pub(crate) fn mutated(&self, ino: InodeId) -> CommandReply {
-        CommandReply::Mutated {
-            attr: self.attr(ino),
-            file_id: None,
-            existed: false,
-        }
+    pub(crate) fn attr(&self, ino: InodeId) -> Result<Attr, ApplyError> {
+        Ok(self.inode(ino)?.attr(ino))
+    }
+
+    /// The reply to an operation that has changed `ino`.
+    pub(crate) fn mutated(&self, ino: InodeId) -> ApplyResult {
+        Ok(CommandReply::Mutated {
+            attr: self.attr(ino)?,
+            replaced: None,
+        })
     }
 
     /// An error that names an inode.

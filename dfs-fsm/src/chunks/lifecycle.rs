@@ -5,14 +5,13 @@
 //! indexes, and schedules the replicas for deletion when the last reference is dropped. A pending
 //! delete is removed only when its node acknowledges it.
 
-use dfs_common::{ChunkId, FileId, NodeId};
+use dfs_common::{ChunkId, ChunkRef, NodeId};
 
 use crate::{
     RefcountUnderflow,
-    chunks::replica_index::ReplicaSet,
-    command::{ApplyResult, CommandReply, RepairLimits, ReplicaAck},
+    command::{ApplyResult, CommandReply, RepairLimits},
     error::ApplyError,
-    record::{ChunkRecord, ClusterCounters, ReplicaClass},
+    record::{ChunkRecord, ClusterCounters, ReplicaClass, Tally},
     state::MetaState,
 };
 
@@ -23,8 +22,7 @@ struct ChunkStats {
     replicas: u64,
     live: u32,
     counted: u32,
-    committed: bool,
-    acknowledged: bool,
+    current: bool,
     referenced: bool,
     trash: bool,
     garbage: bool,
@@ -37,8 +35,7 @@ impl ChunkStats {
             replicas: chunk.replicas.len() as u64,
             live: chunk.live(),
             counted: chunk.counted(),
-            committed: chunk.is_current(),
-            acknowledged: chunk.is_acknowledged(),
+            current: chunk.is_current(),
             referenced: chunk.refs() > 0,
             trash: chunk.is_trash(),
             garbage: chunk.is_garbage(),
@@ -46,71 +43,64 @@ impl ChunkStats {
     }
 
     fn is_under_replicated(self, wanted: u32) -> bool {
-        self.acknowledged && self.counted < wanted
+        self.referenced && self.counted < wanted
     }
 
     fn is_over_replicated(self, wanted: u32) -> bool {
-        self.acknowledged && self.counted > wanted
+        self.referenced && self.counted > wanted
     }
 
     /// Adds the chunk to the stats, or removes it.
-    fn count(self, counters: &mut ClusterCounters, wanted: u32, enter: bool) {
-        let change = |figure: &mut u64, by: u64| {
-            *figure = if enter {
-                figure.saturating_add(by)
-            } else {
-                figure.saturating_sub(by)
-            };
-        };
+    fn count(self, counters: &mut ClusterCounters, wanted: u32, tally: Tally) {
         if self.garbage {
-            change(&mut counters.garbage_chunks, 1);
-            change(&mut counters.garbage_bytes, self.length);
-            change(&mut counters.garbage_replicas, self.replicas);
-            change(
+            tally.apply(&mut counters.garbage_chunks, 1);
+            tally.apply(&mut counters.garbage_bytes, self.length);
+            tally.apply(&mut counters.garbage_replicas, self.replicas);
+            tally.apply(
                 &mut counters.garbage_replica_bytes,
                 self.length * self.replicas,
             );
         }
         if self.trash {
-            change(&mut counters.trash_chunks, 1);
-            change(&mut counters.trash_bytes, self.length);
-            change(&mut counters.trash_replicas, self.replicas);
-            change(
+            tally.apply(&mut counters.trash_chunks, 1);
+            tally.apply(&mut counters.trash_bytes, self.length);
+            tally.apply(&mut counters.trash_replicas, self.replicas);
+            tally.apply(
                 &mut counters.trash_replica_bytes,
                 self.length * self.replicas,
             );
             match self.live {
                 live if live >= wanted => {}
-                0 => change(&mut counters.trash_missing, 1),
+                0 => tally.apply(&mut counters.trash_missing, 1),
                 live => {
-                    change(&mut counters.trash_under_replicated, 1);
-                    change(&mut counters.trash_endangered, u64::from(live == 1));
+                    tally.apply(&mut counters.trash_under_replicated, 1);
+                    tally.apply(&mut counters.trash_endangered, u64::from(live == 1));
                 }
             }
         }
-        change(
+        tally.apply(
             &mut counters.over_replicated,
             u64::from(self.is_over_replicated(wanted)),
         );
-        if self.committed {
-            change(&mut counters.chunks, 1);
-            change(&mut counters.file_bytes, self.length);
-            counters.by_live[self.live.min(4) as usize].count(self.length, enter);
+        if self.current {
+            tally.apply(&mut counters.chunks, 1);
+            tally.apply(&mut counters.file_bytes, self.length);
+            counters.by_live[self.live.min(4) as usize].count(self.length, tally);
             match self.live {
                 live if live >= wanted => {
-                    change(&mut counters.full, 1);
-                    change(&mut counters.moving, u64::from(self.counted < wanted));
+                    tally.apply(&mut counters.full, 1);
+                    tally.apply(&mut counters.moving, u64::from(self.counted < wanted));
                 }
-                0 => change(&mut counters.missing, 1),
+                0 => tally.apply(&mut counters.missing, 1),
                 live => {
-                    change(&mut counters.under_replicated, 1);
-                    change(&mut counters.endangered, u64::from(live == 1));
+                    tally.apply(&mut counters.under_replicated, 1);
+                    tally.apply(&mut counters.endangered, u64::from(live == 1));
                 }
             }
             if self.live > 0 {
-                let lacking = u64::from(wanted.saturating_sub(self.counted));
-                change(&mut counters.missing_replicas, lacking);
-                change(&mut counters.missing_bytes, lacking * self.length);
+                let missing = u64::from(wanted.saturating_sub(self.counted));
+                tally.apply(&mut counters.missing_replicas, missing);
+                tally.apply(&mut counters.missing_bytes, missing * self.length);
             }
         }
     }
@@ -136,39 +126,39 @@ impl MetaState {
     }
 
     /// Like [`MetaState::change_chunk`], but keeps a chunk without references, because the caller
-    /// adds one or removes the chunk. `moved` is a node whose replicas counted differently before.
+    /// adds one or removes the chunk. `reclassified` is a node whose class has changed, with its previous class.
     /// Returns whether the chunk has no reference.
     fn edit_chunk(
         &mut self,
         id: ChunkId,
-        moved: Option<(NodeId, ReplicaClass)>,
+        reclassified: Option<(NodeId, ReplicaClass)>,
         change: impl FnOnce(&mut ChunkRecord),
     ) -> bool {
         let wanted = self.target_replication(id);
         let exposure = self
             .chunks
             .get(&id)
-            .and_then(|chunk| self.exposure(id, chunk, moved));
+            .and_then(|chunk| self.exposure(id, chunk, reclassified));
         let Some(chunk) = self.chunks.get_mut(&id) else {
             return false;
         };
         let before = ChunkStats::of(chunk);
         change(chunk);
         let after = ChunkStats::of(chunk);
-        let has_none = chunk.refs() == 0;
+        let is_unreferenced = chunk.refs() == 0;
         if before != after {
             exposure
                 .iter()
-                .for_each(|exposure| self.count_exposure(exposure, false));
+                .for_each(|exposure| self.count_exposure(exposure, Tally::Subtract));
             let exposure = self
                 .chunks
                 .get(&id)
                 .and_then(|chunk| self.exposure(id, chunk, None));
             exposure
                 .iter()
-                .for_each(|exposure| self.count_exposure(exposure, true));
-            before.count(&mut self.counters, wanted, false);
-            after.count(&mut self.counters, wanted, true);
+                .for_each(|exposure| self.count_exposure(exposure, Tally::Add));
+            before.count(&mut self.counters, wanted, Tally::Subtract);
+            after.count(&mut self.counters, wanted, Tally::Add);
             if before.is_under_replicated(wanted) {
                 self.under_replicated.remove(&(before.live, id));
             }
@@ -184,65 +174,37 @@ impl MetaState {
                 (false, false) | (true, true) => {}
             }
         }
-        has_none
+        is_unreferenced
     }
 
-    /// Forgets a chunk without references; its replicas are to be deleted.
+    /// Removes the record of an unreferenced chunk and schedules its replicas for deletion.
     fn schedule_deletion(&mut self, id: ChunkId) {
-        let Some(chunk) = self.chunks.remove(&id) else {
-            return;
-        };
-        for node in chunk.replicas.iter().copied() {
-            self.unindex_replica(node, id);
-            self.count_on_node(node, chunk.length, false);
-            self.add_pending_delete(node, id, chunk.length);
+        if let Some(chunk) = self.remove_chunk(id) {
+            for node in &chunk.replicas {
+                self.add_pending_delete(*node, id, chunk.length);
+            }
         }
     }
 
-    /// Forgets a chunk whose last reference was a write lease, but leaves its replicas where they
-    /// are. They become orphan chunks, which are kept for their grace period, so that a resumed
-    /// upload can list them again.
-    pub(crate) fn forget_chunk(&mut self, id: ChunkId) {
-        // Takes the chunk out of the stats.
-        self.edit_chunk(id, None, |chunk| chunk.staged = 0);
-        let Some(chunk) = self.chunks.remove(&id) else {
-            return;
-        };
+    /// Removes the record of an unreferenced chunk, which turns its replicas into orphans.
+    pub(crate) fn remove_chunk(&mut self, id: ChunkId) -> Option<ChunkRecord> {
+        let chunk = self.chunks.remove(&id)?;
         for node in chunk.replicas.iter().copied() {
             self.unindex_replica(node, id);
-            self.count_on_node(node, chunk.length, false);
+            self.count_on_node(node, chunk.length, Tally::Subtract);
         }
+        Some(chunk)
     }
 
-    /// Adds replicas to the record of a chunk. Creates the record if there is none, but without a
-    /// reference: the caller adds one.
-    pub(crate) fn record_chunk(
-        &mut self,
-        id: ChunkId,
-        length: u32,
-        sha256: [u8; 32],
-        replicas: &[NodeId],
-    ) {
-        if id.is_zero() {
-            return;
+    /// Adds the replicas of an uploaded chunk to its record. A new record has no references, so the
+    /// caller must follow up with [`MetaState::change_chunk`].
+    pub(crate) fn record_chunk(&mut self, chunk: &ChunkRef) {
+        if !self.chunks.contains_key(&chunk.id) {
+            let record = ChunkRecord::new(chunk.length, chunk.sha256);
+            self.chunks.insert(chunk.id, record);
         }
-        if !self.chunks.contains_key(&id) {
-            let replicas = ReplicaSet::NONE;
-            let chunk = ChunkRecord {
-                length,
-                sha256,
-                replicas,
-                live: 0,
-                draining: 0,
-                current: 0,
-                trashed: 0,
-                garbage: 0,
-                staged: 0,
-            };
-            self.chunks.insert(id, chunk);
-        }
-        for node in replicas {
-            self.add_replica(id, *node);
+        for node in &chunk.replicas {
+            self.add_replica(chunk.id, *node);
         }
     }
 
@@ -266,10 +228,10 @@ impl MetaState {
         let length = chunk.length;
         let class = self.replica_class_of(node, id);
         self.index_replica(node, id);
-        self.count_on_node(node, length, true);
+        self.count_on_node(node, length, Tally::Add);
         self.edit_chunk(id, None, |chunk| {
             chunk.replicas.add(node);
-            chunk.count_replica(class, true);
+            chunk.count_replica(class, Tally::Add);
         });
     }
 
@@ -283,15 +245,15 @@ impl MetaState {
         let length = chunk.length;
         let class = self.replica_class_of(node, id);
         self.unindex_replica(node, id);
-        self.count_on_node(node, length, false);
+        self.count_on_node(node, length, Tally::Subtract);
         self.edit_chunk(id, None, |chunk| {
             chunk.replicas.remove(node);
-            chunk.count_replica(class, false);
+            chunk.count_replica(class, Tally::Subtract);
         });
     }
 
-    /// How the replicas on a node should count. While they are being recounted, some still count
-    /// differently.
+    /// The class that a node's state implies. During a reclassification, some of its replicas still
+    /// have an earlier one.
     pub(crate) fn replica_class(&self, node: NodeId) -> ReplicaClass {
         self.nodes
             .get(&node)
@@ -304,35 +266,35 @@ impl MetaState {
             return;
         }
         self.pending_deletes.insert((node, id), length);
-        let on = self.pending_delete_stats.entry(node).or_default();
-        on.replicas += 1;
-        on.bytes += u64::from(length);
+        let stats = self.pending_delete_stats.entry(node).or_default();
+        stats.replicas += 1;
+        stats.bytes += u64::from(length);
     }
 
     pub(crate) fn remove_pending_delete(&mut self, node: NodeId, id: ChunkId) -> bool {
         let Some(length) = self.pending_deletes.remove(&(node, id)) else {
             return false;
         };
-        if let Some(on) = self.pending_delete_stats.get_mut(&node) {
-            on.replicas -= 1;
-            on.bytes -= u64::from(length);
-            if on.replicas == 0 {
+        if let Some(stats) = self.pending_delete_stats.get_mut(&node) {
+            stats.replicas -= 1;
+            stats.bytes -= u64::from(length);
+            if stats.replicas == 0 {
                 self.pending_delete_stats.remove(&node);
             }
         }
         true
     }
 
-    /// Recounts a replica. `before` is how it counted until now.
+    /// Moves a replica from the class `before` to its current one.
     pub(crate) fn reclassify_replica(&mut self, id: ChunkId, node: NodeId, before: ReplicaClass) {
         let after = self.replica_class_of(node, id);
         self.edit_chunk(id, Some((node, before)), |chunk| {
-            chunk.count_replica(before, false);
-            chunk.count_replica(after, true);
+            chunk.count_replica(before, Tally::Subtract);
+            chunk.count_replica(after, Tally::Add);
         });
     }
 
-    /// Derives the stats and the indexes of chunks in danger from the records.
+    /// Derives the stats and the under- and over-replication indexes from the records.
     pub(crate) fn rebuild_chunk_stats(&mut self) {
         self.counters = ClusterCounters::default();
         self.under_replicated.clear();
@@ -342,28 +304,28 @@ impl MetaState {
         self.dependencies.clear();
         // A clone is cheap, and allows changing the stats during the iteration.
         for (id, chunk) in &self.chunks.clone() {
-            self.tally(*id, chunk, true);
+            self.count_chunk(*id, chunk, Tally::Add);
         }
     }
 
     /// Adds a chunk to the stats and indexes, or removes it.
-    pub(crate) fn tally(&mut self, id: ChunkId, chunk: &ChunkRecord, enter: bool) {
+    pub(crate) fn count_chunk(&mut self, id: ChunkId, chunk: &ChunkRecord, tally: Tally) {
         let stats = ChunkStats::of(chunk);
         let wanted = self.target_replication(id);
-        stats.count(&mut self.counters, wanted, enter);
-        match (stats.is_under_replicated(wanted), enter) {
-            (true, true) => drop(self.under_replicated.insert((chunk.live(), id))),
-            (true, false) => drop(self.under_replicated.remove(&(chunk.live(), id))),
+        stats.count(&mut self.counters, wanted, tally);
+        match (stats.is_under_replicated(wanted), tally) {
+            (true, Tally::Add) => drop(self.under_replicated.insert((chunk.live(), id))),
+            (true, Tally::Subtract) => drop(self.under_replicated.remove(&(chunk.live(), id))),
             (false, _) => {}
         }
-        match (stats.is_over_replicated(wanted), enter) {
-            (true, true) => drop(self.over_replicated.insert(id)),
-            (true, false) => drop(self.over_replicated.remove(&id)),
+        match (stats.is_over_replicated(wanted), tally) {
+            (true, Tally::Add) => drop(self.over_replicated.insert(id)),
+            (true, Tally::Subtract) => drop(self.over_replicated.remove(&id)),
             (false, _) => {}
         }
         self.exposure(id, chunk, None)
             .iter()
-            .for_each(|exposure| self.count_exposure(exposure, enter));
+            .for_each(|exposure| self.count_exposure(exposure, tally));
     }
 
     /// Changes the repair limits, if the new ones are valid.
@@ -373,9 +335,9 @@ impl MetaState {
             streams_total,
             ..
         } = limits;
-        let sane = (1..=RepairLimits::STREAMS_PER_NODE_MAX).contains(&streams_per_node)
+        let is_valid = (1..=RepairLimits::STREAMS_PER_NODE_MAX).contains(&streams_per_node)
             && (1..=RepairLimits::STREAMS_TOTAL_MAX).contains(&streams_total);
-        if !sane {
+        if !is_valid {
             return Err(ApplyError::InvalidRepairLimits { limits });
         }
         self.repair_limits = limits;
@@ -385,61 +347,6 @@ impl MetaState {
 
 /// Reports.
 impl MetaState {
-    pub(crate) fn commit_chunks(&mut self, acks: &[ReplicaAck]) -> CommandReply {
-        let skipped = acks
-            .iter()
-            .filter(|ack| !self.commit_chunk(ack))
-            .map(|ack| ack.chunk);
-        CommandReply::Chunks {
-            skipped: skipped.collect(),
-        }
-    }
-
-    /// Processes a replica ack. If no committed version lists the chunk yet, the write lease holds
-    /// it from now on, even if others hold it already: a resumed upload continues with the chunks
-    /// that the interrupted one has stored.
-    fn commit_chunk(&mut self, ack: &ReplicaAck) -> bool {
-        if let Some(chunk) = self.chunks.get(&ack.chunk) {
-            let agrees = (chunk.length, chunk.sha256) == (ack.length, ack.sha256);
-            let is_acknowledged = chunk.is_acknowledged();
-            if agrees {
-                self.record_chunk(ack.chunk, ack.length, ack.sha256, &ack.replicas);
-                if !is_acknowledged {
-                    self.stage(ack.file, ack.chunk);
-                }
-            }
-            return agrees;
-        }
-        let Some(pending) = self.write_leases.get(&ack.file) else {
-            return false;
-        };
-        let fits = (1..=pending.chunk_size).contains(&ack.length) && !ack.chunk.is_zero();
-        if !fits
-            || !ack
-                .replicas
-                .iter()
-                .any(|node| self.may_hold(*node, ack.chunk))
-        {
-            return false;
-        }
-        self.record_chunk(ack.chunk, ack.length, ack.sha256, &ack.replicas);
-        self.stage(ack.file, ack.chunk);
-        true
-    }
-
-    /// Makes a write lease hold a recorded chunk, unless it already does.
-    fn stage(&mut self, file: FileId, chunk: ChunkId) {
-        let Some(pending) = self.write_leases.get_mut(&file) else {
-            return;
-        };
-        if pending.staged.insert(chunk).is_none() {
-            self.change_chunk(chunk, |chunk| {
-                chunk.staged += 1;
-                Some(())
-            });
-        }
-    }
-
     pub(crate) fn replicas_added(&mut self, replicas: &[(ChunkId, NodeId)]) -> CommandReply {
         let mut skipped = Vec::new();
         for (id, node) in replicas {
@@ -475,12 +382,8 @@ impl MetaState {
     }
 
     /// Schedules the deletion of orphan chunks. Checks again that nothing references them, because
-    /// a version may have been committed since the proposal.
-    pub(crate) fn delete_orphans(
-        &mut self,
-        node: NodeId,
-        chunks: &[(ChunkId, FileId)],
-    ) -> ApplyResult {
+    /// a commit may have been applied since the proposal.
+    pub(crate) fn delete_orphans(&mut self, node: NodeId, chunks: &[ChunkId]) -> ApplyResult {
         if !self.nodes.get(&node).is_some_and(|node| node.is_member()) {
             return Err(ApplyError::UnknownNode { node });
         }
@@ -489,8 +392,8 @@ impl MetaState {
             return Err(ApplyError::RestoreUnfinished);
         }
         let mut skipped = Vec::new();
-        for (id, file_id) in chunks {
-            if self.chunks.contains_key(id) || self.write_leases.contains_key(file_id) {
+        for id in chunks {
+            if self.chunks.contains_key(id) {
                 skipped.push(*id);
             } else {
                 self.add_pending_delete(node, *id, 0);

@@ -3,7 +3,7 @@
 //!
 //! A node may have millions of replicas, and applying a command blocks all other mutations. Each
 //! command therefore processes a bounded number, and the leader proposes
-//! [`Command::Reclassification`](crate::Command::Reclassification) until all are done. Meanwhile
+//! [`Command::Reclassify`](crate::Command::Reclassify) until all are done. Meanwhile
 //! [`MetaState::replica_class_of`] gives the effective class of each replica, and all counters are
 //! consistent with it.
 
@@ -18,17 +18,16 @@ use crate::{
 };
 
 /// Maximum number of replicas that one command reclassifies or drops: about 20 ms of work, which is
-/// cheap enough to apply in place instead of to a clone. This crate's tests use a tiny step.
-pub const RECLASSIFY_STEP: usize = if cfg!(test) { 4 } else { 4_000 };
+/// cheap enough to apply in place instead of to a clone.
+pub const RECLASSIFY_STEP: usize = 4_000;
 
-/// How the replicas on a node count while they are being recounted: ranges of chunk ids, each with
-/// its first prefix and the share of its replicas. The first range starts at 0, and neighbours have
-/// different shares. A change of the number of replicas has ranges of chunks with that number
-/// instead.
+/// The effective classes of a node's replicas during a reclassification: ranges of chunk ids, each
+/// with its first prefix and its class. The first range starts at 0, and adjacent ranges differ.
+/// After a change of the replication factor, the ranges have a factor instead of a class.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Reclassification<T = ReplicaClass>(Vec<(u32, T)>);
 
-/// A range of chunk ids that is not recounted yet.
+/// A range of chunk ids that is not reclassified yet.
 pub(crate) struct PendingRange<T = ReplicaClass> {
     /// Its position in the list.
     at: usize,
@@ -39,7 +38,7 @@ pub(crate) struct PendingRange<T = ReplicaClass> {
 }
 
 impl<T: Copy + PartialEq> Reclassification<T> {
-    /// Everything still counts like `before`.
+    /// One range, which has the value `before`.
     pub(crate) fn all(before: T) -> Self {
         Self(vec![(0, before)])
     }
@@ -54,15 +53,15 @@ impl<T: Copy + PartialEq> Reclassification<T> {
         &self.0
     }
 
-    /// How a chunk counts.
+    /// The effective value of a chunk.
     pub(crate) fn of(&self, id: ChunkId) -> Option<T> {
         let range = self.0.iter().rev().find(|(start, _)| *start <= prefix(id));
-        range.map(|(_, counts)| *counts)
+        range.map(|(_, value)| *value)
     }
 
-    /// The first range that does not count like `after`.
+    /// The first range whose value is not `after`.
     pub(crate) fn due(&self, after: T) -> Option<PendingRange<T>> {
-        let at = self.0.iter().position(|(_, counts)| *counts != after)?;
+        let at = self.0.iter().position(|(_, value)| *value != after)?;
         let (start, before) = self.0[at];
         Some(PendingRange {
             at,
@@ -72,18 +71,18 @@ impl<T: Copy + PartialEq> Reclassification<T> {
         })
     }
 
-    /// A range counts like `after` now, up to the prefix `until` (exclusive).
+    /// Sets a range to `after`, up to the prefix `until` (exclusive).
     pub(crate) fn advance(&mut self, due: &PendingRange<T>, until: Option<u32>, after: T) {
         self.0[due.at].1 = after;
         if let Some(until) = until.filter(|_| until != due.end) {
             self.0.insert(due.at + 1, (until, due.before));
         }
-        self.0.dedup_by_key(|(_, counts)| *counts);
+        self.0.dedup_by_key(|(_, value)| *value);
     }
 }
 
 impl MetaState {
-    /// How the replica of a chunk on a node counts.
+    /// The effective class of a replica.
     pub(crate) fn replica_class_of(&self, node: NodeId, id: ChunkId) -> ReplicaClass {
         self.reclassifications
             .get(&node)
@@ -98,10 +97,10 @@ impl MetaState {
         !self.reclassifications.is_empty() || self.replication_change.is_some()
     }
 
-    /// Recounts or forgets the replicas on a node after its record has changed, or the first of
-    /// them if there are many. `before` is how they counted until then.
+    /// Runs the first step of reclassifying or dropping the replicas of a node whose class was
+    /// `before`.
     pub(crate) fn start_reclassification(&mut self, node: NodeId, before: ReplicaClass) {
-        // If an earlier recount is not complete, this one takes over what it has left.
+        // An unfinished reclassification continues towards the new class.
         if !self.reclassifications.contains_key(&node) {
             self.reclassifications
                 .insert(node, Reclassification::all(before));
@@ -109,9 +108,8 @@ impl MetaState {
         self.reclassify_node(node);
     }
 
-    /// Recounts more replicas. Starts with nodes whose replicas are lost, because their chunks may
-    /// be in danger. At the end, an event tells how many are: the events of the nodes could only
-    /// estimate that.
+    /// Runs the next step, starting with dead nodes, because their chunks may be endangered. The
+    /// last step records an event with exact value, which the node events could only estimate.
     pub(crate) fn continue_reclassification(&mut self, now_ns: i64) -> CommandReply {
         if !self.is_reclassifying() {
             return CommandReply::Done;
@@ -154,30 +152,30 @@ impl MetaState {
         }
     }
 
-    /// Returns whether all replicas on the node are recounted.
+    /// Returns whether all replicas on the node are reclassified.
     fn reclassify_step(&mut self, node: NodeId) -> bool {
         let after = self.replica_class(node);
-        let mut left = RECLASSIFY_STEP;
+        let mut budget = self.limits.reclassify_step;
         while let Some(due) = self
             .reclassifications
             .get(&node)
             .and_then(|reclassification| reclassification.due(after))
         {
-            if left == 0 {
+            if budget == 0 {
                 return false;
             }
-            let (ids, until) = self.replicas_in(node, &due, left);
+            let (ids, until) = self.replicas_in(node, &due, budget);
             if let Some(reclassification) = self.reclassifications.get_mut(&node) {
                 reclassification.advance(&due, until, after);
             }
-            left = left.saturating_sub(ids.len());
+            budget = budget.saturating_sub(ids.len());
             ids.into_iter()
                 .for_each(|id| self.reclassify_replica(id, node, due.before));
         }
         true
     }
 
-    /// About `limit` chunks on a node that are in a range, and the first prefix behind them. Chunks
+    /// About `limit` chunks on a node that are in a range, and the next prefix. Chunks
     /// with the same prefix stay together.
     fn replicas_in(
         &self,
@@ -200,12 +198,12 @@ impl MetaState {
         (ids, range.end)
     }
 
-    /// Forgets replicas on a node that was removed permanently, including pending deletion ones.
-    /// Returns whether none are left.
+    /// Drops replicas and pending deletes of a decommissioned node. Returns whether none remain.
     fn drop_replicas_step(&mut self, node: NodeId) -> bool {
-        let held: Vec<ChunkId> = self.chunks_on(node, None).take(RECLASSIFY_STEP).collect();
+        let step = self.limits.reclassify_step;
+        let held: Vec<ChunkId> = self.chunks_on(node, None).take(step).collect();
         let to_delete = self.pending_deletes(node).map(|(chunk, _)| chunk);
-        let to_delete: Vec<ChunkId> = to_delete.take(RECLASSIFY_STEP - held.len()).collect();
+        let to_delete: Vec<ChunkId> = to_delete.take(step - held.len()).collect();
         held.into_iter()
             .for_each(|id| self.remove_replica(id, node));
         for id in to_delete {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use dfs_common::{ChunkId, NodeId, layout::Replicas, node::NodeLiveness};
 
 use crate::{
-    record::{ChunkRecord, ReplicaClass},
+    record::{ChunkRecord, ReplicaClass, Tally},
     state::MetaState,
 };
 
@@ -23,18 +23,9 @@ pub struct ChunkTotals {
 }
 
 impl ChunkTotals {
-    pub(crate) fn count(&mut self, length: u64, enter: bool) {
-        if enter {
-            (self.chunks, self.bytes) = (
-                self.chunks.saturating_add(1),
-                self.bytes.saturating_add(length),
-            );
-        } else {
-            (self.chunks, self.bytes) = (
-                self.chunks.saturating_sub(1),
-                self.bytes.saturating_sub(length),
-            );
-        }
+    pub(crate) fn count(&mut self, length: u64, tally: Tally) {
+        tally.apply(&mut self.chunks, 1);
+        tally.apply(&mut self.bytes, length);
     }
 }
 
@@ -43,7 +34,7 @@ impl ChunkTotals {
 pub struct NodeRisk {
     /// Chunks of files that would have no live replica.
     pub lost: ChunkTotals,
-    /// Chunks of files that would have one live replica left.
+    /// Chunks of files that would have one live replica survivors.
     pub endangered: ChunkTotals,
 }
 
@@ -72,7 +63,7 @@ pub(crate) struct ChunkExposure {
     /// The nodes with live replicas, if a single failure would lose or endanger the chunk.
     holders: Replicas,
     /// The draining nodes that cannot be removed yet because of it.
-    leavers: Replicas,
+    draining: Replicas,
     /// The nodes without which the chunk has no live replica.
     last: Replicas,
     /// The nodes without which it has only one, although more are wanted.
@@ -83,49 +74,49 @@ pub(crate) struct ChunkExposure {
 }
 
 impl MetaState {
-    /// The stake of a chunk; `None` if no single failure would lose or endanger it, no draining
-    /// node waits for it, and it has enough live replicas. `moved` is a node whose share has
-    /// changed, with the share that the chunk's record is still based on.
+    /// The exposure of a chunk; `None` if no single failure would lose or endanger it, no draining
+    /// node waits for it, and it has enough live replicas. `reclassified` is a node whose class has
+    /// changed, with the class that the chunk's record is still based on.
     pub(crate) fn exposure(
         &self,
         id: ChunkId,
         chunk: &ChunkRecord,
-        moved: Option<(NodeId, ReplicaClass)>,
+        reclassified: Option<(NodeId, ReplicaClass)>,
     ) -> Option<ChunkExposure> {
         let wanted = self.target_replication(id);
-        let is_tied = chunk.live() <= 2 && chunk.refs() > 0;
-        let is_at_stake = chunk.is_current() && (1..=2).contains(&chunk.live());
-        let is_awaited = chunk.draining > 0 && chunk.refs() > 0 && chunk.counted() < wanted;
-        let is_lacking = chunk.is_acknowledged() && chunk.live() < wanted;
-        if !is_tied && !is_awaited && !is_lacking {
+        let has_dependents = chunk.live() <= 2 && chunk.refs() > 0;
+        let is_at_risk = chunk.is_current() && (1..=2).contains(&chunk.live());
+        let blocks_drain = chunk.draining > 0 && chunk.refs() > 0 && chunk.counted() < wanted;
+        let is_lacking = chunk.refs() > 0 && chunk.live() < wanted;
+        if !has_dependents && !blocks_drain && !is_lacking {
             return None;
         }
-        let class = |node: &NodeId| match moved {
-            Some((moved, before)) if moved == *node => before,
+        let class = |node: &NodeId| match reclassified {
+            Some((reclassified, before)) if reclassified == *node => before,
             Some(_) | None => self.replica_class_of(*node, id),
         };
-        let those = |wanted: bool, of: &dyn Fn(ReplicaClass) -> bool| -> Replicas {
+        let nodes_if = |condition: bool, of: &dyn Fn(ReplicaClass) -> bool| -> Replicas {
             chunk
                 .replicas
                 .iter()
                 .copied()
-                .filter(|node| wanted && of(class(node)))
+                .filter(|node| condition && of(class(node)))
                 .collect()
         };
-        let holders = those(is_at_stake, &|class| class != ReplicaClass::Lost);
-        let leavers = those(is_awaited, &|class| class == ReplicaClass::Draining);
-        let last = those(is_tied, &|class| {
+        let holders = nodes_if(is_at_risk, &|class| class != ReplicaClass::Lost);
+        let draining = nodes_if(blocks_drain, &|class| class == ReplicaClass::Draining);
+        let last = nodes_if(has_dependents, &|class| {
             chunk.live() == u32::from(class != ReplicaClass::Lost)
         });
-        let second = those(is_tied, &|class| {
+        let second = nodes_if(has_dependents, &|class| {
             let live = u32::from(class != ReplicaClass::Lost);
             let counted = u32::from(class == ReplicaClass::Counted);
             chunk.live() == live + 1 && chunk.counted() < wanted + counted
         });
-        let lacking = those(is_lacking, &|class| class == ReplicaClass::Lost);
+        let lacking = nodes_if(is_lacking, &|class| class == ReplicaClass::Lost);
         Some(ChunkExposure {
             holders,
-            leavers,
+            draining,
             last,
             second,
             lacking,
@@ -133,47 +124,47 @@ impl MetaState {
         })
     }
 
-    /// Adds a stake to the stats of its nodes, or removes it.
-    pub(crate) fn count_exposure(&mut self, exposure: &ChunkExposure, enter: bool) {
+    /// Adds an exposure to the stats of its nodes, or removes it.
+    pub(crate) fn count_exposure(&mut self, exposure: &ChunkExposure, tally: Tally) {
         for node in &exposure.holders {
             let mut risk = self.risks.get(node).copied().unwrap_or_default();
-            let figure = if exposure.holders.len() == 1 {
+            let totals = if exposure.holders.len() == 1 {
                 &mut risk.lost
             } else {
                 &mut risk.endangered
             };
-            figure.count(exposure.length, enter);
+            totals.count(exposure.length, tally);
             if risk == NodeRisk::default() {
                 self.risks.remove(node);
             } else {
                 self.risks.insert(*node, risk);
             }
         }
-        for node in &exposure.leavers {
+        for node in &exposure.draining {
             let mut remaining_to_move = self.drain_remaining.get(node).copied().unwrap_or_default();
-            remaining_to_move.count(exposure.length, enter);
+            remaining_to_move.count(exposure.length, tally);
             if remaining_to_move == ChunkTotals::default() {
                 self.drain_remaining.remove(node);
             } else {
                 self.drain_remaining.insert(*node, remaining_to_move);
             }
         }
-        self.count_dependency(&exposure.last, |ties| {
-            ties.last.count(exposure.length, enter)
+        self.count_dependency(&exposure.last, |dependency| {
+            dependency.last.count(exposure.length, tally)
         });
-        self.count_dependency(&exposure.second, |ties| {
-            ties.second.count(exposure.length, enter)
+        self.count_dependency(&exposure.second, |dependency| {
+            dependency.second.count(exposure.length, tally)
         });
-        self.count_dependency(&exposure.lacking, |ties| {
-            ties.lacking.count(exposure.length, enter)
+        self.count_dependency(&exposure.lacking, |dependency| {
+            dependency.lacking.count(exposure.length, tally)
         });
     }
 
     fn count_dependency(&mut self, nodes: &Replicas, count: impl Fn(&mut NodeDependency)) {
         for node in nodes {
-            let ties = self.dependencies.entry(*node).or_default();
-            count(ties);
-            if *ties == NodeDependency::default() {
+            let dependency = self.dependencies.entry(*node).or_default();
+            count(dependency);
+            if *dependency == NodeDependency::default() {
                 self.dependencies.remove(node);
             }
         }
@@ -238,13 +229,13 @@ impl MetaState {
                 unreadable += u64::from(responsive == 0);
                 for node in live() {
                     let risk = risks.entry(*node).or_default();
-                    for (left, enter) in [
-                        (chunk.live() as usize - 1, false),
-                        (responsive - usize::from(!is_unresponsive(node)), true),
+                    for (survivors, tally) in [
+                        (chunk.live() as usize - 1, Tally::Subtract),
+                        (responsive - usize::from(!is_unresponsive(node)), Tally::Add),
                     ] {
-                        match left {
-                            0 => risk.lost.count(chunk.length.into(), enter),
-                            1 => risk.endangered.count(chunk.length.into(), enter),
+                        match survivors {
+                            0 => risk.lost.count(chunk.length.into(), tally),
+                            1 => risk.endangered.count(chunk.length.into(), tally),
                             _ => {}
                         }
                     }

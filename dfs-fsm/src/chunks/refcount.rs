@@ -1,4 +1,6 @@
-//! Containment of reference counting bugs.
+//! Reference counts of chunks, and the containment of bugs in them.
+//!
+//! Every extent is one reference to its chunk.
 //!
 //! An underflow proves that the counts are wrong, so a count of zero no longer proves that a chunk
 //! is unused. The first underflow therefore records an event and halts garbage collection: chunk
@@ -6,20 +8,19 @@
 //! writes and repair continue. The halt is part of the replicated state, and only a restore or
 //! rescue, which recomputes the counts, lifts it.
 
+use std::collections::BTreeMap;
+
 use dfs_common::{ChunkId, InodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::{ApplyError, MetaState};
+use crate::{ApplyError, FileExtent, FileState, MetaState};
 
 /// The counter that was decremented below zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum RefcountUnderflow {
-    /// The references from versions and write leases to a chunk.
+    /// The references from extents to a chunk.
     #[error("the reference count of chunk {0} underflowed")]
     Chunk(ChunkId),
-    /// The references from versions to a chunk map block.
-    #[error("the reference count of chunk map block {0} underflowed")]
-    Block(u64),
     /// The link count of an inode.
     #[error("the link count of inode {0} underflowed")]
     Inode(InodeId),
@@ -32,7 +33,67 @@ pub(crate) fn decrement(count: &mut u32) -> Option<()> {
     Some(())
 }
 
+/// The net changes of reference counts that result from editing one file. Applying only the net
+/// change ensures that a chunk that the file still uses never passes through a count of zero.
+#[derive(Default)]
+pub(crate) struct RefcountChanges(BTreeMap<ChunkId, RefcountChange>);
+
+#[derive(Default)]
+struct RefcountChange {
+    extents: i64,
+    bytes: i64,
+}
+
+impl RefcountChanges {
+    pub(crate) fn add(&mut self, extent: FileExtent) {
+        let change = self.0.entry(extent.chunk).or_default();
+        change.extents += 1;
+        change.bytes += i64::from(extent.length);
+    }
+
+    pub(crate) fn remove(&mut self, extent: FileExtent) {
+        let change = self.0.entry(extent.chunk).or_default();
+        change.extents -= 1;
+        change.bytes -= i64::from(extent.length);
+    }
+
+    /// Includes a chunk even if its counts do not change, so that it is deleted if it is unused.
+    pub(crate) fn include(&mut self, chunk: ChunkId) {
+        self.0.entry(chunk).or_default();
+    }
+}
+
 impl MetaState {
+    /// Applies the changes of a file that is in `state`.
+    pub(crate) fn apply_refcount_changes(&mut self, changes: RefcountChanges, state: FileState) {
+        for (id, change) in changes.0 {
+            self.change_chunk(id, |chunk| {
+                chunk.change_refs(state, change.extents, change.bytes)
+            });
+        }
+    }
+
+    /// Moves the references of all extents of a file from one state to another. `None` adds or
+    /// drops them.
+    pub(crate) fn move_references(
+        &mut self,
+        ino: InodeId,
+        from: Option<FileState>,
+        to: Option<FileState>,
+    ) {
+        let Ok(extents) = self.file(ino).map(|content| content.extents.clone()) else {
+            return;
+        };
+        for extent in extents.iter() {
+            let bytes = i64::from(extent.length);
+            self.change_chunk(extent.chunk, |chunk| {
+                let added = to.map_or(Some(()), |to| chunk.change_refs(to, 1, bytes));
+                let removed = from.map_or(Some(()), |from| chunk.change_refs(from, -1, -bytes));
+                added.and(removed)
+            });
+        }
+    }
+
     /// Returns the underflow that halted garbage collection, if any.
     #[must_use]
     pub fn gc_halt(&self) -> Option<RefcountUnderflow> {
@@ -57,33 +118,24 @@ impl MetaState {
         }
     }
 
-    /// Recomputes the reference counts of all chunks and blocks and lifts the halt. Unreferenced
+    /// Recomputes the reference counts of all chunks and lifts the halt. Unreferenced
     /// chunks become orphans. Scans the whole state, so it is only used offline.
     pub(crate) fn rebuild_refcounts(&mut self) {
         // Clones are O(1) and allow mutation during the iteration.
         let before = self.clone();
-        self.blocks.clear();
         for id in before.chunks.keys() {
             self.change_chunk(*id, |chunk| {
-                chunk.current = 0;
-                chunk.trashed = 0;
-                chunk.garbage = 0;
-                chunk.staged = 0;
+                chunk.refs = [0; 3];
+                chunk.referenced_bytes = 0;
                 Some(())
             });
         }
-        for (id, version) in &before.versions {
-            self.count_slots(&version.chunks, None, Some(before.version_state_of(*id)));
-        }
-        for id in before.write_leases.values().flat_map(|lease| &lease.staged) {
-            self.change_chunk(*id, |chunk| {
-                chunk.staged += 1;
-                Some(())
-            });
+        for ino in before.files(None) {
+            self.move_references(ino, None, before.file_state(ino));
         }
         for id in before.chunks.keys() {
             if self.chunk(*id).is_some_and(|chunk| chunk.refs() == 0) {
-                self.forget_chunk(*id);
+                self.remove_chunk(*id);
             }
         }
         self.rebuild_chunk_stats();

@@ -179,8 +179,8 @@ mod tests {
         holders.remove(NodeId(3));
         assert_eq!(holders, vec![NodeId(2), NodeId(5)].into());
         assert_eq!(size_of::<ReplicaSet>(), 16);
-        // Most of the memory that a file needs is this. See docs/benchmarks.md before making it
+        // This is a large part of the memory per file. See docs/benchmarks.md before making it
         // larger.
-        assert_eq!(size_of::<ChunkRecord>(), 72);
+        assert_eq!(size_of::<ChunkRecord>(), 80);
     }
 }

@@ -4,37 +4,25 @@
 //! reclassified incrementally. Meanwhile [`MetaState::target_replication`] gives the effective
 //! factor of each chunk, and all counters are consistent with it.
 //!
-//! Chunks that were placed under a lower write quorum can still be committed with that quorum.
+//! A file that was open while the write quorum was raised may have chunks that were placed under
+//! the lower one. A session may therefore commit with the lowest quorum since it was opened.
 
-use dfs_common::ChunkId;
-use serde::{Deserialize, Serialize};
+use dfs_common::{ChunkId, SessionId};
 
 use crate::{
     chunks::{
-        reclassify::{PendingRange, RECLASSIFY_STEP, Reclassification},
+        reclassify::{PendingRange, Reclassification},
         replica_index::{first_with, prefix},
     },
     cluster::event::EventKind,
     command::{ApplyResult, CommandReply},
-    record::{ChunkRecord, WriteLease},
+    record::{ChunkRecord, Tally},
     state::MetaState,
 };
 
-/// Files opened this long after a change may still contain chunks that were placed before it.
-/// Clients keep placements for some seconds only.
-const PLACED_NS: i64 = 60_000_000_000;
-
-/// A lower write quorum than now, by which some files were written.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct EarlierQuorum {
-    write_quorum: u32,
-    /// It holds for files that were opened before this time.
-    until_ns: i64,
-}
-
 impl MetaState {
-    /// Changes the number of replicas and the write quorum. Recounts the chunks, or the first of
-    /// them if there are many.
+    /// Changes the replication factor and the write quorum, and runs the first step of the
+    /// reclassification.
     pub(crate) fn set_replication(
         &mut self,
         now_ns: i64,
@@ -54,17 +42,14 @@ impl MetaState {
             self.event(now_ns, EventKind::SettingChanged { name, from, to });
         }
         if write_quorum > before.write_quorum {
-            let earlier = self
-                .earlier_quorum
-                .map_or(u32::MAX, |earlier| earlier.write_quorum);
-            let until_ns = now_ns.saturating_add(PLACED_NS);
-            self.earlier_quorum = Some(EarlierQuorum {
-                write_quorum: earlier.min(before.write_quorum),
-                until_ns,
-            });
+            let sessions: Vec<SessionId> = self.sessions.keys().copied().collect();
+            for id in sessions {
+                let lowest = self.write_quorum_of(id).min(before.write_quorum);
+                self.session_mut(id)?.earlier_write_quorum = Some(lowest);
+            }
         }
         if replication != before.replication {
-            // If an earlier change is not complete, this one takes over what it has left.
+            // An unfinished reclassification continues towards the new factor.
             self.replication_change
                 .get_or_insert_with(|| Reclassification::all(before.replication));
             self.reclassify_chunks();
@@ -72,7 +57,7 @@ impl MetaState {
         Ok(CommandReply::Done)
     }
 
-    /// The number of replicas by which a chunk counts.
+    /// The effective replication factor of a chunk.
     pub(crate) fn target_replication(&self, id: ChunkId) -> u32 {
         self.replication_change
             .as_ref()
@@ -80,44 +65,42 @@ impl MetaState {
             .unwrap_or(self.settings.replication)
     }
 
-    /// Replicas that a new chunk of this version needs to be committed.
-    pub(crate) fn quorum_of(&self, pending: &WriteLease) -> u32 {
-        let earlier = self
-            .earlier_quorum
-            .filter(|earlier| pending.opened_ns < earlier.until_ns);
-        earlier
-            .map_or(u32::MAX, |earlier| earlier.write_quorum)
-            .min(self.settings.write_quorum)
+    /// The number of replicas that a new chunk needs in a commit of this session.
+    pub(crate) fn write_quorum_of(&self, session: SessionId) -> u32 {
+        let current = self.settings.write_quorum;
+        self.session(session)
+            .and_then(|session| session.earlier_write_quorum)
+            .map_or(current, |earlier| earlier.min(current))
     }
 
-    /// Recounts some of the chunks that count by an earlier number of replicas.
+    /// Reclassifies some of the chunks that still have an earlier replication factor.
     pub(crate) fn reclassify_chunks(&mut self) {
         let wanted = self.settings.replication;
-        let mut left = RECLASSIFY_STEP;
+        let mut budget = self.limits.reclassify_step;
         while let Some(due) = self
             .replication_change
             .as_ref()
             .and_then(|reclassification| reclassification.due(wanted))
         {
-            if left == 0 {
+            if budget == 0 {
                 return;
             }
-            let (chunks, until) = self.chunks_in(&due, left);
+            let (chunks, until) = self.chunks_in(&due, budget);
             chunks
                 .iter()
-                .for_each(|(id, chunk)| self.tally(*id, chunk, false));
+                .for_each(|(id, chunk)| self.count_chunk(*id, chunk, Tally::Subtract));
             if let Some(reclassification) = &mut self.replication_change {
                 reclassification.advance(&due, until, wanted);
             }
             chunks
                 .iter()
-                .for_each(|(id, chunk)| self.tally(*id, chunk, true));
-            left = left.saturating_sub(chunks.len());
+                .for_each(|(id, chunk)| self.count_chunk(*id, chunk, Tally::Add));
+            budget = budget.saturating_sub(chunks.len());
         }
         self.replication_change = None;
     }
 
-    /// About `limit` chunks in a range, and the first prefix behind them. Chunks with the same
+    /// About `limit` chunks in a range, and the next prefix. Chunks with the same
     /// prefix stay together.
     fn chunks_in(
         &self,

@@ -20,7 +20,7 @@ use std::{
 };
 
 use dfs_common::{
-    ChunkId, FileId, NodeId,
+    ChunkId, InodeId, NodeId,
     node::NodeLiveness,
     text::{pluralize, pluralize_with_verb},
 };
@@ -31,7 +31,7 @@ use crate::{
     cluster::event::EventKind,
     command::{ApplyResult, CommandReply},
     error::ApplyError,
-    record::{AdminState, ChunkRecord, FileVersion, ReplicaClass, StorageNode},
+    record::{AdminState, ChunkRecord, ReplicaClass, StorageNode, Tally},
     state::MetaState,
 };
 
@@ -401,7 +401,7 @@ impl MetaState {
     }
 
     /// Computes the effect of losing a node. Replicas on other unresponsive nodes are not counted.
-    /// Scans the node's chunks while `go_on` returns true, and calls `each` for those that would be
+    /// Scans the node's chunks while `within_budget` returns true, and calls `each` for those that would be
     /// endangered (`false`) or lost (`true`).
     pub fn impact(
         &self,
@@ -418,27 +418,27 @@ impl MetaState {
         for (chunk_id, chunk) in ids.filter_map(|chunk| Some((chunk, self.chunk(chunk)?))) {
             let length = u64::from(chunk.length);
             let others = self.others(chunk, id);
-            impact.stored.count(length, true);
+            impact.stored.count(length, Tally::Add);
             let is_lacking = match self.replica_class_of(id, chunk_id) {
-                ReplicaClass::Lost => chunk.is_acknowledged() && chunk.live() < wanted,
+                ReplicaClass::Lost => chunk.refs() > 0 && chunk.live() < wanted,
                 ReplicaClass::Draining => chunk.counted() < wanted,
                 ReplicaClass::Counted => chunk.counted() <= wanted,
             };
             if is_lacking {
-                impact.to_copy.count(length, true);
+                impact.to_copy.count(length, Tally::Add);
             }
             if class == ReplicaClass::Lost && others.live == 1 && others.counted < wanted {
-                impact.spare.count(length, true);
+                impact.spare.count(length, Tally::Add);
             }
             match removal_effect(others, class, wanted) {
                 RemovalEffect::Same => {}
-                RemovalEffect::UnderReplicated => impact.under_replicated.count(length, true),
+                RemovalEffect::UnderReplicated => impact.under_replicated.count(length, Tally::Add),
                 RemovalEffect::Endangered => {
-                    impact.endangered.count(length, true);
+                    impact.endangered.count(length, Tally::Add);
                     each(chunk_id, false);
                 }
                 RemovalEffect::Lost => {
-                    impact.lost.count(length, true);
+                    impact.lost.count(length, Tally::Add);
                     each(chunk_id, true);
                 }
             }
@@ -466,24 +466,24 @@ impl MetaState {
 
 /// Finds the files that chunks belong to.
 impl MetaState {
-    /// Returns the non-garbage versions that reference one of `chunks`. Scans all versions while
-    /// `go_on` returns true.
-    pub fn versions_with<'a>(
+    /// Returns the linked and trashed files that reference one of `chunks`. Scans all inodes while
+    /// `within_budget` returns true.
+    pub fn files_with<'a>(
         &'a self,
         chunks: &'a BTreeSet<ChunkId>,
         within_budget: impl FnMut() -> bool + 'a,
-    ) -> impl Iterator<Item = FileId> + 'a {
-        let lists =
-            |version: &FileVersion| version.chunks.iter().any(|chunk| chunks.contains(chunk));
-        self.versions
+    ) -> impl Iterator<Item = InodeId> + 'a {
+        self.inodes
             .iter()
             .take_while(with_time(within_budget))
-            .filter(move |(id, version)| !self.garbage.contains_key(*id) && lists(version))
-            .map(|(id, _)| *id)
+            .filter_map(|(ino, inode)| Some((*ino, &inode.content()?.extents)))
+            .filter(|(_, extents)| extents.iter().any(|extent| chunks.contains(&extent.chunk)))
+            .map(|(ino, _)| ino)
+            .filter(|ino| !self.garbage.contains_key(ino))
     }
 
-    /// Returns one file path for each of `chunks` that a file references. Scans versions while
-    /// `go_on` returns true.
+    /// Returns one file path for each of `chunks` that a file references. Scans inodes while
+    /// `within_budget` returns true.
     #[must_use]
     pub fn paths_of_chunks(
         &self,
@@ -494,16 +494,16 @@ impl MetaState {
         if chunks.is_empty() {
             return paths;
         }
-        for id in self.versions_with(chunks, within_budget) {
-            let Some((version, path)) = self.versions.get(&id).zip(self.path_of_version(id)) else {
+        for ino in self.files_with(chunks, within_budget) {
+            let Some(path) = self.path_of_file(ino) else {
                 continue;
             };
-            for chunk in version
-                .chunks
-                .iter()
-                .filter(|chunk| chunks.contains(*chunk))
-            {
-                paths.entry(*chunk).or_insert_with(|| Arc::clone(&path));
+            for extent in self.extents(ino, 0) {
+                if chunks.contains(&extent.chunk) {
+                    paths
+                        .entry(extent.chunk)
+                        .or_insert_with(|| Arc::clone(&path));
+                }
             }
             if paths.len() == chunks.len() {
                 break;
@@ -512,12 +512,12 @@ impl MetaState {
         paths
     }
 
-    /// The path of a version's file, or the path that it had before it entered the trash.
+    /// The path of a file, or the path that it had before it entered the trash.
     #[must_use]
-    pub fn path_of_version(&self, id: FileId) -> Option<Arc<[u8]>> {
-        match self.trash.get(&id) {
+    pub fn path_of_file(&self, ino: InodeId) -> Option<Arc<[u8]>> {
+        match self.trash.get(&ino) {
             Some(trashed) => Some(Arc::clone(&trashed.path)),
-            None => self.path_of(self.versions.get(&id)?.ino),
+            None => self.path_of(ino),
         }
     }
 }
@@ -527,7 +527,7 @@ fn with_time<T>(mut within_budget: impl FnMut() -> bool) -> impl FnMut(&T) -> bo
     move |_| within_budget()
 }
 
-/// What happens to a chunk that loses a replica with this share and keeps the `others`.
+/// What happens to a chunk that loses a replica of this class and keeps the `others`.
 fn removal_effect(others: PeerReplicas, class: ReplicaClass, wanted: u32) -> RemovalEffect {
     let counted = others.counted + u32::from(class == ReplicaClass::Counted);
     match others.live {

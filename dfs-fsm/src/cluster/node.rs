@@ -11,14 +11,14 @@ use crate::{
     cluster::event::EventKind,
     command::{ApplyResult, CommandReply},
     error::ApplyError,
-    record::{AdminState, ClusterCounters, ReplicaClass, StorageNode},
+    record::{AdminState, ClusterCounters, ReplicaClass, StorageNode, Tally},
     state::MetaState,
 };
 
 /// Longest name, address or rack in bytes: a host name has at most 253, plus a port.
 pub(crate) const TEXT_MAX: usize = 260;
 
-/// What a storage node says about itself when it starts.
+/// The registration request of a storage node.
 pub(crate) struct Registration<'a> {
     pub(crate) uuid: Uuid,
     pub(crate) name: &'a str,
@@ -36,14 +36,14 @@ impl MetaState {
             .conflicting_nodes(known, request)
             .map(|node| (node.id, node.chunk_count))
             .collect();
-        for (other, copies) in conflicting_nodes {
+        for (other, replicas) in conflicting_nodes {
             self.change_health(now_ns, other, NodeLiveness::Dead);
             if known.is_none() {
                 self.event(
                     now_ns,
                     EventKind::NodeWiped {
                         node: other,
-                        replicas: copies,
+                        replicas,
                     },
                 );
             }
@@ -209,7 +209,7 @@ impl MetaState {
         };
         let Some(node) = self.node(id) else { return };
         let to = node.state();
-        let copies = node.chunk_count;
+        let replicas = node.chunk_count;
         if from != to {
             let (endangered, missing) = self.endangered_and_missing(id);
             self.event(
@@ -218,7 +218,7 @@ impl MetaState {
                     node: id,
                     from,
                     to,
-                    replicas: copies,
+                    replicas,
                     endangered,
                     missing,
                 },
@@ -236,7 +236,7 @@ impl MetaState {
     }
 
     /// Numbers of endangered and missing chunks after a change of node `id`, including those that
-    /// are at risk on dead nodes whose replicas are still being recounted.
+    /// are at risk on dead nodes whose replicas are still being reclassified.
     fn endangered_and_missing(&self, id: NodeId) -> (u64, u64) {
         if self.reclassifications.contains_key(&id) && self.replica_class(id) != ReplicaClass::Lost
         {
@@ -263,7 +263,7 @@ impl MetaState {
         (endangered, missing)
     }
 
-    /// Changes the health or admin state of a node, and recounts or forgets its replicas if
+    /// Changes the health or admin state of a node, and reclassifies or drops its replicas if
     /// necessary. Returns its previous state.
     pub(crate) fn change_node(
         &mut self,
@@ -280,29 +280,24 @@ impl MetaState {
         if from != to {
             node.since_ns = now_ns;
         }
-        // The replicas on a removed node are forgotten, even if they did not count before.
+        // The replicas on a removed node are dropped, even if they did not count before.
         if before != after || to == NodeState::Decommissioned {
             self.start_reclassification(id, before);
         }
         Some(from)
     }
 
-    /// Counts a replica that was added to a node's records (`more`) or removed from them.
-    pub(crate) fn count_on_node(&mut self, id: NodeId, length: u32, more: bool) {
+    /// Adds a replica to the totals of a node, or subtracts it.
+    pub(crate) fn count_on_node(&mut self, id: NodeId, length: u32, tally: Tally) {
         let Some(node) = self.nodes.get_mut(&id).map(Arc::make_mut) else {
             return;
         };
-        if more {
-            node.chunk_count += 1;
-            node.chunk_bytes += u64::from(length);
-        } else {
-            node.chunk_count = node.chunk_count.saturating_sub(1);
-            node.chunk_bytes = node.chunk_bytes.saturating_sub(u64::from(length));
-        }
+        tally.apply(&mut node.chunk_count, 1);
+        tally.apply(&mut node.chunk_bytes, length.into());
     }
 }
 
-/// Whether a node that registers may take the place of a `rival`, which is dead from then on.
+/// Whether a node that registers may replace `other`, which is dead from then on.
 ///
 /// Only one process can listen at an address, so an unresponsive node there has been replaced.
 /// Elsewhere it may only restart, or be in maintenance, and the new node has its name by mistake.

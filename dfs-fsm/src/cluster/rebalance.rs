@@ -10,7 +10,7 @@ use crate::{cluster::event::EventKind, command::CommandReply, state::MetaState};
 pub enum RebalanceChange {
     /// Start one. Has no effect if one is running.
     Start,
-    /// End it. `why` is empty if it is complete. Has no effect if none is running.
+    /// End it. `reason` is empty if it is complete. Has no effect if none is running.
     End {
         /// Human-readable reason.
         reason: String,

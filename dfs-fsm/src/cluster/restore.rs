@@ -9,7 +9,6 @@
 //!   directories may still use ids that were assigned later.
 //! - All sessions end, because their clients have made changes that this state lacks.
 
-use dfs_common::SessionId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -19,7 +18,7 @@ use crate::{
     state::MetaState,
 };
 
-/// More inodes or sessions than any cluster creates between two backups.
+/// More inode numbers or sessions than any cluster assigns between two backups.
 const NUMBERS_SKIPPED: u64 = 1 << 32;
 /// More storage nodes than are added between two backups.
 const NODES_SKIPPED: u32 = 1 << 16;
@@ -43,18 +42,14 @@ impl MetaState {
     }
 
     /// Prepares this state, which is as of log entry `index`, for resuming the cluster. This
-    /// happens offline, so it is not a command. `clock_jump` (at least 1) scales the id jump and
+    /// happens offline, so it is not a command. `generation` (at least 1) scales the id jump and
     /// must differ between two restores of the same state, or both would assign the same ids.
     pub fn resume_from(&mut self, index: u64, restored: RestoreInfo, generation: u64) {
         if self.gc_halt.is_some() {
             self.rebuild_refcounts();
         }
-        // What the sessions were writing becomes orphan chunks. These are kept, because they may
-        // have been committed since.
-        let sessions: Vec<SessionId> = self.sessions.keys().copied().collect();
-        sessions
-            .into_iter()
-            .for_each(|session| self.end_session(restored.done_ns, session));
+        self.sessions.clear();
+        self.sessions_by_client.clear();
         self.next_ino += generation * NUMBERS_SKIPPED;
         self.next_session += generation * NUMBERS_SKIPPED;
         self.next_node = self.next_node.saturating_add(NODES_SKIPPED);
@@ -80,7 +75,7 @@ impl MetaState {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ChunkId, ClusterId, ErrorCode, FileId, Uuid};
+    use dfs_common::{ChunkId, ClusterId, ErrorCode, Uuid};
 
     use super::*;
     use crate::{ClusterSettings, Command, CommandBatch, check};
@@ -95,7 +90,6 @@ mod tests {
         state
             .apply(&CommandBatch {
                 now_ns: 7,
-                entropy: 0,
                 commands: vec![command],
             })
             .remove(0)
@@ -166,7 +160,7 @@ mod tests {
         let node = state.nodes().next().unwrap().id;
         let delete_command = || Command::DeleteOrphans {
             node,
-            chunks: vec![(ChunkId([3; 32]), FileId([3; 16]))],
+            chunks: vec![ChunkId([3; 32])],
         };
         let error = apply(&mut state, delete_command()).unwrap_err();
         assert_eq!(error.code(), ErrorCode::NotPermitted);

@@ -1,13 +1,12 @@
-//! Sessions: exactly-once mutations, and cleanup after clients.
+//! Sessions: exactly-once mutations.
 
 use std::sync::Arc;
 
-use dfs_common::{FileId, SessionId, Uuid};
+use dfs_common::{SessionId, Uuid};
 use imbl::OrdMap;
 
 use crate::{
     command::{ApplyResult, CommandReply, FsOp},
-    content::version::ChunkDisposal,
     error::ApplyError,
     record::SessionRecord,
     state::MetaState,
@@ -42,6 +41,8 @@ impl MetaState {
             description: description[..end].to_owned(),
             opened_ns: now_ns,
             acked: 0,
+            has_leased_inodes: false,
+            earlier_write_quorum: None,
             outcomes: OrdMap::new(),
         };
         self.sessions.insert(id, Arc::new(session));
@@ -49,17 +50,15 @@ impl MetaState {
         Ok(CommandReply::Session { session: id })
     }
 
-    /// Ends a session, together with its write leases, uncommitted inodes and reservations.
-    pub(crate) fn end_session(&mut self, now_ns: i64, id: SessionId) {
-        let Some(session) = self.sessions.remove(&id) else {
-            return;
-        };
-        self.sessions_by_client.remove(&session.client_id);
-        let pending: Vec<FileId> = self.leases_of(id).collect();
-        for file_id in pending {
-            // A client that died may return and resume its upload.
-            self.end_lease(now_ns, file_id, ChunkDisposal::Orphan);
+    pub(crate) fn end_session(&mut self, id: SessionId) {
+        if let Some(session) = self.sessions.remove(&id) {
+            self.sessions_by_client.remove(&session.client_id);
         }
+    }
+
+    pub(crate) fn session_mut(&mut self, id: SessionId) -> Result<&mut SessionRecord, ApplyError> {
+        let session = self.sessions.get_mut(&id).map(Arc::make_mut);
+        session.ok_or(ApplyError::SessionExpired { session: id })
     }
 
     /// Runs one client operation exactly once.
@@ -74,9 +73,7 @@ impl MetaState {
         acked: u64,
         op: &FsOp,
     ) -> ApplyResult {
-        let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) else {
-            return Err(ApplyError::SessionExpired { session: id });
-        };
+        let session = self.session_mut(id)?;
         if acked >= seq {
             return Err(ApplyError::SelfAcknowledged { seq });
         }
@@ -99,7 +96,7 @@ impl MetaState {
         let is_final = outcome
             .as_ref()
             .map_or_else(|error| !error.code().is_retryable(), |_| true);
-        if is_final && let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) {
+        if is_final && let Ok(session) = self.session_mut(id) {
             session.outcomes.insert(seq, Arc::new(outcome.clone()));
         }
         outcome
@@ -107,7 +104,7 @@ impl MetaState {
 }
 
 impl SessionRecord {
-    /// Forgets the outcomes that the client has received.
+    /// Drops the outcomes that the client has received.
     fn acknowledge(&mut self, acked: u64) {
         self.acked = self.acked.max(acked);
         while let Some(first) = self

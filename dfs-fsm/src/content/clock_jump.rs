@@ -31,7 +31,7 @@ impl MetaState {
         if by_ns <= CLOCK_JUMP_MIN_NS {
             return;
         }
-        // Leaps before the oldest removal make no difference any more.
+        // Jumps before the oldest removal no longer affect any age.
         self.clock_jumps = match self.oldest_removal_ns() {
             Some(oldest_ns) => self.clock_jumps.split(&oldest_ns).1.update(to_ns, by_ns),
             None => OrdMap::new(),

@@ -1,41 +1,39 @@
-//! The trash: deleted or replaced versions that can be restored until they expire.
+//! Unlinked files: the trash, from which they can be restored, and garbage.
 //!
 //! ```text
-//!   current ──removed, replaced──► trash ──expired, emptied, evicted──► garbage ──► released
+//!   linked ──unlinked, replaced──► trash ──expired, emptied, evicted──► garbage ──► released
 //!      ▲                             │
 //!      └───────── restored ──────────┘
 //! ```
 //!
-//! The trash stays fully replicated. Two rules keep frequent rewrites from filling it:
-//! - of the versions that one write lease replaces, only the one from before the lease is kept;
-//! - a version that was current for less than `YOUNG_AGE_S` is kept only while the trash has fewer
-//!   than `YOUNG_ENTRIES_MAX` entries for its path.
+//! A regular file that loses its last name keeps its inode, so that open descriptors continue to
+//! work. It is exactly one of a trash entry and garbage, and stays fully replicated. The leader
+//! releases garbage that no session has open.
 //!
-//! Neither rule applies to versions that were current at the last backup, because a restore needs
-//! their chunks.
+//! To keep frequent rewrites from filling the trash, short-lived content is kept only while the
+//! trash has few entries for its path. Content that existed at the last backup is exempt, because a
+//! restore of that backup needs its chunks.
 //!
-//! The grace period of a version that leaves the trash counts from when it entered the trash,
-//! because it cannot have been opened since.
+//! The grace period of a file that leaves the trash counts from when it entered the trash, because
+//! it has had no name since.
 
 use std::{ops::Bound, sync::Arc};
 
-use dfs_common::{FileId, InodeId};
+use dfs_common::{Attr, InodeId, Timestamp};
 
 use crate::{
     cluster::event::EventKind,
     command::{ApplyResult, CommandReply},
-    content::version::{VersionState, seconds},
     error::ApplyError,
     namespace::dentry::EntryName,
-    record::{Inode, InodeKind, Shared, TrashEntry, TrashOrigin},
+    record::{FileState, Inode, InodeKind, Shared, TrashEntry, TrashReason},
     state::MetaState,
 };
 
-/// Content that was current for fewer seconds than this is young: its program overwrites the file
-/// again and again.
-const YOUNG_AGE_S: u32 = 10;
-/// With this many entries of one path in the trash, further young content of that path is not kept.
-const YOUNG_ENTRIES_MAX: usize = 8;
+/// Content that is removed or replaced within this many seconds of its creation is short-lived.
+const SHORT_LIVED_AGE_S: u32 = 10;
+/// Short-lived content is not kept if its path has this many entries in the trash.
+const SHORT_LIVED_ENTRIES_MAX: usize = 8;
 
 /// Position of an entry in the trash, which is sorted by path and then by age, oldest first.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -44,8 +42,8 @@ pub struct TrashCursor {
     pub path: Arc<[u8]>,
     /// When it entered the trash, in nanoseconds.
     pub at_ns: i64,
-    /// Version.
-    pub id: FileId,
+    /// The unlinked inode.
+    pub id: InodeId,
 }
 
 impl TrashCursor {
@@ -55,51 +53,114 @@ impl TrashCursor {
         Self {
             path: path.into(),
             at_ns: i64::MIN,
-            id: FileId([0; 16]),
+            id: InodeId(0),
+        }
+    }
+
+    pub(crate) fn of(id: InodeId, entry: &TrashEntry) -> Self {
+        Self {
+            path: Arc::clone(&entry.path),
+            at_ns: entry.at_ns,
+            id,
         }
     }
 }
 
+/// Converts nanoseconds to seconds, limited to what a record can hold (until 2106).
+pub(crate) fn seconds(ns: i64) -> u32 {
+    u32::try_from((ns / 1_000_000_000).max(0)).unwrap_or(u32::MAX)
+}
+
 /// Changes.
 impl MetaState {
-    pub(crate) fn keeps_trash(&self) -> bool {
-        self.trash_retention_ns > 0
-    }
-
-    /// Moves a version that is no longer current to the trash, if it is worth keeping. Otherwise it
-    /// becomes garbage.
-    pub(crate) fn retire_version(
-        &mut self,
+    /// The trash entry for the content that `ino` has under a name; `None` if it is not to be kept.
+    pub(crate) fn new_trash_entry(
+        &self,
         now_ns: i64,
-        id: FileId,
         ino: InodeId,
-        inode: &Inode,
-        origin: TrashOrigin,
-    ) {
-        let Some(version) = self.versions.get(&id) else {
-            return;
-        };
-        let was_current_s = seconds(now_ns).saturating_sub(version.committed_s);
-        let is_young = was_current_s < YOUNG_AGE_S && !self.is_in_backup(id);
-        if !self.keeps_trash() || (is_young && self.has_many(&origin.path)) {
-            return self.free_version(now_ns, id);
+        parent: InodeId,
+        name: &[u8],
+        reason: TrashReason,
+    ) -> Option<TrashEntry> {
+        if self.trash_retention_ns == 0 {
+            return None;
         }
         let entry = TrashEntry {
             ino,
-            parent: origin.parent,
-            path: origin.path,
-            reason: origin.reason,
+            parent,
+            path: self.path_of_entry(parent, name),
+            reason,
             at_ns: now_ns,
-            mode: inode.mode,
-            uid: inode.uid,
-            gid: inode.gid,
-            atime_ns: inode.atime_ns,
-            mtime_ns: inode.mtime_ns,
-            ctime_ns: inode.ctime_ns,
-            xattrs: inode.xattrs.clone(),
         };
-        self.enter_trash(id, Arc::new(entry));
-        self.move_version(id, VersionState::Current, VersionState::Trashed);
+        self.is_worth_keeping(ino, &entry).then_some(entry)
+    }
+
+    fn is_worth_keeping(&self, ino: InodeId, entry: &TrashEntry) -> bool {
+        let Ok(content) = self.file(ino) else {
+            return false;
+        };
+        let age_s = seconds(entry.at_ns).saturating_sub(content.created_s);
+        // May also be true for content that was created later in the second of the backup.
+        let is_in_backup = self.backup_s.is_some_and(|at_s| content.created_s <= at_s);
+        age_s >= SHORT_LIVED_AGE_S || is_in_backup || !self.has_many_entries(&entry.path)
+    }
+
+    fn has_many_entries(&self, path: &Arc<[u8]>) -> bool {
+        self.trash_by_path
+            .range(TrashCursor::before(path)..)
+            .take_while(|other| other.path == *path)
+            .nth(SHORT_LIVED_ENTRIES_MAX - 1)
+            .is_some()
+    }
+
+    /// Moves a file that has lost its last name to the trash, or makes it garbage without `entry`.
+    pub(crate) fn retire_file(&mut self, now_ns: i64, ino: InodeId, entry: Option<TrashEntry>) {
+        let state = match entry {
+            Some(entry) => {
+                self.insert_trash(ino, Arc::new(entry));
+                FileState::Trashed
+            }
+            None => {
+                self.insert_garbage(ino, now_ns);
+                FileState::Garbage
+            }
+        };
+        self.move_references(ino, Some(FileState::Linked), Some(state));
+    }
+
+    /// Copies a file whose content is about to be replaced to a new inode in the trash, unless the
+    /// content is empty or not to be kept.
+    pub(crate) fn trash_replaced_content(&mut self, now_ns: i64, ino: InodeId) {
+        let Some(inode) = self.inodes.get(&ino).cloned() else {
+            return;
+        };
+        if inode.content().is_none_or(|content| content.size == 0) {
+            return;
+        }
+        let entry = match self.trash.get(&ino) {
+            // Another client has unlinked the file since it was opened.
+            Some(entry) => Some(TrashEntry {
+                reason: TrashReason::Replaced,
+                at_ns: now_ns,
+                ..TrashEntry::clone(entry)
+            })
+            .filter(|entry| self.is_worth_keeping(ino, entry)),
+            None => self.dentries_of(ino).next().and_then(|(parent, name)| {
+                self.new_trash_entry(now_ns, ino, parent, &name, TrashReason::Replaced)
+            }),
+        };
+        let Some(entry) = entry else {
+            return;
+        };
+        let id = self.allocate_inodes(1);
+        let copy = Inode {
+            nlink: 0,
+            dentry: None,
+            ..Inode::clone(&inode)
+        };
+        self.inodes.insert(id, Shared::new(copy));
+        self.insert_trash(id, Arc::new(entry));
+        self.move_references(id, None, Some(FileState::Trashed));
     }
 
     pub(crate) fn note_backup(&mut self, now_ns: i64) -> CommandReply {
@@ -107,60 +168,54 @@ impl MetaState {
         CommandReply::Done
     }
 
-    /// Whether a version that is current, or was until now, is also current in the last backup. May
-    /// be wrong for one that was committed in the same second.
-    pub(crate) fn is_in_backup(&self, id: FileId) -> bool {
-        let commit_time_s = self.versions.get(&id).map(|version| version.committed_s);
-        commit_time_s
-            .zip(self.backup_s)
-            .is_some_and(|(commit_time_s, backup_s)| commit_time_s <= backup_s)
-    }
-
-    fn has_many(&self, path: &Arc<[u8]>) -> bool {
-        let same = self
-            .trash_by_path
-            .range(TrashCursor::before(path)..)
-            .take_while(|other| other.path == *path);
-        same.take(YOUNG_ENTRIES_MAX).count() == YOUNG_ENTRIES_MAX
-    }
-
-    /// Adds an entry. The caller updates the references to its chunks.
-    pub(crate) fn enter_trash(&mut self, id: FileId, entry: Arc<TrashEntry>) {
+    /// Adds a trash entry. The caller updates the references to its chunks.
+    pub(crate) fn insert_trash(&mut self, id: InodeId, entry: Arc<TrashEntry>) {
         self.trash_by_age.insert((entry.at_ns, id));
-        self.trash_by_path.insert(TrashCursor {
-            path: Arc::clone(&entry.path),
-            at_ns: entry.at_ns,
-            id,
-        });
+        self.trash_by_path.insert(TrashCursor::of(id, &entry));
         self.trash.insert(id, entry);
     }
 
-    fn leave_trash(&mut self, id: FileId) -> Option<Arc<TrashEntry>> {
+    fn remove_trash(&mut self, id: InodeId) -> Option<Arc<TrashEntry>> {
         let entry = self.trash.remove(&id)?;
         self.trash_by_age.remove(&(entry.at_ns, id));
-        self.trash_by_path.remove(&TrashCursor {
-            path: Arc::clone(&entry.path),
-            at_ns: entry.at_ns,
-            id,
-        });
+        self.trash_by_path.remove(&TrashCursor::of(id, &entry));
         Some(entry)
     }
 
-    /// Turns entries into garbage. Those that are not in the trash are skipped.
-    pub(crate) fn drop_trash(&mut self, ids: &[FileId]) -> CommandReply {
-        let mut versions = 0;
-        let mut bytes = 0;
-        for id in ids {
-            let Some(entry) = self.leave_trash(*id) else {
+    /// Marks a file as garbage. The caller updates the references to its chunks.
+    pub(crate) fn insert_garbage(&mut self, ino: InodeId, unlinked_ns: i64) {
+        self.garbage.insert(ino, unlinked_ns);
+        self.garbage_by_age.insert((unlinked_ns, ino));
+    }
+
+    /// Turns trash entries into garbage, and skips other ids.
+    pub(crate) fn drop_trash(&mut self, ids: &[InodeId]) -> CommandReply {
+        let mut files = 0;
+        let mut bytes = 0_u64;
+        for &id in ids {
+            let Some(entry) = self.remove_trash(id) else {
                 continue;
             };
-            versions += 1;
-            bytes += self.versions.get(id).map_or(0, |version| version.size);
-            self.move_version(*id, VersionState::Trashed, VersionState::Garbage);
-            self.garbage.insert(*id, entry.at_ns);
-            self.garbage_by_age.insert((entry.at_ns, *id));
+            files += 1;
+            bytes = bytes.saturating_add(self.attr(id).map_or(0, |attr| attr.allocated_bytes));
+            self.insert_garbage(id, entry.at_ns);
+            self.move_references(id, Some(FileState::Trashed), Some(FileState::Garbage));
         }
-        CommandReply::TrashDropped { versions, bytes }
+        CommandReply::TrashDropped { files, bytes }
+    }
+
+    /// Deletes garbage, and skips other inodes.
+    pub(crate) fn release_inodes(&mut self, inodes: &[InodeId]) -> ApplyResult {
+        self.check_gc_running()?;
+        for &ino in inodes {
+            let Some(unlinked_ns) = self.garbage.remove(&ino) else {
+                continue;
+            };
+            self.garbage_by_age.remove(&(unlinked_ns, ino));
+            self.move_references(ino, Some(FileState::Garbage), None);
+            self.inodes.remove(&ino);
+        }
+        Ok(CommandReply::Done)
     }
 
     pub(crate) fn set_trash_retention(&mut self, retention_ns: i64) -> ApplyResult {
@@ -171,58 +226,39 @@ impl MetaState {
         Ok(CommandReply::Done)
     }
 
-    /// Restores an entry as a file with a new inode. The name must be free.
+    /// Links a trash entry under a name, which must be free.
     pub(crate) fn restore(
         &mut self,
         now_ns: i64,
-        id: FileId,
+        id: InodeId,
         parent: InodeId,
         name: &[u8],
     ) -> ApplyResult {
         if !self.trash.contains_key(&id) {
-            return Err(ApplyError::NotInTrash { file_id: id });
+            return Err(ApplyError::NotInTrash { id });
         }
         self.check_free(parent, name)?;
-        let Some(entry) = self.leave_trash(id) else {
-            return Err(ApplyError::NotInTrash { file_id: id });
-        };
-        let ino = InodeId(self.next_ino);
-        self.next_ino += 1;
-        let inode = Inode {
-            kind: InodeKind::File { version: Some(id) },
-            mode: entry.mode,
-            uid: entry.uid,
-            gid: entry.gid,
-            names: 1,
-            atime_ns: entry.atime_ns,
-            mtime_ns: entry.mtime_ns,
-            ctime_ns: now_ns,
-            generation: 1,
-            xattrs: entry.xattrs.clone(),
-            place: None,
-        };
-        self.inodes.insert(ino, Shared::new(inode));
-        if let Some(version) = self.versions.get_mut(&id).map(Shared::make_mut) {
-            version.ino = ino;
-            version.committed_s = seconds(now_ns);
-        }
-        self.move_version(id, VersionState::Trashed, VersionState::Current);
-        self.insert_dentry(parent, EntryName::from_slice(name), ino);
+        self.remove_trash(id);
+        self.touch(id, |inode| {
+            inode.nlink = 1;
+            inode.ctime = Timestamp::from_ns(now_ns).into();
+            if let InodeKind::File(content) = &mut inode.kind {
+                content.created_s = seconds(now_ns);
+            }
+        });
+        self.move_references(id, Some(FileState::Trashed), Some(FileState::Linked));
+        self.insert_dentry(parent, EntryName::from_slice(name), id);
         self.entries_changed(now_ns, parent);
-        let bytes = self.versions.get(&id).map_or(0, |version| version.size);
+        let bytes = self.attr(id)?.allocated_bytes;
         let name = String::from_utf8_lossy(&self.path_of_entry(parent, name)).into_owned();
         self.event(now_ns, EventKind::TrashRestored { name, bytes });
-        Ok(CommandReply::Mutated {
-            attr: self.attr(ino),
-            file_id: Some(id),
-            existed: false,
-        })
+        self.mutated(id)
     }
 }
 
 /// Queries.
 impl MetaState {
-    /// How long content stays in the trash, nanoseconds; 0 if nothing is kept.
+    /// How long content stays in the trash, in nanoseconds; 0 if nothing is kept.
     #[must_use]
     pub fn trash_retention_ns(&self) -> i64 {
         self.trash_retention_ns
@@ -244,18 +280,14 @@ impl MetaState {
         self.backup_s == Some(seconds(now_ns))
     }
 
-    /// An entry and the size of its content.
+    /// A trash entry and the attributes of its inode.
     #[must_use]
-    pub fn trashed(&self, id: FileId) -> Option<(&TrashEntry, u64)> {
-        let entry = self.trash.get(&id)?;
-        Some((
-            entry,
-            self.versions.get(&id).map_or(0, |version| version.size),
-        ))
+    pub fn trashed(&self, id: InodeId) -> Option<(&TrashEntry, Attr)> {
+        Some((self.trash.get(&id)?, self.getattr(id).ok()?))
     }
 
-    /// When each version entered the trash (nanoseconds), oldest first.
-    pub fn trash_by_age(&self) -> impl Iterator<Item = (i64, FileId)> + '_ {
+    /// The trash entries, each with the time when it was added (nanoseconds), oldest first.
+    pub fn trash_by_age(&self) -> impl Iterator<Item = (i64, InodeId)> + '_ {
         self.trash_by_age.iter().copied()
     }
 
@@ -263,5 +295,10 @@ impl MetaState {
     pub fn trash_after(&self, after: TrashCursor) -> impl Iterator<Item = &TrashCursor> + '_ {
         self.trash_by_path
             .range::<_, TrashCursor>((Bound::Excluded(after), Bound::Unbounded))
+    }
+
+    /// The garbage files, each with the time when it was unlinked (nanoseconds), oldest first.
+    pub fn garbage(&self) -> impl DoubleEndedIterator<Item = (i64, InodeId)> + '_ {
+        self.garbage_by_age.iter().copied()
     }
 }

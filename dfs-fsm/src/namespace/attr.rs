@@ -1,10 +1,14 @@
 //! Attributes and extended attributes of an inode.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use dfs_common::{ErrorCode, InodeId, SessionId, SetAttr, SetTime};
+use dfs_common::{ErrorCode, InodeId, SetAttr, SetTime, Timestamp};
 
-use crate::{command::ApplyResult, record::Inode, state::MetaState};
+use crate::{
+    command::ApplyResult,
+    record::{Inode, Xattrs},
+    state::MetaState,
+};
 
 /// Longest name of an extended attribute in bytes (XATTR_NAME_MAX).
 const XATTR_NAME_MAX: usize = 255;
@@ -17,69 +21,49 @@ const XATTR_LIST_MAX: usize = 64 << 10;
 /// the metadata nodes through one inode.
 const XATTR_TOTAL_MAX: usize = 256 << 10;
 
-/// Applications may see a change time before the version is committed. If it is not older than
-/// this, it is kept, because Git considers a file changed when its change time differs from the one
-/// after its last write. The limit is short because of incremental backups: they miss a file whose
-/// change time is before the start of the last backup, but which was committed after that backup
-/// had read it.
+/// Applications can observe a ctime before the write is committed. The commit keeps that ctime
+/// unless it is older than this, because Git considers a file modified if its ctime differs from
+/// the one after the last write. The limit is short because of incremental backups: they miss a
+/// file whose ctime precedes the last backup, but which was committed after that backup read it.
 const OBSERVED_CTIME_AGE_MAX_NS: u64 = 3_000_000_000;
 
+/// Whether an extended attribute must already exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum XattrMode {
+    Set,
+    Create,
+    Replace,
+}
+
 impl MetaState {
-    pub(crate) fn set_attr(
-        &mut self,
-        now_ns: i64,
-        session: SessionId,
-        ino: InodeId,
-        set: &SetAttr,
-    ) -> ApplyResult {
-        self.visible(Some(session), ino)
-            .map_err(|code| Self::inode_error(code, ino))?;
-        self.touch(ino, |inode| inode.set(now_ns, set));
-        Ok(self.mutated(ino))
+    pub(crate) fn set_attr(&mut self, now_ns: i64, ino: InodeId, attrs: &SetAttr) -> ApplyResult {
+        self.inode(ino)?;
+        self.touch(ino, |inode| {
+            inode.set_attrs(Timestamp::from_ns(now_ns), attrs)
+        });
+        self.mutated(ino)
     }
 
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "the fields of one operation, named at its only call"
-    )]
     pub(crate) fn set_xattr(
         &mut self,
         now_ns: i64,
-        session: SessionId,
         ino: InodeId,
         name: &[u8],
         value: &[u8],
-        create: bool,
-        replace: bool,
+        mode: XattrMode,
     ) -> ApplyResult {
-        let inode = self
-            .visible(Some(session), ino)
-            .map_err(|code| Self::inode_error(code, ino))?;
-        check_xattr(inode, name, value, create, replace)
+        check_set_xattr(self.inode(ino)?, name, value, mode)
             .map_err(|code| Self::inode_error(code, ino))?;
         self.touch(ino, |inode| {
             let xattrs = inode.xattrs.get_or_insert_default();
             Arc::make_mut(xattrs).insert(name.to_vec(), value.to_vec());
-            inode.ctime_ns = now_ns;
+            inode.ctime = Timestamp::from_ns(now_ns).into();
         });
-        Ok(self.mutated(ino))
+        self.mutated(ino)
     }
 
-    pub(crate) fn remove_xattr(
-        &mut self,
-        now_ns: i64,
-        session: SessionId,
-        ino: InodeId,
-        name: &[u8],
-    ) -> ApplyResult {
-        let inode = self
-            .visible(Some(session), ino)
-            .map_err(|code| Self::inode_error(code, ino))?;
-        if !inode
-            .xattrs
-            .as_ref()
-            .is_some_and(|xattrs| xattrs.contains_key(name))
-        {
+    pub(crate) fn remove_xattr(&mut self, now_ns: i64, ino: InodeId, name: &[u8]) -> ApplyResult {
+        if !has_xattr(self.inode(ino)?, name) {
             return Err(Self::inode_error(ErrorCode::NoAttribute, ino));
         }
         self.touch(ino, |inode| {
@@ -87,65 +71,80 @@ impl MetaState {
                 Arc::make_mut(xattrs).remove(name);
             }
             inode.xattrs.take_if(|xattrs| xattrs.is_empty());
-            inode.ctime_ns = now_ns;
+            inode.ctime = Timestamp::from_ns(now_ns).into();
         });
-        Ok(self.mutated(ino))
+        self.mutated(ino)
     }
 }
 
-impl Inode {
-    /// Changes attributes at `now_ns`.
-    pub(crate) fn set(&mut self, now_ns: i64, set: &SetAttr) {
-        let observed = match set.mtime {
-            Some(SetTime::Observed {
-                ctime_ns: changed_ns,
-                ..
-            }) => Some(changed_ns),
-            _ => None,
-        };
-        // If this time is not newer than the last change, the inode has been changed since then.
-        let observed = observed
-            .filter(|ns| *ns > self.ctime_ns && now_ns.abs_diff(*ns) <= OBSERVED_CTIME_AGE_MAX_NS);
-        self.mode = set.mode.map_or(self.mode, |mode| mode & 0o7777);
-        self.uid = set.uid.unwrap_or(self.uid);
-        self.gid = set.gid.unwrap_or(self.gid);
-        self.atime_ns = set.atime.map_or(self.atime_ns, |time| time.at(now_ns));
-        self.mtime_ns = set.mtime.map_or(self.mtime_ns, |time| time.at(now_ns));
-        self.ctime_ns = observed.unwrap_or(now_ns);
-    }
+/// The ctime that applications have observed for the change `attrs`, if it is recent enough.
+pub(crate) fn observed_ctime(now: Timestamp, attrs: &SetAttr) -> Option<Timestamp> {
+    let Some(SetTime::Observed { ctime, .. }) = attrs.mtime else {
+        return None;
+    };
+    let age_ns = now.saturating_ns().abs_diff(ctime.saturating_ns());
+    (age_ns <= OBSERVED_CTIME_AGE_MAX_NS).then_some(ctime)
 }
 
-fn check_xattr(
+/// Validates the extended attributes of a new file. Of equal names, the last one wins.
+pub(crate) fn initial_xattrs(xattrs: &[(Vec<u8>, Vec<u8>)]) -> Result<Xattrs, ErrorCode> {
+    for (name, value) in xattrs {
+        check_xattr(name, value)?;
+    }
+    let xattrs: BTreeMap<_, _> = xattrs.iter().cloned().collect();
+    check_totals(xattrs.iter().map(|(name, value)| (&name[..], &value[..])))?;
+    Ok((!xattrs.is_empty()).then(|| Arc::new(xattrs)))
+}
+
+fn has_xattr(inode: &Inode, name: &[u8]) -> bool {
+    let xattrs = inode.xattrs.as_ref();
+    xattrs.is_some_and(|xattrs| xattrs.contains_key(name))
+}
+
+fn check_set_xattr(
     inode: &Inode,
     name: &[u8],
     value: &[u8],
-    create: bool,
-    replace: bool,
+    mode: XattrMode,
 ) -> Result<(), ErrorCode> {
+    check_xattr(name, value)?;
+    match (mode, has_xattr(inode, name)) {
+        (XattrMode::Create, true) => return Err(ErrorCode::AlreadyExists),
+        (XattrMode::Replace, false) => return Err(ErrorCode::NoAttribute),
+        _ => {}
+    }
+    let others = inode
+        .xattrs
+        .iter()
+        .flat_map(|xattrs| xattrs.iter())
+        .map(|(name, value)| (&name[..], &value[..]))
+        .filter(|(other, _)| *other != name);
+    check_totals(others.chain([(name, value)]))
+}
+
+fn check_xattr(name: &[u8], value: &[u8]) -> Result<(), ErrorCode> {
     if name.len() > XATTR_NAME_MAX {
         return Err(ErrorCode::NameTooLong);
     }
-    if name.is_empty() || name.contains(&0) || (create && replace) {
+    if name.is_empty() || name.contains(&0) {
         return Err(ErrorCode::InvalidArgument);
     }
     if value.len() > XATTR_SIZE_MAX {
         return Err(ErrorCode::TooLarge);
     }
-    let mut names = name.len() + 1;
-    let mut values = value.len();
-    let mut exists = false;
-    for (other, value) in inode.xattrs.iter().flat_map(|xattrs| xattrs.iter()) {
-        if other == name {
-            exists = true;
-        } else {
-            names += other.len() + 1;
-            values += value.len();
-        }
+    Ok(())
+}
+
+/// Checks the limits on all extended attributes of one inode.
+fn check_totals<'a>(xattrs: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Result<(), ErrorCode> {
+    let mut name_bytes = 0;
+    let mut value_bytes = 0;
+    for (name, value) in xattrs {
+        name_bytes += name.len() + 1;
+        value_bytes += value.len();
     }
-    match (exists, create, replace) {
-        (true, true, _) => Err(ErrorCode::AlreadyExists),
-        (false, _, true) => Err(ErrorCode::NoAttribute),
-        _ if names > XATTR_LIST_MAX || values > XATTR_TOTAL_MAX => Err(ErrorCode::NoSpace),
-        _ => Ok(()),
+    if name_bytes > XATTR_LIST_MAX || value_bytes > XATTR_TOTAL_MAX {
+        return Err(ErrorCode::NoSpace);
     }
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! Directory entries, and the reverse mapping from an inode to its path.
 //!
-//! An inode with one committed name stores it in `Inode::place`; hard links are in
+//! An inode with one name stores it in `Inode::dentry`; hard links are in
 //! `MetaState::links`. Both are indexes of `MetaState::dentries` and are modified only in this
 //! module.
 
@@ -122,51 +122,47 @@ impl MetaState {
         let Some(inode) = self.inode_mut(ino) else {
             return;
         };
-        match inode.place.take() {
+        match inode.dentry.take() {
             Some((p, n)) => {
                 self.links.insert((ino, p, n));
                 self.links.insert((ino, parent, name));
             }
             None if self.has_links(ino) => drop(self.links.insert((ino, parent, name))),
-            None => self.set_place(ino, Some((parent, name))),
+            None => self.set_only_dentry(ino, Some((parent, name))),
         }
     }
 
-    /// Removes a name, and returns its inode and the name.
-    pub(crate) fn remove_dentry(
-        &mut self,
-        parent: InodeId,
-        name: &[u8],
-    ) -> Option<(InodeId, EntryName)> {
+    /// Removes a name, and returns its inode.
+    pub(crate) fn remove_dentry(&mut self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
         let ((_, name), ino) = self.dentries.remove_with_key(&EntryRef(parent, name))?;
         self.entry_changed(parent, &name);
         if self
             .inodes
             .get(&ino)
-            .is_some_and(|inode| inode.place.is_some())
+            .is_some_and(|inode| inode.dentry.is_some())
         {
-            self.set_place(ino, None);
+            self.set_only_dentry(ino, None);
         } else if self.links.remove(&(ino, parent, name.clone())).is_some() {
-            let mut left = self.places(ino);
-            if let (Some((parent, name)), None) = (left.next(), left.next()) {
+            let mut remaining = self.dentries_of(ino);
+            if let (Some((parent, name)), None) = (remaining.next(), remaining.next()) {
                 self.links.remove(&(ino, parent, name.clone()));
-                self.set_place(ino, Some((parent, name)));
+                self.set_only_dentry(ino, Some((parent, name)));
             }
         }
-        Some((ino, name))
+        Some(ino)
     }
 
-    fn set_place(&mut self, ino: InodeId, place: Option<Entry>) {
+    fn set_only_dentry(&mut self, ino: InodeId, dentry: Option<Entry>) {
         if let Some(inode) = self.inode_mut(ino) {
-            inode.place = place;
+            inode.dentry = dentry;
         }
     }
 
     fn has_links(&self, ino: InodeId) -> bool {
-        self.places_listed(ino).next().is_some()
+        self.indexed_links(ino).next().is_some()
     }
 
-    fn places_listed(
+    fn indexed_links(
         &self,
         ino: InodeId,
     ) -> impl Iterator<Item = &(InodeId, InodeId, EntryName)> + '_ {
@@ -176,24 +172,24 @@ impl MetaState {
             .take_while(move |(i, _, _)| *i == ino)
     }
 
-    /// Committed names of an inode, in order of directory and name.
-    pub(crate) fn places(&self, ino: InodeId) -> impl Iterator<Item = Entry> + use<> {
-        let one = self.inodes.get(&ino).and_then(|inode| inode.place.clone());
+    /// The dentries of an inode, in order of directory and name.
+    pub(crate) fn dentries_of(&self, ino: InodeId) -> impl Iterator<Item = Entry> + use<> {
+        let one = self.inodes.get(&ino).and_then(|inode| inode.dentry.clone());
         // Few inodes have several names, and those have only a few.
         let several: Vec<Entry> = match one {
             Some(_) => Vec::new(),
             None => self
-                .places_listed(ino)
+                .indexed_links(ino)
                 .map(|(_, parent, name)| (*parent, name.clone()))
                 .collect(),
         };
         one.into_iter().chain(several)
     }
 
-    /// Directory of the first committed name of an inode; `None` without one.
+    /// Directory of the first name of an inode; `None` without one.
     #[must_use]
     pub fn parent_of(&self, ino: InodeId) -> Option<InodeId> {
-        self.places(ino).next().map(|(parent, _)| parent)
+        self.dentries_of(ino).next().map(|(parent, _)| parent)
     }
 
     /// Path from the root to a name in a directory. If it is too long, only its end.
@@ -204,7 +200,7 @@ impl MetaState {
         while at != InodeId::ROOT {
             let Some(Inode {
                 kind: InodeKind::Directory { .. },
-                place: Some((above, name)),
+                dentry: Some((grandparent, name)),
                 ..
             }) = self.inodes.get(&at).map(AsRef::as_ref)
             else {
@@ -216,7 +212,7 @@ impl MetaState {
                 break;
             }
             parts.push(name.as_slice());
-            at = *above;
+            at = *grandparent;
         }
         let mut path = Vec::with_capacity(length);
         for part in parts.iter().rev() {
@@ -226,10 +222,10 @@ impl MetaState {
         path.into()
     }
 
-    /// Path of an inode by its first committed name; `None` without one.
+    /// Path of an inode by its first name; `None` without one.
     #[must_use]
     pub fn path_of(&self, ino: InodeId) -> Option<Arc<[u8]>> {
-        let (parent, name) = self.places(ino).next()?;
+        let (parent, name) = self.dentries_of(ino).next()?;
         Some(self.path_of_entry(parent, &name))
     }
 }

@@ -15,7 +15,8 @@ pub enum Invalidation {
         /// The name in it.
         name: EntryName,
     },
-    /// The attributes or the content of an inode changed, or the inode is gone.
+    /// The attributes or the content of an inode changed, or it was deleted with its last name.
+    /// Releasing an unlinked file is not reported, because no client has it open.
     Inode(InodeId),
 }
 
@@ -27,11 +28,8 @@ impl MetaState {
         });
     }
 
-    /// Reports the change, unless only the writer can see the inode.
     pub(crate) fn inode_changed(&mut self, ino: InodeId) {
-        if !self.uncommitted.contains_key(&ino)
-            && self.changes.last() != Some(&Invalidation::Inode(ino))
-        {
+        if self.changes.last() != Some(&Invalidation::Inode(ino)) {
             self.changes.push(Invalidation::Inode(ino));
         }
     }

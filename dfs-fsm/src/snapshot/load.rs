@@ -3,41 +3,20 @@
 use std::{io::Read, sync::Arc};
 
 use dfs_common::{
-    ChunkId, FileId, InodeId,
-    layout::{Replicas, chunk_count},
+    ChunkId, InodeId,
+    layout::{FILE_SIZE_MAX, Replicas},
 };
-use imbl::{OrdMap, OrdSet};
-use smallvec::SmallVec;
+use imbl::OrdMap;
 
 use super::{FORMAT, RECORD_MAX, SnapshotError, SnapshotRecord};
 use crate::{
     chunks::reclassify::Reclassification,
     cluster::event::EventLog,
-    command::{FEATURE_VERSION_MAX, decode_exact},
-    content::{
-        chunk_map::{ChunkMap, MapBlock, RefCountedBlock},
-        version::VersionState,
-    },
+    command::{FEATURE_VERSION_MAX, FileExtent, decode_exact},
     namespace::dentry::EntryName,
-    record::{
-        ChunkRecord, FileVersion, Inode, InodeKind, ReservedName, SessionRecord, Shared,
-        StorageNode, UncommittedInode, WriteLease,
-    },
+    record::{ChunkRecord, Inode, InodeKind, SessionRecord, Shared, StorageNode, Tally},
     state::MetaState,
 };
-
-/// No state comes to such ids of pages.
-const BLOCK_ID_MAX: u64 = 1 << 63;
-
-/// A version whose slots are still being read.
-struct OpenVersion {
-    id: FileId,
-    freed_ns: Option<i64>,
-    version: FileVersion,
-    /// Its slots, if they are listed one by one.
-    chunks: SmallVec<[ChunkId; 1]>,
-    pages: Vec<Shared<MapBlock>>,
-}
 
 /// Records of one kind that are waiting to be inserted into their map.
 ///
@@ -82,14 +61,11 @@ struct Runs {
     inodes: Run<(InodeId, Shared<Inode>)>,
     dentries: Run<(InodeId, EntryName, InodeId)>,
     chunks: Run<(ChunkId, ChunkRecord)>,
-    versions: Run<(FileId, FileVersion)>,
 }
 
 struct SnapshotLoader {
     state: MetaState,
     runs: Runs,
-    /// The version that is being read. Its slots follow directly.
-    open: Option<OpenVersion>,
 }
 
 /// Reading.
@@ -114,7 +90,6 @@ impl MetaState {
         let mut input = SnapshotLoader {
             state: self,
             runs: Runs::default(),
-            open: None,
         };
         let mut buffer = Vec::new();
         for index in 0.. {
@@ -127,45 +102,33 @@ impl MetaState {
             source.read_exact(&mut buffer)?;
             let record = decode_exact(&buffer)
                 .map_err(|source| SnapshotError::Malformed { index, source })?;
-            let fault = |what| SnapshotError::Inconsistent { index, what };
+            let inconsistent = |what| SnapshotError::Inconsistent { index, what };
             match record {
                 SnapshotRecord::Header { .. } if index != 0 => {
-                    return Err(fault("duplicate header"));
+                    return Err(inconsistent("duplicate header"));
                 }
                 SnapshotRecord::FeatureVersion(_) if index != 1 => {
-                    return Err(fault("the feature version does not follow the header"));
+                    return Err(inconsistent(
+                        "the feature version does not follow the header",
+                    ));
                 }
                 SnapshotRecord::FeatureVersion(found) if found > FEATURE_VERSION_MAX => {
                     return Err(SnapshotError::FeatureVersion { found });
                 }
                 SnapshotRecord::End { records } if records != index => {
-                    return Err(fault("records are missing"));
+                    return Err(inconsistent("records are missing"));
                 }
-                SnapshotRecord::End { .. } => return input.finish().map_err(fault),
+                SnapshotRecord::End { .. } => return input.finish().map_err(inconsistent),
                 record if index == 0 && !matches!(record, SnapshotRecord::Header { .. }) => {
-                    return Err(fault("missing header"));
+                    return Err(inconsistent("missing header"));
                 }
-                record => input.take(record).map_err(fault)?,
+                record => input.take(record).map_err(inconsistent)?,
             }
         }
         Err(SnapshotError::Inconsistent {
             index: u64::MAX,
             what: "missing end record",
         })
-    }
-}
-
-impl MetaState {
-    /// Counts slots whose chunks have been read.
-    fn list_chunks(&mut self, chunks: &[ChunkId], version_state: VersionState) -> LoadResult {
-        for chunk in chunks.iter().filter(|chunk| !chunk.is_zero()) {
-            let record = self
-                .chunks
-                .get_mut(chunk)
-                .ok_or("a slot references an unknown chunk")?;
-            *record.slots_mut(version_state) += 1;
-        }
-        Ok(())
     }
 }
 
@@ -177,13 +140,10 @@ fn ensure(holds: bool, what: &'static str) -> LoadResult {
 
 impl SnapshotLoader {
     fn take(&mut self, record: SnapshotRecord) -> LoadResult {
-        if !matches!(
-            record,
-            SnapshotRecord::Slots { .. } | SnapshotRecord::Blocks { .. }
-        ) {
-            self.close_version()?;
+        // The inode that extents belong to must stay at the end of its run.
+        if !matches!(record, SnapshotRecord::Extents(_)) {
+            self.flush_runs(Some(&record))?;
         }
-        self.flush_runs(Some(&record))?;
         let state = &mut self.state;
         match record {
             SnapshotRecord::Header {
@@ -211,6 +171,8 @@ impl SnapshotLoader {
                 description,
                 opened_ns,
                 acked,
+                has_leased_inodes,
+                earlier_write_quorum,
             } => {
                 ensure(id.0 < state.next_session, "session id was never assigned")?;
                 let session = SessionRecord {
@@ -219,6 +181,8 @@ impl SnapshotLoader {
                     description,
                     opened_ns,
                     acked,
+                    has_leased_inodes,
+                    earlier_write_quorum,
                     outcomes: OrdMap::new(),
                 };
                 state.sessions.insert(id, Arc::new(session));
@@ -241,9 +205,16 @@ impl SnapshotLoader {
             }
             SnapshotRecord::Inode { ino, inode } => {
                 ensure(ino.0 < state.next_ino, "inode number was never assigned")?;
+                ensure(
+                    inode
+                        .content()
+                        .is_none_or(|content| content.size <= FILE_SIZE_MAX),
+                    "a file is too large",
+                )?;
                 self.runs.inodes.0.push((ino, inode));
                 Ok(())
             }
+            SnapshotRecord::Extents(extents) => self.take_extents(&extents),
             SnapshotRecord::Dentry { parent, name, ino } => {
                 ensure(
                     state.directory(parent).is_ok(),
@@ -256,150 +227,12 @@ impl SnapshotLoader {
                 self.runs.dentries.0.push((parent, name, ino));
                 Ok(())
             }
-            SnapshotRecord::Uncommitted { ino, session } => {
-                ensure(state.inodes.contains_key(&ino), "unknown uncommitted inode")?;
-                ensure(
-                    state.sessions.contains_key(&session),
-                    "uncommitted inode of an unknown session",
-                )?;
-                state.uncommitted.insert(
-                    ino,
-                    UncommittedInode {
-                        session,
-                        names: Vec::new(),
-                    },
-                );
-                Ok(())
-            }
-            SnapshotRecord::Reserved {
-                ino,
-                parent,
-                name,
-                replaces,
-            } => {
-                let unpublished = state
-                    .uncommitted
-                    .get_mut(&ino)
-                    .ok_or("reservation for an unknown inode")?;
-                unpublished.names.push(ReservedName {
-                    parent,
-                    name: name.clone(),
-                    replaces,
-                });
-                let key = (parent, name, unpublished.session);
-                ensure(
-                    state.reservations.insert(key, ino).is_none(),
-                    "duplicate reservation",
-                )
-            }
             SnapshotRecord::Chunk {
                 id,
                 length,
                 sha256,
                 replicas,
             } => self.take_chunk(id, length, sha256, replicas),
-            SnapshotRecord::Version {
-                id,
-                ino,
-                size,
-                chunk_size,
-                committed_s: commit_time_s,
-                freed_ns,
-            } => {
-                ensure(chunk_size > 0, "a version has chunk size zero")?;
-                let version = FileVersion {
-                    ino,
-                    size,
-                    chunk_size,
-                    committed_s: commit_time_s,
-                    chunks: ChunkMap::few(&[]),
-                };
-                self.open = Some(OpenVersion {
-                    id,
-                    freed_ns,
-                    version,
-                    chunks: SmallVec::new(),
-                    pages: Vec::new(),
-                });
-                Ok(())
-            }
-            SnapshotRecord::Slots { id, chunks } => {
-                let open = self
-                    .open
-                    .as_mut()
-                    .filter(|open| open.id == id)
-                    .ok_or("slots outside a version")?;
-                open.chunks.extend(chunks);
-                ensure(open.pages.is_empty(), "a version has both slots and blocks")
-            }
-            SnapshotRecord::Block { id, chunks } => {
-                ensure(
-                    (1..=state.block_slots).contains(&chunks.len()),
-                    "invalid chunk map block length",
-                )?;
-                ensure(id < BLOCK_ID_MAX, "invalid chunk map block id")?;
-                let page = RefCountedBlock::new(Shared::new(MapBlock {
-                    id,
-                    chunks: chunks.into(),
-                }));
-                ensure(
-                    state.blocks.insert(id, page).is_none(),
-                    "duplicate chunk map block",
-                )
-            }
-            SnapshotRecord::Blocks { id, pages } => {
-                let open = self
-                    .open
-                    .as_mut()
-                    .filter(|open| open.id == id)
-                    .ok_or("blocks outside a version")?;
-                for page in pages {
-                    open.pages.push(Shared::clone(
-                        &state
-                            .blocks
-                            .get(&page)
-                            .ok_or("unknown chunk map block")?
-                            .block,
-                    ));
-                }
-                ensure(
-                    open.chunks.is_empty(),
-                    "a version has both blocks and slots",
-                )
-            }
-            SnapshotRecord::WriteLease {
-                id,
-                session,
-                ino,
-                chunk_size,
-                commits: commit_count,
-                opened_ns,
-            } => {
-                ensure(
-                    state.sessions.contains_key(&session),
-                    "write lease of an unknown session",
-                )?;
-                ensure(
-                    state.current_version(ino).is_some() || state.uncommitted.contains_key(&ino),
-                    "write lease on an inode that is not a file",
-                )?;
-                let pending = WriteLease {
-                    session,
-                    ino,
-                    chunk_size,
-                    commits: commit_count,
-                    opened_ns,
-                    staged: OrdSet::new(),
-                };
-                ensure(
-                    chunk_size > 0 && state.write_leases.insert(id, pending).is_none(),
-                    "duplicate or invalid write lease",
-                )?;
-                state.leases_by_ino.insert((ino, id));
-                state.leases_by_session.insert((session, id));
-                Ok(())
-            }
-            SnapshotRecord::Staged { id, chunks } => self.take_staged(id, &chunks),
             SnapshotRecord::PendingDeletes { node, chunks } => {
                 ensure(
                     state.nodes.contains_key(&node),
@@ -440,13 +273,9 @@ impl SnapshotLoader {
                     Some(Reclassification::new(ranges).ok_or("invalid reclassification ranges")?);
                 Ok(())
             }
-            SnapshotRecord::EarlierQuorum(earlier) => {
-                state.earlier_quorum = Some(earlier);
-                Ok(())
-            }
-            SnapshotRecord::FeatureVersion(rules) => {
-                state.feature_version = rules;
-                ensure(rules > 0, "the feature version is zero")
+            SnapshotRecord::FeatureVersion(version) => {
+                state.feature_version = version;
+                ensure(version > 0, "the feature version is zero")
             }
             SnapshotRecord::Rebalance(rebalance) => {
                 state.rebalance = rebalance;
@@ -480,15 +309,13 @@ impl SnapshotLoader {
             SnapshotRecord::End { .. } => Ok(()),
             SnapshotRecord::Trashed { id, entry } => {
                 ensure(!state.trash.contains_key(&id), "duplicate trash entry")?;
-                state.enter_trash(id, entry);
-                Ok(())
+                state.insert_trash(id, entry);
+                ensure(state.inodes.is_empty(), "trash entry after the inodes")
             }
-            SnapshotRecord::UnlinkedOpen { ino, origin } => {
-                ensure(state.inodes.contains_key(&ino), "unknown unlinked inode")?;
-                ensure(
-                    state.unlinked_open.insert(ino, origin).is_none(),
-                    "duplicate unlinked inode",
-                )
+            SnapshotRecord::Garbage { ino, unlinked_ns } => {
+                ensure(!state.garbage.contains_key(&ino), "duplicate garbage")?;
+                state.insert_garbage(ino, unlinked_ns);
+                Ok(())
             }
         }
     }
@@ -520,102 +347,52 @@ impl SnapshotLoader {
             replicas.is_sorted_by(|a, b| a < b),
             "replicas are not sorted",
         )?;
-        let shares = replicas.iter().map(|node| {
+        let classes = replicas.iter().map(|node| {
             state
                 .nodes
                 .get(node)
                 .map(|_| state.replica_class_of(*node, id))
         });
-        let shares = shares
+        let classes = classes
             .collect::<Option<Vec<_>>>()
             .ok_or("replica on an unknown node")?;
         replicas
             .iter()
-            .for_each(|node| state.count_on_node(*node, length, true));
-        let replicas = replicas.into_vec().into();
-        let mut chunk = ChunkRecord {
-            length,
-            sha256,
-            replicas,
-            live: 0,
-            draining: 0,
-            current: 0,
-            trashed: 0,
-            garbage: 0,
-            staged: 0,
-        };
-        shares
+            .for_each(|node| state.count_on_node(*node, length, Tally::Add));
+        let mut chunk = ChunkRecord::new(length, sha256);
+        chunk.replicas = replicas.into_vec().into();
+        classes
             .into_iter()
-            .for_each(|class| chunk.count_replica(class, true));
+            .for_each(|class| chunk.count_replica(class, Tally::Add));
         self.runs.chunks.0.push((id, chunk));
         Ok(())
     }
 
-    fn take_staged(&mut self, id: FileId, chunks: &[ChunkId]) -> LoadResult {
-        let pending = self
-            .state
-            .write_leases
-            .get_mut(&id)
-            .ok_or("staged chunks of an unknown write lease")?;
-        for chunk in chunks {
-            let record = self
-                .state
-                .chunks
-                .get_mut(chunk)
-                .ok_or("unknown staged chunk")?;
+    /// Appends extents to the inode that was read last, and counts their references.
+    fn take_extents(&mut self, extents: &[FileExtent]) -> LoadResult {
+        let last = self.runs.inodes.0.last_mut();
+        let (ino, inode) = last.ok_or("extents do not follow an inode")?;
+        let file_state = self.state.state_of(*ino, inode.nlink);
+        let InodeKind::File(content) = &mut Shared::make_mut(inode).kind else {
+            return Err("extents of an inode that is not a regular file");
+        };
+        for &extent in extents {
+            let chunk = self.state.chunks.get_mut(&extent.chunk);
+            let chunk = chunk.ok_or("an extent references an unknown chunk")?;
             ensure(
-                pending.staged.insert(*chunk).is_none(),
-                "duplicate staged chunk",
+                extent.length > 0 && extent.chunk_end() <= u64::from(chunk.length),
+                "an extent is empty or exceeds its chunk",
             )?;
-            record.staged += 1;
-        }
-        Ok(())
-    }
-
-    fn close_version(&mut self) -> LoadResult {
-        let Some(OpenVersion {
-            id,
-            freed_ns,
-            mut version,
-            chunks,
-            pages,
-        }) = self.open.take()
-        else {
-            return Ok(());
-        };
-        let state = &mut self.state;
-        let version_state = match (freed_ns, state.trash.contains_key(&id)) {
-            (None, false) => VersionState::Current,
-            (None, true) => VersionState::Trashed,
-            (Some(_), false) => VersionState::Garbage,
-            (Some(_), true) => return Err("a version is both trash and garbage"),
-        };
-        version.chunks = if pages.is_empty() {
+            let start = content.extents.last().map_or(0, FileExtent::end);
             ensure(
-                chunks.len() <= state.block_slots,
-                "too many slots outside of blocks",
+                start <= extent.offset && extent.end() <= content.size,
+                "an extent is out of order or exceeds its file",
             )?;
-            ChunkMap::few(&chunks)
-        } else {
-            ChunkMap::from_blocks(pages, state.block_slots)
-                .ok_or("invalid sequence of chunk map blocks")?
-        };
-        let count = version.chunks.len() as u64;
-        ensure(
-            count == chunk_count(version.size, version.chunk_size),
-            "the slot count does not match the file size",
-        )?;
-        match version.chunks.blocks() {
-            [] => state.list_chunks(&chunks, version_state)?,
-            pages => pages.iter().for_each(|page| {
-                state.count_block(page, None, Some(version_state));
-            }),
+            chunk
+                .change_refs(file_state, 1, extent.length.into())
+                .ok_or("a chunk has too many references")?;
+            content.extents.insert(extent);
         }
-        if let Some(freed_ns) = freed_ns {
-            state.garbage.insert(id, freed_ns);
-            state.garbage_by_age.insert((freed_ns, id));
-        }
-        self.runs.versions.0.push((id, version));
         Ok(())
     }
 
@@ -634,11 +411,10 @@ impl SnapshotLoader {
             .dentries
             .take(!matches!(next, Some(SnapshotRecord::Dentry { .. })))
         {
-            ensure(state.committed(parent, &name).is_none(), "duplicate dentry")?;
+            ensure(state.dentry(parent, &name).is_none(), "duplicate dentry")?;
             state.insert_dentry(parent, name, ino);
         }
-        // Not needed: when a snapshot is installed, clients are told to drop everything they have
-        // cached.
+        // Installing a snapshot invalidates all client caches anyway.
         state.changes.clear();
         for (id, chunk) in self
             .runs
@@ -651,35 +427,12 @@ impl SnapshotLoader {
                 .for_each(|node| state.index_replica(*node, id));
             ensure(state.chunks.insert(id, chunk).is_none(), "duplicate chunk")?;
         }
-        let is_version = matches!(
-            next,
-            Some(
-                SnapshotRecord::Version { .. }
-                    | SnapshotRecord::Slots { .. }
-                    | SnapshotRecord::Blocks { .. }
-            )
-        );
-        for (id, version) in self.runs.versions.take(!is_version) {
-            ensure(
-                state.versions.insert(id, Shared::new(version)).is_none(),
-                "duplicate version",
-            )?;
-        }
         Ok(())
     }
 
     fn finish(mut self) -> Result<MetaState, &'static str> {
-        self.close_version()?;
         self.flush_runs(None)?;
         let mut state = self.state;
-        for listed in state.blocks.clone().values() {
-            state.list_chunks(
-                &listed.block.chunks,
-                listed
-                    .version_state()
-                    .ok_or("unreferenced chunk map block")?,
-            )?;
-        }
         ensure(
             state.directory(InodeId::ROOT).is_ok(),
             "missing root directory",
@@ -688,31 +441,26 @@ impl SnapshotLoader {
             state.gc_halt.is_some() || state.chunks.values().all(|chunk| chunk.refs() > 0),
             "unreferenced chunk",
         )?;
-        let mut current = 0;
-        for inode in state.inodes.values() {
-            match inode.kind {
-                InodeKind::File { version: Some(id) } => {
-                    let is_there = state.versions.contains_key(&id)
-                        && !state.garbage.contains_key(&id)
-                        && !state.trash.contains_key(&id);
-                    ensure(is_there, "a file references an unknown version")?;
-                    current += 1;
-                }
-                InodeKind::Directory { parent, .. } => {
-                    ensure(
-                        state.directory(parent).is_ok(),
-                        "a directory has an unknown parent",
-                    )?;
-                }
-                InodeKind::File { version: None }
-                | InodeKind::Symlink { .. }
-                | InodeKind::Special { .. } => {}
+        let mut unlinked = 0;
+        for (ino, inode) in &state.inodes {
+            if let InodeKind::Directory { parent, .. } = inode.kind {
+                ensure(
+                    state.directory(parent).is_ok(),
+                    "a directory has an unknown parent",
+                )?;
+            }
+            if inode.nlink == 0 {
+                unlinked += 1;
+                ensure(
+                    inode.content().is_some()
+                        && state.trash.contains_key(ino) != state.garbage.contains_key(ino),
+                    "an unlinked inode is not either a trash entry or garbage",
+                )?;
             }
         }
-        let others = state.garbage.len() + state.trash.len();
         ensure(
-            current + others == state.versions.len(),
-            "unreferenced version",
+            unlinked == state.trash.len() + state.garbage.len(),
+            "a trash entry or garbage is not an unlinked file",
         )?;
         state.rebuild_chunk_stats();
         Ok(state)

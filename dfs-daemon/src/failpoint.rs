@@ -87,6 +87,12 @@ pub enum Failpoint {
     CorruptReplicaDropped,
     /// Metadata leader: a repair source has reported finished jobs, but this is not committed.
     RepairReported,
+    /// Storage: a compacted chunk is durable, but not reported to the leader.
+    CompactionStored,
+    /// Metadata leader: a compacted chunk was reported, but the compaction is not proposed.
+    CompactionReported,
+    /// Metadata leader: a compaction is committed, but the storage node has no response.
+    CompactionApplied,
     /// Metadata leader: trash entries have become garbage, but no garbage is released.
     TrashDropped,
     /// Metadata leader: garbage was released, but no node has a delete command.

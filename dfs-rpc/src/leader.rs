@@ -347,7 +347,6 @@ impl LeaderClient {
         let mut service = metadata_service(self.channels.get(&address).ok()?);
         let request = GetAttrRequest {
             ino: InodeId::ROOT.0,
-            session_id: 0,
         };
         let response = with_timeout(PROBE_TIMEOUT, service.get_attr(request)).await;
         response.is_ok().then_some(address)

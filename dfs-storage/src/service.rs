@@ -5,10 +5,10 @@
 //! same.
 
 mod control;
-mod get;
+pub(crate) mod get;
 pub mod inflight_writes;
 pub mod ingest;
-mod put;
+pub(crate) mod put;
 mod replica;
 pub mod replicate;
 mod validate;

@@ -2,6 +2,7 @@
 //!
 //! All queues are bounded. The leader repeats commands that were dropped.
 
+pub(crate) mod compact;
 pub mod delete;
 pub mod quarantine;
 pub mod repair;

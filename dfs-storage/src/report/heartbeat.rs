@@ -42,7 +42,7 @@ use super::message::{self, ListedPage};
 use crate::{
     engine::{ChunkEngine as _, SpaceUsage},
     node::StorageNode,
-    tasks::{delete::DeleteQueue, repair::RepairRunner, volume_monitor::report_missing},
+    tasks::{compact::CompactionRunner, delete::DeleteQueue, repair::RepairRunner, volume_monitor::report_missing},
     volume::{
         dir::{NodeMembership, VolumeDirError},
         identity::NodeIdentity,
@@ -97,6 +97,7 @@ pub struct HeartbeatTask {
     registration: Registration,
     deletes: DeleteQueue,
     repairs: RepairRunner,
+    compactions: CompactionRunner,
     interval: Duration,
     /// Highest (metadata epoch, leader term) seen in a response.
     term: (u64, u64),
@@ -135,6 +136,7 @@ impl HeartbeatTask {
             .max()
             .unwrap_or(0);
         Self {
+            compactions: CompactionRunner::new(Arc::clone(&node)),
             node,
             meta,
             identity,
@@ -350,6 +352,7 @@ impl HeartbeatTask {
         }
         request.applied_scrub_command = *saved;
         request.full_report_due = full_report_due;
+        self.compactions.report(&mut request);
         let has_page = request.full_report.is_some();
         if !has_page && self.page.is_some() {
             self.page = None;
@@ -371,8 +374,11 @@ impl HeartbeatTask {
             if full_report_due {
                 self.node.changes().restore_full_report_due();
             }
-        } else if has_page {
-            failpoint::hit(Failpoint::ChunkReportSent);
+        } else {
+            self.compactions.acknowledge(&request);
+            if has_page {
+                failpoint::hit(Failpoint::ChunkReportSent);
+            }
         }
         response
     }
@@ -466,6 +472,7 @@ impl HeartbeatTask {
         );
         self.repairs
             .submit(&response.repair, response.repair_streams);
+        self.compactions.submit(response.compact);
         self.node.verify_queue().submit(
             response
                 .verify

@@ -49,7 +49,7 @@ pub(super) async fn get_chunk(node: Arc<StorageNode>, body: Body) -> Response<Bo
     }
 }
 
-async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
+pub(crate) async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
     let mut reader = MessageReader::new(body);
     let request = timeout(
         node.limits().stall,

@@ -66,7 +66,7 @@ pub(super) async fn put_chunk(
     }
 }
 
-async fn handle(
+pub(crate) async fn handle(
     node: &Arc<StorageNode>,
     body: Body,
     traffic: &TrafficCounter,

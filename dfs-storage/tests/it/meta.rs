@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Starts a node that registers with `meta` as node 1.
-async fn start_registered_node(meta: &FakeMeta, address: std::net::SocketAddr) -> TestNode {
+pub(crate) async fn start_registered_node(meta: &FakeMeta, address: std::net::SocketAddr) -> TestNode {
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
     let server = StorageServer::start(&config(

@@ -1,0 +1,416 @@
+//! Executes compaction jobs: concatenates slices of existing chunks into a new chunk.
+//!
+//! A job reads each source chunk once, from this node if possible and otherwise from the first
+//! replica that returns intact data. It then uploads the new chunk with this node as the primary.
+//! Local reads and the upload call the RPC handlers directly, so they are checked, limited and
+//! reported like those of a client.
+//!
+//! Heartbeats carry the results. Nothing is persisted: if a result is lost, the new chunk is an
+//! orphan and the leader plans the job again.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use dfs_common::{
+    ChunkId, ChunkRef, ChunkSlice, ErrorCode, FileId, NodeId,
+    checksum::{self, BLOCK_BYTES, BlockVerifier},
+    layout::CHUNK_SIZE_MAX,
+};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_proto::{
+    convert::{self, id_bytes},
+    status::RpcError,
+    v1::{self, compaction_result::Outcome},
+};
+use dfs_rpc::{
+    memory_budget::MemoryBudget,
+    stall_timeout::TrafficCounter,
+    stream::{self, ChunkStreamReader, StreamItem},
+};
+use futures::StreamExt as _;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use crate::{
+    budget::WAIT_LIMIT,
+    node::StorageNode,
+    service::{get, put},
+};
+
+/// Maximum number of running jobs and unreported results. The leader assigns fewer.
+const JOBS_MAX: usize = 16;
+/// Maximum number of concurrent source reads per job.
+const READS_MAX: usize = 8;
+/// Memory for the concurrent reads of a job, unless a single read needs more.
+const READ_BYTES_MIN: u64 = 1 << 20;
+const GET_CHUNK_PATH: &str = "/dfs.v1.StorageService/GetChunk";
+
+enum JobState {
+    Running,
+    Finished(Outcome),
+}
+
+/// Runs compaction jobs, and keeps their results until a heartbeat has delivered them.
+pub(crate) struct CompactionRunner {
+    node: Arc<StorageNode>,
+    jobs: Arc<Mutex<BTreeMap<u64, JobState>>>,
+}
+
+impl CompactionRunner {
+    pub(crate) fn new(node: Arc<StorageNode>) -> Self {
+        Self {
+            node,
+            jobs: Arc::default(),
+        }
+    }
+
+    /// Starts jobs. The leader cancels those that do not fit, because no heartbeat lists them.
+    pub(crate) fn submit(&self, new_jobs: Vec<v1::CompactionJob>) {
+        for job in new_jobs {
+            let id = job.job_id;
+            {
+                let mut jobs = self.jobs.lock();
+                if jobs.len() >= JOBS_MAX || jobs.contains_key(&id) {
+                    continue;
+                }
+                jobs.insert(id, JobState::Running);
+            }
+            let node = Arc::clone(&self.node);
+            let jobs = Arc::clone(&self.jobs);
+            self.node.tasks().spawn_until_stop(async move {
+                let outcome = execute(&node, job).await;
+                jobs.lock().insert(id, JobState::Finished(outcome));
+                node.changes().wake();
+            });
+        }
+    }
+
+    /// Adds the running jobs and the results to a heartbeat.
+    pub(crate) fn report(&self, heartbeat: &mut v1::HeartbeatRequest) {
+        for (id, state) in self.jobs.lock().iter() {
+            match state {
+                JobState::Running => heartbeat.compacting.push(*id),
+                JobState::Finished(outcome) => heartbeat.compacted.push(v1::CompactionResult {
+                    job_id: *id,
+                    outcome: Some(outcome.clone()),
+                }),
+            }
+        }
+    }
+
+    /// Forgets the results in a heartbeat to which the leader has responded.
+    pub(crate) fn acknowledge(&self, heartbeat: &v1::HeartbeatRequest) {
+        let mut jobs = self.jobs.lock();
+        for result in &heartbeat.compacted {
+            jobs.remove(&result.job_id);
+        }
+    }
+}
+
+async fn execute(node: &Arc<StorageNode>, wire: v1::CompactionJob) -> Outcome {
+    let job = wire.job_id;
+    let lease = Duration::from_millis(wire.lease_ms);
+    let work = async { CompactionTask::parse(wire)?.run(node).await };
+    let result = timeout(lease, work).await.unwrap_or_else(|_| {
+        Err(RpcError::new(
+            ErrorCode::TimedOut,
+            "the compaction lease expired",
+        ))
+    });
+    match result {
+        Ok(chunk) => {
+            failpoint::hit(Failpoint::CompactionStored);
+            Outcome::Chunk((&chunk).into())
+        }
+        Err(error) => {
+            tracing::info!(job, %error, "compaction failed");
+            Outcome::Error(v1::ErrorDetail {
+                code: error.code as u32,
+                message: error.message,
+                leader: String::new(),
+            })
+        }
+    }
+}
+
+/// What a job needs from one source chunk.
+struct SourceRead {
+    chunk: ChunkRef,
+    /// The smallest block-aligned range of the chunk that contains all slices.
+    range: Range<u32>,
+    /// The slices, each with its offset in the new chunk.
+    slices: Vec<(usize, ChunkSlice)>,
+}
+
+impl SourceRead {
+    fn add(&mut self, destination: usize, slice: ChunkSlice) {
+        let block = BLOCK_BYTES as u32;
+        let start = slice.offset / block * block;
+        let end = (slice.offset + slice.length)
+            .next_multiple_of(block)
+            .min(self.chunk.length);
+        self.range = if self.slices.is_empty() {
+            start..end
+        } else {
+            self.range.start.min(start)..self.range.end.max(end)
+        };
+        self.slices.push((destination, slice));
+    }
+}
+
+/// A validated compaction job.
+struct CompactionTask {
+    file_id: FileId,
+    /// Length of the new chunk in bytes.
+    length: usize,
+    reads: Vec<SourceRead>,
+    targets: Vec<NodeId>,
+    write_quorum: u32,
+    addresses: BTreeMap<NodeId, String>,
+}
+
+impl CompactionTask {
+    fn parse(wire: v1::CompactionJob) -> Result<Self, RpcError> {
+        let chunks = wire
+            .sources
+            .into_iter()
+            .map(ChunkRef::try_from)
+            .collect::<Result<Vec<_>, _>>()?;
+        if chunks.iter().any(|chunk| chunk.length > CHUNK_SIZE_MAX) {
+            return Err(malformed("a source exceeds the maximum chunk size"));
+        }
+        let mut reads = BTreeMap::new();
+        let mut length = 0;
+        for slice in wire.slices.into_iter().map(ChunkSlice::from) {
+            if !slice.is_within(&chunks) {
+                return Err(malformed("a slice exceeds its chunk"));
+            }
+            let read = reads.entry(slice.chunk).or_insert_with(|| SourceRead {
+                chunk: chunks[slice.chunk as usize].clone(),
+                range: 0..0,
+                slices: Vec::new(),
+            });
+            read.add(length, slice);
+            length += slice.length as usize;
+        }
+        if !(1..=CHUNK_SIZE_MAX as usize).contains(&length) {
+            return Err(malformed("the new chunk would be empty or too long"));
+        }
+        let addresses = wire
+            .nodes
+            .into_iter()
+            .map(|node| (NodeId(node.node_id), node.address));
+        Ok(Self {
+            file_id: convert::file_id(&wire.file_id)?,
+            length,
+            reads: reads.into_values().collect(),
+            targets: wire.targets.into_iter().map(NodeId).collect(),
+            write_quorum: wire.write_quorum,
+            addresses: addresses.collect(),
+        })
+    }
+
+    fn address(&self, node: NodeId) -> Result<&str, RpcError> {
+        let address = self.addresses.get(&node).map(String::as_str);
+        address.ok_or_else(|| malformed("the address of a node is missing"))
+    }
+
+    async fn run(&self, node: &Arc<StorageNode>) -> Result<ChunkRef, RpcError> {
+        // One reservation covers the result and the reads, so that jobs cannot deadlock.
+        let read_bytes = self
+            .reads
+            .iter()
+            .map(|read| read.range.len() as u64)
+            .fold(READ_BYTES_MIN, u64::max);
+        let memory = node
+            .budgets()
+            .reads
+            .acquire_within(self.length as u64 + read_bytes, WAIT_LIMIT)
+            .await?;
+        let data = self.concatenate(node, read_bytes).await?;
+        memory.downgrade().shrink_to(self.length as u64);
+        self.upload(node, data).await
+    }
+
+    /// Reads the sources, with at most `read_bytes` in flight, and returns the new chunk's content.
+    async fn concatenate(
+        &self,
+        node: &Arc<StorageNode>,
+        read_bytes: u64,
+    ) -> Result<Bytes, RpcError> {
+        let budget = MemoryBudget::new(read_bytes);
+        let output = Mutex::new(vec![0; self.length]);
+        let copies: Vec<_> = self
+            .reads
+            .iter()
+            .map(|read| self.copy_source(node, read, &budget, &output))
+            .collect();
+        let mut copies = futures::stream::iter(copies).buffer_unordered(READS_MAX);
+        while let Some(result) = copies.next().await {
+            result?;
+        }
+        drop(copies);
+        Ok(output.into_inner().into())
+    }
+
+    async fn copy_source(
+        &self,
+        node: &Arc<StorageNode>,
+        read: &SourceRead,
+        budget: &MemoryBudget,
+        output: &Mutex<Vec<u8>>,
+    ) -> Result<(), RpcError> {
+        let _memory = budget.acquire(read.range.len() as u64).await;
+        let data = self.read_any_replica(node, read).await?;
+        let mut output = output.lock();
+        for (destination, slice) in &read.slices {
+            let start = (slice.offset - read.range.start) as usize;
+            let length = slice.length as usize;
+            output[*destination..][..length].copy_from_slice(&data[start..][..length]);
+        }
+        Ok(())
+    }
+
+    async fn read_any_replica(
+        &self,
+        node: &Arc<StorageNode>,
+        read: &SourceRead,
+    ) -> Result<Vec<u8>, RpcError> {
+        let id = read.chunk.id;
+        let local = node.member()?.node;
+        let mut replicas = read.chunk.replicas.clone();
+        replicas.sort_by_key(|replica| *replica != local);
+        let mut last_error = malformed("a source has no replicas");
+        for replica in replicas {
+            let attempt = timeout(node.limits().stall, self.read_replica(node, read, replica));
+            let error = match attempt.await {
+                Ok(Ok(data)) => return Ok(data),
+                Ok(Err(error)) => error,
+                Err(_) => ErrorCode::TimedOut.into(),
+            };
+            if error.code == ErrorCode::Corrupt {
+                tracing::warn!(chunk = %id, %replica, %error, "a compaction source is corrupt");
+                if replica == local {
+                    node.on_read_error(id, &error);
+                }
+            }
+            let message = format!(
+                "cannot read chunk {id} from node {replica}: {}",
+                error.message
+            );
+            last_error = RpcError::new(error.code, message);
+        }
+        Err(last_error)
+    }
+
+    /// Returns `read.range` of one replica, verified against the writer's block checksums.
+    async fn read_replica(
+        &self,
+        node: &Arc<StorageNode>,
+        read: &SourceRead,
+        replica: NodeId,
+    ) -> Result<Vec<u8>, RpcError> {
+        let member = node.member()?;
+        let length = read.range.len();
+        let request = stream::message_body(&v1::GetChunkRequest {
+            chunk_id: id_bytes(read.chunk.id.as_bytes()),
+            offset: read.range.start,
+            length: length as u32,
+            capability: Bytes::new(),
+            node_id: replica.0,
+            cluster_id: id_bytes(member.cluster.as_bytes()),
+        });
+        let response = if replica == member.node {
+            get::handle(node, request).await?
+        } else {
+            let mut channel = node.peers().get(self.address(replica)?)?;
+            stream::call(&mut channel, stream::request(GET_CHUNK_PATH, request)).await?
+        };
+
+        let mut reader = ChunkStreamReader::<v1::GetChunkHeader>::new(response);
+        let header = reader.header().await?;
+        if header.sha256 != read.chunk.sha256[..] || header.offset != read.range.start {
+            return Err(corrupt("the replica has another SHA-256 or range"));
+        }
+        let mut data = Vec::with_capacity(length);
+        let mut verifier = BlockVerifier::new(header.block_crc32c);
+        while let Some(item) = reader.next().await? {
+            match item {
+                StreamItem::Data(piece) if data.len() + piece.len() <= length => {
+                    verifier.update(&piece).map_err(corrupt)?;
+                    data.extend_from_slice(&piece);
+                }
+                _ => return Err(corrupt("the response is too long")),
+            }
+        }
+        if data.len() < length {
+            return Err(RpcError::new(
+                ErrorCode::Indeterminate,
+                "the response ended early",
+            ));
+        }
+        verifier.finish().map_err(corrupt)?;
+        Ok(data)
+    }
+
+    async fn upload(&self, node: &Arc<StorageNode>, data: Bytes) -> Result<ChunkRef, RpcError> {
+        let member = node.member()?;
+        let id = ChunkId::derive(self.file_id, 0, 0);
+        let length = self.length as u32;
+        let content = data.clone();
+        let (sha256, block_crc32c) = node
+            .pool()
+            .run(move || (checksum::sha256(&content), checksum::block_crcs(&content)))
+            .await?;
+        let mut forward = Vec::new();
+        for target in &self.targets {
+            if *target != member.node {
+                forward.push(v1::ForwardTo {
+                    node_id: target.0,
+                    address: self.address(*target)?.to_owned(),
+                });
+            }
+        }
+        let header = v1::PutChunkHeader {
+            cluster_id: id_bytes(member.cluster.as_bytes()),
+            chunk_id: id_bytes(id.as_bytes()),
+            file_id: id_bytes(self.file_id.as_bytes()),
+            length,
+            sha256: id_bytes(&sha256),
+            block_crc32c,
+            forward,
+            write_quorum: self.write_quorum,
+            capability: Bytes::new(),
+            node_id: member.node.0,
+        };
+        let traffic = TrafficCounter::default();
+        let body = stream::buffered_body(&header, data, &traffic);
+        let response = put::handle(node, body, &traffic).await?;
+        if response.stored.len() < self.write_quorum as usize {
+            let failures: Vec<String> = response
+                .failed
+                .iter()
+                .map(|failure| format!("node {}: {}", failure.node_id, failure.message))
+                .collect();
+            let message = format!("cannot store chunk {id}: {}", failures.join("; "));
+            return Err(RpcError::new(ErrorCode::NotEnoughNodes, message));
+        }
+        Ok(ChunkRef {
+            id,
+            length,
+            sha256,
+            replicas: convert::replicas(&response.stored),
+        })
+    }
+}
+
+fn malformed(cause: &str) -> RpcError {
+    RpcError::new(
+        ErrorCode::InvalidArgument,
+        format!("malformed compaction job: {cause}"),
+    )
+}
+
+fn corrupt(cause: impl ToString) -> RpcError {
+    RpcError::new(ErrorCode::Corrupt, cause.to_string())
+}

@@ -132,6 +132,7 @@ impl Default for RepairLimits {
 
 /// A state transition.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 pub enum Command {
     /// Sets the cluster id and the settings. Only the first one has an effect. Returns
     /// [`CommandReply::Cluster`].
@@ -322,6 +323,7 @@ pub struct FileExtent {
 
 /// A file system operation. Names are raw bytes, as the application passed them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 pub enum FsOp {
     /// Leases consecutive inode numbers to the session. Returns [`CommandReply::InodesLeased`].
     LeaseInodes {

@@ -16,6 +16,7 @@
 //! - `chunks`: reference counts, replica locations and redundancy statistics.
 //! - `cluster`: storage nodes, sessions, administrative operations and the event log.
 //! - [`command`]: the log commands, and the rules for changing them.
+//! - [`codec`]: their protobuf encoding.
 //! - [`snapshot`]: the snapshot format.
 //! - [`check`]: verifies all invariants, for tests.
 //!
@@ -38,6 +39,7 @@
 //! ```
 
 pub mod check;
+pub mod codec;
 pub mod command;
 pub mod snapshot;
 

@@ -8,18 +8,22 @@
 //! Commands record their own effects while they are applied. Events that only the leader observes,
 //! such as repairs and scrub passes, are merged and proposed at most once per second.
 //!
-//! Events are encoded with postcard, so variants may only be appended and their fields never
-//! change.
+//! Snapshots encode events with postcard, so variants may only be appended and their fields never
+//! change. The Raft log identifies kinds and fields by name.
 
 mod display;
 
 use std::sync::Arc;
 
 use dfs_common::{ChunkId, NodeId, node::NodeState};
+use dfs_proto::{status::RpcError, v1};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use crate::state::MetaState;
+use crate::{
+    codec::event::{decode_field, encode_field, unknown_kind},
+    state::MetaState,
+};
 
 /// Maximum number of events kept: enough for days in a quiet cluster, and for hours during a
 /// repair.
@@ -144,6 +148,22 @@ macro_rules! event_kinds {
             pub fn fields(&self) -> Vec<(&'static str, EventField)> {
                 match self {
                     $(Self::$variant { $($field),* } => vec![$((stringify!($field), $field.field())),*],)*
+                }
+            }
+
+            /// Converts the event to its form in the Raft log.
+            pub(crate) fn to_log(&self) -> v1::LogEvent {
+                let fields = match self {
+                    $(Self::$variant { $($field),* } => vec![$(encode_field(stringify!($field), $field)),*],)*
+                };
+                v1::LogEvent { kind: self.name().to_owned(), fields }
+            }
+
+            /// Parses an event from the Raft log.
+            pub(crate) fn from_log(wire: &v1::LogEvent) -> Result<Self, RpcError> {
+                match wire.kind.as_str() {
+                    $($kind => Ok(Self::$variant { $($field: decode_field(wire, stringify!($field))?),* }),)*
+                    _ => Err(unknown_kind(wire)),
                 }
             }
 

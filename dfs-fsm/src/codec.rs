@@ -1,0 +1,444 @@
+//! The protobuf encoding of log commands, defined in `proto/dfs/v1/log.proto`.
+//!
+//! Every command that can be encoded can be decoded again. Decoding checks only the form: the state
+//! machine validates names, ranges and limits. An unknown command, operation, event or enum value
+//! is an error, because a node that skipped it would diverge from the others.
+
+pub(crate) mod event;
+mod op;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use dfs_common::{
+    ChunkId, ChunkSlice, ErrorCode, Extent, InodeId, NodeId, SessionId, Uuid,
+    node::{NodeLiveness, NodeState},
+};
+use dfs_proto::{
+    convert::{self, id_bytes},
+    status::RpcError,
+    v1::{self, log_administer::Action, log_command::Kind},
+};
+use prost::{Message as _, bytes::Bytes};
+
+use crate::{
+    AdminAction, ClusterSettings, Command, CommandBatch, EventKind, FileExtent, RebalanceChange,
+    RepairLimits,
+};
+
+/// A log entry is not a command batch that this release understands.
+#[derive(Debug, thiserror::Error)]
+pub enum DecodeError {
+    /// The bytes are not a protobuf message of the expected type.
+    #[error(transparent)]
+    Protobuf(#[from] prost::DecodeError),
+    /// A command is unknown or malformed.
+    #[error("command {index}: {}", source.message)]
+    Command {
+        /// Position of the command in its batch, from 0.
+        index: usize,
+        /// What is wrong with the command.
+        source: RpcError,
+    },
+}
+
+/// Encodes a batch as a `LogBatch` message.
+#[must_use]
+pub fn encode_batch(batch: &CommandBatch) -> Vec<u8> {
+    let wire = v1::LogBatch {
+        now_ns: batch.now_ns,
+        commands: batch.commands.iter().map(Into::into).collect(),
+    };
+    wire.encode_to_vec()
+}
+
+/// Decodes a `LogBatch` message.
+///
+/// # Errors
+/// The message is malformed, or any of its commands is unknown to this release.
+pub fn decode_batch(bytes: &[u8]) -> Result<CommandBatch, DecodeError> {
+    let wire = v1::LogBatch::decode(bytes)?;
+    let mut commands = Vec::with_capacity(wire.commands.len());
+    for (index, command) in wire.commands.into_iter().enumerate() {
+        let command = Command::try_from(command);
+        commands.push(command.map_err(|source| DecodeError::Command { index, source })?);
+    }
+    Ok(CommandBatch {
+        now_ns: wire.now_ns,
+        commands,
+    })
+}
+
+fn invalid(message: impl Into<String>) -> RpcError {
+    RpcError::new(ErrorCode::InvalidArgument, message)
+}
+
+impl From<&Command> for v1::LogCommand {
+    fn from(command: &Command) -> Self {
+        let kind = match command {
+            Command::InitCluster {
+                cluster_id,
+                settings,
+            } => Kind::InitCluster(v1::LogInitCluster {
+                cluster_id: id_bytes(cluster_id.as_bytes()),
+                settings: Some(v1::ClusterSettings {
+                    chunk_size: settings.chunk_size,
+                    replication: settings.replication,
+                    write_quorum: settings.write_quorum,
+                }),
+            }),
+            Command::OpenSession {
+                client_id,
+                description,
+            } => Kind::OpenSession(v1::OpenSessionRequest {
+                client_id: id_bytes(client_id.as_bytes()),
+                description: description.clone(),
+                pins: None,
+            }),
+            Command::CloseSession { session } => Kind::CloseSession(session.0),
+            Command::ExpireSessions { sessions } => Kind::ExpireSessions(v1::LogIds {
+                ids: sessions.iter().map(|session| session.0).collect(),
+            }),
+            Command::Mutate {
+                session,
+                seq,
+                acked,
+                op,
+            } => Kind::Mutate(v1::MutateRequest {
+                session_id: session.0,
+                seq: *seq,
+                acked: *acked,
+                op: Some(op.into()),
+            }),
+            Command::RegisterNode {
+                uuid,
+                name,
+                address,
+                rack,
+                capacity_bytes,
+                incarnation,
+            } => Kind::RegisterNode(v1::RegisterNodeRequest {
+                node_uuid: id_bytes(uuid.as_bytes()),
+                name: name.clone(),
+                address: address.clone(),
+                rack: rack.clone(),
+                capacity_bytes: *capacity_bytes,
+                incarnation: *incarnation,
+                ..Default::default()
+            }),
+            Command::DeregisterNode { node, incarnation } => {
+                Kind::DeregisterNode(v1::DeregisterNodeRequest {
+                    node_id: node.0,
+                    incarnation: *incarnation,
+                })
+            }
+            Command::SetNodeHealth { node, health, from } => {
+                Kind::SetNodeHealth(v1::LogNodeHealth {
+                    node_id: node.0,
+                    health: convert::state_to_wire((*health).into()).into(),
+                    from: convert::state_to_wire((*from).into()).into(),
+                })
+            }
+            Command::ReplicasAdded { replicas } => {
+                let (chunk_ids, node_ids) = replicas
+                    .iter()
+                    .map(|(chunk, node)| (id_bytes(chunk.as_bytes()), node.0))
+                    .unzip();
+                Kind::ReplicasAdded(v1::LogReplicas {
+                    chunk_ids,
+                    node_ids,
+                })
+            }
+            Command::ReplicasLost { node, chunks } => {
+                Kind::ReplicasLost(node_chunks_to_wire(*node, chunks))
+            }
+            Command::ReleaseInodes { inodes } => Kind::ReleaseInodes(inodes_to_wire(inodes)),
+            Command::Compact {
+                ino,
+                chunk,
+                sources,
+            } => {
+                let (chunks, extents) = index_chunks(sources);
+                Kind::Compact(v1::LogCompact {
+                    ino: ino.0,
+                    chunk: Some(chunk.into()),
+                    sources: extents.into_iter().map(Into::into).collect(),
+                    source_chunk_ids: chunk_ids_to_wire(&chunks),
+                })
+            }
+            Command::ConfirmDeleted { node, chunks } => {
+                Kind::ConfirmDeleted(node_chunks_to_wire(*node, chunks))
+            }
+            Command::DeleteOrphans { node, chunks } => {
+                Kind::DeleteOrphans(node_chunks_to_wire(*node, chunks))
+            }
+            Command::SetTrashRetention { retention_ns } => Kind::SetTrashRetentionNs(*retention_ns),
+            Command::DropTrash { ids } => Kind::DropTrash(inodes_to_wire(ids)),
+            Command::SetRepairLimits { limits } => Kind::SetRepairLimits(v1::RepairLimits {
+                streams_per_node: limits.streams_per_node,
+                streams_total: limits.streams_total,
+                bytes_per_s: limits.bytes_per_s,
+            }),
+            Command::RecordEvents { events } => Kind::RecordEvents(v1::LogEvents {
+                events: events.iter().map(EventKind::to_log).collect(),
+            }),
+            Command::FinishRestore => Kind::FinishRestore(v1::LogEmpty {}),
+            Command::Administer { node, action } => {
+                Kind::Administer(admin_action_to_wire(*node, *action))
+            }
+            Command::Rebalance { change } => match change {
+                RebalanceChange::Start => Kind::StartRebalance(v1::LogEmpty {}),
+                RebalanceChange::End { reason } => Kind::EndRebalance(reason.clone()),
+            },
+            Command::Reclassify => Kind::Reclassify(v1::LogEmpty {}),
+            Command::NoteBackup => Kind::NoteBackup(v1::LogEmpty {}),
+            Command::SetFeatureVersion { version } => Kind::SetFeatureVersion(*version),
+            Command::SetReplication {
+                replication,
+                write_quorum,
+            } => Kind::SetReplication(v1::ClusterSettings {
+                chunk_size: 0,
+                replication: *replication,
+                write_quorum: *write_quorum,
+            }),
+        };
+        Self { kind: Some(kind) }
+    }
+}
+
+impl TryFrom<v1::LogCommand> for Command {
+    type Error = RpcError;
+
+    fn try_from(wire: v1::LogCommand) -> Result<Self, RpcError> {
+        // prost leaves a oneof empty if it does not know the field number.
+        let kind = wire.kind.ok_or_else(|| invalid("unknown command"))?;
+        Ok(match kind {
+            Kind::InitCluster(init) => {
+                let settings = init.settings.ok_or_else(|| invalid("missing settings"))?;
+                Self::InitCluster {
+                    cluster_id: convert::cluster_id(&init.cluster_id)?,
+                    settings: ClusterSettings {
+                        chunk_size: settings.chunk_size,
+                        replication: settings.replication,
+                        write_quorum: settings.write_quorum,
+                    },
+                }
+            }
+            Kind::OpenSession(open) => Self::OpenSession {
+                client_id: uuid(&open.client_id)?,
+                description: open.description,
+            },
+            Kind::CloseSession(session) => Self::CloseSession {
+                session: SessionId(session),
+            },
+            Kind::ExpireSessions(list) => Self::ExpireSessions {
+                sessions: list.ids.into_iter().map(SessionId).collect(),
+            },
+            Kind::Mutate(request) => {
+                let op = request.op.ok_or_else(|| invalid("unknown operation"))?;
+                Self::Mutate {
+                    session: SessionId(request.session_id),
+                    seq: request.seq,
+                    acked: request.acked,
+                    op: op.try_into()?,
+                }
+            }
+            Kind::RegisterNode(node) => Self::RegisterNode {
+                uuid: uuid(&node.node_uuid)?,
+                name: node.name,
+                address: node.address,
+                rack: node.rack,
+                capacity_bytes: node.capacity_bytes,
+                incarnation: node.incarnation,
+            },
+            Kind::DeregisterNode(node) => Self::DeregisterNode {
+                node: NodeId(node.node_id),
+                incarnation: node.incarnation,
+            },
+            Kind::SetNodeHealth(change) => Self::SetNodeHealth {
+                node: NodeId(change.node_id),
+                health: liveness(change.health)?,
+                from: liveness(change.from)?,
+            },
+            Kind::ReplicasAdded(list) => {
+                if list.chunk_ids.len() != list.node_ids.len() {
+                    return Err(invalid("the lists of chunks and nodes differ in length"));
+                }
+                let chunks = chunk_ids(&list.chunk_ids)?;
+                let nodes = list.node_ids.into_iter().map(NodeId);
+                Self::ReplicasAdded {
+                    replicas: chunks.into_iter().zip(nodes).collect(),
+                }
+            }
+            Kind::ReplicasLost(list) => Self::ReplicasLost {
+                node: NodeId(list.node_id),
+                chunks: chunk_ids(&list.chunk_ids)?,
+            },
+            Kind::ReleaseInodes(list) => Self::ReleaseInodes {
+                inodes: list.ids.into_iter().map(InodeId).collect(),
+            },
+            Kind::Compact(compact) => compact_command(compact)?,
+            Kind::ConfirmDeleted(list) => Self::ConfirmDeleted {
+                node: NodeId(list.node_id),
+                chunks: chunk_ids(&list.chunk_ids)?,
+            },
+            Kind::DeleteOrphans(list) => Self::DeleteOrphans {
+                node: NodeId(list.node_id),
+                chunks: chunk_ids(&list.chunk_ids)?,
+            },
+            Kind::SetTrashRetentionNs(retention_ns) => Self::SetTrashRetention { retention_ns },
+            Kind::DropTrash(list) => Self::DropTrash {
+                ids: list.ids.into_iter().map(InodeId).collect(),
+            },
+            Kind::SetRepairLimits(limits) => Self::SetRepairLimits {
+                limits: RepairLimits {
+                    streams_per_node: limits.streams_per_node,
+                    streams_total: limits.streams_total,
+                    bytes_per_s: limits.bytes_per_s,
+                },
+            },
+            Kind::RecordEvents(list) => Self::RecordEvents {
+                events: list
+                    .events
+                    .iter()
+                    .map(EventKind::from_log)
+                    .collect::<Result<_, _>>()?,
+            },
+            Kind::FinishRestore(_) => Self::FinishRestore,
+            Kind::Administer(change) => Self::Administer {
+                node: NodeId(change.node_id),
+                action: admin_action(&change)?,
+            },
+            Kind::StartRebalance(_) => Self::Rebalance {
+                change: RebalanceChange::Start,
+            },
+            Kind::EndRebalance(reason) => Self::Rebalance {
+                change: RebalanceChange::End { reason },
+            },
+            Kind::Reclassify(_) => Self::Reclassify,
+            Kind::NoteBackup(_) => Self::NoteBackup,
+            Kind::SetFeatureVersion(version) => Self::SetFeatureVersion { version },
+            Kind::SetReplication(settings) => Self::SetReplication {
+                replication: settings.replication,
+                write_quorum: settings.write_quorum,
+            },
+        })
+    }
+}
+
+/// Returns the distinct chunks of `extents` in order of first use, and the extents with an index
+/// into that list in place of each chunk id.
+#[must_use]
+pub fn index_chunks(extents: &[FileExtent]) -> (Vec<ChunkId>, Vec<Extent>) {
+    let mut chunks = Vec::new();
+    let mut indexes = BTreeMap::new();
+    let mut indexed = Vec::with_capacity(extents.len());
+    for extent in extents {
+        let index = *indexes.entry(extent.chunk).or_insert_with(|| {
+            chunks.push(extent.chunk);
+            chunks.len() as u32 - 1
+        });
+        indexed.push(Extent {
+            offset: extent.offset,
+            data: ChunkSlice {
+                chunk: index,
+                offset: extent.chunk_offset,
+                length: extent.length,
+            },
+        });
+    }
+    (chunks, indexed)
+}
+
+fn compact_command(wire: v1::LogCompact) -> Result<Command, RpcError> {
+    let chunks = chunk_ids(&wire.source_chunk_ids)?;
+    let mut sources = Vec::with_capacity(wire.sources.len());
+    for Extent { offset, data } in wire.sources.into_iter().map(Extent::from) {
+        let chunk = chunks
+            .get(data.chunk as usize)
+            .ok_or_else(|| invalid("an extent refers to an unlisted chunk"))?;
+        sources.push(FileExtent {
+            offset,
+            length: data.length,
+            chunk: *chunk,
+            chunk_offset: data.offset,
+        });
+    }
+    let chunk = wire.chunk.ok_or_else(|| invalid("missing chunk"))?;
+    Ok(Command::Compact {
+        ino: InodeId(wire.ino),
+        chunk: chunk.try_into()?,
+        sources,
+    })
+}
+
+fn admin_action_to_wire(node: NodeId, action: AdminAction) -> v1::LogAdminister {
+    let (action, until_ns) = match action {
+        AdminAction::Drain => (Action::Drain, 0),
+        AdminAction::Undrain => (Action::Undrain, 0),
+        AdminAction::FinishDrain => (Action::FinishDrain, 0),
+        AdminAction::StartMaintenance { until_ns } => (Action::StartMaintenance, until_ns),
+        AdminAction::EndMaintenance { expired: false } => (Action::EndMaintenance, 0),
+        AdminAction::EndMaintenance { expired: true } => (Action::ExpireMaintenance, 0),
+        AdminAction::Remove { force: false } => (Action::Remove, 0),
+        AdminAction::Remove { force: true } => (Action::ForceRemove, 0),
+    };
+    v1::LogAdminister {
+        node_id: node.0,
+        action: action.into(),
+        until_ns,
+    }
+}
+
+fn admin_action(wire: &v1::LogAdminister) -> Result<AdminAction, RpcError> {
+    Ok(match Action::try_from(wire.action) {
+        Ok(Action::Drain) => AdminAction::Drain,
+        Ok(Action::Undrain) => AdminAction::Undrain,
+        Ok(Action::FinishDrain) => AdminAction::FinishDrain,
+        Ok(Action::StartMaintenance) => AdminAction::StartMaintenance {
+            until_ns: wire.until_ns,
+        },
+        Ok(Action::EndMaintenance) => AdminAction::EndMaintenance { expired: false },
+        Ok(Action::ExpireMaintenance) => AdminAction::EndMaintenance { expired: true },
+        Ok(Action::Remove) => AdminAction::Remove { force: false },
+        Ok(Action::ForceRemove) => AdminAction::Remove { force: true },
+        Ok(Action::Unspecified) | Err(_) => {
+            return Err(invalid(format!("unknown admin action {}", wire.action)));
+        }
+    })
+}
+
+fn liveness(number: i32) -> Result<NodeLiveness, RpcError> {
+    match convert::state(number) {
+        Ok(NodeState::Alive) => Ok(NodeLiveness::Alive),
+        Ok(NodeState::Suspect) => Ok(NodeLiveness::Suspect),
+        Ok(NodeState::Dead) => Ok(NodeLiveness::Dead),
+        _ => Err(invalid(format!("unknown node health {number}"))),
+    }
+}
+
+fn uuid(bytes: &[u8]) -> Result<Uuid, RpcError> {
+    Uuid::from_slice(bytes).ok_or_else(|| invalid("malformed UUID"))
+}
+
+fn inodes_to_wire(inodes: &[InodeId]) -> v1::LogIds {
+    v1::LogIds {
+        ids: inodes.iter().map(|ino| ino.0).collect(),
+    }
+}
+
+fn node_chunks_to_wire(node: NodeId, chunks: &[ChunkId]) -> v1::LogNodeChunks {
+    v1::LogNodeChunks {
+        node_id: node.0,
+        chunk_ids: chunk_ids_to_wire(chunks),
+    }
+}
+
+fn chunk_ids_to_wire(chunks: &[ChunkId]) -> Vec<Bytes> {
+    chunks.iter().map(|id| id_bytes(id.as_bytes())).collect()
+}
+
+fn chunk_ids(wire: &[Bytes]) -> Result<Vec<ChunkId>, RpcError> {
+    wire.iter().map(|id| convert::chunk_id(id)).collect()
+}

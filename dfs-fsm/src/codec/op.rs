@@ -1,0 +1,197 @@
+//! Conversion of file system operations. `Mutate` requests and log entries use the same messages.
+
+use dfs_common::{InodeId, commit::FileCommit};
+use dfs_proto::{
+    convert,
+    status::RpcError,
+    v1::{self, mutate_request::Op},
+};
+use prost::bytes::Bytes;
+
+use crate::FsOp;
+
+impl From<&FsOp> for Op {
+    fn from(op: &FsOp) -> Self {
+        match op {
+            FsOp::Commit { files } => Self::Commit(v1::Commit {
+                files: files.iter().map(Into::into).collect(),
+            }),
+            FsOp::SetAttr { ino, attrs } => Self::SetAttr(convert::set_attr_to_wire(*ino, attrs)),
+            FsOp::Mkdir {
+                parent,
+                name,
+                mode,
+                uid,
+                gid,
+            } => Self::Mkdir(v1::Mkdir {
+                parent: parent.0,
+                name: Bytes::copy_from_slice(name),
+                mode: *mode,
+                uid: *uid,
+                gid: *gid,
+            }),
+            FsOp::Symlink {
+                parent,
+                name,
+                target,
+                uid,
+                gid,
+            } => Self::Symlink(v1::Symlink {
+                parent: parent.0,
+                name: Bytes::copy_from_slice(name),
+                target: Bytes::copy_from_slice(target),
+                uid: *uid,
+                gid: *gid,
+            }),
+            FsOp::Mknod {
+                parent,
+                name,
+                kind,
+                mode,
+                uid,
+                gid,
+                rdev,
+            } => Self::Mknod(v1::Mknod {
+                parent: parent.0,
+                name: Bytes::copy_from_slice(name),
+                kind: convert::kind_to_wire(*kind).into(),
+                mode: *mode,
+                uid: *uid,
+                gid: *gid,
+                rdev: *rdev,
+            }),
+            FsOp::Link { ino, parent, name } => Self::Link(v1::Link {
+                ino: ino.0,
+                parent: parent.0,
+                name: Bytes::copy_from_slice(name),
+            }),
+            FsOp::Unlink { parent, name } => Self::Unlink(v1::Unlink {
+                parent: parent.0,
+                name: Bytes::copy_from_slice(name),
+            }),
+            FsOp::Rmdir { parent, name } => Self::Rmdir(v1::Rmdir {
+                parent: parent.0,
+                name: Bytes::copy_from_slice(name),
+            }),
+            FsOp::Rename {
+                parent,
+                name,
+                new_parent,
+                new_name,
+                no_replace,
+                exchange,
+            } => Self::Rename(v1::Rename {
+                parent: parent.0,
+                name: Bytes::copy_from_slice(name),
+                new_parent: new_parent.0,
+                new_name: Bytes::copy_from_slice(new_name),
+                no_replace: *no_replace,
+                exchange: *exchange,
+            }),
+            FsOp::SetXattr {
+                ino,
+                name,
+                value,
+                create,
+                replace,
+            } => Self::SetXattr(v1::SetXattr {
+                ino: ino.0,
+                name: Bytes::copy_from_slice(name),
+                value: Bytes::copy_from_slice(value),
+                create: *create,
+                replace: *replace,
+            }),
+            FsOp::RemoveXattr { ino, name } => Self::RemoveXattr(v1::RemoveXattr {
+                ino: ino.0,
+                name: Bytes::copy_from_slice(name),
+            }),
+            FsOp::Restore { id, parent, name } => Self::Restore(v1::Restore {
+                id: id.0,
+                parent: parent.0,
+                name: Bytes::copy_from_slice(name),
+            }),
+            FsOp::LeaseInodes { count } => Self::LeaseInodes(v1::LeaseInodes { count: *count }),
+        }
+    }
+}
+
+impl TryFrom<Op> for FsOp {
+    type Error = RpcError;
+
+    fn try_from(wire: Op) -> Result<Self, RpcError> {
+        Ok(match wire {
+            Op::Commit(op) => Self::Commit {
+                files: op
+                    .files
+                    .into_iter()
+                    .map(FileCommit::try_from)
+                    .collect::<Result<_, _>>()?,
+            },
+            Op::SetAttr(op) => Self::SetAttr {
+                ino: InodeId(op.ino),
+                attrs: convert::set_attr(&op)?,
+            },
+            Op::Mkdir(op) => Self::Mkdir {
+                parent: InodeId(op.parent),
+                name: op.name.into(),
+                mode: op.mode,
+                uid: op.uid,
+                gid: op.gid,
+            },
+            Op::Symlink(op) => Self::Symlink {
+                parent: InodeId(op.parent),
+                name: op.name.into(),
+                target: op.target.into(),
+                uid: op.uid,
+                gid: op.gid,
+            },
+            Op::Mknod(op) => Self::Mknod {
+                parent: InodeId(op.parent),
+                name: op.name.into(),
+                kind: convert::kind(op.kind)?,
+                mode: op.mode,
+                uid: op.uid,
+                gid: op.gid,
+                rdev: op.rdev,
+            },
+            Op::Link(op) => Self::Link {
+                ino: InodeId(op.ino),
+                parent: InodeId(op.parent),
+                name: op.name.into(),
+            },
+            Op::Unlink(op) => Self::Unlink {
+                parent: InodeId(op.parent),
+                name: op.name.into(),
+            },
+            Op::Rmdir(op) => Self::Rmdir {
+                parent: InodeId(op.parent),
+                name: op.name.into(),
+            },
+            Op::Rename(op) => Self::Rename {
+                parent: InodeId(op.parent),
+                name: op.name.into(),
+                new_parent: InodeId(op.new_parent),
+                new_name: op.new_name.into(),
+                no_replace: op.no_replace,
+                exchange: op.exchange,
+            },
+            Op::SetXattr(op) => Self::SetXattr {
+                ino: InodeId(op.ino),
+                name: op.name.into(),
+                value: op.value.into(),
+                create: op.create,
+                replace: op.replace,
+            },
+            Op::RemoveXattr(op) => Self::RemoveXattr {
+                ino: InodeId(op.ino),
+                name: op.name.into(),
+            },
+            Op::Restore(op) => Self::Restore {
+                id: InodeId(op.id),
+                parent: InodeId(op.parent),
+                name: op.name.into(),
+            },
+            Op::LeaseInodes(op) => Self::LeaseInodes { count: op.count },
+        })
+    }
+}

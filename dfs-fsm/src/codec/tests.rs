@@ -1,0 +1,368 @@
+use std::collections::HashSet;
+
+use dfs_common::{
+    ChunkRef, ClusterId, FileKind, SetAttr, SetTime, Timestamp,
+    commit::{Edit, FileCommit, NewInode, NewLink},
+};
+use strum::VariantNames as _;
+
+use super::*;
+use crate::FsOp;
+
+const NODE: NodeId = NodeId(7);
+const PARENT: InodeId = InodeId(11);
+const INO: InodeId = InodeId(u64::MAX);
+
+fn chunk(byte: u8) -> ChunkId {
+    ChunkId([byte; 32])
+}
+
+fn chunk_ref() -> ChunkRef {
+    ChunkRef {
+        id: chunk(1),
+        length: 2,
+        sha256: [3; 32],
+        replicas: [NodeId(5), NodeId(4)].into_iter().collect(),
+    }
+}
+
+fn time(seconds: i64) -> Timestamp {
+    Timestamp::new(seconds, 999_999_999).unwrap()
+}
+
+/// Every operation, with a distinct value in each field.
+fn operations() -> Vec<FsOp> {
+    let name = b"\xff name".to_vec();
+    let other = b"other".to_vec();
+    let attrs = SetAttr {
+        mode: Some(0),
+        uid: Some(1),
+        gid: None,
+        atime: Some(SetTime::Now),
+        mtime: Some(SetTime::Observed {
+            at: time(-5),
+            ctime: time(1 << 40),
+        }),
+    };
+    let slice = ChunkSlice {
+        chunk: 1,
+        offset: 2,
+        length: 3,
+    };
+    let commit = FileCommit {
+        ino: INO,
+        create: Some(NewInode {
+            link: NewLink::Exclusive,
+            parent: PARENT,
+            name: name.clone(),
+            mode: 1,
+            uid: 2,
+            gid: 3,
+            btime: time(4),
+            xattrs: vec![(name.clone(), other.clone())],
+        }),
+        replace: true,
+        chunks: vec![chunk_ref()],
+        edits: vec![
+            Edit::Write(Extent {
+                offset: 4,
+                data: slice,
+            }),
+            Edit::Append(slice),
+            Edit::Truncate { size: 0 },
+            Edit::Extend { size: 5 },
+            Edit::PunchHole {
+                offset: 6,
+                length: 7,
+            },
+            Edit::Copy {
+                source: PARENT,
+                source_offset: 8,
+                offset: 9,
+                length: u64::MAX,
+            },
+        ],
+        attrs,
+    };
+    vec![
+        FsOp::LeaseInodes { count: 1 },
+        FsOp::Commit {
+            files: vec![commit, FileCommit::new(PARENT)],
+        },
+        FsOp::Mkdir {
+            parent: PARENT,
+            name: name.clone(),
+            mode: 1,
+            uid: 2,
+            gid: 3,
+        },
+        FsOp::Symlink {
+            parent: PARENT,
+            name: name.clone(),
+            target: other.clone(),
+            uid: 2,
+            gid: 3,
+        },
+        FsOp::Mknod {
+            parent: PARENT,
+            name: name.clone(),
+            kind: FileKind::CharDevice,
+            mode: 1,
+            uid: 2,
+            gid: 3,
+            rdev: 4,
+        },
+        FsOp::Link {
+            ino: INO,
+            parent: PARENT,
+            name: name.clone(),
+        },
+        FsOp::Unlink {
+            parent: PARENT,
+            name: name.clone(),
+        },
+        FsOp::Rmdir {
+            parent: PARENT,
+            name: name.clone(),
+        },
+        FsOp::Rename {
+            parent: PARENT,
+            name: name.clone(),
+            new_parent: INO,
+            new_name: other.clone(),
+            no_replace: true,
+            exchange: false,
+        },
+        FsOp::SetAttr { ino: INO, attrs },
+        FsOp::SetXattr {
+            ino: INO,
+            name: name.clone(),
+            value: other,
+            create: false,
+            replace: true,
+        },
+        FsOp::RemoveXattr {
+            ino: INO,
+            name: name.clone(),
+        },
+        FsOp::Restore {
+            id: INO,
+            parent: PARENT,
+            name,
+        },
+    ]
+}
+
+/// Every command, with a distinct value in each field. The `recorded` test covers all events.
+fn commands() -> Vec<Command> {
+    let chunks = vec![chunk(2), chunk(1)];
+    let sources = [(10, 9), (20, 8), (30, 9)].map(|(offset, byte)| FileExtent {
+        offset,
+        length: 1,
+        chunk: chunk(byte),
+        chunk_offset: 2,
+    });
+    let events = vec![
+        EventKind::NodeState {
+            node: NODE,
+            from: NodeState::Draining,
+            to: NodeState::Maintenance,
+            replicas: u64::MAX,
+            endangered: 1,
+            missing: 0,
+        },
+        EventKind::ReplicaCorrupt {
+            chunk: chunk(1),
+            node: NODE,
+            reason: "é".into(),
+            last: false,
+        },
+        EventKind::BackupRestored {
+            index: 1,
+            taken_ns: i64::MIN,
+        },
+    ];
+    let mut commands = vec![
+        Command::InitCluster {
+            cluster_id: ClusterId([1; 16]),
+            settings: ClusterSettings::default(),
+        },
+        Command::OpenSession {
+            client_id: Uuid([2; 16]),
+            description: "client".into(),
+        },
+        Command::CloseSession {
+            session: SessionId(0),
+        },
+        Command::ExpireSessions {
+            sessions: vec![SessionId(2), SessionId(1)],
+        },
+        Command::RegisterNode {
+            uuid: Uuid([3; 16]),
+            name: "name".into(),
+            address: "address".into(),
+            rack: "rack".into(),
+            capacity_bytes: 1,
+            incarnation: 2,
+        },
+        Command::DeregisterNode {
+            node: NODE,
+            incarnation: 2,
+        },
+        Command::SetNodeHealth {
+            node: NODE,
+            health: NodeLiveness::Dead,
+            from: NodeLiveness::Suspect,
+        },
+        Command::ReplicasAdded {
+            replicas: vec![(chunk(2), NODE), (chunk(1), NodeId(8))],
+        },
+        Command::ReplicasLost {
+            node: NODE,
+            chunks: chunks.clone(),
+        },
+        Command::ReleaseInodes {
+            inodes: vec![INO, PARENT],
+        },
+        Command::Compact {
+            ino: INO,
+            chunk: chunk_ref(),
+            sources: sources.into(),
+        },
+        Command::ConfirmDeleted {
+            node: NODE,
+            chunks: chunks.clone(),
+        },
+        Command::DeleteOrphans { node: NODE, chunks },
+        Command::SetTrashRetention { retention_ns: -1 },
+        Command::DropTrash { ids: Vec::new() },
+        Command::SetRepairLimits {
+            limits: RepairLimits::default(),
+        },
+        Command::RecordEvents { events },
+        Command::FinishRestore,
+        Command::Rebalance {
+            change: RebalanceChange::Start,
+        },
+        Command::Rebalance {
+            change: RebalanceChange::End {
+                reason: String::new(),
+            },
+        },
+        Command::Reclassify,
+        Command::NoteBackup,
+        Command::SetFeatureVersion { version: 2 },
+        Command::SetReplication {
+            replication: 5,
+            write_quorum: 4,
+        },
+    ];
+    let actions = [
+        AdminAction::Drain,
+        AdminAction::Undrain,
+        AdminAction::FinishDrain,
+        AdminAction::StartMaintenance { until_ns: 1 },
+        AdminAction::EndMaintenance { expired: false },
+        AdminAction::EndMaintenance { expired: true },
+        AdminAction::Remove { force: false },
+        AdminAction::Remove { force: true },
+    ];
+    commands.extend(actions.map(|action| Command::Administer { node: NODE, action }));
+    commands.extend(operations().into_iter().map(|op| Command::Mutate {
+        session: SessionId(1),
+        seq: 3,
+        acked: 2,
+        op,
+    }));
+    commands
+}
+
+fn count_variants<T>(values: &[T]) -> usize {
+    let variants: HashSet<_> = values.iter().map(std::mem::discriminant).collect();
+    variants.len()
+}
+
+#[test]
+fn every_command_round_trips() {
+    assert_eq!(count_variants(&commands()), Command::VARIANTS.len());
+    assert_eq!(count_variants(&operations()), FsOp::VARIANTS.len());
+    let batch = CommandBatch {
+        now_ns: -1,
+        commands: commands(),
+    };
+    assert_eq!(decode_batch(&encode_batch(&batch)).unwrap(), batch);
+}
+
+#[test]
+fn unknown_command_is_an_error() {
+    // A second command, with the unassigned field number 100.
+    let mut bytes = encode_batch(&CommandBatch {
+        now_ns: 1,
+        commands: vec![Command::NoteBackup],
+    });
+    bytes.extend([0x12, 3, 0xa0, 0x06, 1]);
+    let error = decode_batch(&bytes).unwrap_err();
+    assert_eq!(error.to_string(), "command 1: unknown command");
+    assert!(decode_batch(&bytes[..bytes.len() - 1]).is_err());
+}
+
+#[test]
+fn unknown_variants_inside_a_command_are_errors() {
+    let mknod = v1::mutate_request::Op::Mknod(v1::Mknod {
+        kind: 99,
+        ..Default::default()
+    });
+    let commit = v1::mutate_request::Op::Commit(v1::Commit {
+        files: vec![v1::FileCommit {
+            edits: vec![v1::Edit { kind: None }],
+            ..Default::default()
+        }],
+    });
+    let cases = [
+        (mutate(None), "unknown operation"),
+        (mutate(Some(mknod)), "file kind"),
+        (mutate(Some(commit)), "edit"),
+        (
+            Kind::Administer(v1::LogAdminister {
+                action: 99,
+                ..Default::default()
+            }),
+            "unknown admin action 99",
+        ),
+        (
+            Kind::SetNodeHealth(v1::LogNodeHealth {
+                node_id: 1,
+                health: 99,
+                from: 1,
+            }),
+            "unknown node health 99",
+        ),
+        (event("future"), "unknown event \"future\""),
+        (event("gc-halted"), "field reason of event gc-halted"),
+    ];
+    for (kind, expected) in cases {
+        let commands = vec![v1::LogCommand { kind: Some(kind) }];
+        let bytes = v1::LogBatch {
+            now_ns: 1,
+            commands,
+        }
+        .encode_to_vec();
+        let message = decode_batch(&bytes).unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
+    }
+}
+
+fn mutate(op: Option<v1::mutate_request::Op>) -> Kind {
+    Kind::Mutate(v1::MutateRequest {
+        op,
+        ..Default::default()
+    })
+}
+
+fn event(kind: &str) -> Kind {
+    let events = vec![v1::LogEvent {
+        kind: kind.into(),
+        fields: Vec::new(),
+    }];
+    Kind::RecordEvents(v1::LogEvents { events })
+}

@@ -44,10 +44,10 @@ step_build() { build --locked; }
 
 step_unit() { nextest --lib --bins; }
 
-# Real clusters and mounts: file contents at all boundary sizes, dfsctl, and the death of each kind of node.
+# Real clusters and mounts: file contents at all boundary sizes, dfsctl, and the failure of each kind of node.
 step_smoke() {
     can_mount || return 0
-    nextest --test cluster -E 'test(/^basic_io::/) or test(upload_list_download_delete) or test(dies_during_copy)'
+    nextest --test cluster -E 'test(/^basic_io::/) or test(upload_list_download_delete) or test(writes_wait_for_the_next_leader) or test(with_paused_storage_node)'
 }
 
 step_test() {

@@ -99,10 +99,10 @@ pub enum Failpoint {
     GarbageReleased,
     /// Metadata leader: orphan chunks are scheduled for deletion, but no node has a delete command.
     OrphanDeleteScheduled,
-    /// Metadata leader: replica acks are committed, but their sender has no response.
-    ReplicaAcksApplied,
-    /// Metadata leader: a create is committed, but the client has no response.
-    CreateApplied,
+    /// Metadata leader: a lease of inode numbers is committed, but the client has no response.
+    InodesLeased,
+    /// Metadata leader: a name is reserved, but the client has no response.
+    NameReserved,
     /// Metadata leader: a file commit is applied, but the client has no response.
     CommitApplied,
     /// Metadata leader: a restore from the trash is committed, but the client has no response.

@@ -10,17 +10,18 @@
 //! | `liveness` | heartbeat times, failure reports, node usage | declares nodes suspect or dead |
 //! | `sessions` | renewal times, pins | expires sessions |
 //! | `locks` | file locks | releases the locks of ended sessions |
+//! | `reservations` | names of uncommitted files | resolves proposals with an unknown outcome |
 //! | `placement` | bytes recently placed on each node | |
 //! | `pending_replicas` | new chunks whose last replicas are in flight | |
 //! | `lost_replicas` | replicas lost before their commit | drops them after the commit |
 //! | `verify_queue` | replicas reported as bad | expires requests |
 //! | `volumes` | volume status, scrub commands | drops removed nodes |
 //! | `chunk_reports` | full chunk reports | schedules reports and rescans |
-//! | `orphans` | replicas that no version references | records or deletes them |
+//! | `orphans` | replicas that no file references | records or deletes them |
 //! | `repair` | repair jobs, backoffs | plans jobs |
 //! | `excess_replicas` | trims | plans trims |
 //! | `rebalance` | moves, placement audit | plans moves |
-//! | `gc` | clock skew, pinned garbage | expires trash, releases versions |
+//! | `gc` | clock skew, pinned garbage | expires trash, releases unlinked files |
 //! | `events` | unproposed events | proposes them |
 //! | `stats` | cached risk scan | |
 //!
@@ -64,6 +65,7 @@ pub mod registration;
 pub mod repair;
 pub mod replication;
 pub mod reports;
+pub mod reservations;
 pub(crate) mod scan_budget;
 pub mod sessions;
 pub mod settings;
@@ -78,6 +80,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_common::SessionId;
 use dfs_proto::status::RpcError;
 use tokio::sync::{Notify, watch};
 
@@ -94,6 +97,7 @@ use self::{
     placement::ChunkAllocator,
     rebalance::driver::RebalanceDriver,
     repair::RepairScheduler,
+    reservations::ReservationManager,
     sessions::SessionManager,
     stats::RiskCache,
     tasks::TaskSet,
@@ -121,6 +125,7 @@ pub(crate) struct Leader {
     liveness: Arc<LivenessMonitor>,
     orphans: Arc<OrphanCollector>,
     locks: Arc<LockManager>,
+    reservations: Arc<ReservationManager>,
     sessions: Arc<SessionManager>,
     placement: Arc<ChunkAllocator>,
     gc: GarbageCollector,
@@ -148,9 +153,15 @@ impl Leader {
             &chunk_reports,
             &repair_wakeup,
         ));
-        let orphans = Arc::new(OrphanCollector::new(&term, &events, &chunk_reports));
         let locks = Arc::new(LockManager::new(&term));
-        let sessions = Arc::new(SessionManager::new(&term, &locks, &orphans));
+        let reservations = Arc::new(ReservationManager::new(&term));
+        let sessions = Arc::new(SessionManager::new(&term, &locks, &reservations));
+        let orphans = Arc::new(OrphanCollector::new(
+            &term,
+            &events,
+            &chunk_reports,
+            &sessions,
+        ));
         let placement = Arc::new(ChunkAllocator::new(&term, &liveness, gc_status.subscribe()));
         let gc = GarbageCollector::new(&term, &events, &liveness, &sessions, &placement, gc_status);
         let repair = Arc::new(RepairScheduler::new(
@@ -180,6 +191,7 @@ impl Leader {
             liveness,
             orphans,
             locks,
+            reservations,
             sessions,
             placement,
             gc,
@@ -201,13 +213,13 @@ impl Leader {
         });
         tasks.periodic("volumes", |leader| infallible(|| leader.volumes.tick()));
         tasks.periodic("chunk_reports", |leader| {
-            infallible(|| leader.chunk_reports.tick())
+            infallible(|| leader.chunk_reports.tick(leader.sessions.upload_horizon()))
         });
         tasks.periodic("drain", |leader| {
             Box::pin(node_admin::finish_drains(leader))
         });
         tasks.periodic("lost_replicas", |leader| {
-            Box::pin(leader.lost_replicas.tick())
+            Box::pin(leader.lost_replicas.tick(leader.sessions.upload_horizon()))
         });
         tasks.periodic("repair", |leader| infallible(|| leader.repair.tick()));
         tasks.periodic("excess_replicas", |leader| {
@@ -215,7 +227,10 @@ impl Leader {
         });
         tasks.periodic("rebalance", |leader| Box::pin(leader.rebalance.tick()));
         tasks.periodic("gc", |leader| Box::pin(leader.gc.tick()));
-        tasks.periodic("orphans", |leader| Box::pin(leader.orphans.tick()));
+        tasks.periodic("orphans", |leader| Box::pin(leader.collect_orphans()));
+        tasks.continuous("reservations", |leader| {
+            Box::pin(leader.reservations.resolve_proposals())
+        });
         tasks.continuous("repair_wakeup", |leader| {
             Box::pin(leader.repair.plan_when_woken())
         });
@@ -227,6 +242,25 @@ impl Leader {
             Box::pin(leader.events.propose_when_due())
         });
         tasks
+    }
+
+    async fn collect_orphans(&self) -> Result<(), RpcError> {
+        // An upload may be resumed just as its chunks expire. Its commit must not succeed then.
+        self.orphans
+            .tick(|node, expired| {
+                self.lost_replicas.track_uncommitted(node, expired);
+            })
+            .await
+    }
+
+    /// Returns an id that differs between any two leadership terms.
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.term.incarnation()
+    }
+
+    /// Checks linearizably that `session` exists and that this term has not ended.
+    pub(crate) async fn check_session(&self, session: SessionId) -> Result<(), RpcError> {
+        self.term.check_session(session).await
     }
 
     pub(crate) fn events(&self) -> &EventRecorder {
@@ -251,6 +285,10 @@ impl Leader {
 
     pub(crate) fn locks(&self) -> &LockManager {
         &self.locks
+    }
+
+    pub(crate) fn reservations(&self) -> &ReservationManager {
+        &self.reservations
     }
 
     pub(crate) fn sessions(&self) -> &SessionManager {

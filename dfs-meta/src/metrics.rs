@@ -30,6 +30,7 @@ pub(crate) fn register(
         });
         collect_members(collector, &raft);
         collect_counters(collector, &counters);
+        collect_writers(collector, &leader);
         collect_storage_nodes(collector, &leader, &nodes);
         collect_repair(collector, &leader, &counters);
     });
@@ -149,11 +150,6 @@ fn collect_counters(collector: &mut MetricWriter<'_>, counters: &ClusterCounters
         "Logical size of all referenced chunks",
         counters.file_bytes,
     );
-    collector.gauge(
-        "dfs_write_leases",
-        "Write leases (files open for writing)",
-        counters.write_leases,
-    );
     collector.gauge("dfs_sessions", "Client sessions", counters.sessions);
     collector.gauge(
         "dfs_trash_bytes",
@@ -164,6 +160,19 @@ fn collect_counters(collector: &mut MetricWriter<'_>, counters: &ClusterCounters
         "dfs_garbage_bytes",
         "Raw space awaiting garbage collection",
         counters.garbage_replica_bytes,
+    );
+}
+
+fn collect_writers(collector: &mut MetricWriter<'_>, leader: &leader::Leader) {
+    collector.gauge(
+        "dfs_files_being_written",
+        "Files with uncommitted chunks, as of the last session renewals",
+        leader.sessions().files_being_written(),
+    );
+    collector.gauge(
+        "dfs_name_reservations",
+        "Names of files that are created but not committed yet",
+        leader.reservations().count(),
     );
 }
 

@@ -20,6 +20,7 @@ mod namespace;
 mod nodes;
 mod repair;
 mod replication;
+mod reservations;
 mod scrub;
 mod session;
 #[cfg(test)]
@@ -27,9 +28,7 @@ mod tests;
 mod trash;
 mod watch;
 
-use std::sync::Arc;
-
-use dfs_common::{ErrorCode, NodeId, SessionId, node::NodeState};
+use dfs_common::{ErrorCode, NodeId, node::NodeState};
 use dfs_fsm::MetaState;
 use dfs_proto::{
     convert::NodeAddress,
@@ -40,7 +39,6 @@ use dfs_proto::{
         metadata_service_server::{MetadataService, MetadataServiceServer},
     },
 };
-use tokio::sync::Semaphore;
 use tonic::{
     Request, Response, Status,
     transport::{Server, server::Router},
@@ -48,31 +46,19 @@ use tonic::{
 
 use crate::{leader, raft};
 
-/// Maximum request size in bytes: the `CommitFile` of a 3 TiB file with 4 MiB chunks.
-const REQUEST_BYTES_MAX: usize = 64 << 20;
-
-/// Maximum number of chunks that a request processes without yielding (about 1 ms), because Raft
-/// shares the runtime threads.
-const INLINE_CHUNKS_MAX: usize = 1000;
-/// Maximum number of large layouts built concurrently. The largest takes 0.3 s and 60 MB.
-const LARGE_LAYOUTS_MAX: usize = 4;
+/// Maximum request size in bytes. The largest requests are commits, and renewals with many pins.
+const REQUEST_BYTES_MAX: usize = 32 << 20;
 
 /// Implements the metadata and admin services.
 #[derive(Clone)]
 pub struct MetaService {
     raft: raft::RaftHandle,
     controller: leader::Controller,
-    large_layouts: Arc<Semaphore>,
 }
 
 impl MetaService {
     fn new(raft: raft::RaftHandle, controller: leader::Controller) -> Self {
-        let large_layouts = Arc::new(Semaphore::new(LARGE_LAYOUTS_MAX));
-        Self {
-            raft,
-            controller,
-            large_layouts,
-        }
+        Self { raft, controller }
     }
 }
 
@@ -123,7 +109,9 @@ impl MetadataService for MetaService {
         watch(WatchRequest) -> WatchResponse => watch::handle_watch;
         lock(LockRequest) -> LockResponse => locks::handle_lock;
         mutate(MutateRequest) -> MutateResponse => mutation::handle_mutate;
-        get_file(GetFileRequest) -> GetFileResponse => files::handle_get_file;
+        reserve_name(ReserveNameRequest) -> ReserveNameResponse => reservations::handle_reserve_name;
+        abandon(AbandonRequest) -> AbandonResponse => reservations::handle_abandon;
+        get_layout(GetLayoutRequest) -> GetLayoutResponse => files::handle_get_layout;
         allocate_chunks(AllocateChunksRequest) -> AllocateChunksResponse => files::handle_allocate_chunks;
         get_chunk_locations(GetChunkLocationsRequest) -> GetChunkLocationsResponse => files::handle_get_chunk_locations;
         list_files(ListFilesRequest) -> ListFilesResponse => listing::handle_list_files;
@@ -132,7 +120,6 @@ impl MetadataService for MetaService {
         deregister_node(DeregisterNodeRequest) -> DeregisterNodeResponse => nodes::handle_deregister_node;
         node_starting(NodeStartingRequest) -> NodeStartingResponse => nodes::handle_node_starting;
         heartbeat(HeartbeatRequest) -> HeartbeatResponse => nodes::handle_heartbeat;
-        commit_chunk(CommitChunkRequest) -> CommitChunkResponse => nodes::handle_commit_chunk;
         report_repair_result(ReportRepairResultRequest) -> ReportRepairResultResponse => nodes::handle_report_repair_result;
     }
 }
@@ -214,11 +201,6 @@ pub fn add_services<L: Clone>(
 
 fn invalid(message: impl Into<String>) -> RpcError {
     RpcError::new(ErrorCode::InvalidArgument, message)
-}
-
-/// Converts a wire session id, in which 0 means none.
-fn session(number: u64) -> Option<SessionId> {
-    (number != 0).then_some(SessionId(number))
 }
 
 /// Returns the addresses of the registered nodes among `ids`, sorted by id.

@@ -15,16 +15,15 @@ use parking_lot::Mutex;
 use self::schedule::{PageDiff, PageRequest, ReportPage, ReportSchedule};
 use super::{LeaderError, term::LeaderTerm};
 
-/// Time until a node that lost a volume is rescanned again, while write leases from before the loss
-/// are still open. It doubles with each rescan.
+/// Time until a node that lost a volume is rescanned again, while uploads from before the loss
+/// may still be open. It doubles with each rescan.
 const RESCAN_INTERVAL_FIRST: Duration = Duration::from_secs(600);
 
 /// A volume loss. A file that was being written at that time may later be committed with replicas
 /// on the lost volume. A rescan before the commit cannot detect those replicas.
 #[derive(Clone, Copy, Debug)]
 struct VolumeLoss {
-    /// Nanoseconds since the Unix epoch.
-    at_ns: i64,
+    at: Instant,
     next_rescan: Instant,
     interval: Duration,
 }
@@ -90,7 +89,7 @@ impl ChunkReportScheduler {
     /// Starts a rescan because `node` has lost a volume.
     pub(super) fn volume_lost(&self, node: NodeId) {
         let loss = VolumeLoss {
-            at_ns: self.term.now_ns(),
+            at: Instant::now(),
             next_rescan: Instant::now() + RESCAN_INTERVAL_FIRST,
             interval: RESCAN_INTERVAL_FIRST * 2,
         };
@@ -149,7 +148,8 @@ impl ChunkReportScheduler {
     }
 
     /// Schedules the first report of each node, and repeats rescans after the loss of a volume.
-    pub(super) fn tick(&self) {
+    /// Every upload that began before `upload_horizon` has ended.
+    pub(super) fn tick(&self, upload_horizon: Instant) {
         let SchedulerState { schedule, losses } = &mut *self.state.lock();
         // Read under the lock, so that a node that is just registering is included.
         let metadata = self.term.snapshot();
@@ -167,19 +167,18 @@ impl ChunkReportScheduler {
         }
 
         let now = Instant::now();
-        let oldest_lease_ns = metadata.oldest_lease_ns();
         losses.retain(|node, loss| {
             // Restarting a rescan in progress could keep it from ever completing.
             if schedule.is_rescanning(*node) {
                 return true;
             }
-            let has_older_lease = oldest_lease_ns.is_some_and(|opened_ns| opened_ns <= loss.at_ns);
-            if !has_older_lease || loss.next_rescan <= now {
+            let has_older_upload = upload_horizon <= loss.at;
+            if !has_older_upload || loss.next_rescan <= now {
                 schedule.rescan(*node);
                 loss.next_rescan = now + loss.interval;
                 loss.interval *= 2;
             }
-            has_older_lease
+            has_older_upload
         });
     }
 }

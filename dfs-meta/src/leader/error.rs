@@ -16,12 +16,18 @@ pub enum LeaderError {
         /// The session of the request.
         session: SessionId,
     },
-    /// A session has too many versions open.
-    #[error("cannot renew the session: it has more than {limit} versions open")]
+    /// A session has too many pins.
+    #[error("cannot renew the session: it has more than {limit} open files and uploads")]
     TooManyPins {
         /// Maximum number of pins per session.
         limit: usize,
     },
+    /// The reservation table, or the share of one session, is full.
+    #[error("cannot reserve the name: too many new files are open; close some and try again")]
+    TooManyReservations,
+    /// An earlier change of the same name is still undecided.
+    #[error("cannot check the name yet: an earlier change is still waiting to be committed")]
+    NameBusy,
     /// The lock table is full.
     #[error("cannot grant the lock: too many locks are held")]
     TooManyLocks,
@@ -166,9 +172,11 @@ impl LeaderError {
             Self::Rejected(error) => error.code(),
             Self::SessionExpired { .. } => ErrorCode::SessionExpired,
             Self::TooManyPins { .. } => ErrorCode::TooLarge,
-            Self::TooManyLocks | Self::LocksNotRecovered | Self::Reclassifying => {
-                ErrorCode::Overloaded
-            }
+            Self::TooManyLocks
+            | Self::TooManyReservations
+            | Self::NameBusy
+            | Self::LocksNotRecovered
+            | Self::Reclassifying => ErrorCode::Overloaded,
             Self::NotEnoughNodes { .. } => ErrorCode::NotEnoughNodes,
             Self::NoSpace { .. } => ErrorCode::NoSpace,
             Self::NoSpaceYet { .. } => ErrorCode::NoSpaceYet,

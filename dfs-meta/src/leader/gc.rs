@@ -1,17 +1,17 @@
-//! Garbage collection: expires the trash, evicts it when space is low, and releases versions that
-//! nothing references and no client has open.
+//! Garbage collection: expires the trash, evicts it when space is low, and releases unlinked files
+//! that are neither in the trash nor open.
 //!
 //! Nothing is collected after a restore from a backup until the administrator has finished it,
 //! because the restored metadata may be missing later references. A reference count underflow also
 //! stops garbage collection; see [`MetaState::gc_halt`].
 //!
-//! # Why a version that is in use is never released
+//! # Why a file that is in use is never released
 //!
 //! A round reads the cluster time, then a snapshot of the metadata, then a snapshot of the pins. A
-//! version that is unreferenced in the metadata snapshot cannot be opened by name any more, so only
+//! file that is garbage in the metadata snapshot cannot be opened by name any more, so only
 //! sessions in that snapshot can have opened it. It is released only if each of those sessions has
-//! captured a pin report well after the version became unreferenced, and none contains it. Reading
-//! in this order can only underestimate the version's age and overestimate the age of the reports.
+//! captured a pin report well after the file became garbage, and none contains it. Reading in this
+//! order can only underestimate the age of the garbage and overestimate the age of the reports.
 
 mod clock;
 pub mod policy;
@@ -21,11 +21,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{FileId, node::NodeLiveness};
+use dfs_common::{InodeId, id::Pin, node::NodeLiveness};
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_fsm::{
-    CLOCK_JUMP_MIN_NS, ClusterSettings, Command, CommandReply, EventKind, MetaState, ReleaseCost,
-};
+use dfs_fsm::{CLOCK_JUMP_MIN_NS, ClusterSettings, Command, CommandReply, EventKind, MetaState};
 use dfs_proto::status::RpcError;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -41,12 +39,12 @@ use super::{
 
 /// Maximum number of commands per step and round. This frees a million files within minutes.
 const BATCHES_MAX: usize = 8;
-/// Maximum number of chunks freed by one log entry: about 40 ms during which all other mutations
+/// Maximum number of extents freed by one log entry: about 40 ms during which all other mutations
 /// wait.
-const ENTRY_CHUNKS_MAX: u64 = 10_000;
+const ENTRY_COST_MAX: u64 = 10_000;
 /// Number of over-replicated chunks from which the size of all excess replicas is estimated.
 const EXCESS_SAMPLE: usize = 1024;
-/// Time from releasing a version until its space is reported as free: nodes receive the deletion
+/// Time from releasing a file until its space is reported as free: nodes receive the deletion
 /// with one heartbeat and report the space with the next.
 const SPACE_REPORT_DELAY: Duration = Duration::from_secs(15);
 /// Time within which the space of a removed file is freed, unless a client has the file open.
@@ -57,7 +55,7 @@ const FREEING_TIME_MAX: Duration = Duration::from_secs(30);
 pub(super) struct GcStatus {
     /// As of the last round.
     pub(super) pinned: PinnedGarbage,
-    /// Number of versions that were evicted from the trash early.
+    /// Number of files that were evicted from the trash early.
     pub(super) trash_evicted: u64,
     /// Until when released space is expected to appear in heartbeats.
     freeing_until: Option<Instant>,
@@ -92,11 +90,12 @@ impl GcStatus {
             metadata
                 .counters()
                 .trash_replica_bytes
-                .saturating_add(garbage_bytes),
+                .saturating_add(garbage_bytes)
+                .saturating_add(pending_delete_bytes(metadata)),
         )
     }
 
-    /// Returns the replica bytes of unreferenced versions that no client has open.
+    /// Returns the replica bytes of unlinked files that no client has open.
     fn unpinned_garbage_bytes(&self, metadata: &MetaState) -> u64 {
         let pinned_bytes = self
             .pinned
@@ -157,7 +156,7 @@ impl GarbageCollector {
         }
         let expired = self.expire_trash().await;
         let evicted = self.evict_trash().await;
-        let released = self.release_versions().await;
+        let released = self.release_files().await;
         advanced.and(expired).and(evicted).and(released)
     }
 
@@ -208,18 +207,18 @@ impl GarbageCollector {
 
     async fn expire_trash(&self) -> Result<(), RpcError> {
         for _ in 0..BATCHES_MAX {
-            let file_ids = self.expired_trash();
-            if file_ids.is_empty() {
+            let ids = self.expired_trash();
+            if ids.is_empty() {
                 break;
             }
-            tracing::debug!(versions = file_ids.len(), "dropping expired trash");
-            self.term.apply(Command::DropTrash { file_ids }).await?;
+            tracing::debug!(files = ids.len(), "dropping expired trash");
+            self.term.apply(Command::DropTrash { ids }).await?;
             failpoint::hit(Failpoint::TrashDropped);
         }
         Ok(())
     }
 
-    fn expired_trash(&self) -> Vec<FileId> {
+    fn expired_trash(&self) -> Vec<InodeId> {
         let Some(time) = self.cluster_time() else {
             return Vec::new();
         };
@@ -235,25 +234,25 @@ impl GarbageCollector {
         let batch = self.term.settings().release_batch;
         let mut needed_bytes = self.bytes_to_evict(&self.term.snapshot());
         for _ in 0..BATCHES_MAX {
-            let (file_ids, bytes) = oldest_trash(&self.term.snapshot(), needed_bytes, batch);
-            if file_ids.is_empty() {
+            let (ids, bytes) = oldest_trash(&self.term.snapshot(), needed_bytes, batch);
+            if ids.is_empty() {
                 break;
             }
             tracing::warn!(
-                versions = file_ids.len(),
+                files = ids.len(),
                 bytes,
                 "space is low: evicting the oldest trash before its retention ends"
             );
             // Publish this before the trash shrinks. Otherwise a writer could see no trash and no
             // expected free space, and fail with `NoSpace`.
             self.expect_free_space();
-            let reply = self.term.apply(Command::DropTrash { file_ids }).await?;
-            if let CommandReply::TrashDropped { versions, bytes } = reply {
+            let reply = self.term.apply(Command::DropTrash { ids }).await?;
+            if let CommandReply::TrashDropped { files, bytes } = reply {
                 failpoint::hit(Failpoint::TrashDropped);
                 self.status
-                    .send_modify(|status| status.trash_evicted += versions);
+                    .send_modify(|status| status.trash_evicted += files);
                 self.events.record(EventKind::TrashEvicted {
-                    versions,
+                    versions: files,
                     bytes,
                     reason: "space was low".to_owned(),
                 });
@@ -269,20 +268,12 @@ impl GarbageCollector {
     /// Excess replicas, for example after a cancelled drain, count as free only while new chunks
     /// still fit, because they are trimmed after a grace period that writers cannot wait for.
     fn bytes_to_evict(&self, metadata: &MetaState) -> u64 {
-        if metadata.counters().trash_versions == 0 {
+        if metadata.counters().trash_files == 0 {
             return 0;
         }
         let headroom_per_mille = self.term.settings().trash_headroom_per_mille;
         // Suspect nodes are included because `bytes_to_free` includes them.
-        let pending_delete_bytes: u64 = metadata
-            .pending_delete_stats()
-            .filter(|(node, _)| {
-                metadata
-                    .node(*node)
-                    .is_some_and(|node| node.health != NodeLiveness::Dead)
-            })
-            .map(|(_, stats)| stats.bytes)
-            .sum();
+        let pending_delete_bytes = pending_delete_bytes(metadata);
         let needed_bytes = self
             .bytes_to_free(metadata, headroom_per_mille)
             .saturating_sub(self.status().unpinned_garbage_bytes(metadata))
@@ -313,22 +304,22 @@ impl GarbageCollector {
             .send_modify(|status| status.freeing_until = Some(until));
     }
 
-    async fn release_versions(&self) -> Result<(), RpcError> {
+    async fn release_files(&self) -> Result<(), RpcError> {
         for _ in 0..BATCHES_MAX {
-            let file_ids = self.releasable_versions();
-            if file_ids.is_empty() {
+            let ids = self.releasable_files();
+            if ids.is_empty() {
                 break;
             }
-            tracing::debug!(versions = file_ids.len(), "releasing unreferenced versions");
+            tracing::debug!(files = ids.len(), "releasing unlinked files");
             self.term
-                .apply(Command::ReleaseVersions { file_ids })
+                .apply(Command::ReleaseInodes { inodes: ids })
                 .await?;
             failpoint::hit(Failpoint::GarbageReleased);
         }
         Ok(())
     }
 
-    fn releasable_versions(&self) -> Vec<FileId> {
+    fn releasable_files(&self) -> Vec<InodeId> {
         // The order of the reads matters; see the module documentation.
         let Some(time) = self.cluster_time() else {
             return Vec::new();
@@ -362,9 +353,9 @@ impl GarbageCollector {
             gc_policy,
             time,
             |since_ns, file| {
-                let is_pinned = pins.is_pinned(file);
+                let is_pinned = pins.is_pinned(Pin::Inode(file));
                 if is_pinned {
-                    pinned.add(since_ns, file, metadata.version_size(file).unwrap_or(0));
+                    pinned.add(since_ns, file, allocated_bytes(&metadata, file));
                 }
                 is_pinned
             },
@@ -375,8 +366,8 @@ impl GarbageCollector {
         let cluster = metadata.settings();
         let bytes: u64 = releasable
             .iter()
-            .filter_map(|file| metadata.version_size(*file))
-            .sum();
+            .map(|file| allocated_bytes(&metadata, *file))
+            .fold(0, u64::saturating_add);
         if is_space_low && fits_one_write(cluster, bytes.saturating_mul(cluster.replication.into()))
         {
             self.expect_free_space();
@@ -395,39 +386,53 @@ fn fits_one_write(cluster: ClusterSettings, replica_bytes: u64) -> bool {
     replica_bytes >= u64::from(cluster.chunk_size) * u64::from(cluster.write_quorum)
 }
 
-/// Truncates `versions` to what one log entry may free, but keeps at least one.
-fn limit_to_one_entry(metadata: &MetaState, mut versions: Vec<FileId>) -> Vec<FileId> {
-    let mut cost = ReleaseCost::default();
-    let mut total_chunks = 0;
-    let count = versions
+/// Returns the bytes of pending deletes on nodes that are not dead.
+fn pending_delete_bytes(metadata: &MetaState) -> u64 {
+    metadata
+        .pending_delete_stats()
+        .filter(|(node, _)| {
+            metadata
+                .node(*node)
+                .is_some_and(|node| node.health != NodeLiveness::Dead)
+        })
+        .map(|(_, stats)| stats.bytes)
+        .sum()
+}
+
+fn allocated_bytes(metadata: &MetaState, ino: InodeId) -> u64 {
+    metadata.getattr(ino).map_or(0, |attr| attr.allocated_bytes)
+}
+
+/// Truncates `files` to what one log entry may free, but keeps at least one.
+fn limit_to_one_entry(metadata: &MetaState, mut files: Vec<InodeId>) -> Vec<InodeId> {
+    let mut total_cost = 0;
+    let count = files
         .iter()
-        .take_while(|id| {
-            let chunks_before = total_chunks;
-            total_chunks += metadata.cost_of_release(&mut cost, **id);
-            chunks_before == 0 || total_chunks <= ENTRY_CHUNKS_MAX
+        .take_while(|ino| {
+            total_cost += metadata.release_cost(**ino);
+            total_cost <= ENTRY_COST_MAX
         })
         .count();
-    versions.truncate(count);
-    versions
+    files.truncate(count.max(1));
+    files
 }
 
 /// Returns up to `limit` of the oldest trash entries whose replicas add up to `needed_bytes`, and
 /// their total bytes. Entries that share chunks with other files free less; the next round evicts
 /// the remainder.
-fn oldest_trash(metadata: &MetaState, needed_bytes: u64, limit: usize) -> (Vec<FileId>, u64) {
+fn oldest_trash(metadata: &MetaState, needed_bytes: u64, limit: usize) -> (Vec<InodeId>, u64) {
     let replication = u64::from(metadata.settings().replication);
-    let mut file_ids = Vec::new();
+    let mut ids = Vec::new();
     let mut bytes = 0_u64;
-    let mut cost = ReleaseCost::default();
     let mut total_cost = 0;
     for (_, id) in metadata.trash_by_age().take(limit) {
-        if bytes >= needed_bytes || total_cost >= ENTRY_CHUNKS_MAX {
+        if bytes >= needed_bytes || total_cost >= ENTRY_COST_MAX {
             break;
         }
-        total_cost += metadata.cost_of_release(&mut cost, id);
-        let size = metadata.trashed(id).map_or(0, |(_, size)| size);
+        total_cost += metadata.release_cost(id);
+        let size = allocated_bytes(metadata, id);
         bytes = bytes.saturating_add(size.saturating_mul(replication));
-        file_ids.push(id);
+        ids.push(id);
     }
-    (file_ids, bytes)
+    (ids, bytes)
 }

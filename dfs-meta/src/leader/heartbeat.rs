@@ -9,7 +9,10 @@
 //! An incremental report is acknowledged only after its effects are committed; until then the node
 //! retransmits it. Commands are derived again for every response, so a lost response loses nothing.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    time::Duration,
+};
 
 use dfs_common::{
     ChunkId, NodeId,
@@ -17,7 +20,7 @@ use dfs_common::{
     node::NodeLiveness,
 };
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_fsm::{Command, EventKind, MetaState};
+use dfs_fsm::{Command, CommandReply, EventKind, MetaState};
 use dfs_proto::status::RpcError;
 
 use super::{
@@ -110,7 +113,7 @@ enum ReplicaStatus {
     Known,
     /// The chunk is referenced, but this replica is not recorded.
     Unrecorded,
-    /// No version references the chunk.
+    /// No file references the chunk.
     Orphan,
     /// Its length differs from the chunk's.
     WrongLength,
@@ -155,12 +158,12 @@ pub(crate) async fn handle(
 
     // Subscribe before collecting the jobs, so that a job planned in between is not missed.
     let jobs_planned = leader.repair.jobs_planned();
-    let mut commands = collect_commands(leader, node)?;
+    let mut commands = collect_commands(leader, node, heartbeat.deleted.len())?;
     if may_get_jobs(leader, node) {
         // A job takes milliseconds and the next heartbeat is seconds away, so the node long-polls.
         if commands.repair.is_empty() && commands.full_report.is_none() {
             let _ = tokio::time::timeout(JOB_WAIT, jobs_planned).await;
-            commands = collect_commands(leader, node)?;
+            commands = collect_commands(leader, node, heartbeat.deleted.len())?;
         }
         commands.more = true;
     }
@@ -314,7 +317,7 @@ async fn drop_quarantined(
     Ok(())
 }
 
-/// Adds reported replicas to the metadata, or to the orphans if no version references them.
+/// Adds reported replicas to the metadata, or to the orphans if no file references them.
 async fn record_replicas(
     leader: &Leader,
     node: NodeId,
@@ -327,15 +330,11 @@ async fn record_replicas(
     let mut orphans = Vec::new();
     leader.term.read_local(|metadata| {
         for replica in replicas {
-            let ReportedReplica {
-                chunk,
-                file,
-                length,
-            } = *replica;
+            let ReportedReplica { chunk, length, .. } = *replica;
             match classify(metadata, node, replica) {
                 ReplicaStatus::Known => {}
-                ReplicaStatus::Unrecorded => unrecorded.push((chunk, node)),
-                ReplicaStatus::Orphan => orphans.push((chunk, file)),
+                ReplicaStatus::Unrecorded => unrecorded.push(*replica),
+                ReplicaStatus::Orphan => orphans.push(*replica),
                 ReplicaStatus::WrongLength => {
                     tracing::warn!(%node, %chunk, length, "a replica has the wrong length")
                 }
@@ -348,14 +347,23 @@ async fn record_replicas(
         .lost_replicas
         .replicas_found(node, replicas.iter().map(|replica| replica.chunk));
     leader.orphans.insert(node, &orphans);
-    unrecorded.retain(|(chunk, _)| !leader.trimmer.is_deleting(*chunk, &[node]));
+    unrecorded.retain(|replica| !leader.trimmer.is_deleting(replica.chunk, &[node]));
     for batch in unrecorded.chunks(COMMAND_CHUNKS_MAX) {
-        leader
+        let replicas = batch.iter().map(|replica| (replica.chunk, node)).collect();
+        let reply = leader
             .term
-            .apply(Command::ReplicasAdded {
-                replicas: batch.to_vec(),
-            })
+            .apply(Command::ReplicasAdded { replicas })
             .await?;
+        if let CommandReply::Chunks { skipped } = reply
+            && !skipped.is_empty()
+        {
+            // These chunks were overwritten since the lookup.
+            let overwritten: HashSet<ChunkId> = skipped.iter().copied().collect();
+            let mut orphans = batch.to_vec();
+            orphans.retain(|replica| overwritten.contains(&replica.chunk));
+            leader.orphans.notify_committed(skipped);
+            leader.orphans.insert(node, &orphans);
+        }
     }
     Ok(())
 }
@@ -385,7 +393,8 @@ async fn apply_removals(
     }
     let uncommitted = leader.lost_replicas.track_uncommitted(node, removed);
     if uncommitted > 0 {
-        tracing::info!(%node, chunks = uncommitted, "replicas of uncommitted chunks are lost");
+        // Usually a reader with an outdated layout has requested a chunk that was overwritten.
+        tracing::debug!(%node, chunks = uncommitted, "replicas of unreferenced chunks are missing");
     }
     leader
         .lost_replicas
@@ -494,7 +503,12 @@ fn empty_response(leader: &Leader) -> NodeCommands {
     }
 }
 
-fn collect_commands(leader: &Leader, node: NodeId) -> Result<NodeCommands, RpcError> {
+/// `confirmed` is the number of deletions that the heartbeat has confirmed.
+fn collect_commands(
+    leader: &Leader,
+    node: NodeId,
+    confirmed: usize,
+) -> Result<NodeCommands, RpcError> {
     // A deposed leader must neither acknowledge the report nor issue commands.
     leader.term.ensure_active()?;
 
@@ -513,6 +527,12 @@ fn collect_commands(leader: &Leader, node: NodeId) -> Result<NodeCommands, RpcEr
             .map(|(chunk, _)| chunk)
             .collect()
     });
+    // A node confirms deletions with an immediate heartbeat. Responding to that with the next few
+    // would cost a Raft entry per overwritten chunk, so they wait for the regular heartbeat unless
+    // there is a backlog.
+    if (1..delete_max).contains(&confirmed) && delete.len() < delete_max {
+        delete.clear();
+    }
     delete.extend(
         leader
             .trimmer

@@ -15,10 +15,11 @@ use std::{
     collections::{BTreeMap, HashMap},
     num::NonZeroUsize,
     sync::Arc,
+    time::Instant,
 };
 
 use dfs_common::{ChunkId, NodeId};
-use dfs_fsm::{ChunkRecord, Command, EventKind, MetaState};
+use dfs_fsm::{Command, EventKind, MetaState};
 use dfs_proto::status::RpcError;
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -39,8 +40,8 @@ const CHECK_BATCH_MAX: usize = 1000;
 struct LostChunk {
     /// The nodes that have lost a replica of the chunk. Never empty.
     nodes: Vec<NodeId>,
-    /// Time of the first report, in nanoseconds since the Unix epoch.
-    since_ns: i64,
+    /// Only uploads that began before this time can list the chunk in a commit.
+    relevant_until: Instant,
 }
 
 /// Lost replicas of uncommitted chunks.
@@ -49,8 +50,6 @@ struct LostReplicaTable {
     chunks: LruCache<ChunkId, LostChunk>,
     /// Chunks that the current pass has yet to compare with the metadata.
     unchecked: Vec<ChunkId>,
-    /// Start of the oldest write lease when the current pass began.
-    oldest_lease_start_ns: i64,
 }
 
 impl Default for LostReplicaTable {
@@ -58,29 +57,28 @@ impl Default for LostReplicaTable {
         Self {
             chunks: LruCache::new(CHUNKS_MAX),
             unchecked: Vec::new(),
-            oldest_lease_start_ns: 0,
         }
     }
 }
 
 impl LostReplicaTable {
-    /// Records the loss of `chunks` on `node`, skipping committed chunks. Returns the number of new
-    /// entries.
+    /// Records the loss of `chunks` on `node`, skipping committed and deleted chunks. Returns the
+    /// number of new entries.
     fn insert(
         &mut self,
         state: &MetaState,
         node: NodeId,
         chunks: &[ChunkId],
-        now_ns: i64,
+        relevant_until: Instant,
     ) -> usize {
         let mut added = 0;
         for chunk in chunks
             .iter()
-            .filter(|id| !state.chunk(**id).is_some_and(ChunkRecord::is_acknowledged))
+            .filter(|id| state.chunk(**id).is_none() && !state.is_pending_delete(node, **id))
         {
             let LostChunk { nodes, .. } = self.chunks.get_or_insert_mut(*chunk, || LostChunk {
                 nodes: Vec::new(),
-                since_ns: now_ns,
+                relevant_until,
             });
             if !nodes.contains(&node) {
                 nodes.push(node);
@@ -110,11 +108,14 @@ impl LostReplicaTable {
 
     /// Compares the next batch with the metadata. Returns the chunks that have been committed, each
     /// with the lost replicas that the commit recorded. Drops chunks that can no longer be
-    /// committed, because all write leases that were open at the time of the loss have ended.
-    fn find_committed(&mut self, state: &MetaState, now_ns: i64) -> Vec<(ChunkId, Vec<NodeId>)> {
+    /// committed, because all uploads that began before `upload_horizon` have ended.
+    fn find_committed(
+        &mut self,
+        state: &MetaState,
+        upload_horizon: Instant,
+    ) -> Vec<(ChunkId, Vec<NodeId>)> {
         if self.unchecked.is_empty() && !self.chunks.is_empty() {
             self.unchecked = self.chunks.iter().map(|(id, _)| *id).collect();
-            self.oldest_lease_start_ns = state.oldest_lease_ns().unwrap_or(now_ns);
         }
         let mut committed = Vec::new();
         for id in self
@@ -124,14 +125,14 @@ impl LostReplicaTable {
             let Some(lost) = self.chunks.peek(&id) else {
                 continue;
             };
-            if let Some(chunk) = state.chunk(id).filter(|chunk| chunk.is_acknowledged()) {
+            if let Some(chunk) = state.chunk(id) {
                 let recorded = lost
                     .nodes
                     .iter()
                     .copied()
                     .filter(|node| chunk.replicas.contains(node));
                 committed.push((id, recorded.collect()));
-            } else if lost.since_ns < self.oldest_lease_start_ns {
+            } else if lost.relevant_until < upload_horizon {
                 self.chunks.pop(&id);
             }
         }
@@ -174,9 +175,10 @@ impl LostReplicaTracker {
     /// Call this before looking up the replicas in the metadata, so that a concurrent commit either
     /// sees the entry or is visible to the lookup.
     pub(super) fn track_uncommitted(&self, node: NodeId, chunks: &[ChunkId]) -> usize {
-        let now_ns = self.term.now_ns();
+        // An upload that is resumed just after the report may have found the replica before it.
+        let relevant_until = Instant::now() + self.term.settings().session_lease;
         let mut table = self.table.lock();
-        table.insert(&self.term.snapshot(), node, chunks, now_ns)
+        table.insert(&self.term.snapshot(), node, chunks, relevant_until)
     }
 
     /// Records that `node` has readable replicas of `chunks` again.
@@ -256,12 +258,12 @@ impl LostReplicaTracker {
         Ok(())
     }
 
-    /// Drops lost replicas that a commit has recorded in the meantime.
-    pub(super) async fn tick(&self) -> Result<(), RpcError> {
-        let now_ns = self.term.now_ns();
+    /// Drops lost replicas that a commit has recorded in the meantime. Every upload that began
+    /// before `upload_horizon` has ended.
+    pub(super) async fn tick(&self, upload_horizon: Instant) -> Result<(), RpcError> {
         let committed = {
             let mut table = self.table.lock();
-            table.find_committed(&self.term.snapshot(), now_ns)
+            table.find_committed(&self.term.snapshot(), upload_horizon)
         };
         let mut by_node: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
         for (chunk, nodes) in &committed {
@@ -295,27 +297,29 @@ mod tests {
     fn obsolete_entries_are_dropped_in_batches() {
         let mut lost = LostReplicaTable::default();
         let state = MetaState::default();
+        let now = Instant::now();
         let ids: Vec<ChunkId> = (0..=2 * CHECK_BATCH_MAX as u64)
             .map(|n| ChunkId::derive(FileId([1; 16]), n, 0))
             .collect();
-        assert_eq!(lost.insert(&state, NodeId(1), &ids, 5), ids.len());
-        let remaining_after_batch = |lost: &mut LostReplicaTable, now_ns| {
-            assert_eq!(lost.find_committed(&state, now_ns), []);
-            lost.chunks.len()
-        };
-        assert_eq!(
-            [6; 3].map(|now_ns| remaining_after_batch(&mut lost, now_ns)),
-            [CHECK_BATCH_MAX + 1, 1, 0]
-        );
+        assert_eq!(lost.insert(&state, NodeId(1), &ids, now), ids.len());
+        assert_eq!(lost.find_committed(&state, now), []);
+        assert_eq!(lost.chunks.len(), ids.len(), "an upload may still be open");
+        lost.unchecked.clear();
+        for remaining in [CHECK_BATCH_MAX + 1, 1, 0] {
+            let horizon = now + std::time::Duration::from_secs(1);
+            assert_eq!(lost.find_committed(&state, horizon), []);
+            assert_eq!(lost.chunks.len(), remaining);
+        }
     }
 
     #[test]
     fn chunk_without_lost_replicas_is_dropped() {
         let mut lost = LostReplicaTable::default();
         let state = MetaState::default();
+        let now = Instant::now();
         let id = ChunkId([1; 32]);
-        lost.insert(&state, NodeId(1), &[id], 5);
-        lost.insert(&state, NodeId(2), &[id], 5);
+        lost.insert(&state, NodeId(1), &[id], now);
+        lost.insert(&state, NodeId(2), &[id], now);
         lost.remove(NodeId(1), id);
         assert_eq!(
             lost.chunks.peek(&id).map(|lost| &lost.nodes[..]),
@@ -323,7 +327,7 @@ mod tests {
         );
         lost.remove_node(NodeId(2));
         assert!(lost.chunks.is_empty());
-        lost.insert(&state, NodeId(1), &[id], 5);
+        lost.insert(&state, NodeId(1), &[id], now);
         lost.remove(NodeId(1), id);
         assert!(lost.chunks.is_empty());
     }

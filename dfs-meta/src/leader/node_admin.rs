@@ -15,6 +15,7 @@ use dfs_proto::status::RpcError;
 
 use super::{
     Leader, LeaderError, nanos,
+    orphans::table::UncommittedReplicas,
     placement::policy::Candidate,
     scan_budget::{CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET, ScanBudget},
 };
@@ -181,19 +182,19 @@ fn check_forced_removal(leader: &Leader, preview: &NodeChangePreview) -> Result<
 /// Returns what must still be copied before a draining node can be removed. This includes chunks of
 /// files that are being written, which are copied after their commit.
 pub(crate) fn drain_remaining(leader: &Leader, node: &StorageNode) -> ChunkTotals {
-    let orphan_files = if node.is_draining() && node.health != NodeLiveness::Dead {
-        leader.orphans.files_on(node.id)
-    } else {
-        Vec::new()
-    };
-    // Read the metadata after the orphans, so that an orphan that is being recorded is counted at
+    let mut orphans = UncommittedReplicas::default();
+    if node.is_draining() && node.health != NodeLiveness::Dead {
+        orphans = leader.orphans.uncommitted_on(node.id);
+    }
+    // Read the metadata after the orphans, so that a chunk that is being committed is counted at
     // least once.
     let metadata = leader.term.snapshot();
     let recorded = metadata.drain_remaining(node.id);
-    let uncommitted = orphan_files
+    let unrecorded = orphans
+        .chunks
         .iter()
-        .filter(|file| metadata.write_lease(**file).is_some())
-        .count() as u64;
+        .filter(|chunk| metadata.chunk(**chunk).is_none());
+    let uncommitted = unrecorded.count() as u64 + orphans.untracked;
     ChunkTotals {
         chunks: recorded.chunks + uncommitted,
         bytes: recorded.bytes + uncommitted * u64::from(metadata.settings().chunk_size),
@@ -502,7 +503,7 @@ fn drain_blockers(
 }
 
 /// Returns the number of files that contain any of `chunks`, and up to `limit` of their paths,
-/// sorted. Scans every version, within the budget.
+/// sorted. Scans every file, within the budget.
 fn paths_of(
     state: &MetaState,
     chunks: &BTreeSet<ChunkId>,
@@ -514,10 +515,10 @@ fn paths_of(
     }
     let mut files = 0;
     let mut paths = Vec::new();
-    for id in state.versions_with(chunks, || budget.try_step()) {
+    for id in state.files_with(chunks, || budget.try_step()) {
         files += 1;
         if paths.len() < limit {
-            paths.extend(state.path_of_version(id));
+            paths.extend(state.path_of_file(id));
         }
     }
     paths.sort();

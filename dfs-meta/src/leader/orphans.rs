@@ -1,42 +1,51 @@
-//! Resolves orphan chunks: replicas that storage nodes have reported and no version references.
+//! Resolves orphan chunks: replicas that storage nodes have reported and no file references.
 //!
-//! Most orphans are committed a moment later, and are then recorded as replicas. The rest belong to
-//! failed or overwritten writes and are deleted after a grace period. The state machine checks
-//! every deletion again, so a concurrent commit is safe.
+//! Most orphans are committed a moment later. The others are deleted:
+//!
+//! | orphan | deleted |
+//! |---|---|
+//! | late replica of a chunk that was committed and has been overwritten since | at once |
+//! | its upload was abandoned by a session that had pinned it | once no session pins the upload |
+//! | its upload was abandoned by another session | once the upload cannot be committed |
+//! | any other | after the grace period, once the upload cannot be committed |
+//!
+//! [`PinSnapshot::may_commit`] decides whether an upload can still be committed. The state machine
+//! checks every deletion again, so a commit whose pin has just been removed is safe.
 
 pub mod table;
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+    time::Instant,
+};
 
-use dfs_common::{ChunkId, FileId, NodeId, node::NodeLiveness};
+use dfs_common::{ChunkId, FileId, NodeId, SessionId, id::Pin, node::NodeLiveness};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{Command, CommandReply, EventKind, StorageNode};
 use dfs_proto::status::RpcError;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::mpsc;
 
-use self::table::{DueOrphan, OrphanTable};
-use super::{chunk_reports::ChunkReportScheduler, events::EventRecorder, term::LeaderTerm};
+use self::table::{DueOrphan, OrphanStatus, OrphanTable, UncommittedReplicas, UploadOwnership};
+use super::{
+    COMMAND_CHUNKS_MAX, LeaderError,
+    chunk_reports::{ChunkReportScheduler, schedule::ReportedReplica},
+    events::EventRecorder,
+    sessions::{SessionManager, table::PinSnapshot},
+    term::LeaderTerm,
+};
 
-/// Maximum number of orphans looked up in one round.
-const LOOKUP_BATCH: usize = 1000;
+/// Maximum number of batches of orphans looked up in one round.
+const BATCHES_MAX: usize = 8;
 /// Capacity of the message queue, which is drained at least once per tick.
 const MESSAGES_MAX: usize = 1 << 16;
 
-/// A message from the request path. Messages are only an optimization: if one is dropped, a full
-/// chunk report finds the orphans, which are deleted after the grace period.
+/// A message from the request path. Messages are only an optimization: if one is dropped, its
+/// orphans wait for their next lookup or for the grace period.
 enum WriterMessage {
-    Committed {
-        file: FileId,
-        at: Instant,
-    },
-    LeaseEnded {
-        file: FileId,
-    },
-    Abandoned {
-        replicas: Vec<(NodeId, ChunkId, FileId)>,
-        at: Instant,
-    },
+    Committed(Vec<ChunkId>),
+    Abandoned(FileId, UploadOwnership),
 }
 
 struct OrphanState {
@@ -48,12 +57,12 @@ struct OrphanState {
 #[derive(Default)]
 struct LookupResult {
     /// No longer orphans.
-    resolved: Vec<(NodeId, ChunkId)>,
+    resolved: Vec<(ChunkId, NodeId)>,
     /// Committed, but this replica is not recorded.
     unrecorded: Vec<(ChunkId, NodeId)>,
-    /// Their write lease is still open.
-    being_written: Vec<(NodeId, ChunkId)>,
-    expired: Vec<DueOrphan>,
+    /// Their upload is pinned.
+    pinned: Vec<(ChunkId, NodeId)>,
+    deletable: BTreeMap<NodeId, Vec<DueOrphan>>,
 }
 
 /// Tracks orphan chunks until they are committed or deleted.
@@ -61,6 +70,7 @@ pub(crate) struct OrphanCollector {
     term: Arc<LeaderTerm>,
     events: Arc<EventRecorder>,
     chunk_reports: Arc<ChunkReportScheduler>,
+    sessions: Arc<SessionManager>,
     messages: mpsc::Sender<WriterMessage>,
     state: Mutex<OrphanState>,
 }
@@ -70,6 +80,7 @@ impl OrphanCollector {
         term: &Arc<LeaderTerm>,
         events: &Arc<EventRecorder>,
         chunk_reports: &Arc<ChunkReportScheduler>,
+        sessions: &Arc<SessionManager>,
     ) -> Self {
         let (sender, receiver) = mpsc::channel(MESSAGES_MAX);
         let state = OrphanState {
@@ -80,33 +91,30 @@ impl OrphanCollector {
             term: Arc::clone(term),
             events: Arc::clone(events),
             chunk_reports: Arc::clone(chunk_reports),
+            sessions: Arc::clone(sessions),
             messages: sender,
             state: Mutex::new(state),
         }
     }
 
-    /// Reports a commit under the write lease `file`. Never blocks.
-    pub(crate) fn notify_committed(&self, file: FileId) {
-        self.send(WriterMessage::Committed {
-            file,
-            at: Instant::now(),
-        });
-    }
-
-    /// Reports that a writer has ended the lease `file`, so that its orphans can be deleted without
-    /// a grace period. Never blocks.
-    pub(crate) fn notify_lease_ended(&self, file: FileId) {
-        self.send(WriterMessage::LeaseEnded { file });
-    }
-
-    /// Reports staged replicas whose write lease has ended without a commit. Never blocks.
-    pub(crate) fn notify_abandoned(&self, replicas: Vec<(NodeId, ChunkId, FileId)>) {
-        if !replicas.is_empty() {
-            self.send(WriterMessage::Abandoned {
-                replicas,
-                at: Instant::now(),
-            });
+    /// Reports committed chunks that may have replicas besides the recorded ones. Those replicas
+    /// are recorded promptly, or deleted if the chunk is no longer referenced. Call this only after
+    /// the commit has been applied. Never blocks.
+    pub(crate) fn notify_committed(&self, chunks: Vec<ChunkId>) {
+        if !chunks.is_empty() {
+            self.send(WriterMessage::Committed(chunks));
         }
+    }
+
+    /// Reports that `session` will never commit `upload`, so that its orphans can be deleted
+    /// without a grace period. Never waits for a planner.
+    pub(crate) fn notify_abandoned(&self, session: SessionId, upload: FileId) {
+        let ownership = if self.sessions.unpin_upload(session, upload) {
+            UploadOwnership::Verified
+        } else {
+            UploadOwnership::Unverified
+        };
+        self.send(WriterMessage::Abandoned(upload, ownership));
     }
 
     fn send(&self, message: WriterMessage) {
@@ -119,26 +127,28 @@ impl OrphanCollector {
     /// the requests that completed before it.
     fn table(&self) -> MappedMutexGuard<'_, OrphanTable> {
         let mut state = self.state.lock();
+        let now = Instant::now();
         while let Ok(message) = state.messages.try_recv() {
             match message {
-                WriterMessage::Committed { file, at } => state.table.committed(file, at),
-                WriterMessage::LeaseEnded { file } => state.table.ended(file),
-                WriterMessage::Abandoned { replicas, at } => {
-                    for (node, chunk, file) in replicas {
-                        state.table.insert(node, chunk, file, at);
+                WriterMessage::Committed(chunks) => {
+                    for chunk in chunks {
+                        state.table.committed(chunk, now);
                     }
+                }
+                WriterMessage::Abandoned(upload, ownership) => {
+                    state.table.abandoned(upload, ownership);
                 }
             }
         }
         MutexGuard::map(state, |state| &mut state.table)
     }
 
-    /// Adds replicas that `node` has reported, each with the version id in its footer.
-    pub(super) fn insert(&self, node: NodeId, replicas: &[(ChunkId, FileId)]) {
+    /// Adds replicas that `node` has reported.
+    pub(super) fn insert(&self, node: NodeId, replicas: &[ReportedReplica]) {
         let mut table = self.table();
         let now = Instant::now();
-        for (chunk, file) in replicas {
-            table.insert(node, *chunk, *file, now);
+        for replica in replicas {
+            table.insert(node, replica.chunk, replica.file, now);
         }
     }
 
@@ -171,9 +181,15 @@ impl OrphanCollector {
             .any(|node| node.health == NodeLiveness::Alive && table.contains(node.id, chunk))
     }
 
-    /// Returns, for each orphan on `node`, the version whose commit may still reference it.
-    pub(super) fn files_on(&self, node: NodeId) -> Vec<FileId> {
-        self.table().files_on(node).collect()
+    /// Returns the orphans on `node` whose upload may still be committed.
+    pub(super) fn uncommitted_on(&self, node: NodeId) -> UncommittedReplicas {
+        let pins = self.pins();
+        self.table()
+            .uncommitted_on(node, |upload, stored_by| pins.may_commit(upload, stored_by))
+    }
+
+    fn pins(&self) -> PinSnapshot {
+        self.sessions.pin_snapshot(&self.term.snapshot())
     }
 
     /// Returns the number of orphan replicas in the table.
@@ -187,54 +203,31 @@ impl OrphanCollector {
         table.len() as u64 + table.overflow()
     }
 
-    /// Looks up the orphans that are due, and records or deletes them.
-    pub(super) async fn tick(&self) -> Result<(), RpcError> {
+    /// Looks up the orphans that are due, and records or deletes them. `on_expired` receives the
+    /// replicas that are deleted because their grace period has expired.
+    pub(super) async fn tick(
+        &self,
+        on_expired: impl Fn(NodeId, &[ChunkId]),
+    ) -> Result<(), RpcError> {
         let grace = self.term.settings().orphan_grace;
-        let due = self.table().take_due(grace, LOOKUP_BATCH, Instant::now());
-        let LookupResult {
-            mut resolved,
-            unrecorded,
-            being_written,
-            mut expired,
-        } = self.look_up(due);
-        {
-            let mut table = self.table();
-            let now = Instant::now();
-            for (node, chunk) in being_written {
-                table.restart_grace(node, chunk, now);
+        for _ in 0..BATCHES_MAX {
+            let due = self
+                .table()
+                .take_due(grace, COMMAND_CHUNKS_MAX, Instant::now());
+            if due.is_empty() {
+                break;
             }
+            self.resolve(due, &on_expired).await?;
+            tokio::task::yield_now().await;
         }
 
-        if !unrecorded.is_empty() {
-            resolved.extend(unrecorded.iter().map(|(chunk, node)| (*node, *chunk)));
-            self.term
-                .apply(Command::ReplicasAdded {
-                    replicas: unrecorded,
-                })
-                .await?;
-        }
-        expired.sort_by_key(|orphan| orphan.node);
-        for orphans in expired.chunk_by(|a, b| a.node == b.node) {
-            let node = orphans[0].node;
-            resolved.extend(
-                self.delete(node, orphans)
-                    .await?
-                    .into_iter()
-                    .map(|chunk| (node, chunk)),
-            );
-        }
-
-        let reporting = self.chunk_reports.nodes_in_progress();
-        let metadata = self.term.snapshot();
-        let mut table = self.table();
-        for (node, chunk) in resolved {
-            table.remove(node, chunk);
-        }
         // Request at most one report per round. Otherwise a few nodes that fill the table would
         // make all nodes of a large cluster list their volumes.
-        let overflowed = table.take_overflowed_node(
+        let reporting = self.chunk_reports.nodes_in_progress();
+        let pins = self.pins();
+        let overflowed = self.table().take_overflowed_node(
             |node| !reporting.contains(&node),
-            |file| metadata.write_lease(file).is_some(),
+            |upload| pins.is_pinned(Pin::Upload(upload)),
         );
         if let Some(node) = overflowed {
             self.chunk_reports.expedite(node);
@@ -242,32 +235,74 @@ impl OrphanCollector {
         Ok(())
     }
 
+    async fn resolve(
+        &self,
+        due: Vec<DueOrphan>,
+        on_expired: &impl Fn(NodeId, &[ChunkId]),
+    ) -> Result<(), RpcError> {
+        let LookupResult {
+            mut resolved,
+            unrecorded,
+            pinned,
+            deletable,
+        } = self.look_up(due);
+        {
+            let mut table = self.table();
+            let now = Instant::now();
+            for (chunk, node) in pinned {
+                table.restart_grace(node, chunk, now);
+            }
+        }
+        if !unrecorded.is_empty() {
+            let replicas = unrecorded.clone();
+            // A skipped chunk was overwritten since the lookup. The next lookup deletes it.
+            let skipped = self.apply(Command::ReplicasAdded { replicas }).await?;
+            let recorded = unrecorded
+                .into_iter()
+                .filter(|(chunk, _)| !skipped.contains(chunk));
+            resolved.extend(recorded);
+            self.notify_committed(skipped.into_iter().collect());
+        }
+        for (node, orphans) in deletable {
+            let deleted = self.delete(node, orphans).await?;
+            let expired: Vec<ChunkId> = deleted
+                .iter()
+                .filter(|orphan| orphan.status == OrphanStatus::Expired)
+                .map(|orphan| orphan.chunk)
+                .collect();
+            on_expired(node, &expired);
+            resolved.extend(deleted.iter().map(|orphan| (orphan.chunk, node)));
+        }
+        let mut table = self.table();
+        for (chunk, node) in resolved {
+            table.remove(node, chunk);
+        }
+        Ok(())
+    }
+
     fn look_up(&self, due: Vec<DueOrphan>) -> LookupResult {
         let metadata = self.term.snapshot();
+        let pins = self.sessions.pin_snapshot(&metadata);
         // After a restore, the orphans may be chunks that were written since the backup.
         let may_delete = metadata.may_collect_garbage();
         let mut result = LookupResult::default();
         for orphan in due {
-            let DueOrphan {
-                node,
-                chunk,
-                file,
-                overdue,
-            } = orphan;
+            let DueOrphan { node, chunk, .. } = orphan;
             let is_member = metadata.node(node).is_some_and(StorageNode::is_member);
             match metadata.chunk(chunk) {
-                _ if !is_member => result.resolved.push((node, chunk)),
+                _ if !is_member || metadata.is_pending_delete(node, chunk) => {
+                    result.resolved.push((chunk, node));
+                }
                 Some(record) if record.replicas.contains(&node) => {
-                    result.resolved.push((node, chunk))
+                    result.resolved.push((chunk, node));
                 }
                 Some(_) => result.unrecorded.push((chunk, node)),
-                None if metadata.is_pending_delete(node, chunk) => {
-                    result.resolved.push((node, chunk))
+                None if may_delete && is_deletable(&orphan, &pins) => {
+                    result.deletable.entry(node).or_default().push(orphan);
                 }
-                None if metadata.write_lease(file).is_some() => {
-                    result.being_written.push((node, chunk))
+                None if pins.is_pinned(Pin::Upload(orphan.upload)) => {
+                    result.pinned.push((chunk, node));
                 }
-                None if overdue && may_delete => result.expired.push(orphan),
                 None => {}
             }
         }
@@ -275,37 +310,58 @@ impl OrphanCollector {
     }
 
     /// Schedules the deletion of orphans on `node`. Returns those that the state machine accepted.
-    async fn delete(&self, node: NodeId, orphans: &[DueOrphan]) -> Result<Vec<ChunkId>, RpcError> {
-        tracing::info!(%node, chunks = orphans.len(), "deleting orphan chunks");
-        let chunks = orphans
+    async fn delete(
+        &self,
+        node: NodeId,
+        mut orphans: Vec<DueOrphan>,
+    ) -> Result<Vec<DueOrphan>, RpcError> {
+        let chunks = orphans.iter().map(|orphan| orphan.chunk).collect();
+        let skipped = self.apply(Command::DeleteOrphans { node, chunks }).await?;
+        orphans.retain(|orphan| !skipped.contains(&orphan.chunk));
+        // Late replicas of overwritten chunks are routine, and would flood the event log.
+        let uncommitted = orphans
             .iter()
-            .map(|orphan| (orphan.chunk, orphan.file))
-            .collect();
-        let CommandReply::Chunks { skipped } = self
-            .term
-            .apply(Command::DeleteOrphans { node, chunks })
-            .await?
-        else {
-            return Ok(Vec::new());
-        };
-        let deleted: Vec<ChunkId> = orphans
-            .iter()
-            .map(|orphan| orphan.chunk)
-            .filter(|chunk| !skipped.contains(chunk))
-            .collect();
-        if !deleted.is_empty() {
+            .filter(|orphan| orphan.status != OrphanStatus::Committed)
+            .count();
+        if uncommitted > 0 {
             failpoint::hit(Failpoint::OrphanDeleteScheduled);
+            tracing::info!(%node, chunks = uncommitted, "deleting orphan chunks");
             self.events.record(EventKind::ReplicasEvicted {
                 node,
-                replicas: deleted.len() as u64,
-                reason: "no version references them".into(),
+                replicas: uncommitted as u64,
+                reason: "no file references them".into(),
             });
         }
-        Ok(deleted)
+        Ok(orphans)
+    }
+
+    /// Applies a command about chunks, and returns the chunks that it skipped.
+    async fn apply(&self, command: Command) -> Result<HashSet<ChunkId>, RpcError> {
+        match self.term.apply(command).await? {
+            CommandReply::Chunks { skipped } => Ok(skipped.into_iter().collect()),
+            _ => Err(LeaderError::UnexpectedReply {
+                action: "resolve orphan chunks",
+            }
+            .into()),
+        }
     }
 
     #[cfg(test)]
     pub(super) fn stall(&self) -> impl Sized + '_ {
         self.state.lock()
+    }
+}
+
+/// Returns whether an orphan whose chunk is not in the metadata will never be referenced.
+fn is_deletable(orphan: &DueOrphan, pins: &PinSnapshot) -> bool {
+    match orphan.status {
+        OrphanStatus::Recent => false,
+        OrphanStatus::Committed => true,
+        OrphanStatus::Abandoned(UploadOwnership::Verified) => {
+            pins.is_complete() && !pins.is_pinned(Pin::Upload(orphan.upload))
+        }
+        OrphanStatus::Abandoned(UploadOwnership::Unverified) | OrphanStatus::Expired => {
+            !pins.may_commit(orphan.upload, orphan.first_seen)
+        }
     }
 }

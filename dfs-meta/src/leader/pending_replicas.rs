@@ -11,15 +11,15 @@
 
 use std::{num::NonZeroUsize, sync::Arc, time::Instant};
 
-use dfs_common::ChunkId;
-use dfs_fsm::{ChunkRecord, CommittedChunk, MetaState};
+use dfs_common::{ChunkId, ChunkRef};
+use dfs_fsm::MetaState;
 use lru::LruCache;
 use parking_lot::Mutex;
 
 use super::term::LeaderTerm;
 
 /// Maximum number of tracked chunks: a few seconds of commits on a busy cluster.
-const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
+const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
 
 /// A chunk that was committed with fewer replicas than the target.
 #[derive(Debug)]
@@ -46,27 +46,18 @@ impl PendingReplicas {
 
     /// Tracks `chunks` just before their commit. Chunks that are already committed or fully
     /// replicated are skipped.
-    pub(crate) fn track(&self, chunks: &[&CommittedChunk]) {
+    pub(crate) fn track(&self, chunks: &[&ChunkRef]) {
         let mut pending = self.chunks.lock();
-        let at = Instant::now();
+        let committed_at = Instant::now();
         self.term.read_local(|metadata| {
             let replication = metadata.settings().replication as usize;
-            for CommittedChunk {
-                chunk, replicas, ..
-            } in chunks
-            {
-                if replicas.len() < replication
-                    && !metadata
-                        .chunk(*chunk)
-                        .is_some_and(ChunkRecord::is_acknowledged)
-                {
-                    pending.put(
-                        *chunk,
-                        PendingChunk {
-                            committed_at: at,
-                            replicas: replicas.len() as u32,
-                        },
-                    );
+            for chunk in chunks {
+                if chunk.replicas.len() < replication && metadata.chunk(chunk.id).is_none() {
+                    let tracked = PendingChunk {
+                        committed_at,
+                        replicas: chunk.replicas.len() as u32,
+                    };
+                    pending.put(chunk.id, tracked);
                 }
             }
         });

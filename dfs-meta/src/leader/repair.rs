@@ -132,8 +132,17 @@ impl RepairScheduler {
 
     /// Expires jobs that timed out or depend on a failed node, and plans a round.
     pub(super) fn tick(&self) {
-        let timed_out =
-            self.with_round(|round| round.state.planner.expire(round.now, &round.candidates));
+        let timed_out = self.with_round(|round| {
+            let metadata = round.metadata;
+            let replication = metadata.settings().replication;
+            let planner = &mut round.state.planner;
+            planner.prune_grace_periods(round.now, |chunk| {
+                metadata
+                    .chunk(chunk)
+                    .is_some_and(|record| record.counted() < replication)
+            });
+            planner.expire(round.now, &round.candidates)
+        });
         for job in timed_out {
             tracing::info!(
                 chunk = %job.chunk,
@@ -297,6 +306,11 @@ impl RepairScheduler {
         }
     }
 
+    /// Ends a job without counting it as a success or a failure.
+    pub(super) fn cancel(&self, job: u64) {
+        self.state.lock().planner.cancel(job);
+    }
+
     /// Lets `chunks` be repaired without a grace period, because each has lost a replica.
     pub(super) fn end_grace(&self, chunks: &[ChunkId]) {
         self.state.lock().planner.end_grace(chunks, Instant::now());
@@ -451,8 +465,7 @@ impl PlanningRound<'_> {
                     .iter()
                     .filter(|node| suspects.contains(node))
                     .count();
-                record.is_acknowledged()
-                    && (record.live() as usize).saturating_sub(on_suspects) == 1
+                (record.live() as usize).saturating_sub(on_suspects) == 1
             });
             if is_endangered {
                 self.plan_chunk(chunk);
@@ -542,7 +555,6 @@ fn is_needed(metadata: &MetaState, job: &RepairJob) -> bool {
         let is_being_moved = job.is_move && metadata.rebalance().running && record.is_current();
         let is_missing = record.counted() < metadata.settings().replication || job.urgent;
         (is_missing || is_being_moved)
-            && record.is_acknowledged()
             && record.replicas.contains(&job.source)
             && !record.replicas.contains(&job.target)
     })

@@ -1,4 +1,4 @@
-//! Reports that arrive outside heartbeats: replica acks, repair results and bad replicas.
+//! Reports that arrive outside heartbeats: repair results and bad replicas.
 
 use std::time::Instant;
 
@@ -7,7 +7,7 @@ use dfs_daemon::{
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
 };
-use dfs_fsm::{Command, CommandReply, EventKind, ReplicaAck};
+use dfs_fsm::{Command, CommandReply, EventKind};
 use dfs_proto::status::RpcError;
 
 use super::{Leader, repair::planner::FailureCause};
@@ -38,35 +38,24 @@ pub struct BadReplicaReport {
     pub missing: bool,
 }
 
-/// Records the replicas of finished uploads, which primaries report.
-pub(crate) async fn record_replica_acks(
-    leader: &Leader,
-    acks: Vec<ReplicaAck>,
-) -> Result<(), RpcError> {
-    if acks.is_empty() {
-        return Ok(());
-    }
-    let mut replicas = Vec::new();
-    for ack in &acks {
-        replicas.extend(ack.replicas.iter().map(|node| (*node, ack.chunk, ack.file)));
-    }
-    let reply = leader.term.apply(Command::CommitChunks { acks }).await?;
-    failpoint::hit(Failpoint::ReplicaAcksApplied);
-    if let CommandReply::Chunks { skipped } = reply {
-        // Their version has no write lease and is not committed, so their writer has aborted.
-        replicas.retain(|(_, chunk, _)| skipped.contains(chunk));
-        leader.orphans.notify_abandoned(replicas);
-    }
-    Ok(())
-}
-
 /// Applies the results of the repair jobs of `source`. After an error, the jobs time out and are
 /// planned again.
 pub(crate) async fn record_repair_results(
     leader: &Leader,
     source: NodeId,
-    results: Vec<RepairResult>,
+    mut results: Vec<RepairResult>,
 ) -> Result<(), RpcError> {
+    // A job may fail only because its chunk was overwritten and deleted in the meantime.
+    let obsolete: Vec<RepairResult> = leader.term.read_local(|metadata| {
+        results
+            .extract_if(.., |result| {
+                result.failure.is_some() && metadata.chunk(result.chunk).is_none()
+            })
+            .collect()
+    });
+    for result in obsolete {
+        leader.repair.cancel(result.job);
+    }
     let succeeded: Vec<&RepairResult> = results
         .iter()
         .filter(|result| result.failure.is_none())
@@ -87,8 +76,7 @@ pub(crate) async fn record_repair_results(
     Ok(())
 }
 
-/// Records the replicas of successful jobs, including jobs that this leader does not know. If a
-/// chunk is no longer referenced, a full chunk report finds its new replica.
+/// Records the replicas of successful jobs, including jobs that this leader does not know.
 async fn record_new_replicas(leader: &Leader, results: &[&RepairResult]) -> Result<(), RpcError> {
     let progress = repair_progress(leader, results);
     for result in results {
@@ -101,10 +89,14 @@ async fn record_new_replicas(leader: &Leader, results: &[&RepairResult]) -> Resu
         .iter()
         .map(|result| (result.chunk, result.target))
         .collect();
-    leader
+    let reply = leader
         .term
         .apply(Command::ReplicasAdded { replicas })
         .await?;
+    if let CommandReply::Chunks { skipped } = reply {
+        // These chunks are no longer referenced. Their new replicas are deleted once reported.
+        leader.orphans.notify_committed(skipped);
+    }
 
     let now_ns = unix_now_ns();
     for (live, bytes) in progress {

@@ -1,17 +1,17 @@
-//! Renews and expires client sessions, and tracks the versions that they have open.
+//! Renews and expires client sessions, and tracks their pins.
 
 pub mod table;
 
 use std::{sync::Arc, time::Instant};
 
-use dfs_common::{FileId, InodeId, SessionId, lock::Lock};
+use dfs_common::{FileId, InodeId, SessionId, commit::NameReservation, id::Pin, lock::Lock};
 use dfs_fsm::{Command, MetaState};
 use dfs_proto::status::RpcError;
 use parking_lot::{Mutex, MutexGuard};
 
-use self::table::{PinReport, PinSnapshot, SessionTable};
+use self::table::{FileUser, PinReport, PinSnapshot, SessionTable};
 use super::{
-    LeaderError, locks::LockManager, orphans::OrphanCollector, pause::PauseDetector,
+    LeaderError, locks::LockManager, pause::PauseDetector, reservations::ReservationManager,
     term::LeaderTerm,
 };
 
@@ -24,7 +24,7 @@ struct SessionState {
 pub(crate) struct SessionManager {
     term: Arc<LeaderTerm>,
     locks: Arc<LockManager>,
-    orphans: Arc<OrphanCollector>,
+    reservations: Arc<ReservationManager>,
     state: Mutex<SessionState>,
 }
 
@@ -32,7 +32,7 @@ impl SessionManager {
     pub(super) fn new(
         term: &Arc<LeaderTerm>,
         locks: &Arc<LockManager>,
-        orphans: &Arc<OrphanCollector>,
+        reservations: &Arc<ReservationManager>,
     ) -> Self {
         let state = SessionState {
             table: SessionTable::new(term.settings().session_lease, term.started()),
@@ -41,7 +41,7 @@ impl SessionManager {
         Self {
             term: Arc::clone(term),
             locks: Arc::clone(locks),
-            orphans: Arc::clone(orphans),
+            reservations: Arc::clone(reservations),
             state: Mutex::new(state),
         }
     }
@@ -59,8 +59,8 @@ impl SessionManager {
         (state, now)
     }
 
-    /// Adds a new session whose client has the versions `pins` open. It holds no locks.
-    pub(crate) fn opened(&self, session: SessionId, pins: Vec<FileId>) -> Result<(), LeaderError> {
+    /// Adds a new session with its initial pins. It holds no locks.
+    pub(crate) fn opened(&self, session: SessionId, pins: Vec<Pin>) -> Result<(), LeaderError> {
         let (mut state, now) = self.lock();
         state.table.opened(session, pins, now)?;
         drop(state);
@@ -74,10 +74,11 @@ impl SessionManager {
         state.table.resumed(session, now);
     }
 
-    /// Releases the pins and locks of a session that was removed from the metadata.
+    /// Releases the pins, locks and reservations of a session that was removed from the metadata.
     pub(crate) fn closed(&self, session: SessionId) {
         self.lock().0.table.closed(session);
         self.locks.retain_sessions(|other| other != session);
+        self.reservations.drop_ended_sessions();
     }
 
     /// Renews a session. Returns whether the next renewal must contain the full set of pins and
@@ -87,21 +88,44 @@ impl SessionManager {
         session: SessionId,
         report: PinReport,
         locks: Vec<(InodeId, Lock)>,
+        reservations: &[NameReservation],
     ) -> Result<bool, RpcError> {
         self.term.check_session(session).await?;
         let is_full = report.full;
         let (mut state, now) = self.lock();
+        let captured = report.captured(now);
         let need_full = state.table.renew(session, report, now)?;
         // Under the lock, so that the pins and the locks are recovered from the same renewal.
         if is_full {
             self.locks.recover(session, locks);
         }
-        Ok(need_full)
+        drop(state);
+        let is_awaited = self.reservations.renew(session, reservations, captured);
+        Ok(need_full || is_awaited)
     }
 
-    /// Returns the sessions that have `file` open, sorted by id.
-    pub(crate) fn readers(&self, file: FileId) -> Vec<SessionId> {
-        self.state.lock().table.readers(file)
+    /// Removes the pin of `session` on an upload. Returns whether the session had the pin.
+    pub(super) fn unpin_upload(&self, session: SessionId, upload: FileId) -> bool {
+        self.state.lock().table.unpin(session, Pin::Upload(upload))
+    }
+
+    /// Returns the sessions that have the file `ino` open, sorted by id.
+    pub(crate) fn users(&self, ino: InodeId) -> Vec<FileUser> {
+        self.state.lock().table.users(ino)
+    }
+
+    /// Returns the number of files with uncommitted uploads, as of the last renewals.
+    pub(crate) fn files_being_written(&self) -> u64 {
+        self.state.lock().table.files_being_written() as u64
+    }
+
+    /// Returns a time such that every upload that began before it has ended.
+    pub(super) fn upload_horizon(&self) -> Instant {
+        let (state, now) = self.lock();
+        self.term.read_local(|metadata| {
+            let sessions = metadata.sessions().map(|session| session.id);
+            state.table.upload_horizon(sessions, now)
+        })
     }
 
     /// Captures the pins together with how complete and recent they are for the sessions in
@@ -114,6 +138,7 @@ impl SessionManager {
 
     /// Expires the sessions whose lease has run out.
     pub(super) async fn tick(&self) -> Result<(), RpcError> {
+        self.reservations.drop_ended_sessions();
         let (metadata, expired) = {
             let (mut state, now) = self.lock();
             // Read under the lock, so that a session that was just opened is included.
@@ -130,13 +155,11 @@ impl SessionManager {
         if expired.is_empty() {
             return Ok(());
         }
-        let mut staged = Vec::new();
         for session in &expired {
             let client = metadata
                 .session(*session)
                 .map(|session| session.description.as_str());
             tracing::info!(%session, client = client.unwrap_or_default(), "session expired");
-            staged.extend(metadata.staged_by_session(*session));
         }
         drop(metadata);
         self.term
@@ -144,7 +167,7 @@ impl SessionManager {
                 sessions: expired.clone(),
             })
             .await?;
-        self.orphans.notify_abandoned(staged);
+        self.reservations.drop_ended_sessions();
         self.locks
             .retain_sessions(|session| !expired.contains(&session));
         let (mut state, _) = self.lock();

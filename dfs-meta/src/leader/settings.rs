@@ -18,7 +18,11 @@ pub struct LeaderSettings {
     pub session_lease: Duration,
     /// Session renewal interval. After a failover, garbage collection waits for two intervals.
     pub renewal: Duration,
-    /// Age at which an unreferenced version is released.
+    /// Maximum time for which a new leader waits for sessions to report their name reservations.
+    pub reservation_recovery: Duration,
+    /// How long after its last confirmation a reservation survives renewals that do not list it.
+    pub reservation_grace: Duration,
+    /// Age at which an unlinked file that is not in the trash is released.
     pub gc_grace: Duration,
     /// Age at which an orphan chunk is deleted. Longer than the session lease, so that its writer's
     /// session has expired by then.
@@ -35,7 +39,7 @@ pub struct LeaderSettings {
     pub full_report_page: u32,
     /// Maximum number of deletions in one heartbeat response.
     pub delete_page: usize,
-    /// Maximum number of versions released by one command.
+    /// Maximum number of files released by one command.
     pub release_batch: usize,
     /// Fraction of capacity, in thousandths, that must stay free on as many nodes as the
     /// replication factor. Below that, the oldest trash is evicted early.
@@ -114,6 +118,8 @@ impl Default for LeaderSettings {
             dead: Duration::from_secs(30),
             session_lease: Duration::from_secs(60),
             renewal: Duration::from_secs(10),
+            reservation_recovery: Duration::from_secs(5),
+            reservation_grace: Duration::from_secs(5),
             gc_grace: Duration::from_secs(60),
             orphan_grace: Duration::from_secs(600),
             orphans_max: 200_000,

@@ -13,13 +13,13 @@ use super::{Leader, gc::policy::PinnedGarbage};
 /// Space that no file uses but that is not free yet, beyond what the metadata shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReclaimableSpace {
-    /// Unreferenced versions that clients still have open.
+    /// Unlinked files that clients still have open.
     pub pinned: PinnedGarbage,
-    /// A session that has the oldest pinned version open.
+    /// A session that has the oldest pinned file open.
     pub holder: Option<SessionId>,
     /// Number of orphan replicas.
     pub orphans: u64,
-    /// Number of versions that were evicted from the trash early because space was low.
+    /// Number of files that were evicted from the trash early because space was low.
     pub trash_evicted: u64,
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn reclaimable_space(leader: &Leader) -> ReclaimableSpace {
         holder: gc
             .pinned
             .oldest
-            .and_then(|(_, file)| leader.sessions.readers(file).first().copied()),
+            .and_then(|(_, ino)| leader.sessions.users(ino).first().map(|user| user.session)),
         orphans: leader.orphans.tracked_count(),
         trash_evicted: gc.trash_evicted,
     }

@@ -2,14 +2,17 @@
 //!
 //! Commands that arrive while earlier entries are in flight share the next entry. Under load an
 //! entry has dozens of commands, while a lone command is proposed immediately.
+//!
+//! Commands are applied in the order in which they were queued, or not at all.
 
 use std::{sync::Arc, time::Duration};
 
 use dfs_common::ErrorCode;
 use dfs_fsm::{ApplyResult, Command, CommandBatch};
 use dfs_proto::status::RpcError;
+use futures::future::BoxFuture;
 use openraft::{errors::ClientWriteError, impls::ProgressResponder};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 
 use super::{
     core::RaftNodeState,
@@ -100,34 +103,88 @@ fn indeterminate(core: &RaftNodeState, message: &str) -> RpcError {
     }
 }
 
-/// Batches and proposes commands until the node stops.
-pub(crate) async fn run(core: Arc<RaftNodeState>, mut queue: mpsc::Receiver<Proposal>) {
-    let slots = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
+/// Batches and proposes commands, and delivers their outcomes, until the node stops.
+pub(crate) async fn run(core: Arc<RaftNodeState>, queue: mpsc::Receiver<Proposal>) {
+    let slots = Semaphore::new(IN_FLIGHT_MAX);
+    // Bounded by `slots`.
+    let (submitted, in_flight) = mpsc::unbounded_channel();
+    tokio::join!(
+        submit_batches(&core, queue, &slots, submitted),
+        complete_batches(&core, in_flight),
+    );
+}
+
+async fn submit_batches<'a>(
+    core: &'a RaftNodeState,
+    mut queue: mpsc::Receiver<Proposal>,
+    slots: &'a Semaphore,
+    submitted: mpsc::UnboundedSender<InFlightBatch<'a>>,
+) {
     let mut batcher = Batcher {
         overflow: None,
         last_ns: 0,
     };
+    let mut cancelled = std::pin::pin!(core.cancel.cancelled());
     loop {
         let next = async {
             let first = match batcher.overflow.take() {
                 Some(overflow) => overflow,
                 None => queue.recv().await?,
             };
-            let slot = slots.clone().acquire_owned().await.ok()?;
+            let slot = slots.acquire().await.ok()?;
             // The followers alone can commit entries, so the local disk may fall behind.
             core.log.wait_for_capacity().await;
             Some((first, slot))
         };
         let (first, slot) = tokio::select! {
-            () = core.cancel.cancelled() => return,
+            biased;
+            () = &mut cancelled => return,
             next = next => match next {
                 Some(next) => next,
                 None => return,
             },
         };
-        let (batch, replies) = batcher.next_batch(&core, first, &mut queue);
-        submit(&core, batch, replies, slot).await;
+        let (batch, replies) = batcher.next_batch(core, first, &mut queue);
+        if batch.commands.is_empty() {
+            continue;
+        }
+        match submit(core, batch).await {
+            Ok(outcomes) => {
+                let batch = InFlightBatch {
+                    outcomes,
+                    replies,
+                    _slot: slot,
+                };
+                // The receiver runs until this sender is dropped.
+                drop(submitted.send(batch));
+            }
+            Err(error) => fail_all(replies, &error),
+        }
     }
+}
+
+/// Delivers the outcomes of each batch. Entries are applied in order, so waiting for the oldest
+/// batch delays no other.
+async fn complete_batches(
+    core: &RaftNodeState,
+    mut in_flight: mpsc::UnboundedReceiver<InFlightBatch<'_>>,
+) {
+    while let Some(batch) = in_flight.recv().await {
+        match batch.outcomes.await {
+            Ok(outcomes) => deliver_outcomes(core, outcomes, batch.replies),
+            Err(error) => fail_all(batch.replies, &error),
+        }
+    }
+}
+
+/// Completes when an entry is applied or the leadership ends.
+type PendingOutcomes<'a> = BoxFuture<'a, Result<BatchOutcomes, RpcError>>;
+
+/// A batch that openraft has accepted.
+struct InFlightBatch<'a> {
+    outcomes: PendingOutcomes<'a>,
+    replies: Replies,
+    _slot: SemaphorePermit<'a>,
 }
 
 type Replies = Vec<oneshot::Sender<Result<ApplyResult, RpcError>>>;
@@ -174,7 +231,6 @@ impl Batcher {
         (
             CommandBatch {
                 now_ns: self.last_ns,
-                entropy: rand::random(),
                 commands,
             },
             replies,
@@ -182,31 +238,19 @@ impl Batcher {
     }
 }
 
-/// Proposes a batch. A separate task delivers its outcomes.
+/// Proposes a batch. It needs no deadline, because each caller has one.
 async fn submit(
-    core: &Arc<RaftNodeState>,
+    core: &RaftNodeState,
     batch: CommandBatch,
-    replies: Replies,
-    slot: OwnedSemaphorePermit,
-) {
-    if batch.commands.is_empty() {
-        return;
-    }
-    let (term, raft) = match check_writable(core).await {
-        Ok(writable) => writable,
-        Err(error) => return fail_all(replies, &error),
-    };
+) -> Result<PendingOutcomes<'_>, RpcError> {
+    let (term, raft) = check_writable(core).await?;
     let (responder, response) = ProgressResponder::complete_only();
     // openraft preserves the order of these calls.
-    if let Err(fatal) = raft
-        .client_write_ff(SharedBatch::new(batch), Some(responder))
+    raft.client_write_ff(SharedBatch::new(batch), Some(responder))
         .await
-    {
-        return fail_all(replies, &indeterminate(core, &fatal.to_string()));
-    }
-    let core = core.clone();
-    core.clone().tasks.spawn(async move {
-        let result = tokio::select! {
+        .map_err(|fatal| indeterminate(core, &fatal.to_string()))?;
+    Ok(Box::pin(async move {
+        tokio::select! {
             biased;
             response = response => match response {
                 Ok(Ok(written)) => Ok(written.data),
@@ -214,24 +258,15 @@ async fn submit(
                 Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(core.not_leader()),
                 // The entry may survive on other nodes.
                 Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => {
-                    Err(indeterminate(&core, "the leader was replaced"))
+                    Err(indeterminate(core, "the leader was replaced"))
                 }
-                Ok(Err(error)) => Err(indeterminate(&core, &error.to_string())),
-                Err(_) => Err(indeterminate(&core, "the node is stopping")),
+                Ok(Err(error)) => Err(indeterminate(core, &error.to_string())),
+                Err(_) => Err(indeterminate(core, "the node is stopping")),
             },
-            () = leadership_ends(&core, term) => {
-                Err(indeterminate(&core, "the leader was replaced"))
-            }
-            () = tokio::time::sleep(DEADLINE) => {
-                Err(indeterminate(&core, "the change was not committed within the deadline"))
-            }
-        };
-        match result {
-            Ok(outcomes) => deliver_outcomes(&core, outcomes, replies),
-            Err(error) => fail_all(replies, &error),
+            () = leadership_ends(core, term) => Err(indeterminate(core, "the leader was replaced")),
+            () = core.cancel.cancelled() => Err(indeterminate(core, "the node is stopping")),
         }
-        drop(slot);
-    });
+    }))
 }
 
 /// Returns the term in which this node may append an entry.
@@ -293,11 +328,7 @@ pub(crate) async fn init_cluster(
     commands: Vec<Command>,
 ) -> Result<(), RpcError> {
     let now_ns = core.clock.now_ns(core.state_machine.now_ns());
-    let batch = CommandBatch {
-        now_ns,
-        entropy: rand::random(),
-        commands,
-    };
+    let batch = CommandBatch { now_ns, commands };
     let written = tokio::time::timeout(DEADLINE, raft.client_write(SharedBatch::new(batch)))
         .await
         .map_err(|_| indeterminate(core, "the change was not committed within the deadline"))?

@@ -1,21 +1,19 @@
 //! Status RPCs. Most statistics are maintained incrementally by the state machine.
 
-use dfs_common::{
-    ErrorCode, FileId, InodeId, NodeId, SessionId, disk_report::DiskReport, node::NodeLiveness,
-};
+use dfs_common::{ErrorCode, InodeId, NodeId, disk_report::DiskReport, node::NodeLiveness};
 use dfs_fsm::{
     AdminState, ChunkTotals, ClusterCounters, ClusterRisks, Command, NodeRisk, PendingDeleteStats,
-    StorageNode, WriteLease,
+    StorageNode,
 };
 use dfs_proto::{
-    convert::{self, id_bytes, state_to_wire},
+    convert::{id_bytes, state_to_wire},
     status::RpcError,
     v1,
 };
 
 use super::{
-    MetaService, drain::misplaced_to_wire, invalid, repair::repair_progress_to_wire,
-    session::millis, trash::retention_ms,
+    MetaService, drain::misplaced_to_wire, repair::repair_progress_to_wire, session::millis,
+    trash::retention_ms,
 };
 use crate::{
     leader::{
@@ -25,10 +23,8 @@ use crate::{
     raft::MemberStatus,
 };
 
-/// Maximum number of writers, and of readers, listed for one file.
+/// Maximum number of sessions listed for one file.
 const USERS_MAX: usize = 1000;
-/// Maximum number of versions in a `FileUsers` request.
-const VERSIONS_MAX: usize = 1024;
 
 /// Approximate size of the footer of a large chunk on disk.
 const FOOTER_BYTES: u64 = 512;
@@ -124,7 +120,7 @@ pub(super) async fn handle_cluster_status(
         unreadable,
         inodes: counters.inodes,
         sessions: counters.sessions,
-        write_leases: counters.write_leases,
+        write_leases: leader.sessions().files_being_written(),
         garbage_bytes: counters.garbage_bytes,
         garbage_chunks: counters.garbage_chunks,
         repair_queue: counters.under_replicated.saturating_sub(repair_active),
@@ -195,57 +191,25 @@ pub(super) async fn handle_file_users(
     service: &MetaService,
     request: v1::FileUsersRequest,
 ) -> Result<v1::FileUsersResponse, RpcError> {
-    if request.versions.len() > VERSIONS_MAX {
-        return Err(invalid(format!(
-            "cannot list the readers of more than {VERSIONS_MAX} versions per request"
-        )));
-    }
-    let versions: Vec<FileId> = request
-        .versions
-        .iter()
-        .map(|id| convert::file_id(id))
-        .collect::<Result<_, _>>()?;
-    let leader = service.controller.try_leader()?;
-    let mut readers = Vec::new();
-    for file in versions {
-        readers.extend(
-            leader
-                .sessions()
-                .readers(file)
+    let leader = service.controller.leader().await?;
+    let users = leader.sessions().users(InodeId(request.ino));
+    let users = service
+        .raft
+        .read_linearizable(|state| {
+            users
                 .into_iter()
-                .map(|session| (file, session)),
-        );
-    }
-    let users = service.raft.read_linearizable(|state| {
-        let client = |session| {
-            state
-                .session(session)
-                .map(|s| s.description.clone())
-                .unwrap_or_default()
-        };
-        let writer = |(file_id, lease): (FileId, &WriteLease)| v1::FileWriter {
-            file_id: id_bytes(file_id.as_bytes()),
-            session_id: lease.session.0,
-            client: client(lease.session),
-            opened_ns: lease.opened_ns,
-            commits: lease.commits,
-            chunks: lease.staged_count(),
-        };
-        let reader = |(file_id, session): (FileId, SessionId)| v1::FileReader {
-            file_id: id_bytes(file_id.as_bytes()),
-            session_id: session.0,
-            client: client(session),
-        };
-        v1::FileUsersResponse {
-            writers: state
-                .writers_of(InodeId(request.ino))
+                .filter_map(|user| {
+                    Some(v1::FileUser {
+                        session_id: user.session.0,
+                        client: state.session(user.session)?.description.clone(),
+                        writing: user.is_writing,
+                    })
+                })
                 .take(USERS_MAX)
-                .map(writer)
-                .collect(),
-            readers: readers.into_iter().take(USERS_MAX).map(reader).collect(),
-        }
-    });
-    users.await
+                .collect()
+        })
+        .await?;
+    Ok(v1::FileUsersResponse { users })
 }
 
 fn restored(service: &MetaService) -> Option<v1::RestoreInfo> {
@@ -395,21 +359,21 @@ fn reclaimable_to_wire(
     let trash_degraded_chunks = counters.trash_under_replicated + counters.trash_missing;
     v1::ReclaimableSpace {
         trash: Some(v1::SpaceUsage {
-            versions: counters.trash_versions,
+            files: counters.trash_files,
             chunks: counters.trash_chunks,
             bytes: counters.trash_bytes,
             replicas: counters.trash_replicas,
             replica_bytes: counters.trash_replica_bytes,
         }),
         garbage: Some(v1::SpaceUsage {
-            versions: counters.garbage_versions,
+            files: counters.garbage_files,
             chunks: counters.garbage_chunks,
             bytes: counters.garbage_bytes,
             replicas: counters.garbage_replicas,
             replica_bytes: counters.garbage_replica_bytes,
         }),
         pinned: Some(v1::PinnedSpace {
-            versions: reclaimable.pinned.versions,
+            files: reclaimable.pinned.files,
             bytes: reclaimable.pinned.bytes,
             oldest_ns: reclaimable
                 .pinned

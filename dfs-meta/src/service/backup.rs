@@ -69,13 +69,13 @@ pub(super) async fn handle_backup(
 }
 
 /// Freezes the state and returns it with the index and term of its last entry. The state includes
-/// every mutation acknowledged before the call. File versions in the frozen state go to the trash
+/// every mutation acknowledged before the call. Files in the frozen state go to the trash
 /// when they are replaced.
 async fn freeze_for_backup(service: &MetaService) -> Result<(MetaState, u64, u64), RpcError> {
     loop {
         service.controller.apply(Command::NoteBackup).await?;
         let frozen = service.raft.clone_state();
-        // `NoteBackup` covers versions committed up to the second in which it was applied.
+        // `NoteBackup` covers content committed up to the second in which it was applied.
         // Retry if later entries were applied before the freeze.
         if frozen.0.is_covered_by_backup(service.raft.applied_ns()) {
             return Ok(frozen);
@@ -108,7 +108,10 @@ fn backup_header(
         inodes: counters.inodes,
         chunks: counters.chunks,
         nodes: state.nodes().filter(|node| node.is_member()).count() as u64,
-        pending: counters.write_leases,
+        pending: service
+            .controller
+            .try_leader()
+            .map_or(0, |leader| leader.sessions().files_being_written()),
     }
 }
 

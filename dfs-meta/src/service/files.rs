@@ -1,19 +1,18 @@
 //! File layouts, chunk placement, replica locations and corruption reports.
 
 use dfs_common::{
-    ChunkRef, ErrorCode, FileId, InodeId, Layout, NodeId, SessionId, layout::Replicas,
+    ChunkRef, ErrorCode, FileKind, InodeId, NodeId, SessionId,
+    layout::{FILE_SIZE_MAX, Replicas},
     node::NodeState,
 };
-use dfs_fsm::{FileLayout, MetaState};
+use dfs_fsm::{FileLayout, LAYOUT_EXTENTS_MAX, MetaState};
 use dfs_proto::{
     convert::{self, layout_to_wire, replicas_to_wire},
     status::RpcError,
-    v1::{self, get_file_request::By},
+    v1,
 };
 
-use super::{
-    INLINE_CHUNKS_MAX, MetaService, addresses, invalid, namespace::inode_error, session::millis,
-};
+use super::{MetaService, addresses, invalid, namespace::inode_error, session::millis};
 use crate::leader::reports::{self, BadReplicaReport};
 
 /// Maximum number of placements per request.
@@ -25,62 +24,54 @@ const LOCATIONS_MAX: usize = 4096;
 /// The reason in a corruption report is truncated to this many characters.
 const REASON_MAX: usize = 512;
 
-pub(super) async fn handle_get_file(
+pub(super) async fn handle_get_layout(
     service: &MetaService,
-    request: v1::GetFileRequest,
-) -> Result<v1::GetFileResponse, RpcError> {
-    let by = request
-        .by
-        .ok_or_else(|| invalid("the request has neither an inode nor a file id"))?;
-    match by {
-        By::Ino(ino) => {
-            let ino = InodeId(ino);
-            let found = build_layout(
-                service,
-                move |state| state.current_version(ino),
-                move |state| state.layout(ino),
-            )
-            .await?;
-            found.map_err(|code| inode_error(code, ino))
-        }
-        By::FileId(id) => {
-            let id = convert::file_id(&id)?;
-            let found =
-                build_layout(service, move |_| Some(id), move |state| state.layout_of(id)).await?;
-            found.map_err(|code| RpcError::new(code, format!("version {id}: {code}")))
-        }
+    request: v1::GetLayoutRequest,
+) -> Result<v1::GetLayoutResponse, RpcError> {
+    let ino = InodeId(request.ino);
+    if request.offset > FILE_SIZE_MAX {
+        return Err(invalid(format!(
+            "cannot read the layout of inode {ino}: offset {} exceeds the maximum file size",
+            request.offset
+        )));
     }
-}
-
-/// Builds the response for the layout that `find` returns. Large layouts are built on the
-/// blocking pool.
-async fn build_layout(
-    service: &MetaService,
-    version: impl FnOnce(&MetaState) -> Option<FileId>,
-    find: impl FnOnce(&MetaState) -> Result<FileLayout, ErrorCode> + Send + 'static,
-) -> Result<Result<v1::GetFileResponse, ErrorCode>, RpcError> {
-    let build = move |state: &MetaState| find(state).map(|file| file_to_wire(state, file));
-    let inline = service.raft.read_linearizable(|state| {
-        let chunks = version(state).map_or(0, |id| state.chunks_of(id));
-        if chunks <= INLINE_CHUNKS_MAX as u64 {
-            Ok(build(state))
-        } else {
-            Err(build)
-        }
-    });
-    let build = match inline.await? {
-        Ok(found) => return Ok(found),
-        Err(build) => build,
-    };
-    let permit = service.large_layouts.clone().acquire_owned().await;
     service
         .raft
-        .read_blocking(move |state| {
-            // The blocking task outlives a cancelled request, so the task must own the permit.
-            let _permit = permit;
-            build(state)
-        })
-        .await
+        .read_linearizable(|state| read_layout(state, &request))
+        .await?
+        .map_err(|code| inode_error(code, ino))
+}
+
+fn read_layout(
+    state: &MetaState,
+    request: &v1::GetLayoutRequest,
+) -> Result<v1::GetLayoutResponse, ErrorCode> {
+    let ino = InodeId(request.ino);
+    if let Some(cached_version) = request.unless_data_version {
+        let attr = state.getattr(ino)?;
+        if attr.kind == FileKind::File && attr.data_version == cached_version {
+            return Ok(v1::GetLayoutResponse {
+                attr: Some((&attr).into()),
+                layout: None,
+            });
+        }
+    }
+    let limit = match request.limit as usize {
+        0 => LAYOUT_EXTENTS_MAX,
+        limit => limit,
+    };
+    let FileLayout { attr, mut layout } = state.layout(ino, request.offset, limit)?;
+    for chunk in &mut layout.chunks {
+        sort_healthiest_first(state, &mut chunk.replicas);
+    }
+    let holders = layout
+        .chunks
+        .iter()
+        .flat_map(|chunk| chunk.replicas.iter().copied());
+    Ok(v1::GetLayoutResponse {
+        attr: Some((&attr).into()),
+        layout: Some(layout_to_wire(&layout, &addresses(state, holders))),
+    })
 }
 
 pub(super) async fn handle_allocate_chunks(
@@ -178,24 +169,6 @@ pub(super) async fn handle_report_corruption(
     let leader = service.controller.leader().await?;
     reports::record_bad_replica(&leader, report).await?;
     Ok(v1::ReportCorruptionResponse {})
-}
-
-fn file_to_wire(state: &MetaState, file: FileLayout) -> v1::GetFileResponse {
-    let FileLayout { attr, mut layout } = file;
-    let Layout::Replicated { chunks, .. } = &mut layout;
-    for chunk in chunks.iter_mut() {
-        sort_healthiest_first(state, &mut chunk.replicas);
-    }
-    let nodes = addresses(
-        state,
-        chunks
-            .iter()
-            .flat_map(|chunk| chunk.replicas.iter().copied()),
-    );
-    v1::GetFileResponse {
-        attr: attr.as_ref().map(Into::into),
-        layout: Some(layout_to_wire(&layout, &nodes)),
-    }
 }
 
 /// Sorts replicas by node state, healthiest first, because readers try them in order.

@@ -178,7 +178,7 @@ fn find_directory(state: &MetaState, path: &[u8]) -> Result<Option<InodeId>, Err
 
 fn lookup_directory(state: &MetaState, parent: InodeId, name: &[u8]) -> Option<InodeId> {
     dfs_common::name::check(name).ok()?;
-    let attr = state.lookup(None, parent, name).ok()?;
+    let attr = state.lookup(parent, name).ok()?;
     (attr.kind == FileKind::Directory).then_some(attr.ino)
 }
 
@@ -233,7 +233,7 @@ impl DirScan {
             return;
         }
         self.after.clone_from(&self.name_prefix);
-        if let Ok(attr) = state.lookup(None, self.ino, &self.name_prefix)
+        if let Ok(attr) = state.lookup(self.ino, &self.name_prefix)
             && dfs_common::name::check(&self.name_prefix).is_ok()
         {
             self.buffer.push_back((self.name_prefix.clone(), attr));
@@ -299,7 +299,7 @@ impl DirScan {
 
     /// Fetches the next entries and returns their number.
     fn refill(&mut self, state: &MetaState) -> Result<usize, ErrorCode> {
-        let page = match state.readdir(None, self.ino, &self.after, READDIR_PAGE_ENTRIES) {
+        let page = match state.readdir(self.ino, &self.after, READDIR_PAGE_ENTRIES) {
             Ok(page) => page,
             // The directory was removed since its parent was read.
             Err(ErrorCode::NotFound | ErrorCode::NotDirectory) => {

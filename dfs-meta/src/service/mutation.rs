@@ -2,20 +2,33 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, FileId, InodeId, NodeId, SessionId, node::NodeState};
+use dfs_common::{
+    ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SessionId,
+    commit::{FileCommit, NewLink},
+    node::NodeState,
+};
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_fsm::{ChunkRecord, Command, CommandReply, CommittedChunk, FsOp, MetaState, StorageNode};
+use dfs_fsm::{ApplyError, COMMIT_FILES_MAX, ClusterSettings, CommandReply, FsOp, MetaState};
 use dfs_proto::{
-    convert::{self, id_bytes},
+    convert,
     status::RpcError,
-    v1::{self, mutate_request},
+    v1::{self, commit_result, mutate_request},
 };
 
-use super::{INLINE_CHUNKS_MAX, MetaService, invalid};
+use super::{MetaService, invalid};
+use crate::leader::{
+    Leader, LeaderError,
+    reservations::table::{MutationId, is_refusal},
+};
 
-/// Maximum number of replicas that a request may list for one chunk.
-const REPLICAS_MAX: usize = 16;
+/// Maximum number of chunks over all files of a commit: 1 TiB of full chunks. Clients stage larger
+/// commits in parts.
+const COMMIT_CHUNKS_MAX: usize = 1 << 18;
+/// Maximum number of edits over all files of a commit.
+const COMMIT_EDITS_MAX: usize = 1 << 19;
+/// Maximum number of chunks that a request processes without yielding (about 1 ms), because Raft
+/// shares the runtime threads.
+const INLINE_CHUNKS_MAX: usize = 1000;
 
 pub(super) async fn handle_mutate(
     service: &MetaService,
@@ -27,150 +40,197 @@ pub(super) async fn handle_mutate(
     let wire = request.op.ok_or_else(|| {
         invalid("the mutation has no operation, or one that this release does not support")
     })?;
+    if let mutate_request::Op::Commit(commit) = &wire {
+        check_commit_size(commit)?;
+    }
     let op = op_from_wire(wire)?;
-    let released_lease = match &op {
-        FsOp::AbortFile { file_id }
-        | FsOp::CommitFile {
-            file_id,
-            release_lease: true,
-            ..
-        }
-        | FsOp::CommitChanges {
-            file_id,
-            release_lease: true,
-            ..
-        } => Some(*file_id),
-        _ => None,
+    let id = MutationId {
+        session: SessionId(request.session_id),
+        seq: request.seq,
     };
-    let abandoned_chunks = match &op {
-        FsOp::AbandonFile { file_id } => service.raft.read_local(|state| state.staged_by(*file_id)),
-        _ => Vec::new(),
-    };
-    let (committed_file, chunks): (_, Vec<&CommittedChunk>) = match &op {
-        FsOp::CommitFile {
-            file_id, chunks, ..
-        } => (Some(*file_id), chunks.iter().collect()),
-        FsOp::CommitChanges {
-            file_id, chunks, ..
-        } => (
-            Some(*file_id),
-            chunks.iter().map(|(_, chunk)| chunk).collect(),
-        ),
-        _ => (None, Vec::new()),
-    };
-    check_replicas_live(service, SessionId(request.session_id), request.seq, &chunks).await?;
-    let parent = match &op {
-        FsOp::Create { parent, .. } | FsOp::Unlink { parent, .. } => Some(*parent),
-        _ => None,
-    };
+    let leader = service.controller.leader().await?;
+    let mut incomplete_chunks = Vec::new();
+    if let FsOp::Commit { files } = &op {
+        check_replicas_live(service, &leader, id, files).await?;
+        incomplete_chunks = find_incomplete_chunks(service, files);
+    }
+    let dirs = changed_dirs(&op);
     let applied_failpoint = match &op {
-        FsOp::Create { .. } => Some(Failpoint::CreateApplied),
-        FsOp::CommitFile { .. } | FsOp::CommitChanges { .. } => Some(Failpoint::CommitApplied),
+        FsOp::LeaseInodes { .. } => Some(Failpoint::InodesLeased),
+        FsOp::Commit { .. } => Some(Failpoint::CommitApplied),
         FsOp::Restore { .. } => Some(Failpoint::RestoreApplied),
         _ => None,
     };
-    let command = Command::Mutate {
-        session: SessionId(request.session_id),
-        seq: request.seq,
-        acked: request.acked,
-        op,
-    };
-    let reply = service.controller.apply(command).await?;
+    let reply = leader.reservations().mutate(id, request.acked, op).await?;
     applied_failpoint.into_iter().for_each(failpoint::hit);
-    // If leadership was lost, the next leader finds the orphans in full chunk reports.
-    if let Ok(leader) = service.controller.try_leader() {
-        let orphans = leader.orphans();
-        orphans.notify_abandoned(abandoned_chunks);
-        if let Some(file) = committed_file {
-            orphans.notify_committed(file);
+
+    // A local read suffices, because this node has just applied the mutation.
+    let dirs = service.raft.read_local(|state| {
+        dirs.into_iter()
+            .filter_map(|dir| state.getattr(dir).ok())
+            .map(|attr| (&attr).into())
+            .collect()
+    });
+    let mut response = v1::MutateResponse {
+        dirs,
+        now_ns: service.raft.now_ns(),
+        ..Default::default()
+    };
+    match reply {
+        CommandReply::Mutated { attr, replaced } => {
+            response.attr = Some((&attr).into());
+            response.replaced = replaced.as_deref().map(Into::into);
         }
-        if let Some(file) = released_lease {
-            orphans.notify_lease_ended(file);
-        }
-    }
-    let now_ns = service.raft.now_ns();
-    Ok(match reply {
-        CommandReply::Mutated {
-            attr,
-            file_id,
-            existed,
-        } => {
-            // A local read suffices, because this node has just applied the mutation.
-            let read_parent_attr = |state: &MetaState| {
-                let dir = parent.or_else(|| state.parent_of(attr.as_ref()?.ino))?;
-                state.getattr(None, dir).ok()
-            };
-            let returns_dir = parent.is_some() || committed_file.is_some();
-            let dir = if returns_dir {
-                service.raft.read_local(read_parent_attr)
-            } else {
-                None
-            };
-            v1::MutateResponse {
-                attr: attr.as_ref().map(Into::into),
-                file_id: file_id
-                    .map(|id| id_bytes(id.as_bytes()))
-                    .unwrap_or_default(),
-                existed,
-                now_ns,
-                dir: dir.as_ref().map(Into::into),
-            }
+        CommandReply::InodesLeased { first } => response.first_ino = first.0,
+        CommandReply::Committed { files } => {
+            let committed = incomplete_chunks
+                .into_iter()
+                .filter(|(file, _)| files.get(*file).is_some_and(Result::is_ok))
+                .map(|(_, chunk)| chunk);
+            leader.orphans().notify_committed(committed.collect());
+            response.commits = files
+                .iter()
+                .map(|result| v1::CommitResult {
+                    result: Some(match result {
+                        Ok(attr) => commit_result::Result::Attr(attr.into()),
+                        Err(error) => commit_result::Result::Error(commit_error_to_wire(error)),
+                    }),
+                })
+                .collect();
         }
         CommandReply::Done
         | CommandReply::Cluster { .. }
         | CommandReply::Session { .. }
         | CommandReply::Node { .. }
+        | CommandReply::Compacted { .. }
         | CommandReply::Chunks { .. }
-        | CommandReply::TrashDropped { .. } => v1::MutateResponse {
-            now_ns,
-            ..Default::default()
-        },
-    })
+        | CommandReply::TrashDropped { .. } => {
+            let action = "apply the mutation";
+            return Err(LeaderError::UnexpectedReply { action }.into());
+        }
+    }
+    Ok(response)
+}
+
+fn check_commit_size(commit: &v1::Commit) -> Result<(), RpcError> {
+    let files = commit.files.len();
+    let chunks: usize = commit.files.iter().map(|file| file.chunks.len()).sum();
+    let edits: usize = commit.files.iter().map(|file| file.edits.len()).sum();
+    if files > COMMIT_FILES_MAX || chunks > COMMIT_CHUNKS_MAX || edits > COMMIT_EDITS_MAX {
+        return Err(invalid(format!(
+            "cannot commit {files} files with {chunks} chunks and {edits} edits: the limits are \
+             {COMMIT_FILES_MAX}, {COMMIT_CHUNKS_MAX} and {COMMIT_EDITS_MAX}; split the commit"
+        )));
+    }
+    let replicas_max = ClusterSettings::REPLICATION_MAX as usize;
+    for file in &commit.files {
+        if file
+            .chunks
+            .iter()
+            .any(|chunk| chunk.replicas.len() > replicas_max)
+        {
+            return Err(invalid(format!(
+                "cannot commit inode {}: a chunk lists more than {replicas_max} replicas",
+                file.ino
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the directories whose entries `op` changes, without duplicates.
+fn changed_dirs(op: &FsOp) -> Vec<InodeId> {
+    let mut dirs = match op {
+        FsOp::Mkdir { parent, .. }
+        | FsOp::Symlink { parent, .. }
+        | FsOp::Mknod { parent, .. }
+        | FsOp::Link { parent, .. }
+        | FsOp::Unlink { parent, .. }
+        | FsOp::Rmdir { parent, .. }
+        | FsOp::Restore { parent, .. } => vec![*parent],
+        FsOp::Rename {
+            parent, new_parent, ..
+        } => vec![*parent, *new_parent],
+        FsOp::Commit { files } => files
+            .iter()
+            .filter_map(|file| file.create.as_ref())
+            .filter(|new| matches!(new.link, NewLink::Shared | NewLink::Exclusive))
+            .map(|new| new.parent)
+            .collect(),
+        FsOp::LeaseInodes { .. }
+        | FsOp::SetAttr { .. }
+        | FsOp::SetXattr { .. }
+        | FsOp::RemoveXattr { .. } => Vec::new(),
+    };
+    dirs.sort_unstable();
+    dirs.dedup();
+    dirs
+}
+
+fn commit_error_to_wire(error: &ApplyError) -> v1::ErrorDetail {
+    let (code, message) = if is_refusal(error) {
+        let message = "cannot create the file: its name is reserved for another file";
+        (ErrorCode::AlreadyExists, message.to_owned())
+    } else {
+        (error.code(), error.to_string())
+    };
+    v1::ErrorDetail {
+        code: code as u32,
+        message,
+        leader: String::new(),
+    }
+}
+
+/// Returns the chunks whose last replicas were still being written when the client committed, each
+/// with the index of its file.
+fn find_incomplete_chunks(service: &MetaService, files: &[FileCommit]) -> Vec<(usize, ChunkId)> {
+    let replication = service.raft.read_local(MetaState::settings).replication as usize;
+    let mut incomplete = Vec::new();
+    for (index, file) in files.iter().enumerate() {
+        let chunks = file
+            .chunks
+            .iter()
+            .filter(|chunk| chunk.replicas.len() < replication);
+        incomplete.extend(chunks.map(|chunk| (index, chunk.id)));
+    }
+    incomplete
 }
 
 /// Rejects a commit if every replica of a new chunk is lost or on a dead node, while the writer
 /// can still be notified. The writer retries until its deadline in case a replica returns.
-pub(super) async fn check_replicas_live(
+async fn check_replicas_live(
     service: &MetaService,
-    session: SessionId,
-    seq: u64,
-    chunks: &[&CommittedChunk],
+    leader: &Leader,
+    id: MutationId,
+    files: &[FileCommit],
 ) -> Result<(), RpcError> {
+    let chunks: Vec<&ChunkRef> = files.iter().flat_map(|file| &file.chunks).collect();
     for (batch_index, batch) in chunks.chunks(INLINE_CHUNKS_MAX).enumerate() {
         if batch_index > 0 {
             tokio::task::yield_now().await;
         }
-        check_batch_live(service, session, seq, batch).await?;
-        // Fails only on a follower, which rejects the mutation anyway.
-        if let Ok(leader) = service.controller.try_leader() {
-            leader.pending_replicas().track(batch);
-        }
+        check_batch_live(service, leader, id, batch).await?;
+        leader.pending_replicas().track(batch);
     }
     Ok(())
 }
 
 async fn check_batch_live(
     service: &MetaService,
-    session: SessionId,
-    seq: u64,
-    chunks: &[&CommittedChunk],
+    leader: &Leader,
+    id: MutationId,
+    chunks: &[&ChunkRef],
 ) -> Result<(), RpcError> {
-    // Only the leader tracks lost replicas, and a follower rejects the mutation anyway.
-    let mut lost_replicas = service
-        .controller
-        .try_leader()
-        .map(|leader| {
-            leader
-                .lost_replicas()
-                .lost_among(chunks.iter().map(|chunk| chunk.chunk))
-        })
-        .unwrap_or_default();
+    let mut lost_replicas = leader
+        .lost_replicas()
+        .lost_among(chunks.iter().map(|chunk| chunk.id));
     // The local state may be outdated, so a hit is confirmed with a linearizable read.
-    if service.raft.read_local(|state| {
-        without_live_replica(state, chunks, &lost_replicas)
-            .next()
-            .is_none()
-    }) {
+    let are_all_live = service.raft.read_local(|state| {
+        chunks
+            .iter()
+            .all(|chunk| !is_lost(state, chunk, &lost_replicas))
+    });
+    if are_all_live {
         return Ok(());
     }
     let lost_chunks: BTreeSet<ChunkId> = service
@@ -178,19 +238,18 @@ async fn check_batch_live(
         .read_linearizable(|state| {
             // A retry of an applied mutation must get the cached result.
             let is_applied = state
-                .session(session)
-                .is_some_and(|session| session.has_outcome(seq));
-            if is_applied {
-                BTreeSet::new()
-            } else {
-                without_live_replica(state, chunks, &lost_replicas).collect()
-            }
+                .session(id.session)
+                .is_some_and(|session| session.has_outcome(id.seq));
+            chunks
+                .iter()
+                .filter(|chunk| !is_applied && is_lost(state, chunk, &lost_replicas))
+                .map(|chunk| chunk.id)
+                .collect()
         })
         .await?;
     // The other chunks have a live replica.
     lost_replicas.retain(|chunk, _| lost_chunks.contains(chunk));
     for chunk in lost_chunks {
-        let leader = service.controller.try_leader()?;
         if !leader.orphans().is_on_live_node(chunk) {
             // A node may not have reported yet that its replica is readable again.
             leader.verify_queue().recheck_lost(&lost_replicas);
@@ -204,61 +263,37 @@ async fn check_batch_live(
     Ok(())
 }
 
-/// Returns the new chunks of a commit whose known replicas are all on dead nodes or lost. The map
-/// argument lists, for each chunk, the nodes that have lost their replica.
-fn without_live_replica(
+/// Returns whether `chunk` is new and all its listed replicas are lost or on dead nodes.
+/// `lost_replicas` has, for each chunk, the nodes that have lost their replica.
+fn is_lost(
     state: &MetaState,
-    chunks: &[&CommittedChunk],
+    chunk: &ChunkRef,
     lost_replicas: &HashMap<ChunkId, Vec<NodeId>>,
-) -> impl Iterator<Item = ChunkId> {
-    let is_dead =
-        |node: &StorageNode| matches!(node.state(), NodeState::Dead | NodeState::Decommissioned);
-    let has_no_live_replica = move |chunk: &&&CommittedChunk| {
-        let record = state.chunk(chunk.chunk);
-        if record.is_some_and(ChunkRecord::is_acknowledged) {
-            return false;
-        }
-        let replica_nodes = record
-            .into_iter()
-            .flat_map(|record| record.replicas.iter())
-            .chain(&chunk.replicas);
-        let mut replica_nodes = replica_nodes
-            .filter_map(|node| state.node(*node))
-            .peekable();
-        let has_lost_replica = |node: &StorageNode| {
-            lost_replicas
-                .get(&chunk.chunk)
-                .is_some_and(|nodes| nodes.contains(&node.id))
-        };
-        replica_nodes.peek().is_some()
-            && replica_nodes.all(|node| is_dead(node) || has_lost_replica(node))
-    };
-    chunks
+) -> bool {
+    let lost_on = lost_replicas.get(&chunk.id).map_or(&[][..], Vec::as_slice);
+    let mut nodes = chunk
+        .replicas
         .iter()
-        .filter(has_no_live_replica)
-        .map(|chunk| chunk.chunk)
+        .filter_map(|node| state.node(*node))
+        .peekable();
+    nodes.peek().is_some()
+        && nodes.all(|node| {
+            matches!(node.state(), NodeState::Dead | NodeState::Decommissioned)
+                || lost_on.contains(&node.id)
+        })
+        && state.chunk(chunk.id).is_none()
 }
 
 /// Converts a wire operation. Names and paths are validated by the state machine.
 fn op_from_wire(wire: mutate_request::Op) -> Result<FsOp, RpcError> {
     use mutate_request::Op as Wire;
     Ok(match wire {
-        Wire::Create(v1::Create {
-            parent,
-            name,
-            mode,
-            uid,
-            gid,
-            exclusive,
-            nonce,
-        }) => FsOp::Create {
-            parent: InodeId(parent),
-            name: name.into(),
-            mode,
-            uid,
-            gid,
-            exclusive,
-            file_id: lease_id(&nonce)?,
+        Wire::LeaseInodes(v1::LeaseInodes { count }) => FsOp::LeaseInodes { count },
+        Wire::Commit(v1::Commit { files }) => FsOp::Commit {
+            files: files
+                .into_iter()
+                .map(FileCommit::try_from)
+                .collect::<Result<_, _>>()?,
         },
         Wire::Mkdir(v1::Mkdir {
             parent,
@@ -317,7 +352,7 @@ fn op_from_wire(wire: mutate_request::Op) -> Result<FsOp, RpcError> {
         },
         Wire::SetAttr(set) => FsOp::SetAttr {
             ino: InodeId(set.ino),
-            attrs: convert::set_attr(&set),
+            attrs: convert::set_attr(&set)?,
         },
         Wire::SetXattr(v1::SetXattr {
             ino,
@@ -336,47 +371,12 @@ fn op_from_wire(wire: mutate_request::Op) -> Result<FsOp, RpcError> {
             ino: InodeId(ino),
             name: name.into(),
         },
-        Wire::OpenWrite(v1::OpenWrite { ino, nonce }) => FsOp::OpenWrite {
-            ino: InodeId(ino),
-            file_id: lease_id(&nonce)?,
-        },
-        Wire::CommitFile(commit) => commit_file(commit)?,
-        Wire::CommitChanges(commit) => commit_changes(commit)?,
-        Wire::AbortFile(v1::AbortFile {
-            file_id,
-            keep_chunks: true,
-        }) => FsOp::AbandonFile {
-            file_id: convert::file_id(&file_id)?,
-        },
-        Wire::AbortFile(v1::AbortFile {
-            file_id,
-            keep_chunks: false,
-        }) => FsOp::AbortFile {
-            file_id: convert::file_id(&file_id)?,
-        },
-        Wire::Restore(v1::Restore {
-            file_id,
-            parent,
-            name,
-        }) => FsOp::Restore {
-            file_id: convert::file_id(&file_id)?,
+        Wire::Restore(v1::Restore { id, parent, name }) => FsOp::Restore {
+            id: InodeId(id),
             parent: InodeId(parent),
             name: name.into(),
         },
     })
-}
-
-/// Derives the file id of a write lease from the client's nonce.
-fn lease_id(nonce: &[u8]) -> Result<FileId, RpcError> {
-    match <[u8; FileId::LEN]>::try_from(nonce) {
-        Ok(nonce) => Ok(FileId::from_nonce(nonce)),
-
-        Err(_) => Err(invalid(format!(
-            "the nonce must have {} bytes, not {}",
-            FileId::LEN,
-            nonce.len()
-        ))),
-    }
 }
 
 fn mknod(node: v1::Mknod) -> Result<FsOp, RpcError> {
@@ -392,7 +392,6 @@ fn mknod(node: v1::Mknod) -> Result<FsOp, RpcError> {
     let kind = convert::kind(kind)?;
     let parent = InodeId(parent);
     let name = name.into();
-    let file_id = FileId::random();
     Ok(FsOp::Mknod {
         parent,
         name,
@@ -401,93 +400,5 @@ fn mknod(node: v1::Mknod) -> Result<FsOp, RpcError> {
         uid,
         gid,
         rdev,
-        file_id,
     })
-}
-
-fn commit_file(commit: v1::CommitFile) -> Result<FsOp, RpcError> {
-    let v1::CommitFile {
-        file_id,
-        size,
-        chunks,
-        attrs,
-        release_lease,
-    } = commit;
-    let file_id = convert::file_id(&file_id)?;
-    let chunks = chunks
-        .into_iter()
-        .map(committed_chunk)
-        .collect::<Result<_, _>>()?;
-    let attrs = attrs.as_ref().map(convert::set_attr).unwrap_or_default();
-    Ok(FsOp::CommitFile {
-        file_id,
-        size,
-        chunks,
-        attrs,
-        release_lease,
-    })
-}
-
-fn commit_changes(commit: v1::CommitChanges) -> Result<FsOp, RpcError> {
-    let v1::CommitChanges {
-        file_id,
-        base,
-        size,
-        chunks,
-        attrs,
-        release_lease,
-    } = commit;
-    let (file_id, base) = (convert::file_id(&file_id)?, convert::file_id(&base)?);
-    let changed = |v1::ChangedChunk { index, chunk }| {
-        Ok((
-            index,
-            committed_chunk(chunk.ok_or_else(|| invalid("a changed slot has no chunk"))?)?,
-        ))
-    };
-    let chunks = chunks
-        .into_iter()
-        .map(changed)
-        .collect::<Result<_, RpcError>>()?;
-    let attrs = attrs.as_ref().map(convert::set_attr).unwrap_or_default();
-    Ok(FsOp::CommitChanges {
-        file_id,
-        base,
-        size,
-        chunks,
-        attrs,
-        release_lease,
-    })
-}
-
-fn committed_chunk(wire: v1::CommittedChunk) -> Result<CommittedChunk, RpcError> {
-    let v1::CommittedChunk {
-        chunk_id,
-        length,
-        sha256,
-        replicas,
-        hole_run,
-    } = wire;
-    let chunk = convert::chunk_id(&chunk_id)?;
-    let sha256 = parse_sha256(chunk, &sha256)?;
-    if replicas.len() > REPLICAS_MAX {
-        return Err(invalid(format!(
-            "chunk {chunk} lists more than {REPLICAS_MAX} replicas"
-        )));
-    }
-    Ok(CommittedChunk {
-        chunk,
-        length,
-        sha256,
-        replicas: convert::replicas(&replicas),
-        hole_run,
-    })
-}
-
-/// Parses a chunk's SHA-256, which may be omitted for a hole.
-fn parse_sha256(chunk: ChunkId, sha256: &Bytes) -> Result<[u8; 32], RpcError> {
-    if chunk.is_zero() && sha256.is_empty() {
-        Ok([0; 32])
-    } else {
-        convert::sha256(sha256)
-    }
 }

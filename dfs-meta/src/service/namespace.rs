@@ -4,7 +4,7 @@ use dfs_common::{ErrorCode, InodeId};
 use dfs_fsm::{READDIR_MAX, ReplicaClass, StorageNode};
 use dfs_proto::{convert, status::RpcError, v1};
 
-use super::{MetaService, session};
+use super::MetaService;
 
 pub(super) async fn handle_lookup(
     service: &MetaService,
@@ -14,7 +14,7 @@ pub(super) async fn handle_lookup(
     let name = request.name;
     let found = service
         .raft
-        .read_linearizable(|state| state.lookup(session(request.session_id), parent, &name))
+        .read_linearizable(|state| state.lookup(parent, &name))
         .await?;
     let attr = found.map_err(|code| {
         RpcError::new(
@@ -34,7 +34,7 @@ pub(super) async fn handle_get_attr(
     let ino = InodeId(request.ino);
     let found = service
         .raft
-        .read_linearizable(|state| state.getattr(session(request.session_id), ino))
+        .read_linearizable(|state| state.getattr(ino))
         .await?;
     let attr = found.map_err(|code| inode_error(code, ino))?;
     Ok(v1::AttrResponse {
@@ -51,10 +51,9 @@ pub(super) async fn handle_read_dir(
         0 => READDIR_MAX,
         limit => limit.min(READDIR_MAX),
     };
-    let session_id = session(request.session_id);
     let page = service
         .raft
-        .read_linearizable(|state| state.readdir(session_id, ino, &request.after, limit))
+        .read_linearizable(|state| state.readdir(ino, &request.after, limit))
         .await?;
     let page = page.map_err(|code| inode_error(code, ino))?;
     let entries = page

@@ -1,10 +1,7 @@
-//! RPCs from storage nodes: registration, heartbeats, replica acks and repair results.
+//! RPCs from storage nodes: registration, heartbeats and repair results.
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, ErrorCode, NodeId, Uuid, disk_report::DiskReport, layout::CHUNK_SIZE_MAX,
-};
-use dfs_fsm::ReplicaAck;
+use dfs_common::{ChunkId, ErrorCode, NodeId, Uuid, disk_report::DiskReport};
 use dfs_proto::{
     WIRE_VERSION,
     convert::{self, disk::sanitize, id_bytes},
@@ -25,8 +22,6 @@ use crate::leader::{
 
 /// Maximum length of a name, rack or address in bytes.
 const TEXT_MAX: usize = 255;
-/// Maximum number of replicas in one ack.
-const REPLICAS_MAX: usize = 16;
 /// The message of a failed repair is truncated to this many characters.
 const MESSAGE_MAX: usize = 512;
 /// Maximum number of volumes per node.
@@ -99,20 +94,6 @@ pub(super) async fn handle_heartbeat(
     let leader = service.controller.leader().await?;
     let commands = heartbeat::handle(&leader, request).await?;
     Ok(commands_to_wire(service, commands))
-}
-
-pub(super) async fn handle_commit_chunk(
-    service: &MetaService,
-    request: v1::CommitChunkRequest,
-) -> Result<v1::CommitChunkResponse, RpcError> {
-    let acks = request
-        .acks
-        .into_iter()
-        .map(replica_ack)
-        .collect::<Result<_, _>>()?;
-    let leader = service.controller.leader().await?;
-    reports::record_replica_acks(&leader, acks).await?;
-    Ok(v1::CommitChunkResponse {})
 }
 
 pub(super) async fn handle_report_repair_result(
@@ -308,18 +289,4 @@ fn repair_result_from_wire(wire: v1::RepairOutcome) -> Result<RepairResult, RpcE
 
 fn chunk_ids(wire: &[Bytes]) -> Result<Vec<ChunkId>, RpcError> {
     wire.iter().map(|bytes| convert::chunk_id(bytes)).collect()
-}
-
-fn replica_ack(wire: v1::ReplicaAck) -> Result<ReplicaAck, RpcError> {
-    let chunk = convert::chunk_id(&wire.chunk_id)?;
-    if wire.length == 0 || wire.length > CHUNK_SIZE_MAX || wire.replicas.len() > REPLICAS_MAX {
-        return Err(invalid(format!("malformed replica ack for chunk {chunk}")));
-    }
-    Ok(ReplicaAck {
-        chunk,
-        length: wire.length,
-        sha256: convert::sha256(&wire.sha256)?,
-        replicas: convert::replicas(&wire.replicas),
-        file: convert::file_id(&wire.file_id)?,
-    })
 }

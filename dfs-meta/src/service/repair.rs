@@ -79,7 +79,7 @@ pub(super) async fn handle_repair_queue(
         false => (admin::chunk_status(&leader, &requested_chunks).await?, true),
     };
     let listed_chunks: BTreeSet<ChunkId> = chunks.iter().map(|queued| queued.chunk).collect();
-    // Finding the paths scans all versions, so it runs on the blocking pool.
+    // Finding the paths scans all files, so it runs on the blocking pool.
     let find_paths = move |state: &MetaState| {
         let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
         let paths = state.paths_of_chunks(&listed_chunks, || budget.try_step());

@@ -1,6 +1,6 @@
 //! Sessions: open, renew, close.
 
-use dfs_common::{ClusterId, ErrorCode, FileId, SessionId, Uuid};
+use dfs_common::{ClusterId, ErrorCode, SessionId, Uuid};
 use dfs_fsm::{ClusterSettings, Command, CommandReply};
 use dfs_proto::{
     convert::{self, id_bytes},
@@ -26,7 +26,7 @@ pub(super) async fn handle_open_session(
             "the client description exceeds {DESCRIPTION_MAX} bytes"
         )));
     }
-    let pins = file_ids(&request.pins)?;
+    let pins = convert::pins(request.pins.as_ref())?;
     let cluster_id = cluster_id(service).await?;
     let requested_ns = service.raft.now_ns();
     let reply = service
@@ -74,8 +74,8 @@ pub(super) async fn handle_renew_session(
 ) -> Result<v1::RenewSessionResponse, RpcError> {
     let renewal = PinReport {
         full: request.full,
-        pins: file_ids(&request.pins)?,
-        unpins: file_ids(&request.unpins)?,
+        pins: convert::pins(request.pins.as_ref())?,
+        unpins: convert::pins(request.unpins.as_ref())?,
         age: std::time::Duration::from_millis(request.age_ms.into()),
     };
     let session = SessionId(request.session_id);
@@ -85,7 +85,11 @@ pub(super) async fn handle_renew_session(
         .map(|wire| convert::lock(session, wire))
         .collect::<Result<_, _>>()?;
     let leader = service.controller.leader().await?;
-    let need_full = leader.sessions().renew(session, renewal, locks).await?;
+    let reservations: Vec<_> = request.reservations.into_iter().map(Into::into).collect();
+    let need_full = leader
+        .sessions()
+        .renew(session, renewal, locks, &reservations)
+        .await?;
     Ok(v1::RenewSessionResponse {
         leader_term: service.controller.term(),
         need_full,
@@ -100,15 +104,11 @@ pub(super) async fn handle_close_session(
     request: v1::CloseSessionRequest,
 ) -> Result<v1::CloseSessionResponse, RpcError> {
     let session = SessionId(request.session_id);
-    let staged_chunks = service
-        .raft
-        .read_local(|state| state.staged_by_session(session));
     service
         .controller
         .apply(Command::CloseSession { session })
         .await?;
     let leader = service.controller.try_leader()?;
-    leader.orphans().notify_abandoned(staged_chunks);
     leader.sessions().closed(session);
     Ok(v1::CloseSessionResponse {})
 }
@@ -137,8 +137,4 @@ fn settings_to_wire(settings: ClusterSettings) -> v1::ClusterSettings {
         replication: settings.replication,
         write_quorum: settings.write_quorum,
     }
-}
-
-fn file_ids(wire: &[bytes::Bytes]) -> Result<Vec<FileId>, RpcError> {
-    wire.iter().map(|bytes| convert::file_id(bytes)).collect()
 }

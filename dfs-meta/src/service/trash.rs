@@ -2,13 +2,9 @@
 //!
 //! Each read of the state is bounded by the entries visited, not by the entries found.
 
-use dfs_common::{FileId, InodeId, name::PATH_MAX};
+use dfs_common::{Attr, InodeId, name::PATH_MAX};
 use dfs_fsm::{Command, CommandReply, EventKind, MetaState, TrashCursor, TrashEntry, TrashReason};
-use dfs_proto::{
-    convert::{self, id_bytes},
-    status::RpcError,
-    v1,
-};
+use dfs_proto::{status::RpcError, v1};
 
 use super::{MetaService, invalid, session::millis};
 
@@ -35,12 +31,12 @@ pub(super) async fn handle_list_trash(
         .raft
         .read_linearizable(|state| {
             let page = filter.page(state, after, limit);
-            let entries = page.file_ids.iter().filter_map(|id| {
-                let (entry, size) = state.trashed(*id)?;
+            let entries = page.ids.iter().filter_map(|id| {
+                let (entry, attr) = state.trashed(*id)?;
                 let effective_retention_ns = state
                     .trash_retention_ns()
                     .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
-                Some(entry_to_wire(*id, entry, size, effective_retention_ns))
+                Some(entry_to_wire(entry, &attr, effective_retention_ns))
             });
             v1::ListTrashResponse {
                 entries: entries.collect(),
@@ -61,40 +57,31 @@ pub(super) async fn handle_empty_trash(
         .read_linearizable(|state| {
             let page = filter.page(state, after, PAGE_MAX);
             let bytes = page
-                .file_ids
+                .ids
                 .iter()
                 .filter_map(|id| state.trashed(*id))
-                .map(|(_, size)| size)
-                .sum();
+                .map(|(_, attr)| attr.allocated_bytes)
+                .fold(0, u64::saturating_add);
             (page, bytes)
         })
         .await?;
     let next = page.next.map(cursor_to_wire);
-    let versions = page.file_ids.len() as u64;
-    if request.dry_run || page.file_ids.is_empty() {
-        return Ok(v1::EmptyTrashResponse {
-            versions,
-            bytes,
-            next,
-        });
+    let files = page.ids.len() as u64;
+    if request.dry_run || page.ids.is_empty() {
+        return Ok(v1::EmptyTrashResponse { files, bytes, next });
     }
     // The reply omits entries that have left the trash since the read.
     match service
         .controller
-        .apply(Command::DropTrash {
-            file_ids: page.file_ids,
-        })
+        .apply(Command::DropTrash { ids: page.ids })
         .await?
     {
-        CommandReply::TrashDropped { versions, bytes } => {
-            service
-                .controller
-                .record_event(EventKind::TrashEmptied { versions, bytes });
-            Ok(v1::EmptyTrashResponse {
-                versions,
+        CommandReply::TrashDropped { files, bytes } => {
+            service.controller.record_event(EventKind::TrashEmptied {
+                versions: files,
                 bytes,
-                next,
-            })
+            });
+            Ok(v1::EmptyTrashResponse { files, bytes, next })
         }
         other => Err(RpcError::new(
             dfs_common::ErrorCode::Internal,
@@ -133,7 +120,7 @@ pub(super) async fn handle_trash_retention(
         .raft
         .read_linearizable(|state| v1::TrashRetentionResponse {
             retention_ms: retention_ms(state),
-            versions: state.counters().trash_versions,
+            files: state.counters().trash_files,
         })
         .await
 }
@@ -150,13 +137,13 @@ struct TrashFilter {
     subtree: bool,
     since_ns: i64,
     until_ns: i64,
-    id: Option<FileId>,
+    id: Option<InodeId>,
     ino: Option<InodeId>,
 }
 
 #[derive(Debug, Default, PartialEq)]
 struct TrashPage {
-    file_ids: Vec<FileId>,
+    ids: Vec<InodeId>,
     next: Option<TrashCursor>,
 }
 
@@ -167,17 +154,13 @@ impl TrashFilter {
             subtree,
             since_ns,
             until_ns,
-            file_id,
+            id,
             ino,
         } = wire.unwrap_or_default();
         if path.len() > CURSOR_PATH_MAX {
             return Err(invalid("the path is too long"));
         }
-        let id = if file_id.is_empty() {
-            None
-        } else {
-            Some(convert::file_id(&file_id)?)
-        };
+        let id = (id != 0).then_some(InodeId(id));
         let path = if path.starts_with(b"/") {
             path.to_vec()
         } else {
@@ -215,7 +198,7 @@ impl TrashFilter {
     fn page(&self, state: &MetaState, after: Option<TrashCursor>, limit: usize) -> TrashPage {
         if let Some(id) = self.id {
             return TrashPage {
-                file_ids: state.trashed(id).map(|_| id).into_iter().collect(),
+                ids: state.trashed(id).map(|_| id).into_iter().collect(),
                 next: None,
             };
         }
@@ -227,9 +210,9 @@ impl TrashFilter {
             .take_while(|position| position.path.starts_with(&self.path));
         for (visited, position) in entries.enumerate() {
             if self.matches(state, position) {
-                page.file_ids.push(position.id);
+                page.ids.push(position.id);
             }
-            if page.file_ids.len() == limit || visited + 1 == ENTRIES_PER_READ {
+            if page.ids.len() == limit || visited + 1 == ENTRIES_PER_READ {
                 page.next = Some(position.clone());
                 break;
             }
@@ -239,12 +222,7 @@ impl TrashFilter {
 }
 
 fn cursor(wire: Option<v1::TrashCursor>) -> Result<Option<TrashCursor>, RpcError> {
-    let Some(v1::TrashCursor {
-        path,
-        at_ns,
-        file_id,
-    }) = wire
-    else {
+    let Some(v1::TrashCursor { path, at_ns, id }) = wire else {
         return Ok(None);
     };
     if path.len() > CURSOR_PATH_MAX {
@@ -253,7 +231,7 @@ fn cursor(wire: Option<v1::TrashCursor>) -> Result<Option<TrashCursor>, RpcError
     Ok(Some(TrashCursor {
         path: path[..].into(),
         at_ns,
-        id: convert::file_id(&file_id)?,
+        id: InodeId(id),
     }))
 }
 
@@ -261,33 +239,28 @@ fn cursor_to_wire(cursor: TrashCursor) -> v1::TrashCursor {
     v1::TrashCursor {
         path: cursor.path.to_vec().into(),
         at_ns: cursor.at_ns,
-        file_id: id_bytes(cursor.id.as_bytes()),
+        id: cursor.id.0,
     }
 }
 
-fn entry_to_wire(
-    id: FileId,
-    entry: &TrashEntry,
-    size: u64,
-    effective_retention_ns: i64,
-) -> v1::TrashEntry {
+fn entry_to_wire(entry: &TrashEntry, attr: &Attr, effective_retention_ns: i64) -> v1::TrashEntry {
     let reason = match entry.reason {
         TrashReason::Removed => v1::TrashReason::Removed,
         TrashReason::Replaced => v1::TrashReason::Replaced,
     };
     v1::TrashEntry {
-        file_id: id_bytes(id.as_bytes()),
+        id: attr.ino.0,
         path: entry.path.to_vec().into(),
         ino: entry.ino.0,
         parent: entry.parent.0,
         reason: reason.into(),
         at_ns: entry.at_ns,
         expires_ns: entry.at_ns.saturating_add(effective_retention_ns),
-        size,
-        mode: entry.mode,
-        uid: entry.uid,
-        gid: entry.gid,
-        mtime_ns: entry.mtime_ns,
+        size: attr.size,
+        mode: attr.mode,
+        uid: attr.uid,
+        gid: attr.gid,
+        mtime: Some(attr.mtime.into()),
     }
 }
 
@@ -298,9 +271,7 @@ mod tests {
 
     use super::*;
 
-    const FIRST: FileId = FileId([1; 16]);
-
-    /// Returns a state whose trash has one version each of `/f` (hard-linked as `/g`) and `/other`.
+    /// Returns a state whose trash has one entry each of `/f` (hard-linked as `/g`) and `/other`.
     fn state() -> (MetaState, InodeId) {
         let mut state = MetaState::default();
         let session = SessionId(1);
@@ -314,7 +285,7 @@ mod tests {
                 op,
             }
         };
-        let file = |name: &str, file_id| FsOp::Mknod {
+        let file = |name: &str| FsOp::Mknod {
             parent: InodeId::ROOT,
             name: name.into(),
             kind: FileKind::File,
@@ -322,7 +293,6 @@ mod tests {
             uid: 0,
             gid: 0,
             rdev: 0,
-            file_id,
         };
         let unlink = |name: &str| FsOp::Unlink {
             parent: InodeId::ROOT,
@@ -339,20 +309,19 @@ mod tests {
                 client_id: Uuid([1; 16]),
                 description: String::new(),
             },
-            mutate(file("f", FIRST)),
+            mutate(file("f")),
             mutate(FsOp::Link {
                 ino,
                 parent: InodeId::ROOT,
                 name: "g".into(),
             }),
-            mutate(file("other", FileId([2; 16]))),
+            mutate(file("other")),
             mutate(unlink("other")),
             mutate(unlink("g")),
             mutate(unlink("f")),
         ];
         let outcomes = state.apply(&CommandBatch {
             now_ns: 1,
-            entropy: 0,
             commands,
         });
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
@@ -360,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_found_by_their_inode() {
+    fn entries_are_found_by_their_inode() {
         let (state, ino) = state();
         let found = |ino: u64| {
             let filter = TrashFilter::new(Some(v1::TrashFilter {
@@ -368,9 +337,9 @@ mod tests {
                 ..Default::default()
             }))
             .expect("valid");
-            filter.page(&state, None, 10).file_ids
+            filter.page(&state, None, 10).ids
         };
-        assert_eq!(found(ino.0), [FIRST]);
+        assert_eq!(found(ino.0), [ino]);
         assert_eq!(found(0).len(), 2);
         assert!(found(77).is_empty());
     }

@@ -33,12 +33,15 @@ pub(super) async fn handle_watch(
     service: &MetaService,
     request: v1::WatchRequest,
 ) -> Result<v1::WatchResponse, RpcError> {
+    let started = Instant::now();
     let session = SessionId(request.session_id);
-    let position = FeedPosition {
-        epoch: request.epoch,
+    // The epoch on the wire changes with every leadership term, even on the same node. The reset
+    // tells a client to report its name reservations to the new leader.
+    let incarnation = service.controller.leader().await?.incarnation();
+    let mut position = FeedPosition {
+        epoch: request.epoch ^ incarnation,
         number: request.seq,
     };
-    let started = Instant::now();
     let deadline = started + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
     let mut newest = service.raft.newest_change();
     loop {
@@ -49,8 +52,10 @@ pub(super) async fn handle_watch(
             .read_linearizable(|_| service.raft.changes_since(position, session, CHANGES_MAX))
             .await?;
         if batch.is_reset || !batch.changes.is_empty() || Instant::now() >= deadline {
-            return Ok(to_wire(batch, as_of));
+            return Ok(to_wire(batch, incarnation, as_of));
         }
+        // Skips the session's own changes.
+        position = batch.position;
         tokio::select! {
             // Never past the deadline, or the client's cache lease would expire.
             _ = newest.changed() => {
@@ -62,7 +67,7 @@ pub(super) async fn handle_watch(
     }
 }
 
-fn to_wire(batch: ChangeBatch, as_of: Duration) -> v1::WatchResponse {
+fn to_wire(batch: ChangeBatch, incarnation: u64, as_of: Duration) -> v1::WatchResponse {
     let ChangeBatch {
         position,
         is_reset,
@@ -70,7 +75,7 @@ fn to_wire(batch: ChangeBatch, as_of: Duration) -> v1::WatchResponse {
         is_complete,
     } = batch;
     let mut response = v1::WatchResponse {
-        epoch: position.epoch,
+        epoch: position.epoch ^ incarnation,
         seq: position.number,
         reset: is_reset,
         complete: is_complete,

@@ -55,7 +55,7 @@ pub struct PageRequest {
 pub struct ReportedReplica {
     /// The chunk.
     pub chunk: ChunkId,
-    /// The version id in the replica's footer.
+    /// The upload that stored the replica.
     pub file: FileId,
     /// Its length in bytes.
     pub length: u32,

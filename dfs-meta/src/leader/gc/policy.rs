@@ -1,32 +1,32 @@
-//! Decides which trash entries have expired and which unreferenced versions may be released. Pure.
+//! Decides which trash entries have expired and which unlinked files may be released. Pure.
 //!
-//! Releasing a version too early destroys data that a client is reading. A version must therefore
+//! Releasing a file too early destroys data that a client is reading. A file must therefore
 //! be old enough and unpinned, and the leader must know the pins of all sessions.
 
 use std::time::Duration;
 
-use dfs_common::{FileId, node::NodeState};
+use dfs_common::{InodeId, node::NodeState};
 
 use crate::leader::placement::policy::Candidate;
 
-/// Conditions under which the leader may release an unreferenced version.
+/// Conditions under which the leader may release an unlinked file.
 #[derive(Clone, Copy, Debug)]
 pub struct GcPolicy {
-    /// Minimum time since the version became unreferenced.
+    /// Minimum time since the file became garbage.
     pub grace: Duration,
     /// Time since this leader's term began or the cluster clock last jumped.
     pub steady_uptime: Duration,
-    /// Minimum value of `led_for`: two renewal intervals, so that all clients have sent their pins.
+    /// Minimum value of `steady_uptime`: two renewal intervals, so that all clients have sent their pins.
     pub warm_up: Duration,
     /// Whether every live session has sent its full set of pins to this leader.
     pub all_pins_known: bool,
-    /// Age of the oldest pin report among live sessions. A version that became unreferenced after
+    /// Age of the oldest pin report among live sessions. A file that became garbage after
     /// that report may be open without a known pin.
     pub pin_report_age: Duration,
 }
 
 impl GcPolicy {
-    /// Returns the minimum age of a releasable version in nanoseconds: the grace period, extended
+    /// Returns the minimum age of a releasable file in nanoseconds: the grace period, extended
     /// while any session is late with its pin report.
     #[must_use]
     pub fn min_age_ns(self) -> i64 {
@@ -39,21 +39,21 @@ impl GcPolicy {
 /// sent meanwhile lacks the pin.
 const OPEN_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Unreferenced versions past their grace period that clients still have open.
+/// Unlinked files past their grace period that clients still have open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PinnedGarbage {
-    /// Number of versions.
-    pub versions: u64,
+    /// Number of files.
+    pub files: u64,
     /// Total size in bytes.
     pub bytes: u64,
-    /// The oldest version, and when it became unreferenced (nanoseconds since the Unix epoch).
-    pub oldest: Option<(i64, FileId)>,
+    /// The oldest file, and when it became garbage (nanoseconds since the Unix epoch).
+    pub oldest: Option<(i64, InodeId)>,
 }
 
 impl PinnedGarbage {
-    /// Adds a version. Versions must be added oldest first.
-    pub fn add(&mut self, since_ns: i64, file: FileId, bytes: u64) {
-        self.versions += 1;
+    /// Adds a file. Files must be added oldest first.
+    pub fn add(&mut self, since_ns: i64, file: InodeId, bytes: u64) {
+        self.files += 1;
         self.bytes = self.bytes.saturating_add(bytes);
         self.oldest.get_or_insert((since_ns, file));
     }
@@ -107,15 +107,15 @@ impl ClusterTime {
     }
 }
 
-/// Returns up to `limit` versions that may be released now. `garbage` yields each version with the
-/// cluster time in nanoseconds at which it became unreferenced, oldest first.
+/// Returns up to `limit` files that may be released now. `garbage` yields each file with the
+/// cluster time in nanoseconds at which it became garbage, oldest first.
 pub fn releasable(
-    garbage: impl Iterator<Item = (i64, FileId)>,
+    garbage: impl Iterator<Item = (i64, InodeId)>,
     policy: GcPolicy,
     time: impl Into<ClusterTime>,
-    mut is_pinned: impl FnMut(i64, FileId) -> bool,
+    mut is_pinned: impl FnMut(i64, InodeId) -> bool,
     limit: usize,
-) -> Vec<FileId> {
+) -> Vec<InodeId> {
     if policy.steady_uptime < policy.warm_up.max(policy.pin_report_age + OPEN_DELAY_MAX)
         || !policy.all_pins_known
     {
@@ -132,11 +132,11 @@ pub fn releasable(
 /// Returns up to `limit` trash entries older than `retention_ns`. `trash` yields each entry with
 /// its removal time in nanoseconds, oldest first.
 pub fn expired(
-    trash: impl Iterator<Item = (i64, FileId)>,
+    trash: impl Iterator<Item = (i64, InodeId)>,
     retention_ns: i64,
     time: impl Into<ClusterTime>,
     limit: usize,
-) -> Vec<FileId> {
+) -> Vec<InodeId> {
     time.into()
         .filter_by_min_age(trash, retention_ns)
         .map(|(_, file)| file)
@@ -214,8 +214,8 @@ mod tests {
         }
     }
 
-    fn file(n: u8) -> FileId {
-        FileId([n; 16])
+    fn file(n: u8) -> InodeId {
+        InodeId(n.into())
     }
 
     #[test]
@@ -335,18 +335,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn only_old_unpinned_versions_are_released(
+        fn only_old_unpinned_files_are_released(
             ages in proptest::collection::vec(0..200i64, 0..40),
             pinned in proptest::collection::hash_set(0..40u8, 0..20),
             limit in 0..50usize,
         ) {
             let now = 1_000_000 * SECOND_NS;
-            let mut garbage: Vec<(i64, FileId)> =
+            let mut garbage: Vec<(i64, InodeId)> =
                 (0u8..).zip(&ages).map(|(n, age)| (now - age * SECOND_NS, file(n))).collect();
             garbage.sort();
-            let is_pinned = |f: FileId| pinned.contains(&f.0[0]);
+            let is_pinned = |f: InodeId| pinned.contains(&(f.0 as u8));
             let released = releasable(garbage.iter().copied(), policy(), now, |_, f| is_pinned(f), limit);
-            let expected: Vec<FileId> = garbage
+            let expected: Vec<InodeId> = garbage
                 .iter()
                 .filter(|(since, f)| now - since >= 60 * SECOND_NS && !is_pinned(*f))
                 .map(|(_, f)| *f)

@@ -1,7 +1,7 @@
 //! The table of orphan chunks, with the time of each one's next lookup. Pure.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     num::NonZeroUsize,
     time::{Duration, Instant},
 };
@@ -9,19 +9,16 @@ use std::{
 use dfs_common::{ChunkId, FileId, NodeId};
 use lru::LruCache;
 
-/// Maximum number of ended write leases that are tracked. Chunks of an evicted lease wait for the
-/// full grace period, like those of a crashed writer.
-const ENDED_LEASES_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
+/// Number of abandoned uploads, and of committed chunks, that are remembered. Replicas that are
+/// reported after their entry was evicted wait for the grace period, like those of a crashed writer.
+const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
 
-/// Maximum number of (file, node) pairs with their own overflow counter. Further files share one
-/// counter per node.
+/// Maximum number of (upload, node) pairs with their own overflow counter. Further uploads share
+/// one counter per node.
 const OVERFLOW_KEYS_MAX: usize = 1 << 14;
 
-/// Key of the shared overflow counter. No file has this id.
-const OTHER_FILES: FileId = FileId([0; FileId::LEN]);
-
-/// Upper bound on the time between storing a chunk and reporting it.
-const REPORT_DELAY_MAX: Duration = Duration::from_secs(10);
+/// Key of the shared overflow counter. No upload has this id.
+const OTHER_UPLOADS: FileId = FileId([0; FileId::LEN]);
 
 /// Delay before the first lookup of an orphan; doubled each time up to [`RECHECK_DELAY_MAX`]. Most
 /// chunks are orphans only briefly, because their node reports them before the writer commits.
@@ -32,29 +29,42 @@ const RECHECK_DELAY_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 struct Orphan {
-    file: FileId,
+    upload: FileId,
     first_seen: Instant,
-    /// When its write lease was last seen open. The grace period starts here.
+    /// When its upload was last seen pinned. The grace period starts here.
     grace_start: Instant,
     next_lookup: Instant,
     delay: Duration,
 }
 
-/// Orphan chunks: replicas that storage nodes have reported and that no version references.
-#[derive(Debug)]
-pub struct OrphanTable {
-    /// Maximum number of tracked replicas.
-    capacity: usize,
-    chunks: HashMap<(NodeId, ChunkId), Orphan>,
-    due: BTreeSet<(Instant, NodeId, ChunkId)>,
-    /// Number of replicas per file and node that overflowed the table since the node's last full
-    /// chunk report began. The next report finds them again.
-    overflow: BTreeMap<(FileId, NodeId), u64>,
-    /// Write leases that their writers ended recently.
-    ended: LruCache<FileId, ()>,
-    /// Time of the last commit of each open write lease. Chunks that were already orphans before it
-    /// have been overwritten.
-    committed: LruCache<FileId, Instant>,
+/// Replicas of one upload on one node that did not fit into the table.
+#[derive(Clone, Copy, Debug)]
+struct OverflowCount {
+    replicas: u64,
+    last_seen: Instant,
+}
+
+/// What the leader knows about the session that has abandoned an upload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UploadOwnership {
+    /// The session had pinned the upload.
+    Verified,
+    /// The session had not reported a pin, so the upload may belong to another session.
+    Unverified,
+}
+
+/// What may still happen to an orphan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OrphanStatus {
+    /// Its grace period is running.
+    Recent,
+    /// Its grace period has expired.
+    Expired,
+    /// A session has abandoned its upload.
+    Abandoned(UploadOwnership),
+    /// Its chunk has been committed. A chunk is committed only once, so if no file references the
+    /// chunk now, none ever will.
+    Committed,
 }
 
 /// An orphan that is due for another lookup.
@@ -64,11 +74,38 @@ pub struct DueOrphan {
     pub node: NodeId,
     /// The chunk.
     pub chunk: ChunkId,
-    /// The version id in the replica's footer.
-    pub file: FileId,
-    /// Whether the grace period has expired, or the writer has ended its lease and can no longer
-    /// commit the chunk.
-    pub overdue: bool,
+    /// The upload that stored it.
+    pub upload: FileId,
+    /// When it was first reported to this leader.
+    pub first_seen: Instant,
+    /// What may still happen to it.
+    pub status: OrphanStatus,
+}
+
+/// The orphans on one node that a commit may still reference.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UncommittedReplicas {
+    /// Those in the table.
+    pub chunks: Vec<ChunkId>,
+    /// Number of those that overflowed the table.
+    pub untracked: u64,
+}
+
+/// Orphan chunks: replicas that storage nodes have reported and that no file references.
+#[derive(Debug)]
+pub struct OrphanTable {
+    /// Maximum number of tracked replicas.
+    capacity: usize,
+    replicas: BTreeMap<(ChunkId, NodeId), Orphan>,
+    due: BTreeSet<(Instant, ChunkId, NodeId)>,
+    /// Replicas that overflowed the table since their node's last full chunk report began. The next
+    /// report finds them again.
+    overflow: BTreeMap<(FileId, NodeId), OverflowCount>,
+    abandoned: LruCache<FileId, UploadOwnership>,
+    /// Whether uploads were abandoned since the last [`Self::take_due`].
+    has_newly_abandoned: bool,
+    /// Recently committed chunks that may have replicas besides those that the commit listed.
+    committed: LruCache<ChunkId, ()>,
 }
 
 impl OrphanTable {
@@ -77,124 +114,138 @@ impl OrphanTable {
     pub fn new(capacity: usize) -> Self {
         Self {
             capacity,
-            chunks: HashMap::new(),
+            replicas: BTreeMap::new(),
             due: BTreeSet::new(),
             overflow: BTreeMap::new(),
-            ended: LruCache::new(ENDED_LEASES_MAX),
-            committed: LruCache::new(ENDED_LEASES_MAX),
+            abandoned: LruCache::new(HISTORY_MAX),
+            has_newly_abandoned: false,
+            committed: LruCache::new(HISTORY_MAX),
         }
     }
 
-    /// Adds a replica that `node` reported and that no version references.
-    pub fn insert(&mut self, node: NodeId, chunk: ChunkId, file: FileId, now: Instant) {
-        if self.chunks.contains_key(&(node, chunk)) {
+    /// Adds a replica that `node` reported and that no file references.
+    pub fn insert(&mut self, node: NodeId, chunk: ChunkId, upload: FileId, now: Instant) {
+        if self.contains(node, chunk) {
             return;
         }
-        if self.chunks.len() >= self.capacity {
+        if self.replicas.len() >= self.capacity {
             let has_own_counter = self.overflow.len() < OVERFLOW_KEYS_MAX
-                || self.overflow.contains_key(&(file, node));
-            *self
-                .overflow
-                .entry((if has_own_counter { file } else { OTHER_FILES }, node))
-                .or_default() += 1;
+                || self.overflow.contains_key(&(upload, node));
+            let key = if has_own_counter {
+                (upload, node)
+            } else {
+                (OTHER_UPLOADS, node)
+            };
+            let replicas = self.overflow.get(&key).map_or(0, |count| count.replicas);
+            let count = OverflowCount {
+                replicas: replicas + 1,
+                last_seen: now,
+            };
+            self.overflow.insert(key, count);
             return;
         }
-        let next_lookup = now + RECHECK_DELAY_FIRST;
-        self.chunks.insert(
-            (node, chunk),
-            Orphan {
-                file,
-                first_seen: now,
-                grace_start: now,
-                next_lookup,
-                delay: RECHECK_DELAY_FIRST,
-            },
-        );
-        self.due.insert((next_lookup, node, chunk));
+        let next_lookup = if self.committed.contains(&chunk) {
+            now
+        } else {
+            now + RECHECK_DELAY_FIRST
+        };
+        let orphan = Orphan {
+            upload,
+            first_seen: now,
+            grace_start: now,
+            next_lookup,
+            delay: RECHECK_DELAY_FIRST,
+        };
+        self.replicas.insert((chunk, node), orphan);
+        self.due.insert((next_lookup, chunk, node));
     }
 
     /// Returns whether the replica of `chunk` on `node` is tracked.
     #[must_use]
     pub fn contains(&self, node: NodeId, chunk: ChunkId) -> bool {
-        self.chunks.contains_key(&(node, chunk))
+        self.replicas.contains_key(&(chunk, node))
     }
 
-    /// Yields, for each orphan on `node`, the version whose commit may still reference it.
-    pub fn files_on(&self, node: NodeId) -> impl Iterator<Item = FileId> + '_ {
-        let tracked = self
-            .chunks
+    /// Returns the orphans on `node` that a commit may still reference. `may_commit` receives an
+    /// upload and a time by which it had stored the replica.
+    pub fn uncommitted_on(
+        &self,
+        node: NodeId,
+        may_commit: impl Fn(FileId, Instant) -> bool,
+    ) -> UncommittedReplicas {
+        let chunks = self
+            .replicas
             .iter()
-            .filter(move |((key_node, _), orphan)| {
-                *key_node == node
-                    && self
-                        .committed
-                        .peek(&orphan.file)
-                        .is_none_or(|at| orphan.first_seen > *at + REPORT_DELAY_MAX)
+            .filter(|((chunk, holder), orphan)| {
+                *holder == node
+                    && !self.committed.contains(chunk)
+                    && may_commit(orphan.upload, orphan.first_seen)
             })
-            .map(|(_, orphan)| orphan.file);
-        let overflowed = self
+            .map(|((chunk, _), _)| *chunk)
+            .collect();
+        let untracked = self
             .overflow
-            .keys()
-            .filter(move |(_, key_node)| *key_node == node)
-            .map(|(file, _)| *file);
-        tracked.chain(overflowed)
+            .iter()
+            .filter(|((upload, holder), count)| {
+                *holder == node && may_commit(*upload, count.last_seen)
+            })
+            .map(|(_, count)| count.replicas)
+            .sum();
+        UncommittedReplicas { chunks, untracked }
     }
 
-    /// Records a commit under a write lease. The commit records the version's chunks, so its
-    /// overflow no longer needs a full chunk report. The few overwritten chunks wait for the next
-    /// regular report.
-    pub fn committed(&mut self, file: FileId, now: Instant) {
-        self.committed.put(file, now);
-        let overflow_keys = self
-            .overflow
-            .range((file, NodeId(0))..)
-            .map(|(key, _)| *key)
-            .take_while(|(key_file, _)| *key_file == file);
-        for key in overflow_keys.collect::<Vec<_>>() {
-            self.overflow.remove(&key);
+    /// Records that `chunk` has been committed, and makes its replicas due.
+    pub fn committed(&mut self, chunk: ChunkId, now: Instant) {
+        self.committed.put(chunk, ());
+        let keys = (chunk, NodeId(0))..=(chunk, NodeId(u32::MAX));
+        for (key, orphan) in self.replicas.range_mut(keys) {
+            reschedule(&mut self.due, *key, orphan, now);
         }
     }
 
-    /// Records that a writer has ended its write lease.
-    pub fn ended(&mut self, file: FileId) {
-        self.ended.put(file, ());
-        self.committed.pop(&file);
+    /// Records that a session has abandoned `upload`, and makes its replicas due.
+    pub fn abandoned(&mut self, upload: FileId, ownership: UploadOwnership) {
+        // A retry of the request finds the pin already removed.
+        if self.abandoned.peek(&upload) != Some(&UploadOwnership::Verified) {
+            self.abandoned.put(upload, ownership);
+        }
+        self.has_newly_abandoned = true;
     }
 
     /// Removes a replica that was deleted or is now referenced.
     pub fn remove(&mut self, node: NodeId, chunk: ChunkId) {
-        if let Some(orphan) = self.chunks.remove(&(node, chunk)) {
-            self.due.remove(&(orphan.next_lookup, node, chunk));
+        if let Some(orphan) = self.replicas.remove(&(chunk, node)) {
+            self.due.remove(&(orphan.next_lookup, chunk, node));
         }
     }
 
     /// Clears the overflow counters of `node`, whose full chunk report is starting and will list
     /// those replicas again.
     pub fn clear_overflow(&mut self, node: NodeId) {
-        self.overflow.retain(|(_, key_node), _| *key_node != node);
+        self.overflow.retain(|(_, holder), _| *holder != node);
     }
 
     /// Returns the node whose full chunk report should be repeated because its orphans overflowed
-    /// the table: among the eligible nodes, the one with the largest overflow. Files that are still
-    /// being written are ignored, because their commit records their chunks.
+    /// the table: among the eligible nodes, the one with the largest overflow. Uploads that are
+    /// still in progress are ignored, because their commit records their chunks.
     ///
     /// Returns `None` while the table is more than half full. Overflow requires a full table, so
     /// many orphans must be resolved between two repetitions, and long-lived orphans cause none.
     pub fn take_overflowed_node(
         &mut self,
         is_eligible: impl Fn(NodeId) -> bool,
-        is_being_written: impl Fn(FileId) -> bool,
+        is_in_progress: impl Fn(FileId) -> bool,
     ) -> Option<NodeId> {
-        if self.chunks.len() > self.capacity / 2 {
+        if self.replicas.len() > self.capacity / 2 {
             return None;
         }
         let mut by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
         let counts = self
             .overflow
             .iter()
-            .filter(|((file, node), _)| is_eligible(*node) && !is_being_written(*file));
+            .filter(|((upload, node), _)| is_eligible(*node) && !is_in_progress(*upload));
         for ((_, node), count) in counts {
-            *by_node.entry(*node).or_default() += count;
+            *by_node.entry(*node).or_default() += count.replicas;
         }
         let node = by_node
             .into_iter()
@@ -207,42 +258,57 @@ impl OrphanTable {
     /// Removes all orphans of `node`.
     pub fn remove_node(&mut self, node: NodeId) {
         self.clear_overflow(node);
-        self.chunks.retain(|(key_node, _), _| *key_node != node);
-        self.due.retain(|(_, key_node, _)| *key_node != node);
+        self.replicas.retain(|(_, holder), _| *holder != node);
+        self.due.retain(|(_, _, holder)| *holder != node);
     }
 
-    /// Restarts the grace period of an orphan whose write lease is still open, so that an
-    /// interrupted long upload can be resumed just like a short one.
+    /// Restarts the grace period of an orphan whose upload is still pinned, so that an interrupted
+    /// long upload can be resumed just like a short one.
     pub fn restart_grace(&mut self, node: NodeId, chunk: ChunkId, now: Instant) {
-        if let Some(orphan) = self.chunks.get_mut(&(node, chunk)) {
+        if let Some(orphan) = self.replicas.get_mut(&(chunk, node)) {
             orphan.grace_start = now;
         }
     }
 
     /// Returns up to `limit` orphans that are due for a lookup, and reschedules them.
     pub fn take_due(&mut self, grace: Duration, limit: usize, now: Instant) -> Vec<DueOrphan> {
+        // One scan serves all uploads that were abandoned since the last round.
+        if std::mem::take(&mut self.has_newly_abandoned) {
+            for (key, orphan) in &mut self.replicas {
+                if self.abandoned.contains(&orphan.upload) {
+                    orphan.delay = RECHECK_DELAY_FIRST;
+                    reschedule(&mut self.due, *key, orphan, now);
+                }
+            }
+        }
         let mut due_orphans = Vec::new();
         while due_orphans.len() < limit {
-            let Some((at, node, chunk)) = self.due.first().copied() else {
+            let Some((_, chunk, node)) = self.due.first().copied().filter(|(at, ..)| *at <= now)
+            else {
                 break;
             };
-            if at > now {
-                break;
-            }
             self.due.pop_first();
-            let Some(orphan) = self.chunks.get_mut(&(node, chunk)) else {
+            let Some(orphan) = self.replicas.get_mut(&(chunk, node)) else {
                 continue;
             };
-            let age = now.saturating_duration_since(orphan.grace_start);
             orphan.delay = (orphan.delay * 2).min(RECHECK_DELAY_MAX);
             orphan.next_lookup = now + orphan.delay;
-            self.due.insert((orphan.next_lookup, node, chunk));
-            let overdue = age >= grace || self.ended.contains(&orphan.file);
+            self.due.insert((orphan.next_lookup, chunk, node));
+            let status = if self.committed.contains(&chunk) {
+                OrphanStatus::Committed
+            } else if let Some(ownership) = self.abandoned.peek(&orphan.upload) {
+                OrphanStatus::Abandoned(*ownership)
+            } else if now.saturating_duration_since(orphan.grace_start) >= grace {
+                OrphanStatus::Expired
+            } else {
+                OrphanStatus::Recent
+            };
             due_orphans.push(DueOrphan {
                 node,
                 chunk,
-                file: orphan.file,
-                overdue,
+                upload: orphan.upload,
+                first_seen: orphan.first_seen,
+                status,
             });
         }
         due_orphans
@@ -251,20 +317,31 @@ impl OrphanTable {
     /// Returns the number of tracked replicas.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.chunks.len()
+        self.replicas.len()
     }
 
     /// Returns whether no replica is tracked.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.chunks.is_empty()
+        self.replicas.is_empty()
     }
 
     /// Returns the number of replicas that overflowed the table.
     #[must_use]
     pub fn overflow(&self) -> u64 {
-        self.overflow.values().sum()
+        self.overflow.values().map(|count| count.replicas).sum()
     }
+}
+
+fn reschedule(
+    due: &mut BTreeSet<(Instant, ChunkId, NodeId)>,
+    (chunk, node): (ChunkId, NodeId),
+    orphan: &mut Orphan,
+    at: Instant,
+) {
+    due.remove(&(orphan.next_lookup, chunk, node));
+    orphan.next_lookup = at;
+    due.insert((at, chunk, node));
 }
 
 #[cfg(test)]
@@ -275,77 +352,63 @@ mod tests {
         FileId([n; 16])
     }
 
+    const GRACE: Duration = Duration::from_secs(600);
+    const NODE: NodeId = NodeId(1);
+    const CHUNK: ChunkId = ChunkId([1; 32]);
+
+    fn due_at(orphans: &mut OrphanTable, start: Instant, second: u64) -> Vec<OrphanStatus> {
+        let due = orphans.take_due(GRACE, 10, start + Duration::from_secs(second));
+        due.iter().map(|orphan| orphan.status).collect()
+    }
+
     #[test]
-    fn orphan_lookups_back_off() {
-        let t0 = Instant::now();
-        let grace = Duration::from_secs(600);
+    fn lookups_back_off_until_the_grace_period_expires() {
+        let start = Instant::now();
         let mut orphans = OrphanTable::new(10);
-        let node = NodeId(1);
-        let chunk = ChunkId([1; 32]);
-        orphans.insert(node, chunk, file(1), t0);
-        orphans.insert(node, chunk, file(1), t0 + Duration::from_secs(500));
-        let mut lookups = 0;
-        for second in 0..600 {
-            for due in orphans.take_due(grace, 10, t0 + Duration::from_secs(second)) {
-                assert!(!due.overdue, "overdue too early, after {second} s");
-                lookups += 1;
-            }
-        }
-        assert!((10..20).contains(&lookups), "{lookups}");
-        let due = orphans.take_due(grace, 10, t0 + Duration::from_secs(661));
-        assert_eq!(
-            due,
-            [DueOrphan {
-                node,
-                chunk,
-                file: file(1),
-                overdue: true
-            }]
-        );
-        // An orphan from the start of an hour-long write is kept as long as the chunks that were
-        // written last.
-        orphans.restart_grace(node, chunk, t0 + Duration::from_secs(3600));
-        let due = |orphans: &mut OrphanTable, second| {
-            orphans.take_due(grace, 10, t0 + Duration::from_secs(second))
-        };
-        assert!(due(&mut orphans, 4199).iter().all(|due| !due.overdue));
-        assert!(due(&mut orphans, 4260).iter().all(|due| due.overdue));
-        orphans.ended(file(2));
-        orphans.insert(node, ChunkId([9; 32]), file(2), t0);
-        let due = due(&mut orphans, 1);
-        assert!(
-            due.iter().any(|due| due.file == file(2) && due.overdue),
-            "an orphan is overdue once its write lease has ended: {due:?}"
-        );
-        orphans.remove(node, ChunkId([9; 32]));
-        orphans.remove(node, chunk);
+        orphans.insert(NODE, CHUNK, file(1), start);
+        orphans.insert(NODE, CHUNK, file(1), start + Duration::from_secs(500));
+        let lookups: Vec<_> = (0..600)
+            .flat_map(|second| due_at(&mut orphans, start, second))
+            .collect();
+        assert!((10..20).contains(&lookups.len()), "{lookups:?}");
+        assert!(lookups.iter().all(|status| *status == OrphanStatus::Recent));
+        assert_eq!(due_at(&mut orphans, start, 661), [OrphanStatus::Expired]);
+
+        orphans.restart_grace(NODE, CHUNK, start + Duration::from_secs(3600));
+        assert_eq!(due_at(&mut orphans, start, 4199), [OrphanStatus::Recent]);
+        assert_eq!(due_at(&mut orphans, start, 4260), [OrphanStatus::Expired]);
+        orphans.remove(NODE, CHUNK);
         assert!(orphans.is_empty() && orphans.due.is_empty());
-        orphans.insert(node, chunk, file(1), t0);
-        orphans.insert(NodeId(2), chunk, file(1), t0);
-        orphans.remove_node(node);
+    }
+
+    #[test]
+    fn commit_makes_earlier_and_later_replicas_due() {
+        let start = Instant::now();
+        let mut orphans = OrphanTable::new(10);
+        orphans.insert(NODE, CHUNK, file(1), start);
+        orphans.insert(NODE, ChunkId([2; 32]), file(1), start);
+        orphans.committed(CHUNK, start);
+        orphans.insert(NodeId(2), CHUNK, file(1), start);
+        assert_eq!(due_at(&mut orphans, start, 0), [OrphanStatus::Committed; 2]);
         assert_eq!(
-            (orphans.len(), orphans.due.len()),
-            (1, 1),
-            "orphans of other nodes are kept"
+            orphans.uncommitted_on(NODE, |_, _| true).chunks,
+            [ChunkId([2; 32])]
         );
+        orphans.remove_node(NODE);
+        assert_eq!((orphans.len(), orphans.due.len()), (1, 1));
+    }
+
+    #[test]
+    fn abandoned_upload_is_due_and_keeps_its_verified_owner() {
+        let start = Instant::now();
+        let mut orphans = OrphanTable::new(10);
+        orphans.insert(NODE, CHUNK, file(1), start);
+        orphans.insert(NODE, ChunkId([2; 32]), file(2), start);
+        orphans.abandoned(file(1), UploadOwnership::Verified);
+        orphans.abandoned(file(1), UploadOwnership::Unverified);
         assert_eq!(
-            (
-                orphans.files_on(node).count(),
-                orphans.files_on(NodeId(2)).count()
-            ),
-            (0, 1)
-        );
-        orphans.committed(file(1), t0 + Duration::from_secs(1));
-        orphans.insert(
-            NodeId(2),
-            ChunkId([2; 32]),
-            file(1),
-            t0 + Duration::from_secs(12),
-        );
-        assert_eq!(
-            orphans.files_on(NodeId(2)).count(),
-            1,
-            "overwritten chunks will not be committed"
+            due_at(&mut orphans, start, 0),
+            [OrphanStatus::Abandoned(UploadOwnership::Verified)]
         );
     }
 
@@ -388,62 +451,27 @@ mod tests {
     }
 
     #[test]
-    fn only_overflow_of_abandoned_files_triggers_full_report() {
+    fn overflow_of_open_upload_delays_drain_and_triggers_no_report() {
         let now = Instant::now();
-        let mut orphans = OrphanTable::new(4);
-        let write = |orphans: &mut OrphanTable, file_id, first: u8| {
-            (0..8).for_each(|n| {
-                orphans.insert(
-                    NodeId(u32::from(n % 2)),
-                    ChunkId([first + n; 32]),
-                    file_id,
-                    now,
-                )
-            });
-        };
-        let resolve_tracked = |orphans: &mut OrphanTable| {
-            (0..4).for_each(|n| orphans.remove(NodeId(u32::from(n % 2)), ChunkId([n; 32])));
-        };
-        write(&mut orphans, file(1), 0);
-        write(&mut orphans, file(2), 10);
-        assert_eq!((orphans.len(), orphans.overflow()), (4, 12));
-        orphans.committed(file(1), now);
-        resolve_tracked(&mut orphans);
-        assert_eq!(
-            orphans.take_overflowed_node(|_| true, |file_id| file_id == file(2)),
-            None,
-            "one file is committed, the other is still being written"
-        );
-        assert!(
-            orphans
-                .files_on(NodeId(0))
-                .any(|file_id| file_id == file(2)),
-            "a drain waits for the file that is still being written"
-        );
-        orphans.ended(file(2));
-        assert!(
-            orphans.take_overflowed_node(|_| true, |_| false).is_some(),
-            "the overflow of an aborted write triggers a report"
-        );
-
-        // Files beyond the limit share a counter, which only a full chunk report clears.
         let mut orphans = OrphanTable::new(0);
-        let nth_file = |n: usize| {
-            FileId(std::array::from_fn(|i| {
-                n.to_be_bytes().get(i).copied().unwrap_or(1)
-            }))
-        };
-        (0..OVERFLOW_KEYS_MAX + 5)
-            .for_each(|n| orphans.insert(NodeId(1), ChunkId([1; 32]), nth_file(n), now));
-        assert_eq!(
-            (orphans.overflow.len(), orphans.overflow()),
-            (OVERFLOW_KEYS_MAX + 1, OVERFLOW_KEYS_MAX as u64 + 5)
-        );
-        (0..OVERFLOW_KEYS_MAX + 5).for_each(|n| orphans.committed(nth_file(n), now));
-        assert_eq!(orphans.overflow(), 5);
+        orphans.insert(NODE, CHUNK, file(1), now);
+        assert_eq!(orphans.take_overflowed_node(|_| true, |_| true), None);
+        assert_eq!(orphans.uncommitted_on(NODE, |_, _| true).untracked, 1);
+        assert_eq!(orphans.uncommitted_on(NODE, |_, _| false).untracked, 0);
         assert_eq!(
             orphans.take_overflowed_node(|_| true, |_| false),
-            Some(NodeId(1))
+            Some(NODE)
         );
+    }
+
+    #[test]
+    fn overflow_counters_are_bounded() {
+        let now = Instant::now();
+        let mut orphans = OrphanTable::new(0);
+        for n in 1..=OVERFLOW_KEYS_MAX as u128 + 5 {
+            orphans.insert(NODE, CHUNK, FileId(n.to_be_bytes()), now);
+        }
+        assert_eq!(orphans.overflow.len(), OVERFLOW_KEYS_MAX + 1);
+        assert_eq!(orphans.overflow(), OVERFLOW_KEYS_MAX as u64 + 5);
     }
 }

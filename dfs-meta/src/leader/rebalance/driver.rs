@@ -89,8 +89,8 @@ impl ClusterView {
         })
     }
 
-    /// Returns whether a replica of the chunk can be moved. The chunk must belong to a current
-    /// version, because no others are trimmed. It must also be fully replicated, with no replica on
+    /// Returns whether a replica of the chunk can be moved. The chunk must belong to a linked
+    /// file, because no others are trimmed. It must also be fully replicated, with no replica on
     /// a draining node.
     fn can_spare_replica(&self, record: &ChunkRecord) -> bool {
         record.is_current()

@@ -430,6 +430,20 @@ impl RepairPlanner {
         timed_out_jobs
     }
 
+    /// Forgets the grace periods of chunks that were not seen recently and are no longer
+    /// under-replicated. Most new chunks are under-replicated briefly, and would otherwise fill the
+    /// table.
+    pub fn prune_grace_periods(
+        &mut self,
+        now: Instant,
+        is_under_replicated: impl Fn(ChunkId) -> bool,
+    ) {
+        self.grace_periods.retain(|chunk, (_, last_seen)| {
+            now.saturating_duration_since(*last_seen) < self.settings.grace
+                || is_under_replicated(*chunk)
+        });
+    }
+
     /// Plans a job for one chunk if it needs one and the limits allow it.
     pub fn plan<R: Rng>(
         &mut self,
@@ -560,6 +574,11 @@ impl RepairPlanner {
         }
         issued.sort_by_key(|job| (!job.urgent, job.id));
         issued
+    }
+
+    /// Ends a job without counting it as a success or a failure.
+    pub fn cancel(&mut self, id: u64) {
+        self.remove(id);
     }
 
     /// Ends a job with its result. Returns `None` if the job is no longer known.

@@ -1,15 +1,15 @@
-//! Renewal times and pins (open versions) of client sessions. Pure.
+//! Renewal times and pins (open files and uncommitted uploads) of client sessions. Pure.
 //!
 //! Pins are not replicated. After a failover, each client sends its full set with its next renewal
-//! (`need_full`). Until every live session has done so, the leader does not know which versions are
-//! open and releases nothing.
+//! (`need_full`). Until every live session has done so, the leader does not know what is in use
+//! and deletes nothing.
 
 use std::{
     collections::{HashMap, HashSet},
     time::{Duration, Instant},
 };
 
-use dfs_common::{FileId, SessionId};
+use dfs_common::{FileId, InodeId, SessionId, id::Pin};
 
 use crate::leader::LeaderError;
 
@@ -23,7 +23,31 @@ struct SessionEntry {
     reported_at: Instant,
     /// Whether this leader has received its full set of pins.
     has_full_pins: bool,
-    pins: HashSet<FileId>,
+    pins: HashSet<Pin>,
+    /// The uploads among `pins`, each with the time of the last report that lacked it. The upload
+    /// began after that time.
+    uploads: HashMap<FileId, Instant>,
+}
+
+impl SessionEntry {
+    fn new(renewed_at: Instant, reported_at: Instant) -> Self {
+        Self {
+            renewed_at,
+            reported_at,
+            has_full_pins: false,
+            pins: HashSet::new(),
+            uploads: HashMap::new(),
+        }
+    }
+}
+
+/// A session that has a file open.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FileUser {
+    /// The session.
+    pub session: SessionId,
+    /// Whether it has uploads for the file that it has not committed yet.
+    pub is_writing: bool,
 }
 
 /// The pin report in a session renewal.
@@ -31,30 +55,43 @@ struct SessionEntry {
 pub struct PinReport {
     /// Whether `pins` replaces all earlier pins.
     pub full: bool,
-    /// Versions opened since the last renewal, or all open versions if `full` is set.
-    pub pins: Vec<FileId>,
-    /// Versions closed since the last renewal.
-    pub unpins: Vec<FileId>,
+    /// Pins added since the last renewal, or all pins if `full` is set.
+    pub pins: Vec<Pin>,
+    /// Pins removed since the last renewal.
+    pub unpins: Vec<Pin>,
     /// Age of this report; the client may have been retrying for a while.
     pub age: Duration,
 }
 
-/// The number of sessions that have each version open. Cloning takes constant time.
-type PinCounts = imbl::HashMap<FileId, u32>;
+impl PinReport {
+    /// Returns when the client captured the report, if it arrives at `now`. The result is too late
+    /// by the transit time.
+    #[must_use]
+    pub fn captured(&self, now: Instant) -> Instant {
+        now.checked_sub(self.age).unwrap_or(now)
+    }
+}
+
+/// Maximum time that a renewal is assumed to be in transit.
+const TRANSIT_MAX: Duration = Duration::from_secs(1);
+
+/// The number of sessions that have each pin. Cloning takes constant time.
+type PinCounts = imbl::HashMap<Pin, u32>;
 
 /// The pins of all sessions at one instant.
 #[derive(Clone, Debug)]
 pub struct PinSnapshot {
     pinned: PinCounts,
     is_complete: bool,
-    oldest_report_age: Duration,
+    oldest_report: Instant,
+    taken: Instant,
 }
 
 impl PinSnapshot {
-    /// Returns whether any session had `file` open.
+    /// Returns whether any session had `pin`.
     #[must_use]
-    pub fn is_pinned(&self, file: FileId) -> bool {
-        self.pinned.contains_key(&file)
+    pub fn is_pinned(&self, pin: Pin) -> bool {
+        self.pinned.contains_key(&pin)
     }
 
     /// Returns whether every session had sent its full set of pins to this leader.
@@ -63,16 +100,27 @@ impl PinSnapshot {
         self.is_complete
     }
 
-    /// Returns the age of the oldest pin report. Versions opened since then may be missing.
+    /// Returns the age of the oldest pin report. Pins added since then may be missing.
     #[must_use]
     pub fn oldest_report_age(&self) -> Duration {
-        self.oldest_report_age
+        self.taken.saturating_duration_since(self.oldest_report)
+    }
+
+    /// Returns whether an upload that had stored a chunk by `stored_by` may still be committed. A
+    /// pin arrives up to one renewal late, so this holds until every session has reported since.
+    #[must_use]
+    pub fn may_commit(&self, upload: FileId, stored_by: Instant) -> bool {
+        self.is_pinned(Pin::Upload(upload))
+            || !self.is_complete
+            || self.oldest_report < stored_by + TRANSIT_MAX
     }
 }
 
 /// Renewal times and pins of all sessions.
 #[derive(Debug)]
 pub struct SessionTable {
+    term_start: Instant,
+    /// No lease is counted from before this time.
     leader_since: Instant,
     lease: Duration,
     sessions: HashMap<SessionId, SessionEntry>,
@@ -84,6 +132,7 @@ impl SessionTable {
     #[must_use]
     pub fn new(lease: Duration, leader_since: Instant) -> Self {
         Self {
+            term_start: leader_since,
             leader_since,
             lease,
             sessions: HashMap::new(),
@@ -103,7 +152,7 @@ impl SessionTable {
     pub fn opened(
         &mut self,
         session: SessionId,
-        pins: Vec<FileId>,
+        pins: Vec<Pin>,
         now: Instant,
     ) -> Result<(), LeaderError> {
         // If the client retried, it may have renewed the session before its first request arrives
@@ -146,36 +195,55 @@ impl SessionTable {
         report: PinReport,
         now: Instant,
     ) -> Result<bool, LeaderError> {
-        let entry = self.sessions.entry(session).or_insert(SessionEntry {
-            renewed_at: now,
-            reported_at: now,
-            has_full_pins: false,
-            pins: HashSet::new(),
-        });
+        let entry = self
+            .sessions
+            .entry(session)
+            .or_insert_with(|| SessionEntry::new(now, self.term_start));
         let retained_pins = if report.full { 0 } else { entry.pins.len() };
         if retained_pins + report.pins.len() > PINS_MAX {
             return Err(LeaderError::TooManyPins { limit: PINS_MAX });
         }
         entry.renewed_at = now;
-        entry.reported_at = now.checked_sub(report.age).unwrap_or(now);
+        let previous_report = std::mem::replace(&mut entry.reported_at, report.captured(now));
         if report.full {
             entry.has_full_pins = true;
-            for file in std::mem::take(&mut entry.pins) {
-                release(&mut self.pinned, file);
+            for pin in std::mem::take(&mut entry.pins) {
+                release(&mut self.pinned, pin);
             }
         }
         // Incremental pins are kept even without the full set, because extra pins are safe.
-        for file in report.pins {
-            if entry.pins.insert(file) {
-                *self.pinned.entry(file).or_default() += 1;
+        for pin in report.pins {
+            if entry.pins.insert(pin) {
+                *self.pinned.entry(pin).or_default() += 1;
+            }
+            if let Pin::Upload(upload) = pin {
+                entry.uploads.entry(upload).or_insert(previous_report);
             }
         }
-        for file in report.unpins {
-            if entry.pins.remove(&file) {
-                release(&mut self.pinned, file);
+        for pin in report.unpins {
+            if entry.pins.remove(&pin) {
+                release(&mut self.pinned, pin);
             }
         }
+        entry
+            .uploads
+            .retain(|upload, _| entry.pins.contains(&Pin::Upload(*upload)));
         Ok(!entry.has_full_pins)
+    }
+
+    /// Removes one pin of a session. Returns whether the session had it.
+    pub fn unpin(&mut self, session: SessionId, pin: Pin) -> bool {
+        let Some(entry) = self.sessions.get_mut(&session) else {
+            return false;
+        };
+        if let Pin::Upload(upload) = pin {
+            entry.uploads.remove(&upload);
+        }
+        let was_pinned = entry.pins.remove(&pin);
+        if was_pinned {
+            release(&mut self.pinned, pin);
+        }
+        was_pinned
     }
 
     /// Forgets a session that has ended.
@@ -183,8 +251,8 @@ impl SessionTable {
         let Some(entry) = self.sessions.remove(&session) else {
             return;
         };
-        for file in entry.pins {
-            release(&mut self.pinned, file);
+        for pin in entry.pins {
+            release(&mut self.pinned, pin);
         }
     }
 
@@ -196,35 +264,62 @@ impl SessionTable {
             .is_some_and(|entry| entry.has_full_pins)
     }
 
-    /// Whether any session has `file` open.
+    /// Whether any session has `pin`.
     #[must_use]
-    pub fn is_pinned(&self, file: FileId) -> bool {
-        self.pinned.contains_key(&file)
+    pub fn is_pinned(&self, pin: Pin) -> bool {
+        self.pinned.contains_key(&pin)
     }
 
-    /// Returns the sessions that have `file` open, sorted by id.
+    /// Returns the sessions that have the file `ino` open or upload chunks for it, sorted by id.
     #[must_use]
-    pub fn readers(&self, file: FileId) -> Vec<SessionId> {
-        let mut readers: Vec<_> = self
+    pub fn users(&self, ino: InodeId) -> Vec<FileUser> {
+        let mut users = Vec::new();
+        for (session, entry) in &self.sessions {
+            let is_writing = entry.uploads.keys().any(|upload| upload.ino() == ino);
+            if is_writing || entry.pins.contains(&Pin::Inode(ino)) {
+                users.push(FileUser {
+                    session: *session,
+                    is_writing,
+                });
+            }
+        }
+        users.sort_unstable_by_key(|user| user.session);
+        users
+    }
+
+    /// Returns the number of files that have pinned uploads.
+    #[must_use]
+    pub fn files_being_written(&self) -> usize {
+        let files: HashSet<InodeId> = self
             .sessions
-            .iter()
-            .filter(|(_, entry)| entry.pins.contains(&file))
-            .map(|(id, _)| *id)
+            .values()
+            .flat_map(|entry| entry.uploads.keys())
+            .map(|upload| upload.ino())
             .collect();
-        readers.sort_unstable();
-        readers
+        files.len()
+    }
+
+    /// Returns a time such that every upload of the `known` sessions that began before it has
+    /// ended. It is the start of the term while uploads from earlier terms may be open.
+    pub fn upload_horizon(&self, known: impl Iterator<Item = SessionId>, now: Instant) -> Instant {
+        known
+            .map(|session| match self.sessions.get(&session) {
+                Some(entry) if entry.has_full_pins => {
+                    let uploads = entry.uploads.values().copied();
+                    uploads.fold(entry.reported_at, Instant::min)
+                }
+                _ => self.term_start,
+            })
+            .fold(now, Instant::min)
     }
 
     /// Starts a lease at `now` for each of the `known` sessions that has none. A new session is in
     /// the replicated state a moment before [`Self::opened`] is called, and must not expire then.
     pub fn start_leases(&mut self, known: impl Iterator<Item = SessionId>, now: Instant) {
         for session in known {
-            self.sessions.entry(session).or_insert(SessionEntry {
-                renewed_at: now,
-                reported_at: self.leader_since,
-                has_full_pins: false,
-                pins: HashSet::new(),
-            });
+            self.sessions
+                .entry(session)
+                .or_insert_with(|| SessionEntry::new(now, self.term_start));
         }
     }
 
@@ -259,13 +354,14 @@ impl SessionTable {
             .map(|id| {
                 self.sessions
                     .get(id)
-                    .map_or(self.leader_since, |entry| entry.reported_at)
+                    .map_or(self.term_start, |entry| entry.reported_at)
             })
             .min();
         PinSnapshot {
             pinned: self.pinned.clone(),
             is_complete: self.all_pins_known(known.iter().copied()),
-            oldest_report_age: now.saturating_duration_since(oldest_report.unwrap_or(now)),
+            oldest_report: oldest_report.unwrap_or(now),
+            taken: now,
         }
     }
 
@@ -283,11 +379,11 @@ impl SessionTable {
     }
 }
 
-fn release(pinned: &mut PinCounts, file: FileId) {
-    if let Some(count) = pinned.get_mut(&file) {
+fn release(pinned: &mut PinCounts, pin: Pin) {
+    if let Some(count) = pinned.get_mut(&pin) {
         *count -= 1;
         if *count == 0 {
-            pinned.remove(&file);
+            pinned.remove(&pin);
         }
     }
 }
@@ -300,8 +396,8 @@ mod tests {
 
     const LEASE: Duration = Duration::from_secs(60);
 
-    fn file(n: u8) -> FileId {
-        FileId([n; 16])
+    fn file(n: u8) -> Pin {
+        Pin::Inode(InodeId(n.into()))
     }
 
     fn pins(full: bool, pins: &[u8], unpins: &[u8]) -> PinReport {
@@ -451,6 +547,41 @@ mod tests {
         assert_eq!(before.oldest_report_age(), Duration::from_secs(5));
         assert!(!after.is_pinned(file(1)) && after.is_pinned(file(2)) && after.is_complete());
         assert_eq!(after.oldest_report_age(), Duration::ZERO);
+    }
+
+    #[test]
+    fn upload_is_protected_until_every_session_has_reported_without_it() {
+        let start = Instant::now();
+        let stored = start + Duration::from_secs(10);
+        let later = stored + 2 * TRANSIT_MAX;
+        let last = later + Duration::from_secs(10);
+        let upload = FileId::generate(InodeId(7));
+        let known = [SessionId(1), SessionId(2)];
+        let mut sessions = SessionTable::new(LEASE, start);
+        sessions.opened(known[0], vec![], stored).expect("small");
+        sessions.opened(known[1], vec![], later).expect("small");
+        assert!(sessions.snapshot(&known, later).may_commit(upload, stored));
+
+        let report = PinReport {
+            full: true,
+            pins: vec![Pin::Upload(upload)],
+            ..PinReport::default()
+        };
+        for at in [later, last] {
+            sessions.renew(known[0], report.clone(), at).expect("small");
+            assert!(sessions.snapshot(&known, at).may_commit(upload, stored));
+            assert_eq!(sessions.upload_horizon(known.into_iter(), at), stored);
+        }
+        let writer = FileUser {
+            session: known[0],
+            is_writing: true,
+        };
+        assert_eq!(sessions.users(InodeId(7)), [writer]);
+
+        assert!(!sessions.unpin(known[1], Pin::Upload(upload)));
+        assert!(sessions.unpin(known[0], Pin::Upload(upload)));
+        assert!(!sessions.snapshot(&known, last).may_commit(upload, stored));
+        assert_eq!(sessions.upload_horizon(known.into_iter(), last), later);
     }
 
     proptest! {

@@ -1,0 +1,233 @@
+//! Name reservations: names of files that clients have created but not committed yet.
+//!
+//! A reservation costs no Raft entry. It is not replicated, so a new leader restores the
+//! reservations from session renewals. Every mutation that creates a directory entry or removes a
+//! directory passes through this component, which orders it against the reservations. [`table`]
+//! has the rules; this module adds waiting and the connection to Raft.
+//!
+//! A decision is returned to a client only after the leadership has been confirmed, so a deposed
+//! leader neither grants nor refuses a name.
+
+pub mod table;
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use dfs_common::{ErrorCode, InodeId, SessionId, commit::NameReservation};
+use dfs_fsm::{Command, CommandReply, FsOp, MetaState};
+use dfs_proto::status::RpcError;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use self::table::{Attempt, CreateMode, MutationId, NameLocks, ReservationTable, ReserveOutcome};
+use super::{LeaderError, term::LeaderTerm};
+
+/// Maximum time that a request waits for mutations of the same name, in addition to the recovery
+/// after a failover.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The name reservations of all sessions.
+pub(crate) struct ReservationManager {
+    term: Arc<LeaderTerm>,
+    table: Mutex<ReservationTable>,
+    /// Wakes the requests that wait for a name lock or for the recovery.
+    unblocked: Notify,
+    /// Wakes the task that proposes barriers.
+    barrier_needed: Notify,
+}
+
+impl ReservationManager {
+    pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
+        let table = term.read_local(|metadata| {
+            ReservationTable::new(metadata, term.settings(), term.started())
+        });
+        Self {
+            term: Arc::clone(term),
+            table: Mutex::new(table),
+            unblocked: Notify::new(),
+            barrier_needed: Notify::new(),
+        }
+    }
+
+    /// Reserves a name for `session`, or finds the file that has it.
+    pub(crate) async fn reserve(
+        &self,
+        session: SessionId,
+        request: &NameReservation,
+        mode: CreateMode,
+    ) -> Result<ReserveOutcome, RpcError> {
+        let outcome = self
+            .wait_for(|table, metadata, now| table.reserve(metadata, session, request, mode, now))
+            .await?;
+        self.term.read_linearizable(|_| ()).await?;
+        Ok(outcome?)
+    }
+
+    /// Ends the share of `session` in the reservations for `inodes`.
+    pub(crate) fn abandon(&self, session: SessionId, inodes: impl Iterator<Item = InodeId>) {
+        let mut table = self.table.lock();
+        for ino in inodes {
+            table.abandon(session, ino);
+        }
+    }
+
+    /// Applies a client's mutation, unless it conflicts with a reservation.
+    ///
+    /// # Cancel safety
+    /// The mutation may still take effect. Its names stay locked until that is decided.
+    pub(crate) async fn mutate(
+        &self,
+        id: MutationId,
+        acked: u64,
+        mut op: FsOp,
+    ) -> Result<CommandReply, RpcError> {
+        let locks = if table::affects_names(&op) {
+            let admitted = self
+                .wait_for(|table, metadata, now| table.admit(metadata, id, &mut op, now))
+                .await?;
+            match admitted {
+                Ok(locks) => Some(locks),
+                Err(error) => {
+                    self.term.read_linearizable(|_| ()).await?;
+                    return Err(error.into());
+                }
+            }
+        } else {
+            None
+        };
+        let guard = NameLockGuard {
+            manager: self,
+            locks,
+        };
+        let command = Command::Mutate {
+            session: id.session,
+            seq: id.seq,
+            acked,
+            op,
+        };
+        let result = self.term.apply(command).await;
+        let is_indeterminate = result.as_ref().is_err_and(|error| {
+            matches!(error.code, ErrorCode::Indeterminate | ErrorCode::Internal)
+        });
+        if !is_indeterminate {
+            guard.release();
+        }
+        result
+    }
+
+    /// Runs `f` on the table and the current metadata.
+    fn with_table<R>(&self, f: impl FnOnce(&mut ReservationTable, &MetaState) -> R) -> R {
+        let mut table = self.table.lock();
+        self.term.read_local(|metadata| f(&mut table, metadata))
+    }
+
+    /// Repeats `attempt` until it is no longer blocked.
+    async fn wait_for<R>(
+        &self,
+        mut attempt: impl FnMut(&mut ReservationTable, &MetaState, Instant) -> Attempt<R>,
+    ) -> Result<R, RpcError> {
+        let recovery_end = self.term.started() + self.term.settings().reservation_recovery;
+        let mut now = Instant::now();
+        let deadline = now.max(recovery_end) + WAIT_MAX;
+        loop {
+            // Created before the attempt, so that a wakeup in between is not missed.
+            let unblocked = self.unblocked.notified();
+            match self.with_table(|table, metadata| attempt(table, metadata, now)) {
+                Attempt::Done(result) => return Ok(result),
+                Attempt::Blocked if now >= deadline => return Err(LeaderError::NameBusy.into()),
+                Attempt::Blocked => {}
+            }
+            let wake_at = if now < recovery_end {
+                recovery_end
+            } else {
+                deadline
+            };
+            tokio::select! {
+                biased;
+                () = self.term.wait_until_ended() => return Err(self.term.raft().not_leader()),
+                () = unblocked => {}
+                () = tokio::time::sleep_until(wake_at.into()) => {}
+            }
+            now = Instant::now();
+        }
+    }
+
+    /// Reconciles the reservations of `session` with those that its client listed at `captured`.
+    /// Returns whether the leader still waits for a more recent list from this session.
+    pub(super) fn renew(
+        &self,
+        session: SessionId,
+        listed: &[NameReservation],
+        captured: Instant,
+    ) -> bool {
+        self.with_table(|table, metadata| {
+            let was_awaited = table.is_awaited(session);
+            table.renew(metadata, session, listed, captured);
+            let is_awaited = table.is_awaited(session);
+            if was_awaited && !is_awaited {
+                self.unblocked.notify_waiters();
+            }
+            is_awaited
+        })
+    }
+
+    /// Drops the reservations of sessions that are no longer in the metadata.
+    pub(super) fn drop_ended_sessions(&self) {
+        self.with_table(ReservationTable::drop_ended_sessions);
+        self.unblocked.notify_waiters();
+    }
+
+    /// Waits until there are proposals with an unknown outcome, and decides them with a barrier.
+    ///
+    /// Proposals are applied in the order in which they were queued. Once an empty command is
+    /// applied, every earlier proposal has therefore been applied too, or never will be.
+    pub(super) async fn resolve_proposals(&self) -> Result<(), RpcError> {
+        let barrier = loop {
+            let barrier = self.table.lock().next_barrier();
+            match barrier {
+                Some(barrier) => break barrier,
+                None => self.barrier_needed.notified().await,
+            }
+        };
+        self.term
+            .apply(Command::RecordEvents { events: Vec::new() })
+            .await?;
+        self.with_table(|table, metadata| table.barrier_applied(metadata, barrier));
+        self.unblocked.notify_waiters();
+        Ok(())
+    }
+
+    /// Returns the number of reserved names.
+    pub(crate) fn count(&self) -> u64 {
+        self.table.lock().reservation_count() as u64
+    }
+}
+
+/// The name locks of a proposed mutation. If the guard is dropped, the outcome of the proposal is
+/// unknown, and the names stay locked until the next barrier.
+struct NameLockGuard<'a> {
+    manager: &'a ReservationManager,
+    locks: Option<NameLocks>,
+}
+
+impl NameLockGuard<'_> {
+    /// Unlocks the names, because the mutation has been applied or never will be.
+    fn release(mut self) {
+        if let Some(locks) = self.locks.take() {
+            self.manager
+                .with_table(|table, metadata| table.release(metadata, locks));
+            self.manager.unblocked.notify_waiters();
+        }
+    }
+}
+
+impl Drop for NameLockGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(locks) = self.locks.take() {
+            self.manager.table.lock().release_after_barrier(locks);
+            self.manager.barrier_needed.notify_one();
+        }
+    }
+}

@@ -1,0 +1,695 @@
+//! The table of name reservations. Pure: the caller passes the applied metadata and the time.
+//!
+//! # Why `O_EXCL` is exact
+//!
+//! A name is taken if it is in the metadata or reserved. A mutation is checked before it is
+//! proposed, but changes the metadata only when it is applied. In between it holds **name locks**
+//! on the entries that it may create and on the directory that it may remove. No reservation is
+//! granted and no other mutation is checked for a locked name, so a check stays valid until its
+//! mutation is applied.
+//!
+//! If the outcome of a proposal is unknown, its locks are held until a **barrier** is applied: a
+//! command that was proposed later. A term also begins with a barrier, because a node that regains
+//! its quorum may still commit proposals from before it lost the quorum.
+//!
+//! A reservation is *live* while its inode does not exist. Only live reservations count, so it does
+//! not matter how late the reservation of a committed file is removed.
+//!
+//! # Renewals
+//!
+//! Every renewal lists the reservations of its session. The table restores those that it lacks, and
+//! drops those that are no longer listed. A new leader blocks all decisions until each session that
+//! may hold reservations has sent a list that it captured in this term, or until a deadline.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    num::NonZeroUsize,
+    time::{Duration, Instant},
+};
+
+use dfs_common::{
+    Attr, ErrorCode, FileKind, InodeId, SessionId,
+    commit::{FileCommit, NameReservation, NewLink},
+};
+use dfs_fsm::{ApplyError, FsOp, MetaState};
+use lru::LruCache;
+
+use crate::leader::{LeaderError, LeaderSettings};
+
+/// Maximum number of reservations per session.
+const SESSION_RESERVATIONS_MAX: usize = 1 << 16;
+/// Maximum number of reservations over all sessions. One takes about 400 bytes.
+const RESERVATIONS_MAX: usize = 1 << 18;
+/// Number of ended reservations, and of refused mutations, that are remembered in order to
+/// recognize delayed requests.
+const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
+/// The set-group-id bit of a mode.
+const MODE_SETGID: u32 = 0o2000;
+
+/// No inode has this number. The state machine does not know about reservations, so the leader
+/// refuses one file of a commit by substituting an empty commit for this inode. The failure is then
+/// part of the result that a retry gets.
+const REFUSED_INODE: InodeId = InodeId(0);
+
+/// Identifies a mutation across retries.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct MutationId {
+    /// The session of the client.
+    pub session: SessionId,
+    /// Sequence number in the session.
+    pub seq: u64,
+}
+
+/// What a creator does if the name is taken.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CreateMode {
+    /// It fails (`O_EXCL`).
+    Exclusive,
+    /// It opens the file that has the name.
+    Shared,
+}
+
+/// The result of a successful reservation request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ReserveOutcome {
+    /// The session holds this reservation, possibly together with other sessions.
+    Reserved(NameReservation),
+    /// A committed inode has the name.
+    Existing(Attr),
+}
+
+/// The result of an operation that may have to wait.
+#[derive(PartialEq, Eq, Debug)]
+pub enum Attempt<T> {
+    /// The operation is complete.
+    Done(T),
+    /// A name is locked, or the recovery is incomplete. Nothing has changed.
+    Blocked,
+}
+
+/// The locks of an admitted mutation. They must be passed to [`ReservationTable::release`] or
+/// [`ReservationTable::release_after_barrier`].
+#[derive(Debug)]
+#[must_use]
+pub struct NameLocks {
+    session: SessionId,
+    targets: Vec<LockTarget>,
+    /// The inodes that the mutation creates.
+    created: Vec<InodeId>,
+}
+
+/// The proposals that a barrier decides: those whose outcome was unknown when it was proposed.
+#[derive(Debug)]
+pub struct ProposalBarrier {
+    proposals: usize,
+}
+
+/// A directory and a name in it.
+type EntryKey = (InodeId, Vec<u8>);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum LockTarget {
+    /// An entry that may be created, replaced or removed.
+    Entry(EntryKey),
+    /// A directory that may be removed.
+    Directory(InodeId),
+}
+
+#[derive(Debug)]
+struct ReservedName {
+    reservation: NameReservation,
+    /// Never empty.
+    holders: Vec<SessionId>,
+}
+
+/// The share of one session in a reservation.
+#[derive(Debug)]
+struct ReservationHold {
+    entry: EntryKey,
+    /// When the client last requested or listed the reservation.
+    confirmed: Instant,
+}
+
+#[derive(Debug)]
+enum UndecidedProposal {
+    /// Whatever this node proposed before the term began.
+    BeforeTerm,
+    Mutation(NameLocks),
+}
+
+/// Reserved names, and the locks of the mutations in flight.
+#[derive(Debug)]
+pub struct ReservationTable {
+    names: BTreeMap<EntryKey, ReservedName>,
+    holds: BTreeMap<SessionId, BTreeMap<InodeId, ReservationHold>>,
+    hold_count: usize,
+    locked: BTreeSet<LockTarget>,
+    /// Oldest first.
+    undecided: VecDeque<UndecidedProposal>,
+    /// Holds that ended without a commit. A delayed renewal must not restore them.
+    ended: LruCache<(SessionId, InodeId), ()>,
+    /// A delayed duplicate of a refused mutation must not take effect.
+    refused: LruCache<MutationId, ApplyError>,
+    /// Sessions that may hold reservations that this leader does not know yet.
+    awaited: BTreeSet<SessionId>,
+    term_start: Instant,
+    recovery_end: Instant,
+    grace: Duration,
+}
+
+impl ReservationTable {
+    /// Creates the table of a term that began at `term_start`.
+    #[must_use]
+    pub fn new(metadata: &MetaState, settings: &LeaderSettings, term_start: Instant) -> Self {
+        let awaited = metadata
+            .sessions()
+            .filter(|session| session.has_leased_inodes)
+            .map(|session| session.id)
+            .collect();
+        Self {
+            names: BTreeMap::new(),
+            holds: BTreeMap::new(),
+            hold_count: 0,
+            locked: BTreeSet::new(),
+            undecided: VecDeque::from([UndecidedProposal::BeforeTerm]),
+            ended: LruCache::new(HISTORY_MAX),
+            refused: LruCache::new(HISTORY_MAX),
+            awaited,
+            term_start,
+            recovery_end: term_start + settings.reservation_recovery,
+            grace: settings.reservation_grace,
+        }
+    }
+
+    /// Reserves a name for `session`. Idempotent. If the session has reserved another name for the
+    /// same inode, that reservation moves to this name.
+    pub fn reserve(
+        &mut self,
+        metadata: &MetaState,
+        session: SessionId,
+        request: &NameReservation,
+        mode: CreateMode,
+        now: Instant,
+    ) -> Attempt<Result<ReserveOutcome, LeaderError>> {
+        let parent = match check_request(metadata, session, request) {
+            Ok(parent) => parent,
+            Err(error) => return Attempt::Done(Err(error)),
+        };
+        let mut reservation = request.clone();
+        if parent.mode & MODE_SETGID != 0 {
+            reservation.gid = parent.gid;
+        }
+        if !is_live(metadata, request) {
+            // A retry: a session that shares the reservation has committed the file since.
+            return Attempt::Done(Ok(ReserveOutcome::Reserved(reservation)));
+        }
+        if let Ok(existing) = metadata.lookup(request.parent, &request.name) {
+            return Attempt::Done(match mode {
+                CreateMode::Exclusive => Err(name_taken(request)),
+                CreateMode::Shared => Ok(ReserveOutcome::Existing(existing)),
+            });
+        }
+        let entry = entry_of(request);
+        if self.is_recovering(now) || self.is_locked(&entry) {
+            return Attempt::Blocked;
+        }
+        if let Some(earlier) = self.live_reservation(metadata, &entry) {
+            if mode == CreateMode::Exclusive && earlier.ino != request.ino {
+                return Attempt::Done(Err(name_taken(request)));
+            }
+            reservation = earlier.clone();
+        }
+        if self.hold(session, reservation.ino).is_none() && !self.has_room(session) {
+            return Attempt::Done(Err(LeaderError::TooManyReservations));
+        }
+        self.ended.pop(&(session, reservation.ino));
+        self.add_hold(session, &reservation, now);
+        Attempt::Done(Ok(ReserveOutcome::Reserved(reservation)))
+    }
+
+    /// Ends the share of `session` in the reservation for `ino`. The name stays reserved while
+    /// other sessions hold it.
+    pub fn abandon(&mut self, session: SessionId, ino: InodeId) {
+        self.remove_hold(session, ino);
+        self.ended.put((session, ino), ());
+    }
+
+    /// Checks a mutation against the reservations, and locks its names.
+    ///
+    /// A commit is never refused as a whole. Those of its new files whose names are reserved for
+    /// other inodes are changed to fail or to go to the trash, as if the names existed.
+    pub fn admit(
+        &mut self,
+        metadata: &MetaState,
+        id: MutationId,
+        op: &mut FsOp,
+        now: Instant,
+    ) -> Attempt<Result<NameLocks, LeaderError>> {
+        let mut locks = NameLocks {
+            session: id.session,
+            targets: Vec::new(),
+            created: Vec::new(),
+        };
+        // The state machine responds to these with a cached result or an error, and changes
+        // nothing.
+        let is_decided = metadata
+            .session(id.session)
+            .is_none_or(|session| id.seq <= session.acked || session.has_outcome(id.seq));
+        if is_decided {
+            return Attempt::Done(Ok(locks));
+        }
+        if let Some(error) = self.refused.peek(&id) {
+            return Attempt::Done(Err(LeaderError::Rejected(error.clone())));
+        }
+
+        let effects = NameEffects::of(metadata, op);
+        if effects
+            .targets
+            .iter()
+            .any(|lock| self.locked.contains(lock))
+        {
+            return Attempt::Blocked;
+        }
+        // A commit does not wait for the recovery, because its client has reserved its names.
+        let needs_recovery = effects.must_be_free.is_some() || effects.must_be_empty.is_some();
+        if needs_recovery && self.is_recovering(now) {
+            return Attempt::Blocked;
+        }
+        if let Some(error) = self.conflict(metadata, &effects) {
+            self.refused.put(id, error.clone());
+            return Attempt::Done(Err(LeaderError::Rejected(error)));
+        }
+        if let FsOp::Commit { files } = op {
+            for file in files.iter_mut().filter(|file| file.create.is_some()) {
+                locks.created.push(file.ino);
+                self.divert_if_reserved(metadata, file);
+            }
+        }
+        self.locked.extend(effects.targets.iter().cloned());
+        locks.targets = effects.targets;
+        Attempt::Done(Ok(locks))
+    }
+
+    fn conflict(&self, metadata: &MetaState, effects: &NameEffects) -> Option<ApplyError> {
+        if let Some(entry) = &effects.must_be_free
+            && self.live_reservation(metadata, entry).is_some()
+        {
+            return Some(entry_error(entry.0, &entry.1, ErrorCode::AlreadyExists));
+        }
+        let (entry, dir) = effects.must_be_empty.as_ref()?;
+        self.names
+            .range((*dir, Vec::new())..)
+            .take_while(|((parent, _), _)| parent == dir)
+            .any(|(_, name)| is_live(metadata, &name.reservation))
+            .then(|| entry_error(entry.0, &entry.1, ErrorCode::NotEmpty))
+    }
+
+    fn divert_if_reserved(&self, metadata: &MetaState, file: &mut FileCommit) {
+        let ino = file.ino;
+        let Some(new) = &mut file.create else {
+            return;
+        };
+        let is_taken = self
+            .live_reservation(metadata, &(new.parent, new.name.clone()))
+            .is_some_and(|reservation| reservation.ino != ino);
+        if !is_taken || metadata.getattr(ino).is_ok() {
+            return;
+        }
+        match new.link {
+            NewLink::Exclusive => *file = FileCommit::new(REFUSED_INODE),
+            NewLink::Shared => new.link = NewLink::Trash,
+            NewLink::None | NewLink::Trash => {}
+        }
+    }
+
+    /// Unlocks the names of a mutation that has been applied or never will be, and removes the
+    /// reservations that it has ended.
+    pub fn release(&mut self, metadata: &MetaState, locks: NameLocks) {
+        for ino in locks.created {
+            if let Some(hold) = self.hold(locks.session, ino)
+                && metadata.getattr(ino).is_ok()
+            {
+                self.remove_name(&hold.entry.clone());
+            }
+        }
+        for target in locks.targets {
+            self.locked.remove(&target);
+            if let LockTarget::Entry(entry) = target
+                && self.names.contains_key(&entry)
+                && metadata.lookup(entry.0, &entry.1).is_ok()
+            {
+                for hold in self.remove_name(&entry) {
+                    self.ended.put(hold, ());
+                }
+            }
+        }
+    }
+
+    /// Keeps the locks of a mutation whose outcome is unknown until the next barrier.
+    pub fn release_after_barrier(&mut self, locks: NameLocks) {
+        self.undecided.push_back(UndecidedProposal::Mutation(locks));
+    }
+
+    /// Returns the barrier to propose, if one is needed. At most one may be in flight.
+    #[must_use]
+    pub fn next_barrier(&self) -> Option<ProposalBarrier> {
+        let proposals = self.undecided.len();
+        (proposals > 0).then_some(ProposalBarrier { proposals })
+    }
+
+    /// Releases the locks of the proposals that preceded `barrier`.
+    pub fn barrier_applied(&mut self, metadata: &MetaState, barrier: ProposalBarrier) {
+        let decided: Vec<_> = self.undecided.drain(..barrier.proposals).collect();
+        for proposal in decided {
+            match proposal {
+                UndecidedProposal::BeforeTerm => {}
+                UndecidedProposal::Mutation(locks) => self.release(metadata, locks),
+            }
+        }
+    }
+
+    /// Reconciles the reservations of `session` with those that its client held at `captured`.
+    pub fn renew(
+        &mut self,
+        metadata: &MetaState,
+        session: SessionId,
+        listed: &[NameReservation],
+        captured: Instant,
+    ) {
+        // An older list may lack reservations that the previous leader granted.
+        if captured >= self.term_start {
+            self.awaited.remove(&session);
+        }
+        if let Some(holds) = self.holds.get_mut(&session) {
+            for reservation in listed {
+                if let Some(hold) = holds.get_mut(&reservation.ino)
+                    && hold.entry.0 == reservation.parent
+                    && hold.entry.1 == reservation.name
+                {
+                    hold.confirmed = hold.confirmed.max(captured);
+                }
+            }
+            // The grace period covers a list that was captured while the response to the
+            // reservation was in flight, and the transit time of the renewal itself.
+            let leaked: Vec<InodeId> = holds
+                .iter()
+                .filter(|(_, hold)| hold.confirmed + self.grace < captured)
+                .map(|(ino, _)| *ino)
+                .collect();
+            for ino in leaked {
+                self.remove_hold(session, ino);
+            }
+        }
+        for reservation in listed {
+            if self.may_restore(metadata, session, reservation) {
+                self.add_hold(session, reservation, captured);
+            }
+        }
+    }
+
+    fn may_restore(
+        &self,
+        metadata: &MetaState,
+        session: SessionId,
+        reservation: &NameReservation,
+    ) -> bool {
+        let ino = reservation.ino;
+        if self.hold(session, ino).is_some() || self.ended.contains(&(session, ino)) {
+            return false;
+        }
+        let entry = entry_of(reservation);
+        self.has_room(session)
+            && check_request(metadata, session, reservation).is_ok()
+            && is_live(metadata, reservation)
+            && metadata.lookup(entry.0, &entry.1).is_err()
+            && self
+                .live_reservation(metadata, &entry)
+                .is_none_or(|other| other.ino == ino)
+    }
+
+    /// Returns whether this leader lacks a list of the reservations of `session`.
+    #[must_use]
+    pub fn is_awaited(&self, session: SessionId) -> bool {
+        self.awaited.contains(&session)
+    }
+
+    /// Drops the reservations of sessions that are not in `metadata`.
+    pub fn drop_ended_sessions(&mut self, metadata: &MetaState) {
+        self.awaited
+            .retain(|session| metadata.session(*session).is_some());
+        let ended: Vec<(SessionId, InodeId)> = self
+            .holds
+            .iter()
+            .filter(|(session, _)| metadata.session(**session).is_none())
+            .flat_map(|(session, holds)| holds.keys().map(|ino| (*session, *ino)))
+            .collect();
+        for (session, ino) in ended {
+            self.remove_hold(session, ino);
+        }
+    }
+
+    /// Returns the number of reserved names.
+    #[must_use]
+    pub fn reservation_count(&self) -> usize {
+        self.names.len()
+    }
+
+    fn is_recovering(&self, now: Instant) -> bool {
+        matches!(self.undecided.front(), Some(UndecidedProposal::BeforeTerm))
+            || (!self.awaited.is_empty() && now < self.recovery_end)
+    }
+
+    fn is_locked(&self, entry: &EntryKey) -> bool {
+        self.locked.contains(&LockTarget::Directory(entry.0))
+            || self.locked.contains(&LockTarget::Entry(entry.clone()))
+    }
+
+    fn live_reservation(&self, metadata: &MetaState, entry: &EntryKey) -> Option<&NameReservation> {
+        let reservation = &self.names.get(entry)?.reservation;
+        is_live(metadata, reservation).then_some(reservation)
+    }
+
+    fn hold(&self, session: SessionId, ino: InodeId) -> Option<&ReservationHold> {
+        self.holds.get(&session)?.get(&ino)
+    }
+
+    fn has_room(&self, session: SessionId) -> bool {
+        self.hold_count < RESERVATIONS_MAX
+            && self.holds.get(&session).map_or(0, BTreeMap::len) < SESSION_RESERVATIONS_MAX
+    }
+
+    /// Adds or refreshes a hold. The name must not have a live reservation for another inode.
+    fn add_hold(&mut self, session: SessionId, reservation: &NameReservation, confirmed: Instant) {
+        let entry = entry_of(reservation);
+        self.remove_hold(session, reservation.ino);
+        let is_replacing = self
+            .names
+            .get(&entry)
+            .is_some_and(|name| name.reservation.ino != reservation.ino);
+        if is_replacing {
+            self.remove_name(&entry);
+        }
+        let name = self
+            .names
+            .entry(entry.clone())
+            .or_insert_with(|| ReservedName {
+                reservation: reservation.clone(),
+                holders: Vec::new(),
+            });
+        name.holders.push(session);
+        let holds = self.holds.entry(session).or_default();
+        holds.insert(reservation.ino, ReservationHold { entry, confirmed });
+        self.hold_count += 1;
+    }
+
+    fn remove_hold(&mut self, session: SessionId, ino: InodeId) {
+        let Some(holds) = self.holds.get_mut(&session) else {
+            return;
+        };
+        let Some(hold) = holds.remove(&ino) else {
+            return;
+        };
+        self.hold_count -= 1;
+        if holds.is_empty() {
+            self.holds.remove(&session);
+        }
+        if let Some(name) = self.names.get_mut(&hold.entry) {
+            name.holders.retain(|holder| *holder != session);
+            if name.holders.is_empty() {
+                self.names.remove(&hold.entry);
+            }
+        }
+    }
+
+    /// Removes a reservation and returns its holds.
+    fn remove_name(&mut self, entry: &EntryKey) -> Vec<(SessionId, InodeId)> {
+        let Some(name) = self.names.remove(entry) else {
+            return Vec::new();
+        };
+        let ino = name.reservation.ino;
+        for session in &name.holders {
+            self.remove_hold(*session, ino);
+        }
+        name.holders.iter().map(|session| (*session, ino)).collect()
+    }
+}
+
+/// What a mutation may do to names.
+#[derive(Default)]
+struct NameEffects {
+    targets: Vec<LockTarget>,
+    /// An entry that must not be reserved.
+    must_be_free: Option<EntryKey>,
+    /// The entry and the inode of a directory that must not contain reservations.
+    must_be_empty: Option<(EntryKey, InodeId)>,
+}
+
+impl NameEffects {
+    fn of(metadata: &MetaState, op: &FsOp) -> Self {
+        match op {
+            FsOp::Mkdir { parent, name, .. }
+            | FsOp::Symlink { parent, name, .. }
+            | FsOp::Mknod { parent, name, .. }
+            | FsOp::Link { parent, name, .. }
+            | FsOp::Restore { parent, name, .. } => Self::creating((*parent, name.clone())),
+            FsOp::Rmdir { parent, name } => Self::removing(metadata, (*parent, name.clone())),
+            FsOp::Rename {
+                parent,
+                name,
+                new_parent,
+                new_name,
+                no_replace,
+                exchange,
+            } => {
+                let source = (*parent, name.clone());
+                let target = (*new_parent, new_name.clone());
+                if source == target {
+                    Self::default()
+                } else if *exchange {
+                    // An exchange can move a directory to an entry that another mutation removes.
+                    Self {
+                        targets: vec![LockTarget::Entry(source), LockTarget::Entry(target)],
+                        ..Self::default()
+                    }
+                } else if *no_replace {
+                    Self::creating(target)
+                } else {
+                    Self::removing(metadata, target)
+                }
+            }
+            FsOp::Commit { files } => {
+                let targets = files
+                    .iter()
+                    .filter_map(|file| file.create.as_ref())
+                    .filter(|new| matches!(new.link, NewLink::Shared | NewLink::Exclusive))
+                    .map(|new| LockTarget::Entry((new.parent, new.name.clone())))
+                    .collect();
+                Self {
+                    targets,
+                    ..Self::default()
+                }
+            }
+            FsOp::LeaseInodes { .. }
+            | FsOp::Unlink { .. }
+            | FsOp::SetAttr { .. }
+            | FsOp::SetXattr { .. }
+            | FsOp::RemoveXattr { .. } => Self::default(),
+        }
+    }
+
+    fn creating(entry: EntryKey) -> Self {
+        Self {
+            targets: vec![LockTarget::Entry(entry.clone())],
+            must_be_free: Some(entry),
+            must_be_empty: None,
+        }
+    }
+
+    /// The lock on the entry keeps any other directory from taking its name in the meantime.
+    fn removing(metadata: &MetaState, entry: EntryKey) -> Self {
+        let dir = metadata
+            .lookup(entry.0, &entry.1)
+            .ok()
+            .filter(|attr| attr.kind == FileKind::Directory)
+            .map(|attr| attr.ino);
+        let mut targets = vec![LockTarget::Entry(entry.clone())];
+        targets.extend(dir.map(LockTarget::Directory));
+        Self {
+            targets,
+            must_be_free: None,
+            must_be_empty: dir.map(|dir| (entry, dir)),
+        }
+    }
+}
+
+/// Returns whether `op` must pass through [`ReservationTable::admit`].
+#[must_use]
+pub fn affects_names(op: &FsOp) -> bool {
+    match op {
+        FsOp::Mkdir { .. }
+        | FsOp::Symlink { .. }
+        | FsOp::Mknod { .. }
+        | FsOp::Link { .. }
+        | FsOp::Restore { .. }
+        | FsOp::Rmdir { .. }
+        | FsOp::Rename { .. } => true,
+        FsOp::Commit { files } => files.iter().any(|file| file.create.is_some()),
+        FsOp::LeaseInodes { .. }
+        | FsOp::Unlink { .. }
+        | FsOp::SetAttr { .. }
+        | FsOp::SetXattr { .. }
+        | FsOp::RemoveXattr { .. } => false,
+    }
+}
+
+/// Returns whether `error` is the result of a file that [`ReservationTable::admit`] has refused.
+#[must_use]
+pub fn is_refusal(error: &ApplyError) -> bool {
+    matches!(error, ApplyError::Inode { ino, .. } if *ino == REFUSED_INODE)
+}
+
+/// Validates a reservation, and returns the attributes of its directory.
+fn check_request(
+    metadata: &MetaState,
+    session: SessionId,
+    request: &NameReservation,
+) -> Result<Attr, LeaderError> {
+    if metadata.session(session).is_none() {
+        return Err(LeaderError::SessionExpired { session });
+    }
+    let ino = request.ino;
+    let is_other_kind = metadata
+        .getattr(ino)
+        .is_ok_and(|attr| attr.kind != FileKind::File);
+    if !metadata.is_inode_allocated(ino) || is_other_kind {
+        return Err(LeaderError::Rejected(ApplyError::InodeNotLeased { ino }));
+    }
+    dfs_common::name::check(&request.name)
+        .and_then(|()| metadata.getattr(request.parent))
+        .and_then(|parent| match parent.kind {
+            FileKind::Directory => Ok(parent),
+            _ => Err(ErrorCode::NotDirectory),
+        })
+        .map_err(|code| LeaderError::Rejected(entry_error(request.parent, &request.name, code)))
+}
+
+fn is_live(metadata: &MetaState, reservation: &NameReservation) -> bool {
+    metadata.file_state(reservation.ino).is_none()
+}
+
+fn entry_of(reservation: &NameReservation) -> EntryKey {
+    (reservation.parent, reservation.name.clone())
+}
+
+fn name_taken(request: &NameReservation) -> LeaderError {
+    let error = entry_error(request.parent, &request.name, ErrorCode::AlreadyExists);
+    LeaderError::Rejected(error)
+}
+
+fn entry_error(parent: InodeId, name: &[u8], code: ErrorCode) -> ApplyError {
+    let name = name[..name.len().min(dfs_common::name::NAME_MAX)].to_vec();
+    ApplyError::Entry { parent, name, code }
+}

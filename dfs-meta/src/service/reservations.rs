@@ -1,0 +1,71 @@
+//! `ReserveName` and `Abandon`: the life of a new file before its first commit.
+
+use dfs_common::{InodeId, SessionId};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_proto::{
+    convert,
+    status::RpcError,
+    v1::{self, reserve_name_response},
+};
+
+use super::{MetaService, invalid};
+use crate::leader::reservations::table::{CreateMode, ReserveOutcome};
+
+/// Maximum number of reservations and uploads in one `Abandon` request.
+const ABANDONED_MAX: usize = 1 << 16;
+
+pub(super) async fn handle_reserve_name(
+    service: &MetaService,
+    request: v1::ReserveNameRequest,
+) -> Result<v1::ReserveNameResponse, RpcError> {
+    let reservation = request
+        .reservation
+        .ok_or_else(|| invalid("cannot reserve a name: the request has no reservation"))?
+        .into();
+    let mode = if request.exclusive {
+        CreateMode::Exclusive
+    } else {
+        CreateMode::Shared
+    };
+    let leader = service.controller.leader().await?;
+    let outcome = leader
+        .reservations()
+        .reserve(SessionId(request.session_id), &reservation, mode)
+        .await?;
+    let result = match &outcome {
+        ReserveOutcome::Reserved(reservation) => {
+            failpoint::hit(Failpoint::NameReserved);
+            reserve_name_response::Result::Reserved(reservation.into())
+        }
+        ReserveOutcome::Existing(attr) => reserve_name_response::Result::Existing(attr.into()),
+    };
+    Ok(v1::ReserveNameResponse {
+        result: Some(result),
+        now_ns: service.raft.now_ns(),
+    })
+}
+
+pub(super) async fn handle_abandon(
+    service: &MetaService,
+    request: v1::AbandonRequest,
+) -> Result<v1::AbandonResponse, RpcError> {
+    if request.reservations.len() + request.uploads.len() > ABANDONED_MAX {
+        return Err(invalid(format!(
+            "cannot abandon more than {ABANDONED_MAX} reservations and uploads per request"
+        )));
+    }
+    let uploads = request
+        .uploads
+        .iter()
+        .map(|id| convert::file_id(id))
+        .collect::<Result<Vec<_>, _>>()?;
+    let session = SessionId(request.session_id);
+    let leader = service.controller.leader().await?;
+    leader.check_session(session).await?;
+    let inodes = request.reservations.into_iter().map(InodeId);
+    leader.reservations().abandon(session, inodes);
+    for upload in uploads {
+        leader.orphans().notify_abandoned(session, upload);
+    }
+    Ok(v1::AbandonResponse {})
+}

@@ -139,6 +139,16 @@ pub struct Config {
     /// over an equally long period
     #[arg(long, default_value = "2m", value_name = "TIME")]
     pub chunk_report_delay: HumanDuration,
+    /// Time without a commit after which a file is compacted thoroughly
+    #[arg(long, default_value = "10s", value_name = "TIME")]
+    pub compaction_idle: HumanDuration,
+    /// Bytes per second that compaction may rewrite in the whole cluster, not counting replicas; 0
+    /// disables compaction
+    #[arg(long, default_value = "64M", value_name = "SIZE")]
+    pub compaction_rate: ByteSize,
+    /// For tests: compact without delay and with the lowest thresholds
+    #[arg(long, hide = true)]
+    pub compaction_eager: bool,
     /// Options that every server has
     #[command(flatten)]
     pub daemon: DaemonOptions,
@@ -211,7 +221,19 @@ impl Config {
     /// Returns the settings of the leader's background tasks.
     #[must_use]
     pub fn leader_settings(&self) -> leader::LeaderSettings {
+        let compaction = if self.compaction_eager {
+            leader::CompactionSettings::eager()
+        } else {
+            leader::CompactionSettings {
+                idle_time: self.compaction_idle.0,
+                ..leader::CompactionSettings::default()
+            }
+        };
         let settings = leader::LeaderSettings {
+            compaction: leader::CompactionSettings {
+                bytes_per_s: self.compaction_rate.0,
+                ..compaction
+            },
             heartbeat: self.heartbeat_interval.0,
             suspect: self.suspect_timeout.0,
             dead: self.dead_timeout.0,

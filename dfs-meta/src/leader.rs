@@ -19,6 +19,7 @@
 //! | `chunk_reports` | full chunk reports | schedules reports and rescans |
 //! | `orphans` | replicas that no file references | records or deletes them |
 //! | `repair` | repair jobs, backoffs | plans jobs |
+//! | `compaction` | recently written files, compaction jobs | plans jobs |
 //! | `excess_replicas` | trims | plans trims |
 //! | `rebalance` | moves, placement audit | plans moves |
 //! | `gc` | clock skew, pinned garbage | expires trash, releases unlinked files |
@@ -36,7 +37,7 @@
 //! order; the replicated state's read lock comes last. No lock is held across an `await`.
 //!
 //! Client requests never wait for planning. The planners (`repair`, `excess_replicas`,
-//! `rebalance`, `gc`) work on a snapshot of the replicated state and on copies of the node and pin
+//! `rebalance`, `compaction`, `gc`) work on a snapshot of the replicated state and on copies of the node and pin
 //! tables, and mutations, renewals, file locks and allocations never take a planner's lock.
 //! Allocation reads a status that `gc` publishes, and mutations send messages to `orphans`.
 //!
@@ -44,6 +45,7 @@
 //! neither its next round nor the other tasks.
 
 pub mod chunk_reports;
+pub mod compaction;
 mod controller;
 mod error;
 mod events;
@@ -72,6 +74,7 @@ pub mod settings;
 pub mod stats;
 mod tasks;
 mod term;
+mod throttle;
 mod verify_queue;
 pub mod volumes;
 
@@ -86,6 +89,7 @@ use tokio::sync::{Notify, watch};
 
 use self::{
     chunk_reports::ChunkReportScheduler,
+    compaction::Compactor,
     events::EventRecorder,
     excess_replicas::ReplicaTrimmer,
     gc::{GarbageCollector, GcStatus},
@@ -108,7 +112,7 @@ use self::{
 pub use self::{
     controller::{Controller, run},
     error::LeaderError,
-    settings::{LeaderSettings, RepairSettings},
+    settings::{CompactionSettings, CompactionThresholds, LeaderSettings, RepairSettings},
 };
 
 /// Maximum number of chunks in one command: about 200 KiB in the log.
@@ -130,6 +134,7 @@ pub(crate) struct Leader {
     placement: Arc<ChunkAllocator>,
     gc: GarbageCollector,
     repair: Arc<RepairScheduler>,
+    compactor: Arc<Compactor>,
     trimmer: Arc<ReplicaTrimmer>,
     rebalance: RebalanceDriver,
     lost_replicas: LostReplicaTracker,
@@ -156,12 +161,6 @@ impl Leader {
         let locks = Arc::new(LockManager::new(&term));
         let reservations = Arc::new(ReservationManager::new(&term));
         let sessions = Arc::new(SessionManager::new(&term, &locks, &reservations));
-        let orphans = Arc::new(OrphanCollector::new(
-            &term,
-            &events,
-            &chunk_reports,
-            &sessions,
-        ));
         let placement = Arc::new(ChunkAllocator::new(&term, &liveness, gc_status.subscribe()));
         let gc = GarbageCollector::new(&term, &events, &liveness, &sessions, &placement, gc_status);
         let repair = Arc::new(RepairScheduler::new(
@@ -169,6 +168,14 @@ impl Leader {
             &events,
             &placement,
             repair_wakeup,
+        ));
+        let compactor = Arc::new(Compactor::new(&term, &placement, &repair));
+        let orphans = Arc::new(OrphanCollector::new(
+            &term,
+            &events,
+            &chunk_reports,
+            &sessions,
+            &compactor,
         ));
         let trimmer = Arc::new(ReplicaTrimmer::new(
             &term,
@@ -196,6 +203,7 @@ impl Leader {
             placement,
             gc,
             repair,
+            compactor,
             trimmer,
             rebalance,
             lost_replicas,
@@ -226,6 +234,9 @@ impl Leader {
             infallible(|| leader.trimmer.tick())
         });
         tasks.periodic("rebalance", |leader| Box::pin(leader.rebalance.tick()));
+        tasks.periodic("compaction", |leader| {
+            infallible(|| leader.compactor.tick())
+        });
         tasks.periodic("gc", |leader| Box::pin(leader.gc.tick()));
         tasks.periodic("orphans", |leader| Box::pin(leader.collect_orphans()));
         tasks.continuous("reservations", |leader| {
@@ -299,6 +310,10 @@ impl Leader {
         &self.placement
     }
 
+    pub(crate) fn compactor(&self) -> &Compactor {
+        &self.compactor
+    }
+
     pub(crate) fn rebalance(&self) -> &RebalanceDriver {
         &self.rebalance
     }
@@ -323,6 +338,7 @@ impl Leader {
         (
             self.rebalance.stall(),
             self.trimmer.stall(),
+            self.compactor.stall(),
             self.repair.stall(),
             self.gc.stall(),
             self.orphans.stall(),

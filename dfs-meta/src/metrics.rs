@@ -33,6 +33,7 @@ pub(crate) fn register(
         collect_writers(collector, &leader);
         collect_storage_nodes(collector, &leader, &nodes);
         collect_repair(collector, &leader, &counters);
+        collect_compaction(collector, &leader);
     });
 }
 
@@ -241,5 +242,29 @@ fn collect_repair(
         "dfs_repair_bytes",
         "Bytes repaired since this node became the leader",
         bytes,
+    );
+}
+
+fn collect_compaction(collector: &mut MetricWriter<'_>, leader: &leader::Leader) {
+    let stats = leader.compactor().stats();
+    collector.counter(
+        "dfs_meta_compaction_jobs",
+        "Compaction jobs committed since this node became the leader",
+        stats.jobs,
+    );
+    collector.counter(
+        "dfs_meta_compaction_bytes",
+        "Bytes per replica written by the committed compaction jobs",
+        stats.bytes,
+    );
+    collector.counter(
+        "dfs_meta_compaction_failures",
+        "Compaction jobs that failed or expired since this node became the leader",
+        stats.failures,
+    );
+    collector.gauge(
+        "dfs_meta_compaction_backlog_files",
+        "Files that wait to be examined or compacted",
+        stats.backlog_files,
     );
 }

@@ -132,6 +132,17 @@ pub enum StoreError {
         /// The highest feature version that this release supports.
         known: u32,
     },
+    /// A committed entry contains a command that this release does not understand.
+    #[error(
+        "cannot apply log entry {index}: {source}. Another release of dfs-meta wrote it. Nothing \
+         was changed: install the release that the other nodes run, and start this node again"
+    )]
+    Command {
+        /// Index of the entry.
+        index: u64,
+        /// What cannot be decoded.
+        source: dfs_fsm::codec::DecodeError,
+    },
     /// An I/O error.
     #[error("{path}: {source}")]
     Io {

@@ -8,6 +8,7 @@
 //!
 //! An incremental report is acknowledged only after its effects are committed; until then the node
 //! retransmits it. Commands are derived again for every response, so a lost response loses nothing.
+//! Only compaction jobs, which are large, are sent once and planned again if they are lost.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -26,6 +27,7 @@ use dfs_proto::status::RpcError;
 use super::{
     COMMAND_CHUNKS_MAX, Leader,
     chunk_reports::schedule::{PageRequest, ReportPage, ReportedReplica},
+    compaction::{CompactionOrder, CompactionReport},
     liveness::NodeLoad,
     repair::planner::{RepairJob, RepairPlanner},
     volumes::QuarantinedReplica,
@@ -77,6 +79,8 @@ pub struct Heartbeat {
     pub full_report_due: bool,
     /// The node's clock in nanoseconds since the Unix epoch; 0 if not reported.
     pub clock_ns: i64,
+    /// Running and finished compaction jobs.
+    pub compaction: CompactionReport,
 }
 
 /// The response to a heartbeat.
@@ -92,6 +96,8 @@ pub struct NodeCommands {
     pub repair: Vec<(RepairJob, String)>,
     /// Number of non-urgent repair jobs to run concurrently.
     pub streams: u32,
+    /// New compaction jobs.
+    pub compact: Vec<CompactionOrder>,
     /// Replicas to read and verify.
     pub verify: Vec<ChunkId>,
     /// A scrub command that the node has not executed yet.
@@ -156,6 +162,11 @@ pub(crate) async fn handle(
         apply_report_page(leader, node, page).await?;
     }
 
+    leader
+        .compactor
+        .apply_report(node, heartbeat.compaction, &leader.lost_replicas)
+        .await;
+
     // Subscribe before collecting the jobs, so that a job planned in between is not missed.
     let jobs_planned = leader.repair.jobs_planned();
     let mut commands = collect_commands(leader, node, heartbeat.deleted.len())?;
@@ -167,6 +178,7 @@ pub(crate) async fn handle(
         }
         commands.more = true;
     }
+    commands.compact = leader.compactor.issue(node);
     commands.acked_seq = heartbeat.seq;
     Ok(commands)
 }
@@ -533,6 +545,7 @@ fn collect_commands(
     if (1..delete_max).contains(&confirmed) && delete.len() < delete_max {
         delete.clear();
     }
+    leader.compactor.postpone_deletions(&mut delete);
     delete.extend(
         leader
             .trimmer

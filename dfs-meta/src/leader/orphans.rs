@@ -10,7 +10,8 @@
 //! | any other | after the grace period, once the upload cannot be committed |
 //!
 //! [`PinSnapshot::may_commit`] decides whether an upload can still be committed. The state machine
-//! checks every deletion again, so a commit whose pin has just been removed is safe.
+//! checks every deletion again, so a commit whose pin has just been removed is safe. The chunk of a
+//! compaction job is kept for as long as the job exists.
 
 pub mod table;
 
@@ -31,6 +32,7 @@ use self::table::{DueOrphan, OrphanStatus, OrphanTable, UncommittedReplicas, Upl
 use super::{
     COMMAND_CHUNKS_MAX, LeaderError,
     chunk_reports::{ChunkReportScheduler, schedule::ReportedReplica},
+    compaction::Compactor,
     events::EventRecorder,
     sessions::{SessionManager, table::PinSnapshot},
     term::LeaderTerm,
@@ -71,6 +73,7 @@ pub(crate) struct OrphanCollector {
     events: Arc<EventRecorder>,
     chunk_reports: Arc<ChunkReportScheduler>,
     sessions: Arc<SessionManager>,
+    compactor: Arc<Compactor>,
     messages: mpsc::Sender<WriterMessage>,
     state: Mutex<OrphanState>,
 }
@@ -81,6 +84,7 @@ impl OrphanCollector {
         events: &Arc<EventRecorder>,
         chunk_reports: &Arc<ChunkReportScheduler>,
         sessions: &Arc<SessionManager>,
+        compactor: &Arc<Compactor>,
     ) -> Self {
         let (sender, receiver) = mpsc::channel(MESSAGES_MAX);
         let state = OrphanState {
@@ -92,6 +96,7 @@ impl OrphanCollector {
             events: Arc::clone(events),
             chunk_reports: Arc::clone(chunk_reports),
             sessions: Arc::clone(sessions),
+            compactor: Arc::clone(compactor),
             messages: sender,
             state: Mutex::new(state),
         }
@@ -283,6 +288,7 @@ impl OrphanCollector {
     fn look_up(&self, due: Vec<DueOrphan>) -> LookupResult {
         let metadata = self.term.snapshot();
         let pins = self.sessions.pin_snapshot(&metadata);
+        let compactions = self.compactor.uploads();
         // After a restore, the orphans may be chunks that were written since the backup.
         let may_delete = metadata.may_collect_garbage();
         let mut result = LookupResult::default();
@@ -297,6 +303,7 @@ impl OrphanCollector {
                     result.resolved.push((chunk, node));
                 }
                 Some(_) => result.unrecorded.push((chunk, node)),
+                None if compactions.contains(&orphan.upload) => result.pinned.push((chunk, node)),
                 None if may_delete && is_deletable(&orphan, &pins) => {
                     result.deletable.entry(node).or_default().push(orphan);
                 }

@@ -1,7 +1,7 @@
 //! Settings of the leader's components. Cluster-wide settings (replication, chunk size, write
 //! quorum) are in the replicated state instead.
 
-use std::time::Duration;
+use std::{num::NonZeroU64, time::Duration};
 
 /// Settings of the leader's components.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +54,8 @@ pub struct LeaderSettings {
     pub trim_grace: Duration,
     /// Limits of repair.
     pub repair: RepairSettings,
+    /// Thresholds and limits of compaction.
+    pub compaction: CompactionSettings,
 }
 
 /// Limits of repair.
@@ -133,6 +135,7 @@ impl Default for LeaderSettings {
             reserve_bytes: 0,
             trim_grace: Duration::from_secs(60),
             repair: RepairSettings::default(),
+            compaction: CompactionSettings::default(),
         }
     }
 }
@@ -146,5 +149,94 @@ impl LeaderSettings {
         self.renewal = lease / 6;
         self.orphan_grace = self.orphan_grace.max(lease * 2);
         self
+    }
+}
+
+/// When a window is compacted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CompactionThresholds {
+    /// Minimum number of fragments (extents or chunks) that a job must remove.
+    pub fragments_min: NonZeroU64,
+    /// Maximum number of bytes that a job may copy per fragment that it removes.
+    pub bytes_per_fragment: NonZeroU64,
+    /// A chunk is evacuated if more than this percentage of it is dead.
+    pub dead_percent: u64,
+    /// A chunk with fewer dead bytes is never evacuated.
+    pub dead_bytes_min: u64,
+}
+
+/// Thresholds and limits of compaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CompactionSettings {
+    /// Bytes per second of new chunks in the whole cluster, not counting replicas; 0 disables
+    /// compaction.
+    pub bytes_per_s: u64,
+    /// Time without a commit after which a file is idle.
+    pub idle_time: Duration,
+    /// Thresholds for files that are being written. They must be at least as strict as `idle`.
+    pub busy: CompactionThresholds,
+    /// Thresholds for idle files.
+    pub idle: CompactionThresholds,
+    /// Maximum number of jobs that a storage node runs.
+    pub jobs_per_node: usize,
+    /// Maximum number of jobs in total, which bounds the leader's memory.
+    pub jobs_max: usize,
+    /// Time after which a job without a result is cancelled.
+    pub lease: Duration,
+    /// Time for which a file gets no new job after one has failed.
+    pub backoff: Duration,
+    /// Pause between two scans over all files.
+    pub scan_interval: Duration,
+}
+
+impl CompactionSettings {
+    /// Returns settings for tests: a job needs to remove only one fragment or one dead byte, and
+    /// files are always idle.
+    #[must_use]
+    pub fn eager() -> Self {
+        let thresholds = CompactionThresholds {
+            fragments_min: NonZeroU64::MIN,
+            bytes_per_fragment: NonZeroU64::MAX,
+            dead_percent: 0,
+            dead_bytes_min: 1,
+        };
+        Self {
+            idle_time: Duration::ZERO,
+            busy: thresholds,
+            idle: thresholds,
+            lease: Duration::from_secs(20),
+            backoff: Duration::from_secs(1),
+            scan_interval: Duration::from_secs(10),
+            ..Self::default()
+        }
+    }
+}
+
+impl Default for CompactionSettings {
+    fn default() -> Self {
+        Self {
+            bytes_per_s: 64 << 20,
+            idle_time: Duration::from_secs(10),
+            // Random 4 KiB overwrites reach this after about 355 writes to a 4 MiB window, so
+            // compaction writes about three times as much as the client.
+            busy: CompactionThresholds {
+                fragments_min: NonZeroU64::new(64).expect("not zero"),
+                bytes_per_fragment: NonZeroU64::new(8 << 10).expect("not zero"),
+                dead_percent: 90,
+                dead_bytes_min: 64 << 10,
+            },
+            // Chunks that are at most a fifth dead take at most 1.25 times their live bytes.
+            idle: CompactionThresholds {
+                fragments_min: NonZeroU64::new(16).expect("not zero"),
+                bytes_per_fragment: NonZeroU64::new(64 << 10).expect("not zero"),
+                dead_percent: 20,
+                dead_bytes_min: 4 << 10,
+            },
+            jobs_per_node: 2,
+            jobs_max: 128,
+            lease: Duration::from_secs(60),
+            backoff: Duration::from_secs(10),
+            scan_interval: Duration::from_secs(3600),
+        }
     }
 }

@@ -123,7 +123,7 @@ struct Identity {
 
 impl data_dir::Identity for Identity {
     const KIND: &'static str = "metadata";
-    const FORMAT: u32 = 3;
+    const FORMAT: u32 = 4;
     const RECOVERY_HINT: &'static str = "restore it, or move the data directory away so that this \
                                          node resynchronizes from the others";
 }
@@ -397,7 +397,7 @@ mod tests {
             ("kind = \"metadata\"\nformat = 9", "another version"),
             ("kind = 7", "damaged"),
             (
-                "kind = \"metadata\"\nformat = 3\nname = \"meta-1\"\nraft_id = 1\ncluster = \"zz\"",
+                "kind = \"metadata\"\nformat = 4\nname = \"meta-1\"\nraft_id = 1\ncluster = \"zz\"",
                 "damaged",
             ),
         ] {

@@ -9,9 +9,10 @@ use std::{sync::Arc, time::Duration};
 
 use dfs_common::ErrorCode;
 use dfs_fsm::{ApplyResult, Command, CommandBatch};
-use dfs_proto::status::RpcError;
+use dfs_proto::{status::RpcError, v1};
 use futures::future::BoxFuture;
 use openraft::{errors::ClientWriteError, impls::ProgressResponder};
+use prost::Message as _;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 
 use super::{
@@ -37,7 +38,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 
 /// A queued command.
 pub(crate) struct Proposal {
-    command: Command,
+    command: v1::LogCommand,
     bytes: usize,
     reply: oneshot::Sender<Result<ApplyResult, RpcError>>,
 }
@@ -49,13 +50,8 @@ pub(crate) async fn propose(
 ) -> Result<ApplyResult, RpcError> {
     core.wait_for_transfer().await;
     core.serving()?;
-    let size = postcard::serialize_with_flavor(&command, postcard::ser_flavors::Size::default());
-    let bytes = size.map_err(|e| {
-        RpcError::new(
-            ErrorCode::Internal,
-            format!("cannot encode the command: {e}"),
-        )
-    })?;
+    let command = v1::LogCommand::from(&command);
+    let bytes = command.encoded_len();
     if bytes > COMMAND_BYTES_MAX {
         let message = format!("the change has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}");
         return Err(RpcError::new(ErrorCode::TooLarge, message));
@@ -202,7 +198,7 @@ impl Batcher {
         core: &RaftNodeState,
         first: Proposal,
         queue: &mut mpsc::Receiver<Proposal>,
-    ) -> (CommandBatch, Replies) {
+    ) -> (v1::LogBatch, Replies) {
         let mut commands = Vec::new();
         let mut replies = Vec::new();
         let mut bytes = 0;
@@ -229,7 +225,7 @@ impl Batcher {
             .clock
             .now_ns(self.last_ns.max(core.state_machine.now_ns()));
         (
-            CommandBatch {
+            v1::LogBatch {
                 now_ns: self.last_ns,
                 commands,
             },
@@ -241,12 +237,12 @@ impl Batcher {
 /// Proposes a batch. It needs no deadline, because each caller has one.
 async fn submit(
     core: &RaftNodeState,
-    batch: CommandBatch,
+    batch: v1::LogBatch,
 ) -> Result<PendingOutcomes<'_>, RpcError> {
     let (term, raft) = check_writable(core).await?;
     let (responder, response) = ProgressResponder::complete_only();
     // openraft preserves the order of these calls.
-    raft.client_write_ff(SharedBatch::new(batch), Some(responder))
+    raft.client_write_ff(SharedBatch::from_wire(&batch), Some(responder))
         .await
         .map_err(|fatal| indeterminate(core, &fatal.to_string()))?;
     Ok(Box::pin(async move {

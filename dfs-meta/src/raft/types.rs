@@ -1,8 +1,13 @@
 //! The openraft type configuration.
 
-use std::{fmt, ops::Deref, sync::Arc};
+use std::{fmt, sync::Arc};
 
-use dfs_fsm::{ApplyResult, CommandBatch};
+use dfs_fsm::{
+    ApplyResult, CommandBatch,
+    codec::{self, DecodeError},
+};
+use dfs_proto::v1;
+use prost::Message as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::store::{SnapshotFile, StateMachine};
@@ -25,28 +30,42 @@ impl fmt::Display for MetaNode {
     }
 }
 
-/// The payload of a log entry. It is shared by the log cache, the state machine and the replication
-/// streams.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct SharedBatch(Arc<CommandBatch>);
+/// The payload of a log entry: an encoded `LogBatch` message.
+///
+/// The WAL and the replication streams treat it as opaque bytes, so they preserve what this release
+/// does not understand. Every node, including the leader, decodes it only to apply it.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) struct SharedBatch(Arc<[u8]>);
 
 impl SharedBatch {
     pub(crate) fn new(batch: CommandBatch) -> Self {
-        Self(Arc::new(batch))
+        Self(codec::encode_batch(&batch).into())
+    }
+
+    pub(crate) fn from_wire(batch: &v1::LogBatch) -> Self {
+        Self(batch.encode_to_vec().into())
+    }
+
+    pub(crate) fn decode(&self) -> Result<CommandBatch, DecodeError> {
+        codec::decode_batch(&self.0)
     }
 }
 
-impl Deref for SharedBatch {
-    type Target = CommandBatch;
+impl Serialize for SharedBatch {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0)
+    }
+}
 
-    fn deref(&self) -> &CommandBatch {
-        &self.0
+impl<'de> Deserialize<'de> for SharedBatch {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        <&[u8]>::deserialize(deserializer).map(|bytes| Self(bytes.into()))
     }
 }
 
 impl fmt::Display for SharedBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} commands", self.commands.len())
+        write!(f, "{} bytes of commands", self.0.len())
     }
 }
 

@@ -10,7 +10,6 @@ use dfs_common::{
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{ApplyError, COMMIT_FILES_MAX, ClusterSettings, CommandReply, FsOp, MetaState};
 use dfs_proto::{
-    convert,
     status::RpcError,
     v1::{self, commit_result, mutate_request},
 };
@@ -43,16 +42,19 @@ pub(super) async fn handle_mutate(
     if let mutate_request::Op::Commit(commit) = &wire {
         check_commit_size(commit)?;
     }
-    let op = op_from_wire(wire)?;
+    let op = FsOp::try_from(wire)?;
     let id = MutationId {
         session: SessionId(request.session_id),
         seq: request.seq,
     };
     let leader = service.controller.leader().await?;
     let mut incomplete_chunks = Vec::new();
+    let mut written = Vec::new();
     if let FsOp::Commit { files } = &op {
         check_replicas_live(service, &leader, id, files).await?;
         incomplete_chunks = find_incomplete_chunks(service, files);
+        let edited = files.iter().filter(|file| !file.edits.is_empty());
+        written.extend(edited.map(|file| file.ino));
     }
     let dirs = changed_dirs(&op);
     let applied_failpoint = match &op {
@@ -88,6 +90,7 @@ pub(super) async fn handle_mutate(
                 .filter(|(file, _)| files.get(*file).is_some_and(Result::is_ok))
                 .map(|(_, chunk)| chunk);
             leader.orphans().notify_committed(committed.collect());
+            leader.compactor().notify_written(&written);
             response.commits = files
                 .iter()
                 .map(|result| v1::CommitResult {
@@ -282,123 +285,4 @@ fn is_lost(
                 || lost_on.contains(&node.id)
         })
         && state.chunk(chunk.id).is_none()
-}
-
-/// Converts a wire operation. Names and paths are validated by the state machine.
-fn op_from_wire(wire: mutate_request::Op) -> Result<FsOp, RpcError> {
-    use mutate_request::Op as Wire;
-    Ok(match wire {
-        Wire::LeaseInodes(v1::LeaseInodes { count }) => FsOp::LeaseInodes { count },
-        Wire::Commit(v1::Commit { files }) => FsOp::Commit {
-            files: files
-                .into_iter()
-                .map(FileCommit::try_from)
-                .collect::<Result<_, _>>()?,
-        },
-        Wire::Mkdir(v1::Mkdir {
-            parent,
-            name,
-            mode,
-            uid,
-            gid,
-        }) => FsOp::Mkdir {
-            parent: InodeId(parent),
-            name: name.into(),
-            mode,
-            uid,
-            gid,
-        },
-        Wire::Symlink(v1::Symlink {
-            parent,
-            name,
-            target,
-            uid,
-            gid,
-        }) => FsOp::Symlink {
-            parent: InodeId(parent),
-            name: name.into(),
-            target: target.into(),
-            uid,
-            gid,
-        },
-        Wire::Mknod(node) => mknod(node)?,
-        Wire::Link(v1::Link { ino, parent, name }) => FsOp::Link {
-            ino: InodeId(ino),
-            parent: InodeId(parent),
-            name: name.into(),
-        },
-        Wire::Unlink(v1::Unlink { parent, name }) => FsOp::Unlink {
-            parent: InodeId(parent),
-            name: name.into(),
-        },
-        Wire::Rmdir(v1::Rmdir { parent, name }) => FsOp::Rmdir {
-            parent: InodeId(parent),
-            name: name.into(),
-        },
-        Wire::Rename(v1::Rename {
-            parent,
-            name,
-            new_parent,
-            new_name,
-            no_replace,
-            exchange,
-        }) => FsOp::Rename {
-            parent: InodeId(parent),
-            name: name.into(),
-            new_parent: InodeId(new_parent),
-            new_name: new_name.into(),
-            no_replace,
-            exchange,
-        },
-        Wire::SetAttr(set) => FsOp::SetAttr {
-            ino: InodeId(set.ino),
-            attrs: convert::set_attr(&set)?,
-        },
-        Wire::SetXattr(v1::SetXattr {
-            ino,
-            name,
-            value,
-            create,
-            replace,
-        }) => FsOp::SetXattr {
-            ino: InodeId(ino),
-            name: name.into(),
-            value: value.into(),
-            create,
-            replace,
-        },
-        Wire::RemoveXattr(v1::RemoveXattr { ino, name }) => FsOp::RemoveXattr {
-            ino: InodeId(ino),
-            name: name.into(),
-        },
-        Wire::Restore(v1::Restore { id, parent, name }) => FsOp::Restore {
-            id: InodeId(id),
-            parent: InodeId(parent),
-            name: name.into(),
-        },
-    })
-}
-
-fn mknod(node: v1::Mknod) -> Result<FsOp, RpcError> {
-    let v1::Mknod {
-        parent,
-        name,
-        kind,
-        mode,
-        uid,
-        gid,
-        rdev,
-    } = node;
-    let kind = convert::kind(kind)?;
-    let parent = InodeId(parent);
-    let name = name.into();
-    Ok(FsOp::Mknod {
-        parent,
-        name,
-        kind,
-        mode,
-        uid,
-        gid,
-        rdev,
-    })
 }

@@ -1,18 +1,19 @@
 //! RPCs from storage nodes: registration, heartbeats and repair results.
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, NodeId, Uuid, disk_report::DiskReport};
+use dfs_common::{ChunkId, ChunkRef, ErrorCode, NodeId, Uuid, disk_report::DiskReport};
 use dfs_proto::{
     WIRE_VERSION,
     convert::{self, disk::sanitize, id_bytes},
     status::RpcError,
-    v1,
+    v1::{self, compaction_result::Outcome},
 };
 use dfs_rpc::transport::check_address;
 
 use super::{MetaService, invalid, session::millis};
 use crate::leader::{
     chunk_reports::schedule::{ReportPage, ReportedReplica},
+    compaction::{CompactionOrder, CompactionReport},
     heartbeat::{self, Heartbeat, NodeCommands},
     registration::{self, NodeRegistration},
     repair::planner::FailureCause,
@@ -139,7 +140,7 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
             .map(|chunk| id_bytes(chunk.as_bytes()))
             .collect(),
         repair: repair.collect(),
-        compact: Vec::new(),
+        compact: commands.compact.iter().map(compaction_to_wire).collect(),
         full_report: commands.full_report.map(|page| v1::ChunkReportRequest {
             after: page
                 .after
@@ -162,6 +163,29 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
         epoch: service.raft.epoch(),
         meta_addresses: service.raft.voter_addresses(),
     }
+}
+
+fn compaction_to_wire(order: &CompactionOrder) -> v1::CompactionJob {
+    v1::CompactionJob {
+        job_id: order.id,
+        file_id: id_bytes(order.file_id.as_bytes()),
+        slices: order.slices.iter().copied().map(Into::into).collect(),
+        sources: order.sources.iter().map(Into::into).collect(),
+        targets: convert::replicas_to_wire(&order.targets),
+        write_quorum: order.targets.len() as u32,
+        nodes: order.nodes.iter().map(Into::into).collect(),
+        lease_ms: millis(order.lease),
+    }
+}
+
+/// A malformed result fails only its job. Rejecting the heartbeat would make the node resend it.
+fn compaction_result(wire: v1::CompactionResult) -> (u64, Result<ChunkRef, String>) {
+    let result = match wire.outcome {
+        Some(Outcome::Chunk(chunk)) => ChunkRef::try_from(chunk).map_err(|error| error.message),
+        Some(Outcome::Error(error)) => Err(sanitize(&error.message)),
+        None => Err("the result has no outcome".to_owned()),
+    };
+    (wire.job_id, result)
 }
 
 fn node_uuid(bytes: &[u8]) -> Result<Uuid, RpcError> {
@@ -234,6 +258,14 @@ fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
         executed_scrub_command: request.applied_scrub_command,
         full_report_due: request.full_report_due,
         clock_ns: request.now_ns,
+        compaction: CompactionReport {
+            running: request.compacting,
+            finished: request
+                .compacted
+                .into_iter()
+                .map(compaction_result)
+                .collect(),
+        },
     })
 }
 

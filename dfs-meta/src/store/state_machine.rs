@@ -19,10 +19,10 @@ use std::{
 
 use dfs_common::{ClusterId, SessionId};
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_fsm::{Invalidation, MetaState};
+use dfs_fsm::{CommandBatch, Invalidation, MetaState};
 use futures::{Stream, TryStreamExt as _};
 use openraft::{
-    EntryPayload, RaftSnapshotBuilder,
+    EntryPayload, Membership, RaftSnapshotBuilder,
     storage::{EntryResponder, RaftStateMachine},
 };
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -32,7 +32,8 @@ use super::{SnapshotDir, SnapshotFile, SnapshotHeader, StoreError};
 use crate::{
     change_feed::ChangeFeed,
     raft::types::{
-        BatchOutcomes, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
+        BatchOutcomes, Entry, LogId, MetaNode, RaftId, Snapshot, SnapshotMeta, StoredMembership,
+        TypeConfig,
     },
 };
 
@@ -196,11 +197,16 @@ impl StateMachine {
     /// Applies committed entries and returns the outcomes of each.
     ///
     /// # Errors
-    /// An entry requires an unsupported feature version. Nothing is applied then.
+    /// An entry cannot be decoded, or requires an unsupported feature version. Nothing is applied
+    /// then.
     pub(crate) async fn apply_entries(
         &mut self,
         entries: Vec<Entry>,
     ) -> io::Result<Vec<BatchOutcomes>> {
+        let entries = entries
+            .into_iter()
+            .map(DecodedEntry::decode)
+            .collect::<Result<Vec<_>, _>>()?;
         let known = self.feature_version_max;
         let cost = {
             let applied_state = self.read();
@@ -224,7 +230,7 @@ impl StateMachine {
 
     /// Applies `entries` to a clone of the state while readers use the original, then swaps the
     /// two. The caller is the only writer, so no change is lost.
-    async fn apply_on_clone(&self, entries: Vec<Entry>) -> io::Result<Vec<BatchOutcomes>> {
+    async fn apply_on_clone(&self, entries: Vec<DecodedEntry>) -> io::Result<Vec<BatchOutcomes>> {
         let mut applied_state = {
             let current = self.read();
             let state = current.state.clone();
@@ -317,20 +323,50 @@ struct ApplyOutput {
     invalidations: Vec<(Option<SessionId>, Invalidation)>,
 }
 
+/// A committed entry that is ready to be applied.
+struct DecodedEntry {
+    log_id: LogId,
+    payload: DecodedPayload,
+}
+
+enum DecodedPayload {
+    Blank,
+    Normal(CommandBatch),
+    Membership(Membership<RaftId, MetaNode>),
+}
+
+impl DecodedEntry {
+    fn decode(entry: Entry) -> Result<Self, StoreError> {
+        let log_id = entry.log_id;
+        let payload = match entry.payload {
+            EntryPayload::Blank => DecodedPayload::Blank,
+            EntryPayload::Normal(batch) => {
+                let batch = batch.decode().map_err(|source| StoreError::Command {
+                    index: log_id.index,
+                    source,
+                })?;
+                DecodedPayload::Normal(batch)
+            }
+            EntryPayload::Membership(membership) => DecodedPayload::Membership(membership),
+        };
+        Ok(Self { log_id, payload })
+    }
+}
+
 impl AppliedState {
-    fn apply_cost(&self, entries: &[Entry]) -> u64 {
-        let cost = |entry: &Entry| match &entry.payload {
-            EntryPayload::Normal(batch) => self.state.apply_cost(batch),
-            EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    fn apply_cost(&self, entries: &[DecodedEntry]) -> u64 {
+        let cost = |entry: &DecodedEntry| match &entry.payload {
+            DecodedPayload::Normal(batch) => self.state.apply_cost(batch),
+            DecodedPayload::Blank | DecodedPayload::Membership(_) => 0,
         };
         entries.iter().map(cost).sum()
     }
 
     /// Returns the first feature version above `known` that an entry requires or sets.
-    fn first_unsupported(&self, entries: &[Entry], known: u32) -> Option<u32> {
-        let required_version = |entry: &Entry| match &entry.payload {
-            EntryPayload::Normal(batch) => self.state.feature_version_after(batch),
-            EntryPayload::Blank | EntryPayload::Membership(_) => self.state.feature_version(),
+    fn first_unsupported(&self, entries: &[DecodedEntry], known: u32) -> Option<u32> {
+        let required_version = |entry: &DecodedEntry| match &entry.payload {
+            DecodedPayload::Normal(batch) => self.state.feature_version_after(batch),
+            DecodedPayload::Blank | DecodedPayload::Membership(_) => self.state.feature_version(),
         };
         entries
             .iter()
@@ -338,7 +374,7 @@ impl AppliedState {
             .find(|version| *version > known)
     }
 
-    fn apply_all(&mut self, entries: Vec<Entry>) -> ApplyOutput {
+    fn apply_all(&mut self, entries: Vec<DecodedEntry>) -> ApplyOutput {
         let mut invalidations = Vec::new();
         let applied = entries
             .into_iter()
@@ -352,20 +388,20 @@ impl AppliedState {
 
     fn apply(
         &mut self,
-        entry: Entry,
+        entry: DecodedEntry,
         invalidations: &mut Vec<(Option<SessionId>, Invalidation)>,
     ) -> BatchOutcomes {
         self.applied = Some(entry.log_id);
         match entry.payload {
-            EntryPayload::Blank => BatchOutcomes::default(),
-            EntryPayload::Normal(batch) => {
+            DecodedPayload::Blank => BatchOutcomes::default(),
+            DecodedPayload::Normal(batch) => {
                 self.state.advance_clock(self.now_ns, batch.now_ns);
                 self.now_ns = self.now_ns.max(batch.now_ns);
                 BatchOutcomes(self.state.apply_with_changes(&batch, |session, change| {
                     invalidations.push((session, change))
                 }))
             }
-            EntryPayload::Membership(membership) => {
+            DecodedPayload::Membership(membership) => {
                 if membership.get_joint_config().len() > 1 {
                     failpoint::hit(Failpoint::MembershipJoint);
                 }

@@ -1,4 +1,5 @@
-//! Value encoding: one format byte, a CRC32C, then postcard.
+//! Value encoding: one format byte, a CRC32C, then postcard. The commands inside an entry are
+//! protobuf.
 //!
 //! WAL records and the watermark file use the same encoding, so every value carries its own format
 //! and checksum.
@@ -8,7 +9,7 @@ use dfs_fsm::decode_exact;
 use serde::{Serialize, de::DeserializeOwned};
 
 /// The current format.
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 /// Bytes before the payload.
 const HEADER_BYTES: usize = 5;
 

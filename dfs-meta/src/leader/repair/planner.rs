@@ -24,7 +24,6 @@
 
 mod load;
 mod redundancy;
-mod throttle;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -38,12 +37,12 @@ use rand::Rng;
 use self::{
     load::LoadTable,
     redundancy::{Redundancy, can_send},
-    throttle::Throttle,
 };
 use super::throughput::{RepairSummary, ThroughputMeter};
 use crate::leader::{
     RepairSettings,
     placement::policy::{self as placement, Availability, Candidate},
+    throttle::Throttle,
 };
 
 /// Maximum number of backoff entries. Beyond that, the one that expires first is evicted.

@@ -1,0 +1,406 @@
+//! Runs the planner against the real state machine, with a simulated clock.
+
+use std::time::{Duration, Instant};
+
+use dfs_common::{
+    ChunkId, ChunkRef, ChunkSlice, ClusterId, Extent, FileId, FileKind, InodeId, NodeId, SessionId,
+    Uuid,
+    commit::{Edit, FileCommit},
+    layout::Replicas,
+};
+use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp, MetaState};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+
+use super::planner::{CompactionJob, CompactionPlanner};
+use crate::leader::settings::CompactionSettings;
+
+const MIB: u64 = 1 << 20;
+const PAGE: u32 = 4096;
+const TICK: Duration = Duration::from_millis(500);
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+struct Cluster {
+    state: MetaState,
+    planner: CompactionPlanner,
+    now: Instant,
+    session: SessionId,
+    seq: u64,
+    /// Every chunk that was ever stored.
+    chunks: Vec<ChunkId>,
+}
+
+impl Cluster {
+    fn new(settings: CompactionSettings) -> Self {
+        let now = Instant::now();
+        let mut cluster = Self {
+            state: MetaState::default(),
+            planner: CompactionPlanner::new(settings, 0, now),
+            now,
+            session: SessionId(0),
+            seq: 0,
+            chunks: Vec::new(),
+        };
+        cluster.apply(Command::InitCluster {
+            cluster_id: ClusterId([1; 16]),
+            settings: ClusterSettings::default(),
+        });
+        for NodeId(number) in NODES {
+            cluster.apply(Command::RegisterNode {
+                uuid: Uuid([number as u8; 16]),
+                name: format!("storage-{number}"),
+                address: format!("10.0.0.{number}:4000"),
+                rack: String::new(),
+                capacity_bytes: 1 << 50,
+                incarnation: 1,
+            });
+        }
+        let CommandReply::Session { session } = cluster.apply(Command::OpenSession {
+            client_id: Uuid([9; 16]),
+            description: String::new(),
+        }) else {
+            panic!("no session");
+        };
+        cluster.session = session;
+        cluster
+    }
+
+    fn apply(&mut self, command: Command) -> CommandReply {
+        let mut results = self.state.apply(&CommandBatch {
+            now_ns: 1,
+            commands: vec![command],
+        });
+        results.remove(0).expect("the command is valid")
+    }
+
+    fn mutate(&mut self, op: FsOp) -> CommandReply {
+        self.seq += 1;
+        self.apply(Command::Mutate {
+            session: self.session,
+            seq: self.seq,
+            acked: self.seq - 1,
+            op,
+        })
+    }
+
+    /// Creates a file, and writes `size` bytes in full chunks from `offset` on.
+    fn create(&mut self, name: &str, offset: u64, size: u64) -> InodeId {
+        let CommandReply::Mutated { attr, .. } = self.mutate(FsOp::Mknod {
+            parent: InodeId::ROOT,
+            name: name.into(),
+            kind: FileKind::File,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+        }) else {
+            panic!("no inode");
+        };
+        for start in (offset..offset + size).step_by(4 << 20) {
+            self.write(attr.ino, &[start], 4 << 20);
+        }
+        attr.ino
+    }
+
+    fn store(&mut self, length: u32) -> ChunkRef {
+        let id = ChunkId::derive(FileId([1; 16]), self.chunks.len() as u64, 0);
+        self.chunks.push(id);
+        ChunkRef {
+            id,
+            length,
+            sha256: [1; 32],
+            replicas: NODES.into(),
+        }
+    }
+
+    fn commit(&mut self, ino: InodeId, chunks: Vec<ChunkRef>, edits: Vec<Edit>) {
+        let files = vec![FileCommit {
+            chunks,
+            edits,
+            ..FileCommit::new(ino)
+        }];
+        let reply = self.mutate(FsOp::Commit { files });
+        assert!(matches!(&reply, CommandReply::Committed { files } if files[0].is_ok()));
+        self.planner.file_written(ino, &self.state, self.now);
+    }
+
+    /// Writes `length` bytes at each offset, packed into one chunk.
+    fn write(&mut self, ino: InodeId, offsets: &[u64], length: u32) {
+        let chunk = self.store(offsets.len() as u32 * length);
+        let edits = (0..).zip(offsets).map(|(index, offset)| {
+            Edit::Write(Extent {
+                offset: *offset,
+                data: ChunkSlice {
+                    chunk: 0,
+                    offset: index * length,
+                    length,
+                },
+            })
+        });
+        self.commit(ino, vec![chunk], edits.collect());
+    }
+
+    /// Creates a file with `count` pages in each of its first `windows` windows, one chunk each.
+    fn create_fragmented(&mut self, name: &str, windows: u64, count: u64) -> InodeId {
+        let ino = self.create(name, 0, 0);
+        for window in 0..windows {
+            for page in 0..count {
+                self.write(ino, &[window * 4 * MIB + page * u64::from(PAGE)], PAGE);
+            }
+        }
+        ino
+    }
+
+    /// Plans a round, and returns the jobs that it sends to the nodes.
+    fn plan(&mut self) -> Vec<CompactionJob> {
+        self.planner.expire(self.now);
+        self.planner.scan(&self.state, self.now);
+        self.planner
+            .plan(&self.state, self.now, &mut |_| Some(Replicas::from(NODES)));
+        let mut jobs = Vec::new();
+        for node in NODES {
+            jobs.extend(self.planner.issue(node));
+        }
+        jobs
+    }
+
+    /// Advances the clock until there are jobs.
+    fn wait_for_jobs(&mut self) -> Vec<CompactionJob> {
+        for _ in 0..1000 {
+            self.now += TICK;
+            let jobs = self.plan();
+            if !jobs.is_empty() {
+                return jobs;
+            }
+        }
+        panic!("no jobs were planned");
+    }
+
+    /// Advances the clock by a tick, and completes all jobs that are planned in it.
+    fn tick(&mut self) {
+        self.now += TICK;
+        loop {
+            let jobs = self.plan();
+            if jobs.is_empty() {
+                return;
+            }
+            for job in jobs {
+                let accepted = self.planner.accept(job.id, job.targets[0], self.now);
+                assert!(accepted.is_some());
+                let bytes = job.length().into();
+                let chunk = self.store(job.length());
+                let reply = self.apply(Command::Compact {
+                    ino: job.ino,
+                    chunk,
+                    sources: job.sources,
+                });
+                assert_eq!(reply, CommandReply::Compacted { bytes });
+                self.planner.succeed(job.id);
+            }
+        }
+    }
+
+    fn settle(&mut self) {
+        for _ in 0..1000 {
+            self.tick();
+            if self.planner.stats().backlog_files == 0 {
+                return;
+            }
+        }
+        panic!("compaction does not settle: {:?}", self.planner.stats());
+    }
+
+    fn compacted_bytes(&self) -> u64 {
+        self.planner.stats().bytes
+    }
+
+    fn stored_bytes(&self) -> u64 {
+        let records = self.chunks.iter().filter_map(|id| self.state.chunk(*id));
+        records.map(|record| u64::from(record.length)).sum()
+    }
+}
+
+fn cluster() -> Cluster {
+    Cluster::new(CompactionSettings::default())
+}
+
+fn random_page(rng: &mut StdRng, size: u64) -> u64 {
+    rng.random_range(0..size / u64::from(PAGE)) * u64::from(PAGE)
+}
+
+#[test]
+fn random_overwrites_have_bounded_write_and_space_amplification() {
+    let mut cluster = cluster();
+    let ino = cluster.create("db", 0, 64 * MIB);
+    let mut rng = StdRng::seed_from_u64(1);
+    for count in 1..=20_000 {
+        cluster.write(ino, &[random_page(&mut rng, 64 * MIB)], PAGE);
+        if count % 200 == 0 {
+            cluster.tick();
+            assert!(cluster.state.extent_count(ino) < 16 * 700);
+        }
+    }
+    cluster.settle();
+
+    let written = 20_000 * u64::from(PAGE);
+    assert!(cluster.compacted_bytes() <= 4 * written);
+    assert!(cluster.stored_bytes() <= 80 * MIB);
+    assert!(cluster.state.extent_count(ino) <= 16 * 65);
+}
+
+#[test]
+fn packed_scattered_writes_do_not_keep_dead_chunks() {
+    let mut cluster = cluster();
+    let ino = cluster.create("db", 0, 64 * MIB);
+    let everywhere: Vec<u64> = (0..16).map(|window| window * 4 * MIB).collect();
+    cluster.write(ino, &everywhere, 256 << 10);
+    cluster.settle();
+    assert_eq!(cluster.compacted_bytes(), 0);
+
+    // These writes do not touch the window that keeps the packed chunk alive.
+    let packed = cluster.chunks[cluster.chunks.len() - 1];
+    cluster.write(ino, &everywhere[1..], 256 << 10);
+    cluster.settle();
+    assert!(cluster.state.chunk(packed).is_none());
+    assert_eq!(cluster.compacted_bytes(), 256 << 10);
+}
+
+#[test]
+fn log_is_not_rewritten_quadratically() {
+    // One writer keeps the file busy. The other lets it become idle after every few records.
+    for (records, records_per_pause, ticks) in [(20_000, 100, 1), (4_000, 20, 25)] {
+        let mut cluster = cluster();
+        let ino = cluster.create("log", 0, 0);
+        for record in 0..records {
+            cluster.write(ino, &[record * 200], 200);
+            if record % records_per_pause == 0 {
+                (0..ticks).for_each(|_| cluster.tick());
+            }
+        }
+        cluster.settle();
+        let size = records * 200;
+        assert!(cluster.compacted_bytes() <= 8 * size);
+        assert_eq!(cluster.stored_bytes(), size);
+        assert!(cluster.state.extent_count(ino) <= 64);
+    }
+}
+
+#[test]
+fn truncation_and_hole_punching_return_space() {
+    let mut cluster = cluster();
+    let ino = cluster.create("file", 0, 8 * MIB);
+    let hole = Edit::PunchHole {
+        offset: MIB,
+        length: 2 * MIB,
+    };
+    let truncate = Edit::Truncate { size: 5 * MIB };
+    cluster.commit(ino, Vec::new(), vec![hole, truncate]);
+    cluster.settle();
+    assert_eq!(cluster.stored_bytes(), 3 * MIB);
+    assert_eq!(cluster.compacted_bytes(), 3 * MIB);
+}
+
+#[test]
+fn compaction_does_not_propagate_through_unaligned_chunks() {
+    let mut cluster = cluster();
+    let ino = cluster.create("file", 2 * MIB, 256 * MIB);
+    for page in 0..100 {
+        cluster.write(ino, &[128 * MIB + page * 40_960], PAGE);
+    }
+    cluster.settle();
+    assert_eq!(cluster.compacted_bytes(), 8 * MIB);
+    assert_eq!(cluster.stored_bytes(), 256 * MIB);
+}
+
+#[test]
+fn clones_and_unlinked_files_are_not_compacted() {
+    let mut cluster = cluster();
+    let source = cluster.create_fragmented("source", 1, 100);
+    let clone = cluster.create("clone", 0, 0);
+    let copy = Edit::Copy {
+        source,
+        source_offset: 0,
+        offset: 0,
+        length: u64::MAX,
+    };
+    cluster.commit(clone, Vec::new(), vec![copy]);
+    cluster.create_fragmented("unlinked", 1, 100);
+    cluster.mutate(FsOp::Unlink {
+        parent: InodeId::ROOT,
+        name: "unlinked".into(),
+    });
+    cluster.settle();
+    assert_eq!(cluster.compacted_bytes(), 0);
+}
+
+#[test]
+fn new_leader_compacts_files_that_nobody_writes() {
+    let mut cluster = cluster();
+    for number in 0..1500 {
+        cluster.create(&format!("empty-{number}"), 0, 0);
+    }
+    // More extents than one job may have.
+    let ino = cluster.create("file", 0, 0);
+    for record in 0..5000 {
+        cluster.write(ino, &[record * 10], 10);
+    }
+    cluster.planner = CompactionPlanner::new(CompactionSettings::default(), 0, cluster.now);
+    (0..25).for_each(|_| cluster.tick());
+    cluster.settle();
+    assert_eq!(cluster.state.extent_count(ino), 3);
+}
+
+#[test]
+fn rate_and_concurrency_are_limited() {
+    let settings = CompactionSettings {
+        bytes_per_s: 100 * u64::from(PAGE),
+        ..CompactionSettings::eager()
+    };
+    let mut slow = Cluster::new(settings);
+    slow.create_fragmented("file", 10, 100);
+    (0..8).for_each(|_| slow.tick());
+    assert!((3..=5).contains(&slow.planner.stats().jobs));
+
+    let mut fast = Cluster::new(CompactionSettings::eager());
+    fast.create_fragmented("file", 10, 2);
+    let limit = NODES.len() * CompactionSettings::eager().jobs_per_node;
+    assert_eq!(fast.wait_for_jobs().len(), limit);
+    fast.now += TICK;
+    assert!(fast.plan().is_empty());
+}
+
+#[test]
+fn result_is_accepted_once_and_only_from_the_running_job() {
+    let mut cluster = cluster();
+    cluster.create_fragmented("file", 1, 100);
+    let lease = CompactionSettings::default().lease;
+
+    let expired = cluster.wait_for_jobs().remove(0);
+    let node = expired.targets[0];
+    assert!(cluster.planner.uploads().contains(&expired.file_id));
+    cluster.now += lease;
+    assert!(
+        cluster
+            .planner
+            .accept(expired.id, node, cluster.now)
+            .is_none()
+    );
+
+    let lost = cluster.wait_for_jobs().remove(0);
+    assert!(!cluster.planner.uploads().contains(&expired.file_id));
+    cluster.planner.cancel_lost(node, &[], cluster.now);
+    assert!(cluster.planner.accept(lost.id, node, cluster.now).is_none());
+
+    let job = cluster.wait_for_jobs().remove(0);
+    let now = cluster.now;
+    let planner = &mut cluster.planner;
+    assert_eq!(planner.stats().failures, 2);
+    planner.cancel_lost(node, &[job.id], now);
+    assert!(planner.accept(job.id, job.targets[1], now).is_none());
+    assert!(planner.accept(job.id, node, now).is_some());
+    assert!(planner.accept(job.id, node, now).is_none());
+
+    // The new chunk stays protected for as long as the proposal takes.
+    planner.expire(now + lease);
+    planner.cancel_lost(node, &[], now + lease);
+    assert!(planner.uploads().contains(&job.file_id));
+}

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{Attr, ChunkId, ErrorCode, FileId, InodeId, disk_report::ScrubAction};
+use dfs_common::{Attr, ChunkId, ErrorCode, InodeId, disk_report::ScrubAction};
 use dfs_proto::{
     convert,
     status::RpcError,
@@ -151,30 +151,29 @@ impl AdminClient {
             .await?;
         Ok((
             Duration::from_millis(response.retention_ms),
-            response.versions,
+            response.files,
         ))
     }
 
-    /// Restores version `file_id` from the trash as the new file `name` in `parent`.
+    /// Restores the trash entry `id` as the new file `name` in `parent`.
     ///
     /// # Errors
-    /// `NotFound` if the version is not in the trash or `parent` does not exist, `AlreadyExists` if
+    /// `NotFound` if the entry is not in the trash or `parent` does not exist, `AlreadyExists` if
     /// the name is taken, or the deadline expired.
     pub async fn restore_from_trash(
         &self,
-        file_id: FileId,
+        id: InodeId,
         parent: InodeId,
         name: &[u8],
     ) -> Result<Attr, Error> {
-        let operation = format!("restore version {file_id}");
-        let id = file_id.as_bytes().to_vec().into();
+        let operation = format!("restore trash entry {id}");
         let name = name.to_vec().into();
         let op = Op::Restore(v1::Restore {
-            file_id: id,
+            id: id.0,
             parent: parent.0,
             name,
         });
-        required_attr(self.meta.mutate(operation, op).await?.1.attr)
+        required_attr(self.meta.mutate(operation, op).await?.attr)
     }
 
     /// Returns repair progress, the repair limits, and up to `failures` recent repair failures.
@@ -360,26 +359,19 @@ impl AdminClient {
             .await
     }
 
-    /// Returns the clients that hold a write lease on `ino` or have one of `versions` (at
-    /// most 1024) open for reading.
+    /// Returns the clients that have `ino` open.
     ///
     /// # Errors
     /// The deadline expired.
     pub async fn list_open_clients(
         &self,
         ino: InodeId,
-        versions: &[FileId],
     ) -> Result<v1::FileUsersResponse, Error> {
-        let versions = versions
-            .iter()
-            .map(|id| convert::id_bytes(id.as_bytes()))
-            .collect();
         self.meta
             .call(
                 &format!("list the users of inode {ino}"),
                 v1::FileUsersRequest {
                     ino: ino.0,
-                    versions,
                 },
                 |c, q| async move { admin_service(c).file_users(q).await },
             )

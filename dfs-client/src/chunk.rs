@@ -114,7 +114,7 @@ pub(crate) async fn put(
     })
 }
 
-/// Fetches `length` unverified bytes of a chunk from `offset`. The range must be aligned to 64 KiB
+/// Fetches `length` unverified bytes of a chunk from `offset`. The range must be aligned to 4 KiB
 /// blocks or end at the end of the chunk.
 ///
 /// # Errors

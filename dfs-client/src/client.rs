@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{Attr, ChunkId, ClusterId, ErrorCode, FileId, InodeId, Layout, SetAttr, name};
+use dfs_common::{Attr, ChunkId, ClusterId, ErrorCode, InodeId, Layout, SetAttr, commit::NameReservation, id::Pin, name};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, NodeAddress},
@@ -22,17 +22,18 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    AdminClient, ChangeSet, ClusterClock, ClusterSettings, CreatedFile, DirEntry, DirPage, Error,
-    FilePage, FileReader, FileWriter, ListedFile, LockClient, MknodOptions, NewFile, Options,
-    RenameFlags, SavedSession, StatFs, WatchCursor,
+    AdminClient, ChangeSet, ClusterClock, ClusterFile, ClusterSettings, CommitMode, CommitOutcome,
+    CreateOutcome, DirEntry, DirPage, Error, FilePage, ListedFile, LockClient, MknodOptions,
+    NamespaceChange, NewFile, Options, PinGuard, RenameFlags, SavedSession, StatFs, WatchCursor,
+    XattrMode,
     budget::ClientMemory,
+    file::FileRegistry,
     hash::HashPool,
-    meta_client::{LeaseGuard, MetaClient},
+    meta_client::{MetaClient, ReserveMode, ReserveOutcome},
     placement::PlacementCache,
-    read::{BlockCache, HedgePolicy, LocationCache, ReadPipeline},
+    read::{BlockCache, HedgePolicy, LocationCache, ReadAhead},
     storage_pool::StoragePool,
-    types::{optional_attr, required_attr},
-    write::{BufferPool, TailCache, WriterInit, WriterRegistry},
+    types::required_attr,
 };
 
 /// Interval at which the read-ahead buffers of idle readers are freed.
@@ -55,35 +56,38 @@ pub(crate) struct ClientInner {
     pub(crate) placements: Arc<PlacementCache>,
     pub(crate) budget: Arc<ClientMemory>,
     pub(crate) hash_pool: HashPool,
-    pub(crate) buffers: Arc<BufferPool>,
-    pub(crate) tails: TailCache,
     pub(crate) blocks: BlockCache,
     pub(crate) hedge_policy: HedgePolicy,
     pub(crate) locations: LocationCache,
-    pub(crate) readers: Mutex<Vec<Weak<ReadPipeline>>>,
-    pub(crate) writers: WriterRegistry,
+    pub(crate) readers: Mutex<Vec<Weak<ReadAhead>>>,
+    pub(crate) files: FileRegistry,
     /// When each bad replica was last reported, to rate-limit corruption reports.
     pub(crate) reported_replicas: Mutex<LruCache<(ChunkId, u32), Instant>>,
+}
+
+/// The response to a layout request.
+pub(crate) struct LayoutPage {
+    pub(crate) attr: Attr,
+    /// `None` if the file has the data version that the request excluded.
+    pub(crate) layout: Option<Layout>,
+    nodes: Vec<NodeAddress>,
 }
 
 /// Division of the memory limit, in bytes. The caches get small fixed shares, and the rest is the
 /// budget for write buffers and read-ahead.
 struct MemorySplit {
     idle_buffers: u64,
-    tails: u64,
     blocks: u64,
     budget: u64,
 }
 
 fn split_memory(memory: u64) -> MemorySplit {
     let idle_buffers = memory / 8;
-    let tails = memory / 16;
     let blocks = memory / 16;
     MemorySplit {
         idle_buffers,
-        tails,
         blocks,
-        budget: memory - idle_buffers - tails - blocks,
+        budget: memory - idle_buffers - blocks,
     }
 }
 
@@ -143,15 +147,13 @@ impl Client {
             placements: Arc::new(PlacementCache::new(meta.clone(), storage.clone())),
             admin: AdminClient::new(meta.clone()),
             locks: LockClient::new(meta.clone()),
-            budget: ClientMemory::new(split.budget),
+            budget: ClientMemory::new(split.budget, split.idle_buffers),
             hash_pool: HashPool::new(),
-            buffers: BufferPool::new(split.idle_buffers),
-            tails: TailCache::new(split.tails),
             blocks: BlockCache::new(split.blocks),
             hedge_policy: HedgePolicy::default(),
             locations: LocationCache::new(),
             readers: Mutex::default(),
-            writers: WriterRegistry::new(),
+            files: FileRegistry::default(),
             reported_replicas: Mutex::new(LruCache::new(
                 std::num::NonZeroUsize::new(1024).expect("not zero"),
             )),
@@ -187,12 +189,7 @@ impl Client {
     /// Returns the cluster settings, or the defaults if no session has been opened yet.
     #[must_use]
     pub fn settings(&self) -> ClusterSettings {
-        self.inner
-            .meta
-            .sessions
-            .cluster_info()
-            .map(|info| info.settings)
-            .unwrap_or_default()
+        self.inner.settings()
     }
 
     /// Returns the cluster id, or zero if no session has been opened yet.
@@ -249,18 +246,12 @@ impl Client {
         &self.inner.locks
     }
 
-    /// Returns the session id for reads (0 without a session), so that the leader includes names
-    /// that this client has reserved but not committed.
-    fn session_id(&self) -> u64 {
-        self.inner
-            .meta
-            .sessions
-            .live_session()
-            .map_or(0, |session| session.id.0)
+    async fn change_namespace(&self, operation: String, op: Op) -> Result<NamespaceChange, Error> {
+        self.inner.meta.mutate(operation, op).await?.try_into()
     }
 
-    async fn run_mutation(&self, operation: String, op: Op) -> Result<v1::MutateResponse, Error> {
-        Ok(self.inner.meta.mutate(operation, op).await?.1)
+    async fn change_inode(&self, operation: String, op: Op) -> Result<Attr, Error> {
+        required_attr(self.inner.meta.mutate(operation, op).await?.attr)
     }
 
     /// Looks up `name` in directory `parent`.
@@ -272,7 +263,6 @@ impl Client {
         let request = v1::LookupRequest {
             parent: parent.0,
             name: bytes(name),
-            session_id: self.session_id(),
         };
         required_attr(
             self.inner
@@ -287,38 +277,6 @@ impl Client {
         )
     }
 
-    /// Looks up `name` in directory `parent` as other clients see it, ignoring files that this
-    /// client has not committed yet.
-    ///
-    /// # Errors
-    /// `NotDirectory`, `NameTooLong`, or the deadline expired.
-    pub async fn lookup_committed(
-        &self,
-        parent: InodeId,
-        name: &[u8],
-    ) -> Result<Option<Attr>, Error> {
-        check_name("look up", parent, name)?;
-        let request = v1::LookupRequest {
-            parent: parent.0,
-            name: bytes(name),
-            session_id: 0,
-        };
-        match self
-            .inner
-            .meta
-            .call(
-                &format!("look up {}", EntryName(parent, name)),
-                request,
-                |c, q| async move { metadata_service(c).lookup(q).await },
-            )
-            .await
-        {
-            Ok(response) => required_attr(response.attr).map(Some),
-            Err(error) if error.code() == ErrorCode::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
     /// Returns the attributes of an inode.
     ///
     /// # Errors
@@ -326,7 +284,6 @@ impl Client {
     pub async fn getattr(&self, ino: InodeId) -> Result<Attr, Error> {
         let request = v1::GetAttrRequest {
             ino: ino.0,
-            session_id: self.session_id(),
         };
         required_attr(
             self.inner
@@ -358,7 +315,6 @@ impl Client {
             after: bytes(after),
             limit: limit.clamp(1, 4096),
             with_attrs,
-            session_id: self.session_id(),
         };
         let page = self
             .inner
@@ -465,52 +421,73 @@ impl Client {
         })
     }
 
-    /// Creates a file, or returns the existing file with this name. A new file is invisible to
-    /// other clients until its first commit.
+    /// Reserves a name for a new file, or returns the inode that has the name. The file does not
+    /// appear in lookups and listings, not even this client's, until its first commit.
     ///
     /// # Errors
     /// `AlreadyExists` (if exclusive), `NotFound`, `NotDirectory`, `NameTooLong`, or the deadline
     /// expired.
-    pub async fn create(
-        &self,
-        parent: InodeId,
-        name: &[u8],
-        file: NewFile,
-    ) -> Result<CreatedFile, Error> {
+    pub async fn create_file(&self, parent: InodeId, name: &[u8], file: NewFile) -> Result<CreateOutcome, Error> {
         check_name("create", parent, name)?;
-        let NewFile {
-            mode,
-            uid,
-            gid,
-            exclusive,
-        } = file;
-        let operation = format!("create {}", EntryName(parent, name));
-        let (response, lease) = self
-            .inner
-            .meta
-            .acquire_lease(None, operation, |nonce| {
-                Op::Create(v1::Create {
-                    parent: parent.0,
-                    name: bytes(name),
-                    mode,
-                    uid,
-                    gid,
-                    exclusive,
-                    nonce,
-                })
-            })
-            .await?;
+        match self.reserve_file(parent, name, file).await {
+            Err(error) if error.code() == ErrorCode::SessionExpired => {
+                Box::pin(self.reserve_file(parent, name, file)).await
+            }
+            result => result,
+        }
+    }
+
+    async fn reserve_file(&self, parent: InodeId, name: &[u8], file: NewFile) -> Result<CreateOutcome, Error> {
+        let meta = &self.inner.meta;
+        let (session, own_ino) = meta.allocate_inode().await?;
+        let request = NameReservation {
+            parent,
+            name: name.to_vec(),
+            ino: own_ino,
+            mode: file.mode & 0o7777,
+            uid: file.uid,
+            gid: file.gid,
+        };
+        let mode = if file.exclusive { ReserveMode::Exclusive } else { ReserveMode::Shared };
+        let reservation = match meta.reserve_name(&session, request, mode).await? {
+            ReserveOutcome::Reserved(reservation) => reservation,
+            ReserveOutcome::Exists(attr) => return Ok(CreateOutcome::Exists(attr)),
+        };
         failpoint::hit(Failpoint::CreateAcknowledged);
-        let attr = required_attr(response.attr)?;
-        let (session, file_id) = lease.claim();
-        let dir = optional_attr(response.dir);
-        Ok(CreatedFile {
-            attr,
-            file_id,
-            existed: response.existed,
-            session: session.id,
-            dir,
-        })
+        let ino = reservation.get().ino;
+        let file = ClusterFile::new_uncreated(&self.inner, session, ino, file, Some(reservation));
+        Ok(if ino == own_ino { CreateOutcome::Created(file) } else { CreateOutcome::Joined(file) })
+    }
+
+    /// Returns a new file without a name, like `O_TMPFILE`. See [`ClusterFile::set_name`].
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn create_unnamed(&self, file: NewFile) -> Result<ClusterFile, Error> {
+        let (session, ino) = self.inner.meta.allocate_inode().await?;
+        Ok(ClusterFile::new_uncreated(&self.inner, session, ino, file, None))
+    }
+
+    /// Opens a regular file for reading and writing. Two files that are opened separately see each
+    /// other's changes only like those of another client.
+    ///
+    /// # Errors
+    /// `NotFound`, `IsDirectory`, `InvalidArgument` for other kinds, or the deadline expired.
+    pub async fn open_file(&self, ino: InodeId) -> Result<ClusterFile, Error> {
+        ClusterFile::open(&self.inner, ino).await
+    }
+
+    /// Commits several files, and returns one result for each. Their data is uploaded concurrently.
+    /// The commits are applied in order, up to about a thousand per request, and each succeeds or
+    /// fails on its own. See [`ClusterFile::commit`].
+    pub async fn commit_files(&self, files: &[ClusterFile], mode: CommitMode) -> Vec<Result<CommitOutcome, Error>> {
+        ClusterFile::commit_all(&self.inner, files, mode).await
+    }
+
+    /// Keeps a file from being deleted after it is unlinked, as if it were open.
+    #[must_use]
+    pub fn pin_inode(&self, ino: InodeId) -> PinGuard {
+        self.inner.meta.sessions.pin(Pin::Inode(ino))
     }
 
     /// Creates a directory.
@@ -524,7 +501,7 @@ impl Client {
         mode: u32,
         uid: u32,
         gid: u32,
-    ) -> Result<Attr, Error> {
+    ) -> Result<NamespaceChange, Error> {
         check_name("create directory", parent, name)?;
         let op = Op::Mkdir(v1::Mkdir {
             parent: parent.0,
@@ -533,11 +510,7 @@ impl Client {
             uid,
             gid,
         });
-        required_attr(
-            self.run_mutation(format!("create directory {}", EntryName(parent, name)), op)
-                .await?
-                .attr,
-        )
+        self.change_namespace(format!("create directory {}", EntryName(parent, name)), op).await
     }
 
     /// Creates a symbolic link.
@@ -551,7 +524,7 @@ impl Client {
         target: &[u8],
         uid: u32,
         gid: u32,
-    ) -> Result<Attr, Error> {
+    ) -> Result<NamespaceChange, Error> {
         check_name("create symbolic link", parent, name)?;
         let op = Op::Symlink(v1::Symlink {
             parent: parent.0,
@@ -560,14 +533,10 @@ impl Client {
             uid,
             gid,
         });
-        required_attr(
-            self.run_mutation(
+        self.change_namespace(
                 format!("create symbolic link {}", EntryName(parent, name)),
                 op,
-            )
-            .await?
-            .attr,
-        )
+            ).await
     }
 
     /// Creates a FIFO, socket, device node or empty file.
@@ -579,7 +548,7 @@ impl Client {
         parent: InodeId,
         name: &[u8],
         node: MknodOptions,
-    ) -> Result<Attr, Error> {
+    ) -> Result<NamespaceChange, Error> {
         check_name("create node", parent, name)?;
         let op = Op::Mknod(v1::Mknod {
             parent: parent.0,
@@ -590,37 +559,27 @@ impl Client {
             gid: node.gid,
             rdev: node.rdev,
         });
-        required_attr(
-            self.run_mutation(format!("create node {}", EntryName(parent, name)), op)
-                .await?
-                .attr,
-        )
+        self.change_namespace(format!("create node {}", EntryName(parent, name)), op).await
     }
 
     /// Creates a hard link.
     ///
     /// # Errors
     /// Same as [`Client::mkdir`]; also `NotPermitted` if `ino` is a directory.
-    pub async fn link(&self, ino: InodeId, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
+    pub async fn link(&self, ino: InodeId, parent: InodeId, name: &[u8]) -> Result<NamespaceChange, Error> {
         check_name("link", parent, name)?;
         let op = Op::Link(v1::Link {
             ino: ino.0,
             parent: parent.0,
             name: bytes(name),
         });
-        required_attr(
-            self.run_mutation(
+        self.change_namespace(
                 format!("link inode {ino} as {}", EntryName(parent, name)),
                 op,
-            )
-            .await?
-            .attr,
-        )
+            ).await
     }
 
-    /// Removes a non-directory entry. Returns the inode's new attributes and, if the response
-    /// includes them, the directory's. An inode with no links is deleted once it has no write
-    /// lease.
+    /// Removes a non-directory entry. A file without links stays usable wherever it is open.
     ///
     /// # Errors
     /// `NotFound`, `IsDirectory`, or the deadline expired.
@@ -628,31 +587,27 @@ impl Client {
         &self,
         parent: InodeId,
         name: &[u8],
-    ) -> Result<(Attr, Option<Attr>), Error> {
+    ) -> Result<NamespaceChange, Error> {
         check_name("remove", parent, name)?;
         let op = Op::Unlink(v1::Unlink {
             parent: parent.0,
             name: bytes(name),
         });
-        let response = self
-            .run_mutation(format!("remove {}", EntryName(parent, name)), op)
-            .await?;
-        Ok((required_attr(response.attr)?, optional_attr(response.dir)))
+        self.change_namespace(format!("remove {}", EntryName(parent, name)), op).await
     }
 
     /// Removes an empty directory.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NotEmpty`, or the deadline expired.
-    pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<(), Error> {
+    pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<NamespaceChange, Error> {
         check_name("remove directory", parent, name)?;
         let op = Op::Rmdir(v1::Rmdir {
             parent: parent.0,
             name: bytes(name),
         });
-        self.run_mutation(format!("remove directory {}", EntryName(parent, name)), op)
+        self.change_namespace(format!("remove directory {}", EntryName(parent, name)), op)
             .await
-            .map(drop)
     }
 
     /// Renames an entry, replacing any existing entry at the new name unless `flags` forbid it.
@@ -666,7 +621,7 @@ impl Client {
         new_parent: InodeId,
         new_name: &[u8],
         flags: RenameFlags,
-    ) -> Result<(), Error> {
+    ) -> Result<NamespaceChange, Error> {
         check_name("rename", parent, name)?;
         check_name("rename to", new_parent, new_name)?;
         let op = Op::Rename(v1::Rename {
@@ -682,24 +637,19 @@ impl Client {
             EntryName(parent, name),
             EntryName(new_parent, new_name)
         );
-        self.run_mutation(operation, op).await.map(drop)
+        self.change_namespace(operation, op).await
     }
 
-    /// Sets attributes. To change the size, use a [`crate::FileWriter`].
+    /// Sets attributes. To change the size, use [`ClusterFile::truncate`].
     ///
     /// # Errors
     /// `NotFound`, or the deadline expired.
     pub async fn setattr(&self, ino: InodeId, change: SetAttr) -> Result<Attr, Error> {
         let op = Op::SetAttr(convert::set_attr_to_wire(ino, &change));
-        required_attr(
-            self.run_mutation(format!("set the attributes of inode {ino}"), op)
-                .await?
-                .attr,
-        )
+        self.change_inode(format!("set the attributes of inode {ino}"), op).await
     }
 
-    /// Sets an extended attribute. With `create` it must not exist yet, and with `replace` it must
-    /// exist.
+    /// Sets an extended attribute.
     ///
     /// # Errors
     /// `AlreadyExists`, `NoAttribute`, `TooLarge`, or the deadline expired.
@@ -708,34 +658,32 @@ impl Client {
         ino: InodeId,
         name: &[u8],
         value: &[u8],
-        create: bool,
-        replace: bool,
-    ) -> Result<(), Error> {
+        mode: XattrMode,
+    ) -> Result<Attr, Error> {
         let op = Op::SetXattr(v1::SetXattr {
             ino: ino.0,
             name: bytes(name),
             value: bytes(value),
-            create,
-            replace,
+            create: mode == XattrMode::Create,
+            replace: mode == XattrMode::Replace,
         });
-        self.run_mutation(
+        self.change_inode(
             format!("set attribute \"{}\" of inode {ino}", name.escape_ascii()),
             op,
         )
         .await
-        .map(drop)
     }
 
     /// Removes an extended attribute.
     ///
     /// # Errors
     /// `NoAttribute`, or the deadline expired.
-    pub async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Result<(), Error> {
+    pub async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Result<Attr, Error> {
         let op = Op::RemoveXattr(v1::RemoveXattr {
             ino: ino.0,
             name: bytes(name),
         });
-        self.run_mutation(
+        self.change_inode(
             format!(
                 "remove attribute \"{}\" of inode {ino}",
                 name.escape_ascii()
@@ -743,7 +691,6 @@ impl Client {
             op,
         )
         .await
-        .map(drop)
     }
 
     /// Resolves a path from the root without following symbolic links.
@@ -809,171 +756,15 @@ impl Client {
         })
     }
 
-    /// Returns the attributes and layout of a file's committed version, and the addresses of the
-    /// nodes in that layout.
+    /// Returns a file's committed attributes, up to `limit` (at most 4096) of its extents from
+    /// `offset` on, and the addresses of their nodes. The next page starts at [`Layout::end`].
     ///
     /// # Errors
-    /// `NotFound` (also if the file has never been committed), `IsDirectory`, or the deadline
-    /// expired.
-    pub async fn layout(&self, ino: InodeId) -> Result<(Attr, Layout, Vec<NodeAddress>), Error> {
-        let by = v1::get_file_request::By::Ino(ino.0);
-        let (info, layout, nodes) = self
-            .get_file(by, &format!("get the layout of inode {ino}"))
-            .await?;
-        Ok((required_attr(info)?, layout, nodes))
-    }
-
-    async fn get_file(
-        &self,
-        by: v1::get_file_request::By,
-        operation: &str,
-    ) -> Result<(Option<v1::Attr>, Layout, Vec<NodeAddress>), Error> {
-        let request = v1::GetFileRequest { by: Some(by) };
-        let response = self
-            .inner
-            .meta
-            .call(operation, request, |c, q| async move {
-                metadata_service(c).get_file(q).await
-            })
-            .await?;
-        let layout = response
-            .layout
-            .ok_or_else(|| Error::rejected(ErrorCode::NotFound, operation))?;
-        let (layout, nodes) = convert::layout(layout)?;
-        self.inner.storage.update_nodes(nodes.clone());
-        self.inner.locations.update_from(&layout);
-        Ok((response.attr, layout, nodes))
-    }
-
-    /// Opens the committed version of a file for reading.
-    ///
-    /// # Errors
-    /// Same as [`Client::layout`].
-    pub async fn open_reader(&self, ino: InodeId) -> Result<FileReader, Error> {
-        // Pinning the version requires a session.
-        self.inner.meta.session().await?;
-        let (attr, layout, _) = self.layout(ino).await?;
-        let layout = Arc::new(layout);
-        Ok(self.new_reader(attr, layout))
-    }
-
-    /// Opens a specific version, which need not be the current one as long as some client has it
-    /// pinned. If the file has been unlinked, `last_attr` supplies all attributes except the size.
-    ///
-    /// # Errors
-    /// `VersionDeleted` if the version has been deleted, or the deadline expired.
-    pub async fn open_version(
-        &self,
-        file_id: FileId,
-        last_attr: Attr,
-    ) -> Result<FileReader, Error> {
-        self.inner.meta.session().await?;
-        // Pin first, so that the version cannot be deleted during the call.
-        let _pin = self.pin(file_id);
-        let by = v1::get_file_request::By::FileId(convert::id_bytes(file_id.as_bytes()));
-        let (info, layout, _) = self
-            .get_file(by, &format!("get the layout of version {file_id}"))
-            .await?;
-        let layout = Arc::new(layout);
-        let attr = info.map_or_else(
-            || {
-                Ok(Attr {
-                    size: layout.size(),
-                    ..last_attr
-                })
-            },
-            |wire| required_attr(Some(wire)),
-        )?;
-        Ok(self.new_reader(attr, layout))
-    }
-
-    /// Pins a version that this client or the previous process has open, so that it is not deleted.
-    #[must_use]
-    pub fn pin(&self, file_id: FileId) -> crate::VersionPin {
-        self.inner.meta.sessions.pin(file_id)
-    }
-
-    fn new_reader(&self, attr: Attr, layout: Arc<Layout>) -> FileReader {
-        let pin = self.inner.meta.sessions.pin(layout.file_id());
-        FileReader::new(self.inner.clone(), attr, layout, pin)
-    }
-
-    /// Returns a writer for the write lease that [`Client::create`] acquired.
-    ///
-    /// # Errors
-    /// `InvalidArgument` if the file already existed (use [`Client::open_writer`]), or
-    /// `SessionExpired` if the lease's session has expired.
-    pub async fn open_new_writer(&self, created: &CreatedFile) -> Result<FileWriter, Error> {
-        let Some(file_id) = created.file_id else {
-            let operation = format!("open existing inode {} as a new file", created.attr.ino);
-            return Err(Error::rejected(ErrorCode::InvalidArgument, operation));
-        };
-        let session = self.inner.meta.session().await?;
-        if session.id != created.session {
-            let operation = format!("open new inode {} for writing", created.attr.ino);
-            return Err(Error::rejected(ErrorCode::SessionExpired, operation));
-        }
-        let init = WriterInit {
-            session,
-            file_id,
-            attr: created.attr.clone(),
-            base: None,
-            committed: false,
-        };
-        Ok(FileWriter::new(
-            self.inner.clone(),
-            self.settings().chunk_size,
-            init,
-        ))
-    }
-
-    /// Opens an existing file for writing. The writer starts with the committed content, or empty
-    /// if `truncate` is set.
-    ///
-    /// # Errors
-    /// `NotFound`, `IsDirectory`, or the deadline expired.
-    pub async fn open_writer(&self, ino: InodeId, truncate: bool) -> Result<FileWriter, Error> {
-        let operation = format!("open inode {ino} for writing");
-        let (response, lease) = self
-            .inner
-            .meta
-            .acquire_lease(None, operation, |nonce| {
-                Op::OpenWrite(v1::OpenWrite { ino: ino.0, nonce })
-            })
-            .await?;
-        self.start_writer(lease, required_attr(response.attr)?, truncate)
-            .await
-    }
-
-    async fn start_writer(
-        &self,
-        lease: LeaseGuard,
-        mut attr: Attr,
-        truncate: bool,
-    ) -> Result<FileWriter, Error> {
-        let mut base = None;
-        if !truncate && attr.size > 0 {
-            let (current, layout, _) = self.layout(attr.ino).await?;
-            let pin = self.inner.meta.sessions.pin(layout.file_id());
-            attr = current;
-            base = Some((layout, pin));
-        }
-        let (session, file_id) = lease.claim_required()?;
-        // A file that was never committed is deleted with its last write lease, so even an empty
-        // file needs a commit.
-        let committed = !truncate && attr.file_id.is_some();
-        let init = WriterInit {
-            session,
-            file_id,
-            attr,
-            base,
-            committed,
-        };
-        Ok(FileWriter::new(
-            self.inner.clone(),
-            self.settings().chunk_size,
-            init,
-        ))
+    /// Same as [`Client::open_file`].
+    pub async fn layout(&self, ino: InodeId, offset: u64, limit: u32) -> Result<(Attr, Layout, Vec<NodeAddress>), Error> {
+        let page = self.inner.get_layout(ino, offset, limit, None).await?;
+        let layout = page.layout.ok_or(Error::MissingField { field: "layout" })?;
+        Ok((page.attr, layout, page.nodes))
     }
 
     /// Returns the changes after `cursor` and advances the cursor. If there are no changes, waits
@@ -1012,6 +803,9 @@ impl Client {
                 },
             )
             .await?;
+        if response.reset {
+            meta.report_to_new_leader();
+        }
         *cursor = WatchCursor {
             epoch: response.epoch,
             seq: response.seq,
@@ -1033,6 +827,71 @@ impl Client {
 }
 
 impl ClientInner {
+    /// See [`Client::settings`].
+    pub(crate) fn settings(&self) -> ClusterSettings {
+        let info = self.meta.sessions.cluster_info();
+        info.map(|info| info.settings).unwrap_or_default()
+    }
+
+    /// Fetches a page of a layout, and records the node addresses in it.
+    pub(crate) async fn get_layout(
+        &self,
+        ino: InodeId,
+        offset: u64,
+        limit: u32,
+        unless_data_version: Option<u64>,
+    ) -> Result<LayoutPage, Error> {
+        let request = v1::GetLayoutRequest {
+            ino: ino.0,
+            offset,
+            limit: limit.clamp(1, 4096),
+            unless_data_version,
+        };
+        let response = self
+            .meta
+            .call(&format!("get the layout of inode {ino}"), request, |c, q| async move {
+                metadata_service(c).get_layout(q).await
+            })
+            .await?;
+        let attr = required_attr(response.attr)?;
+        if unless_data_version == Some(attr.data_version) {
+            return Ok(LayoutPage {
+                attr,
+                layout: None,
+                nodes: Vec::new(),
+            });
+        }
+        let layout = response
+            .layout
+            .filter(|layout| (layout.start..layout.end).contains(&offset))
+            .ok_or(Error::MissingField { field: "layout" })?;
+        let (layout, nodes) = convert::layout(layout)?;
+        self.storage.update_nodes(nodes.clone());
+        self.locations.update_from(&layout);
+        Ok(LayoutPage {
+            attr,
+            layout: Some(layout),
+            nodes,
+        })
+    }
+
+    /// Awaits `work`, which waits for uploads or commits that have no deadline of their own. Returns
+    /// `None` if the caller's deadline ends the wait.
+    pub(crate) async fn within_deadline<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut work = std::pin::pin!(work);
+        // Most writes never wait, and need no timer.
+        if let Some(output) = futures::future::poll_immediate(&mut work).await {
+            return Some(output);
+        }
+        loop {
+            match self.stall_timeout(self.options.deadline).wait(&mut work).await {
+                Ok(output) => return Some(output),
+                Err(_) if self.meta.waits_past_deadline() => {}
+                Err(_) => return None,
+            }
+        }
+    }
+
     /// Returns the cluster id and settings, opening a session if they are not known yet.
     pub(crate) async fn cluster_info(&self) -> Result<(ClusterId, ClusterSettings), Error> {
         if let Some(info) = self.meta.sessions.cluster_info() {
@@ -1052,7 +911,7 @@ impl ClientInner {
         StallTimeout::new(&self.storage.traffic, limit, 2 * self.budget.usage().0)
     }
 
-    pub(crate) fn register_reader(&self, reader: &Arc<ReadPipeline>) {
+    pub(crate) fn register_reader(&self, reader: &Arc<ReadAhead>) {
         self.readers.lock().push(Arc::downgrade(reader));
     }
 }
@@ -1074,16 +933,6 @@ async fn prune_idle_readers(inner: Weak<ClientInner>, stop: tokio_util::sync::Ca
     }
 }
 
-/// Appends `len` zero bytes for a hole to `out`, without allocating them.
-pub(crate) fn append_zeros(mut len: usize, out: &mut Vec<Bytes>) {
-    static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
-    while len > 0 {
-        let take = len.min(ZEROS.len());
-        out.push(Bytes::from_static(&ZEROS[..take]));
-        len -= take;
-    }
-}
-
 impl Drop for ClientInner {
     fn drop(&mut self) {
         self.meta.stop.cancel();
@@ -1091,7 +940,7 @@ impl Drop for ClientInner {
 }
 
 /// Formats a directory entry for error messages.
-struct EntryName<'a>(InodeId, &'a [u8]);
+pub(crate) struct EntryName<'a>(pub(crate) InodeId, pub(crate) &'a [u8]);
 
 impl fmt::Display for EntryName<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -1104,7 +953,7 @@ fn bytes(bytes: &[u8]) -> Bytes {
 }
 
 /// Rejects an invalid name locally, without an RPC.
-fn check_name(operation: &str, parent: InodeId, entry: &[u8]) -> Result<(), Error> {
+pub(crate) fn check_name(operation: &str, parent: InodeId, entry: &[u8]) -> Result<(), Error> {
     name::check(entry)
         .map_err(|code| Error::rejected(code, format!("{operation} {}", EntryName(parent, entry))))
 }

@@ -15,6 +15,7 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use dfs_common::Timestamp;
 use dfs_daemon::clock::{boot_now_ns, unix_now_ns};
 
 /// Offset before the first response from a leader.
@@ -53,6 +54,12 @@ impl ClusterClock {
             offset_ns => boot_ns().saturating_add(offset_ns),
         };
         self.make_monotonic(now_ns)
+    }
+
+    /// Like [`ClusterClock::now_ns`], as a file timestamp.
+    #[must_use]
+    pub fn now(&self) -> Timestamp {
+        Timestamp::from_ns(self.now_ns())
     }
 
     fn make_monotonic(&self, now_ns: i64) -> i64 {

@@ -106,6 +106,7 @@ impl ClientArgs {
             meta: self.meta.clone(),
             description: description.into(),
             deadline: self.deadline.0,
+            hard: false,
             rpc_timeout: self.rpc_timeout.0,
             connect_timeout: self.connect_timeout.0,
             retry: BackoffPolicy {

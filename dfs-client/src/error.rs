@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
-use dfs_common::{ChunkId, ClusterId, ErrorCode, InodeId, layout::CHUNKS_MAX};
+use dfs_common::{ChunkId, ClusterId, ErrorCode, InodeId};
 use dfs_proto::status::RpcError;
 use dfs_rpc::{
     AttemptLog,
@@ -95,20 +95,16 @@ pub enum Error {
     },
 
     /// Every replica of a chunk is corrupt or missing.
-    #[error("cannot read chunk {index} ({chunk}): no good replica is left{tried}")]
+    #[error("cannot read chunk {chunk}: no good replica is left{tried}")]
     ChunkLost {
-        /// Index of the chunk in its file.
-        index: u64,
         /// Id of the chunk.
         chunk: ChunkId,
         /// The error of each replica.
         tried: AttemptLog,
     },
     /// No replica of a chunk could be read before the deadline.
-    #[error("cannot read chunk {index} ({chunk}): no replica is reachable{tried}")]
+    #[error("cannot read chunk {chunk}: no replica is reachable{tried}")]
     ChunkUnavailable {
-        /// Index of the chunk in its file.
-        index: u64,
         /// Id of the chunk.
         chunk: ChunkId,
         /// The error of each replica.
@@ -118,7 +114,7 @@ pub enum Error {
     /// No storage nodes could be allocated for a chunk.
     #[error("cannot store chunk {index}: {source}{tried}")]
     Placement {
-        /// Index of the chunk in its file.
+        /// Index of the chunk in its commit.
         index: u64,
         /// The error of the allocation.
         source: Box<Error>,
@@ -128,7 +124,7 @@ pub enum Error {
     /// No attempt to store a chunk reached the write quorum.
     #[error("cannot store chunk {index}: {}{tried}", source.message)]
     ChunkUpload {
-        /// Index of the chunk in its file.
+        /// Index of the chunk in its commit.
         index: u64,
         /// Whether an attempt failed because storage nodes were full.
         out_of_space: bool,
@@ -140,7 +136,7 @@ pub enum Error {
     /// The deadline expired while a chunk was queued behind slow uploads.
     #[error("cannot store chunk {index}: earlier uploads have not finished: {source}")]
     UploadBacklog {
-        /// Index of the chunk in its file.
+        /// Index of the chunk in its commit.
         index: u64,
         /// The expired timeout.
         source: TimeoutError,
@@ -148,7 +144,7 @@ pub enum Error {
     /// The client was closed while a chunk upload was waiting to be retried.
     #[error("cannot store chunk {index}: the client is shutting down")]
     UploadCancelled {
-        /// Index of the chunk in its file.
+        /// Index of the chunk in its commit.
         index: u64,
     },
     /// A write would exceed the maximum file size.
@@ -159,31 +155,28 @@ pub enum Error {
         /// Maximum size in bytes.
         limit: u64,
     },
-    /// The writer's session has expired.
+    /// The session has expired while the file had uncommitted changes.
     #[error("cannot write inode {ino}: the session has expired and uncommitted writes are lost")]
     WritesLost {
         /// The file.
         ino: InodeId,
     },
-    /// The writer was used after [`crate::FileWriter::abort`].
-    #[error("cannot write inode {ino}: the writer was aborted")]
-    WriterAborted {
+    /// [`crate::ClusterFile::discard`] was called during the commit.
+    #[error("cannot commit inode {ino}: its changes were discarded")]
+    ChangesDiscarded {
         /// The file.
         ino: InodeId,
     },
-    /// The writer was poisoned by [`crate::FileWriter::poison`].
-    #[error("{reason}")]
-    WriterPoisoned {
-        /// The caller's explanation.
-        reason: String,
-    },
-    /// A step of a background commit took too long.
-    #[error("cannot commit inode {ino} in the background: {step} timed out")]
-    BackgroundCommitTimeout {
-        /// The file.
-        ino: InodeId,
-        /// The step that timed out.
-        step: &'static str,
+    /// The deadline expired while the operation waited for requests that are still being retried.
+    #[error("cannot {operation}: timed out after {deadline:?}: {}", cause.message)]
+    Stalled {
+        /// The failed operation.
+        operation: String,
+        /// The configured deadline.
+        deadline: Duration,
+        /// The latest error of any request of this client.
+        #[source]
+        cause: RpcError,
     },
 
     /// An upload, download or clone has failed because of the state of the cluster.
@@ -231,16 +224,16 @@ impl Error {
             | Self::UploadBacklog { .. }
             | Self::UploadCancelled { .. }
             | Self::WritesLost { .. }
-            | Self::WriterPoisoned { .. } => ErrorCode::Io,
+            | Self::ChangesDiscarded { .. } => ErrorCode::Io,
             Self::Endpoints(_) | Self::Address(_) => ErrorCode::InvalidArgument,
+            Self::Stalled { cause, .. } if matches!(cause.code, ErrorCode::NoSpace | ErrorCode::NoSpaceYet) => ErrorCode::NoSpace,
             Self::SessionTimeout { .. }
             | Self::MutationBacklog { .. }
-            | Self::BackgroundCommitTimeout { .. } => ErrorCode::TimedOut,
+            | Self::Stalled { .. } => ErrorCode::TimedOut,
             Self::WrongCluster { .. } => ErrorCode::WrongCluster,
             Self::UnsupportedChunkSize { .. } => ErrorCode::Incompatible,
             Self::ChunkUnavailable { .. } => ErrorCode::Unavailable,
             Self::FileTooLarge { .. } => ErrorCode::TooLarge,
-            Self::WriterAborted { .. } => ErrorCode::NoWriteLease,
             Self::MissingField { .. } | Self::Task(_) | Self::Internal(_) => ErrorCode::Internal,
         }
     }
@@ -254,6 +247,15 @@ impl Error {
     /// Returns whether a request to the leader may have been applied despite this error.
     pub(crate) fn is_ambiguous(&self) -> bool {
         matches!(self, Self::Leader { source, .. } if source.is_ambiguous())
+    }
+
+    /// Returns whether a chunk upload has failed only because nodes are unavailable.
+    pub(crate) fn is_upload_outage(&self) -> bool {
+        match self {
+            Self::ChunkUpload { .. } | Self::UploadBacklog { .. } => self.code() == ErrorCode::Io,
+            Self::Placement { .. } => self.code().is_retryable() || self.code() == ErrorCode::SessionExpired,
+            _ => false,
+        }
     }
 
     /// Wraps the error in an [`Error::Context`].
@@ -385,18 +387,6 @@ pub enum LocalFileError {
         /// Whether it is a directory.
         is_directory: bool,
     },
-    /// The source of an upload exceeds the cluster's maximum file size.
-    #[error(
-        "cannot upload {}: the maximum file size is {CHUNKS_MAX} chunks ({} GiB)",
-        path.display(),
-        limit >> 30
-    )]
-    TooLarge {
-        /// The file.
-        path: PathBuf,
-        /// Maximum size in bytes.
-        limit: u64,
-    },
     /// More data can be read from the source of an upload than its size indicates.
     #[error(
         "cannot upload {}: it is longer than its reported size of {size} bytes, so it is growing \
@@ -450,7 +440,6 @@ impl LocalFileError {
             }
             | Self::DestinationIsDirectory { .. } => ErrorCode::IsDirectory,
             Self::NotRegularFile { .. } | Self::LongerThanSize { .. } => ErrorCode::InvalidArgument,
-            Self::TooLarge { .. } => ErrorCode::TooLarge,
             Self::MissingDirectory { .. } => ErrorCode::NotFound,
             Self::BackupSink(_) | Self::Modified { .. } => ErrorCode::Io,
         }

@@ -2,23 +2,24 @@
 //!
 //! A [`Client`] is a connection to one cluster with one session. It finds the metadata leader,
 //! retries each operation until its deadline, and applies every mutation exactly once. Files are
-//! written through [`FileWriter`] and read through [`FileReader`], within one memory budget.
+//! written through [`ClusterFile`] and read through [`FileReader`], within one memory budget.
 //! [`Client::locks`] provides file locks and [`Client::admin`] the administrative API.
 //!
 //! ```no_run
-//! use dfs_client::{Client, NewFile, Options};
-//! use dfs_common::{InodeId, SetAttr};
+//! use dfs_client::{Client, CommitMode, CreateOutcome, NewFile, Options};
+//! use dfs_common::InodeId;
 //!
 //! # async fn example() -> Result<(), dfs_client::Error> {
 //! let client = Client::connect(Options::new(vec!["127.0.0.1:4001".into()])).await?;
-//! let file = NewFile { mode: 0o644, ..NewFile::default() };
-//! let created = client.create(InodeId::ROOT, b"hello.txt", file).await?;
-//! let writer = client.open_new_writer(&created).await?;
-//! writer.append(b"hello").await?;
-//! let attr = writer.commit_and_finish(SetAttr::default()).await?;
+//! let new = NewFile { mode: 0o644, ..NewFile::default() };
+//! let file = match client.create_file(InodeId::ROOT, b"hello.txt", new).await? {
+//!     CreateOutcome::Created(file) | CreateOutcome::Joined(file) => file,
+//!     CreateOutcome::Exists(attr) => client.open_file(attr.ino).await?,
+//! };
+//! file.write_at(0, b"hello").await?;
+//! file.commit(CommitMode::Foreground).await?;
 //!
-//! let reader = client.open_reader(attr.ino).await?;
-//! assert_eq!(reader.read_at(0, 5).await?.concat(), b"hello");
+//! assert_eq!(file.reader().read_at(0, 5).await?.concat(), b"hello");
 //! client.close().await;
 //! # Ok(())
 //! # }
@@ -30,9 +31,9 @@
 
 pub mod cancellation;
 pub mod config;
-pub mod fsck;
+// pub mod fsck;
 pub mod mount_control;
-pub mod transfer;
+// pub mod transfer;
 
 mod admin;
 mod budget;
@@ -40,15 +41,15 @@ mod chunk;
 mod client;
 mod clock;
 mod error;
-mod meta_client;
-
+mod file;
 mod hash;
 mod locks;
-mod session_resume;
-
+mod meta_client;
 mod options;
 mod placement;
+mod range_map;
 mod read;
+mod session_resume;
 mod storage_pool;
 mod types;
 mod watch;
@@ -59,14 +60,14 @@ pub use client::Client;
 pub use clock::ClusterClock;
 pub use dfs_rpc::stall_timeout::StallTimeout;
 pub use error::{Error, LocalFileError, TransferError};
+pub use file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, Seek};
 pub use locks::{LockClient, LockRequest};
-pub use meta_client::VersionPin;
+pub use meta_client::PinGuard;
 pub use options::{ClusterSettings, Options};
-pub use read::{FileReader, Seek};
+pub use read::FileReader;
 pub use session_resume::{RESERVED_RECORD_KINDS, SavedSession};
 pub use types::{
-    CreatedFile, DirEntry, DirPage, FilePage, ListedFile, MknodOptions, NewFile, RenameFlags,
+    CreateOutcome, NamespaceChange, XattrMode, DirEntry, DirPage, FilePage, ListedFile, MknodOptions, NewFile, RenameFlags,
     StatFs,
 };
 pub use watch::{ChangeSet, WatchCursor};
-pub use write::FileWriter;

@@ -1,32 +1,31 @@
-//! The client's connection to the metadata cluster: the session, mutations and write leases.
+//! The client's connection to the metadata cluster: the session, mutations and reservations.
 //!
 //! The session is opened on demand, renewed six times per lease period, and replaced after it
 //! expires.
 //!
-//! Mutations are applied exactly once. Each runs in its own task, so that a cancelled caller does
-//! not leave a sequence number unresolved. The task retries with the same number until it gets a
-//! response or the deadline expires.
+//! Mutations are applied exactly once: each is retried with the same sequence number until it gets
+//! a response or the deadline expires, even if its caller is cancelled.
 
+mod completion;
 mod pins;
 mod request_ids;
+mod reservations;
 mod session;
-mod write_lease;
 
 use std::{
     sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::Duration,
 };
 
-use bytes::Bytes;
-use dfs_common::{ErrorCode, FileId, SessionId};
+use dfs_common::{Attr, ErrorCode, FileId, InodeId, SessionId, commit::{INODE_LEASE_MAX, NameReservation}, id::Pin};
 use dfs_daemon::clock::boot_now_ns;
 use dfs_proto::{
     convert,
     status::RpcError,
-    v1::{self, MutateRequest, MutateResponse, mutate_request::Op},
+    v1::{self, MutateRequest, MutateResponse, mutate_request::Op, reserve_name_response},
 };
 use dfs_rpc::{
     backoff::BackoffPolicy,
@@ -35,7 +34,7 @@ use dfs_rpc::{
     transport::Channel,
 };
 use futures::future::BoxFuture;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rand::Rng as _;
 use tokio::{
     sync::{Notify, Semaphore, watch},
@@ -46,16 +45,17 @@ use tonic::{Response, Status};
 
 use crate::{
     ClusterClock, ClusterSettings, Error, Options, cancellation,
+    client::EntryName,
     locks::HeldLocks,
     session_resume::{SavedLocks, SavedSession, SessionCheckpoint},
 };
 use pins::PinSet;
 use request_ids::RequestIds;
-use write_lease::requested_lease;
+use completion::RunToCompletion;
 
-pub use pins::VersionPin;
+pub use pins::PinGuard;
 pub(crate) use session::{ClusterInfo, Session};
-pub(crate) use write_lease::LeaseGuard;
+pub(crate) use reservations::Reservation;
 
 /// Interval at which a request without a response triggers a probe for a new leader. Longer than
 /// any healthy response takes, and short enough that a frozen leader costs less than a second.
@@ -70,13 +70,38 @@ const FAILOVER_BACKOFF: BackoffPolicy = BackoffPolicy {
 const RENEWALS_PER_LEASE: u32 = 6;
 /// Timeout for closing the session. If closing fails, the session expires with its lease.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of concurrent release retries. Many can accumulate during an outage, and they
-/// must not delay foreground requests.
-const RELEASES_MAX: usize = 8;
-/// Delay after a release attempt that has used up its deadline.
-const RELEASE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Renewal interval while the session holds a reservation, which a new leader must learn quickly.
+const RESERVATION_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time that a change waits to learn whether its session has expired.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Size of a session's first range of inode numbers. Each further range is twice as large.
+const INODE_LEASE_MIN: u32 = 1024;
+/// The deadline of a request that has none.
+const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// Maximum number of mutations in flight.
 const MUTATIONS_MAX: usize = 512;
+
+/// How long a request is retried while the cluster is unavailable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Retry {
+    /// Until the deadline, or with [`Options::hard`] until the caller is cancelled.
+    UntilDeadline,
+    /// Until the client is closed.
+    Forever,
+}
+
+/// Whether a reservation may be shared with another creator of the same name.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReserveMode {
+    Shared,
+    Exclusive,
+}
+
+pub(crate) enum ReserveOutcome {
+    Reserved(Reservation),
+    /// The name exists, and refers to this inode.
+    Exists(Attr),
+}
 
 /// Connection to the metadata cluster, with the session state.
 pub(crate) struct MetaClient {
@@ -87,8 +112,9 @@ pub(crate) struct MetaClient {
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
-    mutation_permits: Arc<Semaphore>,
-    release_permits: Semaphore,
+    mutation_permits: Semaphore,
+    /// The latest error after which a request was retried, to explain a stalled operation.
+    last_retried: Mutex<Option<(Instant, RpcError)>>,
 }
 
 #[derive(Debug, Default)]
@@ -125,8 +151,8 @@ impl SessionState {
             .filter(|session| !session.is_lost())
     }
 
-    pub(crate) fn pin(&self, file_id: FileId) -> VersionPin {
-        self.pins.pin(file_id)
+    pub(crate) fn pin(&self, pin: Pin) -> PinGuard {
+        self.pins.pin(pin)
     }
 }
 
@@ -154,8 +180,8 @@ impl MetaClient {
             options,
             tasks: TaskTracker::new(),
             stop,
-            mutation_permits: Arc::new(Semaphore::new(MUTATIONS_MAX)),
-            release_permits: Semaphore::new(RELEASES_MAX),
+            mutation_permits: Semaphore::new(MUTATIONS_MAX),
+            last_retried: Mutex::default(),
         }))
     }
 
@@ -172,8 +198,91 @@ impl MetaClient {
         F: Fn(Channel, Q) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let deadline = Instant::now() + self.options.deadline;
-        self.call_until(deadline, operation, request, method).await
+        self.call_with_retry(Retry::UntilDeadline, operation, request, method).await
+    }
+
+    async fn call_with_retry<Q, R, F, Fut>(
+        &self,
+        retry: Retry,
+        operation: &str,
+        request: Q,
+        method: F,
+    ) -> Result<R, Error>
+    where
+        Q: Clone,
+        F: Fn(Channel, Q) -> Fut,
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
+        let now = Instant::now();
+        let deadline = now + self.options.deadline;
+        let is_bounded = retry == Retry::UntilDeadline && !self.options.hard;
+        let limit = if is_bounded { deadline } else { now + NO_DEADLINE };
+        self.call_until(limit, operation, request, |channel, request| {
+            let gives_up = !is_bounded && Instant::now() >= deadline && !self.keeps_retrying(retry);
+            let attempt = (!gives_up).then(|| method(channel, request));
+            async move {
+                match attempt {
+                    Some(attempt) => attempt.await,
+                    None => Err(RpcError::new(ErrorCode::Io, "the operation was cancelled").into()),
+                }
+            }
+        })
+        .await
+    }
+
+    /// Returns whether an operation whose deadline has passed goes on waiting for the cluster.
+    pub(crate) fn waits_past_deadline(&self) -> bool {
+        self.keeps_retrying(Retry::UntilDeadline)
+    }
+
+    /// Returns whether a request whose deadline has passed is retried further.
+    pub(crate) fn keeps_retrying(&self, retry: Retry) -> bool {
+        let is_wanted = match retry {
+            Retry::UntilDeadline => self.options.hard && !cancellation::is_cancelled(),
+            Retry::Forever => true,
+        };
+        is_wanted && !self.stop.is_cancelled()
+    }
+
+    /// Awaits `work`, which waits for other requests. Returns `None` if the deadline ends the wait.
+    async fn wait_within_deadline<T>(&self, retry: Retry, work: impl Future<Output = T>) -> Option<T> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            match tokio::time::timeout(self.options.deadline, &mut work).await {
+                Ok(output) => return Some(output),
+                Err(_) if self.keeps_retrying(retry) => {}
+                Err(_) => return None,
+            }
+        }
+    }
+
+    /// Records why a request to a metadata or storage node is being retried.
+    pub(crate) fn record_retry(&self, error: RpcError) {
+        *self.last_retried.lock() = Some((Instant::now(), error));
+    }
+
+    /// Returns the error for an operation whose deadline expired while it waited for other requests.
+    pub(crate) fn stalled(&self, operation: String) -> Error {
+        let deadline = self.options.deadline;
+        let last_retried = self.last_retried.lock().clone();
+        let cause = match last_retried {
+            Some((at, error)) if at.elapsed() <= deadline => error,
+            _ => RpcError::new(ErrorCode::TimedOut, "the cluster does not respond"),
+        };
+        Error::Stalled {
+            operation,
+            deadline,
+            cause,
+        }
+    }
+
+    /// Runs `work` on the caller's task, and finishes it in a new task if the caller is cancelled.
+    pub(crate) fn run_to_completion<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> RunToCompletion<'_, T> {
+        let work = request_id::propagate(cancellation::inherit(work));
+        RunToCompletion::new(&self.tasks, Box::pin(work))
     }
 
     /// Like [`Self::call`], with an explicit deadline.
@@ -189,13 +298,37 @@ impl MetaClient {
         F: Fn(Channel, Q) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
+        let attempts = AtomicU32::new(0);
+        let attempt = |channel| {
+            if attempts.fetch_add(1, Ordering::Relaxed) > 0 {
+                self.report_to_new_leader();
+            }
+            let response = method(channel, request.clone());
+            async move {
+                response.await.inspect_err(|status| {
+                    let error = RpcError::from(status.clone());
+                    if error.code.is_retryable() {
+                        self.record_retry(error);
+                    }
+                })
+            }
+        };
         self.leader
-            .call(deadline, |channel| method(channel, request.clone()))
+            .call(deadline, attempt)
             .await
             .map_err(|source| Error::Leader {
                 operation: operation.to_owned(),
                 source,
             })
+    }
+
+    /// Renews the session because the leader may have changed. A new leader delays the creation of
+    /// names until it knows the reservations of all sessions that may have any.
+    pub(crate) fn report_to_new_leader(&self) {
+        let session = self.sessions.live_session();
+        if session.is_some_and(|session| session.has_leased_inodes.load(Ordering::Relaxed)) {
+            self.sessions.renew_now.notify_one();
+        }
     }
 
     /// Returns the current session, opening one if necessary.
@@ -212,9 +345,9 @@ impl MetaClient {
         Box::pin(async move {
             // Callers queue here during an outage. Limit the wait to one deadline, because the
             // operation has timed out by then.
-            let guard =
-                tokio::time::timeout(self.options.deadline, self.sessions.open_lock.lock()).await;
-            let _guard = guard.map_err(|_| Error::SessionTimeout {
+            let lock = self.sessions.open_lock.lock();
+            let guard = self.wait_within_deadline(Retry::UntilDeadline, lock).await;
+            let _guard = guard.ok_or(Error::SessionTimeout {
                 deadline: self.options.deadline,
             })?;
             match self.sessions.live_session() {
@@ -237,17 +370,17 @@ impl MetaClient {
         let request = v1::OpenSessionRequest {
             client_id: convert::id_bytes(client_id.as_bytes()),
             description: self.options.description.clone(),
-            pins: vec![],
+            pins: None,
         };
         let sent_ns = boot_now_ns();
-        // Send the pins now: versions pinned in an expired session could be deleted before the
+        // Send the pins now: files pinned in an expired session could be deleted before the
         // first renewal.
         let response = self
             .call(
                 "open a session",
                 request,
                 |c, mut q: v1::OpenSessionRequest| {
-                    q.pins = file_ids(&self.sessions.pins.delta(true).pins);
+                    q.pins = Some(convert::pins_to_wire(self.sessions.pins.delta(true).pins));
                     async move { metadata_service(c).open_session(q).await }
                 },
             )
@@ -265,18 +398,19 @@ impl MetaClient {
         };
         self.set_cluster_info(info)?;
         let id = SessionId(response.session_id);
-        let (seqs_after, leases_to_release, expired_session) =
-            self.checkpoint.session_opened(client_id, id);
+        let (seqs_after, previous_session) = self.checkpoint.session_opened(client_id, id);
         let session = Arc::new(Session::new(id, RequestIds::after(seqs_after)));
         let lease = Duration::from_millis(response.lease_ms.max(1));
         session.extend_lease(sent_ns, lease);
-        if let Some(expired_session) = expired_session {
+        if let Some(expired_session) = previous_session.filter(|previous| *previous != id) {
             let locks = self.sessions.locks.lost(expired_session);
             self.checkpoint.clear_locks();
             tracing::warn!(session = %expired_session, locks, "the previous process's session has expired and its locks are lost");
         }
-        for file_id in leases_to_release {
-            self.release_lease_after(&session, file_id, 0);
+        if previous_session == Some(id) {
+            // The first renewal ends the previous process's pins.
+            session.has_leased_inodes.store(true, Ordering::Relaxed);
+            self.sessions.renew_now.notify_one();
         }
         *self.sessions.current.write() = Some(session.clone());
         self.start_renewal(lease);
@@ -309,7 +443,7 @@ impl MetaClient {
             // Up to 10% jitter spreads the renewals of clients that started together.
             let delay = (lease / RENEWALS_PER_LEASE).mul_f64(rand::rng().random_range(0.9..1.0));
             tokio::select! {
-                () = tokio::time::sleep(delay) => {}
+                () = self.renewal_due(Instant::now() + delay) => {}
                 () = self.sessions.renew_now.notified() => {}
                 () = self.stop.cancelled() => return,
             }
@@ -321,10 +455,27 @@ impl MetaClient {
         }
     }
 
-    /// Renews `session` immediately if its lease has run out locally, to learn whether the cluster
-    /// has expired the session. The periodic renewal could come much later, because timers stop
-    /// while the machine is suspended. Waits at most one deadline.
-    pub(crate) async fn verify_session(&self, session: &Session) {
+    /// Waits until `due`, or for a shorter time while the session holds a reservation. Polls for
+    /// reservations, because a notification would cost a wake-up for each new file.
+    async fn renewal_due(&self, due: Instant) {
+        loop {
+            let session = self.sessions.live_session();
+            let Some(session) = session.filter(|session| session.has_leased_inodes.load(Ordering::Relaxed)) else {
+                return tokio::time::sleep_until(due).await;
+            };
+            let next_check = due.min(Instant::now() + RESERVATION_RENEWAL_INTERVAL);
+            tokio::time::sleep_until(next_check).await;
+            if next_check == due || session.reservations.holds_any() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the current session. If its lease has run out locally, first renews it to learn
+    /// whether the cluster has expired it. The periodic renewal could come much later, because timers
+    /// stop while the machine is suspended. Without a prompt response, the session is kept.
+    pub(crate) async fn verified_session(self: &Arc<Self>) -> Result<Arc<Session>, Error> {
+        let session = self.session().await?;
         let mut renewals = self.sessions.renewals.subscribe();
         let confirmed = async {
             // The first renewal to finish may have started before the machine was suspended.
@@ -338,12 +489,13 @@ impl MetaClient {
                 }
             }
         };
-        if tokio::time::timeout(self.options.deadline, confirmed)
+        if tokio::time::timeout(VERIFY_TIMEOUT.min(self.options.deadline / 2), confirmed)
             .await
             .is_err()
         {
             tracing::debug!(session = %session.id, "cannot determine whether the session has expired");
         }
+        self.session().await
     }
 
     async fn renew(
@@ -359,17 +511,21 @@ impl MetaClient {
             }
         };
         if renewal.session != Some(session.id) {
-            *renewal = RenewalState {
-                session: Some(session.id),
-                needs_full_report: true,
-                term: 0,
-            };
+            *renewal = RenewalState::new(session.id);
         }
         // Send at most two renewals. If the leader still needs the full pin set, the next periodic
         // renewal sends it.
         let mut lease = lease;
         for _ in 0..2 {
-            lease = self.renew_once(&session, renewal, lease).await?;
+            let Some(renewed) = self.renew_once(&session, renewal, lease).await else {
+                if session.is_lost() && !self.stop.is_cancelled() {
+                    // Open a new session immediately to restore the pins. A failure is logged by
+                    // the next renewal.
+                    self.session().await.ok();
+                }
+                return None;
+            };
+            lease = renewed;
             if !renewal.needs_full_report {
                 break;
             }
@@ -389,8 +545,8 @@ impl MetaClient {
         let request = v1::RenewSessionRequest {
             session_id: session.id.0,
             full: delta.full,
-            pins: file_ids(&delta.pins),
-            unpins: file_ids(&delta.unpins),
+            pins: Some(convert::pins_to_wire(delta.pins.iter().copied())),
+            unpins: Some(convert::pins_to_wire(delta.unpins.iter().copied())),
             leader_term: renewal.term,
             locks: if delta.full {
                 self.sessions.locks.session_locks_to_wire(session.id)
@@ -398,20 +554,17 @@ impl MetaClient {
                 vec![]
             },
             age_ms: 0,
+            reservations: Vec::new(),
         };
         let deadline = Instant::now() + lease.min(self.options.deadline);
-        match self
-            .call_until(
-                deadline,
-                &format!("renew session {}", session.id),
-                request,
-                |c, mut q: v1::RenewSessionRequest| {
-                    q.age_ms = u32::try_from(created.elapsed().as_millis()).unwrap_or(u32::MAX);
-                    async move { metadata_service(c).renew_session(q).await }
-                },
-            )
-            .await
-        {
+        // Not `call_until`, whose retries would trigger further renewals.
+        let attempt = |channel| {
+            let mut request = request.clone();
+            request.age_ms = u32::try_from(created.elapsed().as_millis()).unwrap_or(u32::MAX);
+            request.reservations = session.reservations.held_to_wire();
+            async move { metadata_service(channel).renew_session(request).await }
+        };
+        match self.leader.call(deadline, attempt).await {
             Ok(response) => {
                 self.leader.update_voters(&response.meta_addresses);
                 self.clock.observe(sent_ns, response.now_ns);
@@ -428,15 +581,13 @@ impl MetaClient {
             }
             Err(error) if error.code() == ErrorCode::SessionExpired => {
                 self.mark_session_lost(session);
-                // Open a new session immediately to restore the pins.
-                self.session().await.ok();
                 None
             }
             Err(error) => {
                 // The leader may or may not have applied the delta, so send the full pin set next
                 // time.
                 renewal.needs_full_report = true;
-                tracing::warn!(%error, "session renewal failed; retrying");
+                tracing::warn!(%error, session = %session.id, "session renewal failed; retrying");
                 None
             }
         }
@@ -476,103 +627,50 @@ impl MetaClient {
         }
     }
 
-    /// Runs a mutation that needs no write lease. If the session expired before the mutation was
-    /// applied, retries it in a new session.
-    pub(crate) async fn mutate(
-        self: &Arc<Self>,
-        operation: String,
-        op: Op,
-    ) -> Result<(Arc<Session>, MutateResponse), Error> {
-        let meta = self.clone();
-        self.run_detached(async move { meta.mutate_in_current_session(&operation, op).await })
-            .await
-    }
-
-    async fn mutate_in_current_session(
-        self: &Arc<Self>,
-        operation: &str,
-        op: Op,
-    ) -> Result<(Arc<Session>, MutateResponse), Error> {
-        let session = self.session().await?;
-        match self.mutate_once(&session, operation, op.clone()).await {
-            Err(error) if error.code() == ErrorCode::SessionExpired && !error.is_ambiguous() => {}
-            result => return Ok((session, result?)),
+    /// Marks `session` as lost if `error` says that it has expired.
+    fn check_expiry(&self, session: &Arc<Session>, error: &Error) {
+        if error.code() == ErrorCode::SessionExpired {
+            self.mark_session_lost(session);
         }
-        let session = self.session().await?;
-        let response = self.mutate_once(&session, operation, op).await?;
-        Ok((session, response))
     }
 
-    /// Runs a mutation in `session`, which holds the write lease that `op` refers to.
-    pub(crate) async fn mutate_in_session(
-        self: &Arc<Self>,
-        session: &Arc<Session>,
-        operation: String,
-        op: Op,
-    ) -> Result<MutateResponse, Error> {
-        self.mutate_with_timeout(self.options.deadline, session, operation, op)
-            .await
-    }
-
-    /// Like [`Self::mutate_in_session`], but with `limit` instead of the configured deadline.
-    pub(crate) async fn mutate_with_timeout(
-        self: &Arc<Self>,
-        limit: Duration,
-        session: &Arc<Session>,
-        operation: String,
-        op: Op,
-    ) -> Result<MutateResponse, Error> {
+    /// Runs a mutation that does not depend on a session's state. If the session expired before the
+    /// mutation was applied, retries it in a new session.
+    pub(crate) async fn mutate(self: &Arc<Self>, operation: String, op: Op) -> Result<MutateResponse, Error> {
         let meta = self.clone();
-        let session = session.clone();
-        let deadline = Instant::now() + limit;
-        let work = async move { meta.mutate_until(deadline, &session, &operation, op).await };
-        self.run_detached(work).await
-    }
-
-    async fn run_detached<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = Result<T, Error>> + Send + 'static,
-    ) -> Result<T, Error> {
-        self.tasks
-            .spawn(request_id::propagate(cancellation::inherit(work)))
-            .await?
-    }
-
-    async fn mutate_once(
-        self: &Arc<Self>,
-        session: &Arc<Session>,
-        operation: &str,
-        op: Op,
-    ) -> Result<MutateResponse, Error> {
-        self.mutate_until(
-            Instant::now() + self.options.deadline,
-            session,
-            operation,
-            op,
-        )
+        let retry = Retry::UntilDeadline;
+        self.run_to_completion(async move {
+            let session = meta.session().await?;
+            match meta.mutate_in_session(&session, retry, &operation, op.clone()).await {
+                Err(error) if error.code() == ErrorCode::SessionExpired && !error.is_ambiguous() => {}
+                result => return result,
+            }
+            let session = meta.session().await?;
+            Box::pin(meta.mutate_in_session(&session, retry, &operation, op)).await
+        })
         .await
     }
 
-    async fn mutate_until(
-        self: &Arc<Self>,
-        deadline: Instant,
+    /// Runs a mutation in `session`. If the future is dropped, the mutation may still be applied.
+    pub(crate) async fn mutate_in_session(
+        &self,
         session: &Arc<Session>,
+        retry: Retry,
         operation: &str,
         op: Op,
     ) -> Result<MutateResponse, Error> {
+        if session.reservations.has_abandoned(|reservation| may_block(reservation, &op)) {
+            Box::pin(self.send_abandon(session)).await?;
+        }
         let admission = async {
-            let permit = self.mutation_permits.clone().acquire_owned().await;
+            let permit = self.mutation_permits.acquire().await;
             (permit, session.request_ids.next().await)
         };
-        let Ok((_permit, seq)) = tokio::time::timeout_at(deadline, admission).await else {
+        let Some((_permit, seq)) = self.wait_within_deadline(retry, admission).await else {
             return Err(Error::MutationBacklog {
                 operation: operation.to_owned(),
             });
         };
-        let lease = requested_lease(&op);
-        if let Some(file_id) = lease {
-            self.checkpoint.add_lease(file_id);
-        }
         let request = MutateRequest {
             session_id: session.id.0,
             seq: seq.number,
@@ -580,147 +678,153 @@ impl MetaClient {
             op: Some(op),
         };
         let sent_ns = boot_now_ns();
+        let replicas_missing_since = &OnceLock::new();
         let response = self
-            .call_until(
-                deadline,
-                operation,
-                request,
-                |channel, request: MutateRequest| async move {
-                    if request.op.as_ref().is_some_and(is_destructive)
-                        && cancellation::is_cancelled()
-                    {
-                        return Err(RpcError::new(
-                            ErrorCode::NotPermitted,
-                            "the caller has cancelled the operation",
-                        )
-                        .into());
-                    }
-                    metadata_service(channel).mutate(request).await
-                },
-            )
-            .await;
-        if let Ok(response) = &response {
-            self.clock.observe(sent_ns, response.now_ns);
-        }
-        if let Err(error) = &response
-            && error.code() == ErrorCode::SessionExpired
-        {
-            self.mark_session_lost(session);
-        }
-        if let Some(file_id) = lease {
-            self.finish_lease_request(session, file_id, seq.number, &response);
-        }
-        response
+            .call_with_retry(retry, operation, request, |channel, request: MutateRequest| async move {
+                if request.op.as_ref().is_some_and(is_destructive) && cancellation::is_cancelled() {
+                    let message = "the caller has cancelled the operation";
+                    return Err(RpcError::new(ErrorCode::NotPermitted, message).into());
+                }
+                metadata_service(channel).mutate(request).await.map_err(|status| {
+                    // All replicas of an uploaded chunk are gone. That may be permanent, and a
+                    // sequence number that stays open would eventually block all other mutations.
+                    let error = RpcError::from(status.clone());
+                    let is_final = error.code == ErrorCode::NotEnoughNodes
+                        && !self.options.hard
+                        && replicas_missing_since.get_or_init(Instant::now).elapsed() >= self.options.deadline;
+                    if is_final { RpcError::new(ErrorCode::Io, error.message).into() } else { status }
+                })
+            })
+            .await
+            .inspect_err(|error| self.check_expiry(session, error))?;
+        self.clock.observe(sent_ns, response.now_ns);
+        Ok(response)
     }
 
-    fn finish_lease_request(
-        self: &Arc<Self>,
-        session: &Arc<Session>,
-        lease_id: FileId,
-        seq: u64,
-        response: &Result<MutateResponse, Error>,
-    ) {
-        match response {
-            Ok(response) => {
-                // No lease is granted if `Create` finds an existing file.
-                if FileId::from_slice(&response.file_id) != Some(lease_id) {
-                    self.checkpoint.remove_lease(lease_id);
-                }
+    /// Returns the current session and an unused inode number.
+    pub(crate) async fn allocate_inode(self: &Arc<Self>) -> Result<(Arc<Session>, InodeId), Error> {
+        let mut session = self.session().await?;
+        let mut result = self.allocate_inode_in(&session, Retry::UntilDeadline).await;
+        if result.is_err() && session.is_lost() {
+            session = self.session().await?;
+            result = self.allocate_inode_in(&session, Retry::UntilDeadline).await;
+        }
+        Ok((session, result?))
+    }
+
+    /// Returns an unused inode number. Leased ranges are never checkpointed, so a process that
+    /// resumes the session cannot reuse a number.
+    pub(crate) async fn allocate_inode_in(&self, session: &Arc<Session>, retry: Retry) -> Result<InodeId, Error> {
+        let operation = "lease inode numbers";
+        let lease = self.wait_within_deadline(retry, session.inodes.lock()).await;
+        let mut lease = lease.ok_or_else(|| self.stalled(operation.to_owned()))?;
+        loop {
+            if let Some(ino) = lease.unused.next() {
+                return Ok(InodeId(ino));
             }
-            Err(error) if error.is_ambiguous() => self.release_lease_after(session, lease_id, seq),
-            Err(_) => self.checkpoint.remove_lease(lease_id),
+            if !session.has_leased_inodes.swap(true, Ordering::Relaxed) {
+                // Makes the renewal task start watching for reservations.
+                self.sessions.renew_now.notify_one();
+            }
+            let count = (lease.count * 2).clamp(INODE_LEASE_MIN, INODE_LEASE_MAX);
+            let op = Op::LeaseInodes(v1::LeaseInodes { count });
+            let first = Box::pin(self.mutate_in_session(session, retry, operation, op)).await?.first_ino;
+            if first == 0 {
+                return Err(Error::MissingField { field: "first_ino" });
+            }
+            lease.unused = first..first.saturating_add(count.into());
+            lease.count = count;
         }
     }
 
-    /// Runs an operation that acquires a write lease, in `session` or else in the current session.
-    /// `op` receives the random nonce from which the lease id is derived.
-    pub(crate) async fn acquire_lease(
-        self: &Arc<Self>,
-        session: Option<&Arc<Session>>,
-        operation: String,
-        op: impl FnOnce(Bytes) -> Op,
-    ) -> Result<(MutateResponse, LeaseGuard), Error> {
-        let meta = self.clone();
-        let session = session.cloned();
-        let op = op(Bytes::copy_from_slice(&rand::random::<[u8; FileId::LEN]>()));
-        self.run_detached(async move {
-            let (session, response) = match session {
-                Some(session) => {
-                    let response = meta.mutate_once(&session, &operation, op).await?;
-                    (session, response)
-                }
-                None => meta.mutate_in_current_session(&operation, op).await?,
-            };
-            // There is no id if `Create` found an existing file.
-            let file_id = if response.file_id.is_empty() {
-                None
-            } else {
-                Some(convert::file_id(&response.file_id)?)
-            };
-            Ok((response, LeaseGuard::new(meta, session, file_id)))
-        })
-        .await
-    }
-
-    /// Releases a write lease in the background.
-    pub(crate) fn release_lease(self: &Arc<Self>, session: &Arc<Session>, file_id: FileId) {
-        // Without a runtime the process is exiting, and the lease expires with the session.
-        if !session.is_lost()
-            && tokio::runtime::Handle::try_current().is_ok()
-            && !self.stop.is_cancelled()
-        {
-            self.release_lease_after(session, file_id, 0);
-        }
-    }
-
-    /// Releases a write lease in the background. First waits until all sequence numbers up to
-    /// `acquire_seq` are complete, so that the mutation that acquires the lease cannot be applied
-    /// after the release.
-    fn release_lease_after(
+    /// Reserves a name for a new file. A shared reservation may have another creator's inode number.
+    pub(crate) async fn reserve_name(
         self: &Arc<Self>,
         session: &Arc<Session>,
-        file_id: FileId,
-        acquire_seq: u64,
-    ) {
-        let meta = self.clone();
-        let session = session.clone();
-        let release = async move {
-            session.request_ids.wait_acked(acquire_seq).await;
-            let operation = format!("release write lease {file_id}");
-            let abort = v1::AbortFile {
-                file_id: convert::id_bytes(file_id.as_bytes()),
-                keep_chunks: false,
-            };
-            let mut permit = None;
-            loop {
-                let outcome = meta
-                    .mutate_in_session(&session, operation.clone(), Op::AbortFile(abort.clone()))
-                    .await;
-                match outcome {
-                    Ok(_) => return meta.checkpoint.remove_lease(file_id),
-                    // The previous process released the lease but died before checkpointing that.
-                    Err(error) if error.code() == ErrorCode::NotFound => {
-                        return meta.checkpoint.remove_lease(file_id);
-                    }
-                    Err(error) if error.code().is_retryable() => {
-                        tracing::debug!(%error, "retrying the release of a write lease");
-                        drop(permit);
-                        tokio::time::sleep(RELEASE_RETRY_DELAY).await;
-                        permit = Some(meta.release_permits.acquire().await);
-                    }
-                    Err(error) => {
-                        return tracing::debug!(%error, "write lease will be released when the session ends");
-                    }
+        name: NameReservation,
+        mode: ReserveMode,
+    ) -> Result<ReserveOutcome, Error> {
+        if session.reservations.has_abandoned(|other| {
+            other.ino == name.ino || (other.parent == name.parent && other.name == name.name)
+        }) {
+            Box::pin(self.send_abandon(session)).await?;
+        }
+        let operation = format!("create {}", EntryName(name.parent, &name.name));
+        let request = v1::ReserveNameRequest {
+            session_id: session.id.0,
+            reservation: Some((&name).into()),
+            exclusive: mode == ReserveMode::Exclusive,
+        };
+        // Abandons the name if this future is dropped or the response is lost.
+        let requested = Reservation::requested(self.clone(), session.clone(), name);
+        let sent_ns = boot_now_ns();
+        let response = self.call(&operation, request, |c, q| async move {
+            metadata_service(c).reserve_name(q).await
+        });
+        let response = match response.await {
+            Ok(response) => response,
+            Err(error) => {
+                self.check_expiry(session, &error);
+                if !error.is_ambiguous() {
+                    requested.refused();
                 }
+                return Err(error);
             }
         };
-        let stop = self.stop.clone();
-        self.tasks.spawn(async move {
-            tokio::select! {
-                () = release => {}
-                () = stop.cancelled() => {}
+        self.clock.observe(sent_ns, response.now_ns);
+        match response.result {
+            Some(reserve_name_response::Result::Reserved(granted)) => {
+                Ok(ReserveOutcome::Reserved(requested.granted(granted.into())))
             }
-        });
+            Some(reserve_name_response::Result::Existing(attr)) => {
+                requested.refused();
+                Ok(ReserveOutcome::Exists(attr.try_into()?))
+            }
+            None => Err(Error::MissingField { field: "result" }),
+        }
+    }
+
+    /// Asks the leader, in the background, to delete the uncommitted chunks of `file_id`. No commit
+    /// of theirs may be unresolved.
+    pub(crate) fn abandon_upload(self: &Arc<Self>, session: &Arc<Session>, file_id: FileId) {
+        session.reservations.abandon_upload(file_id);
+        self.spawn_abandon(session);
+    }
+
+    fn spawn_abandon(self: &Arc<Self>, session: &Arc<Session>) {
+        // Without a runtime the process is exiting, and the session ends with it.
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
+            return;
+        };
+        if session.is_lost() || self.stop.is_cancelled() {
+            return;
+        }
+        let meta = self.clone();
+        let session = session.clone();
+        let abandon = async move {
+            if let Some(Err(error)) = meta.stop.run_until_cancelled(meta.send_abandon(&session)).await {
+                // Renewals end the reservations too, and the chunks become orphans.
+                tracing::debug!(%error, "cannot report abandoned files");
+            }
+        };
+        self.tasks.spawn_on(abandon, &runtime);
+    }
+
+    /// Reports all abandoned reservations and uploads of `session` to the leader.
+    async fn send_abandon(&self, session: &Arc<Session>) -> Result<(), Error> {
+        let operation = "release abandoned files";
+        let guard = self.wait_within_deadline(Retry::UntilDeadline, session.abandon_lock.lock()).await;
+        let _guard = guard.ok_or_else(|| self.stalled(operation.to_owned()))?;
+        let Some(request) = session.reservations.abandon_request(session.id.0) else {
+            return Ok(());
+        };
+        self.call(operation, request.clone(), |c, q| async move {
+            metadata_service(c).abandon(q).await
+        })
+        .await
+        .inspect_err(|error| self.check_expiry(session, error))?;
+        session.reservations.acknowledge(&request);
+        Ok(())
     }
 }
 
@@ -732,10 +836,29 @@ struct RenewalState {
     term: u64,
 }
 
-fn file_ids(ids: &[FileId]) -> Vec<Bytes> {
-    ids.iter()
-        .map(|id| convert::id_bytes(id.as_bytes()))
-        .collect()
+impl RenewalState {
+    fn new(session: SessionId) -> Self {
+        Self {
+            session: Some(session),
+            needs_full_report: true,
+            term: 0,
+        }
+    }
+}
+
+/// Returns whether the leader could reject `op` because of `reservation`.
+fn may_block(reservation: &NameReservation, op: &Op) -> bool {
+    let (parent, name) = match op {
+        Op::Mkdir(op) => (op.parent, &op.name),
+        Op::Symlink(op) => (op.parent, &op.name),
+        Op::Mknod(op) => (op.parent, &op.name),
+        Op::Link(op) => (op.parent, &op.name),
+        Op::Restore(op) => (op.parent, &op.name),
+        // The client does not know which directory these remove.
+        Op::Rmdir(_) | Op::Rename(_) => return true,
+        _ => return false,
+    };
+    reservation.parent.0 == parent && reservation.name == name[..]
 }
 
 /// Returns whether `op` could destroy data that was written after its caller gave up.

@@ -14,6 +14,9 @@ pub struct Options {
     pub description: String,
     /// Deadline for one operation, including retries.
     pub deadline: Duration,
+    /// Wait for unavailable metadata and storage nodes beyond the deadline, like a hard NFS mount.
+    /// The wait ends if the operation is [cancelled](crate::cancellation) or the client is closed.
+    pub hard: bool,
     /// Timeout for one RPC.
     pub rpc_timeout: Duration,
     /// Timeout for establishing a connection.
@@ -44,6 +47,7 @@ impl Options {
             meta,
             description: format!("pid {}", std::process::id()),
             deadline: Duration::from_secs(30),
+            hard: false,
             rpc_timeout: Duration::from_secs(10),
             connect_timeout: Duration::from_secs(2),
             retry: BackoffPolicy::default(),

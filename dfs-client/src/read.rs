@@ -1,119 +1,161 @@
-//! The read path for committed file versions.
+//! The read path.
 //!
-//! `window` sizes the read-ahead, `pipeline` holds the fetched parts of a file, `fetch` reads and
-//! verifies a part from a replica, `locations` tracks chunks that have moved, and `blocks` serves
-//! random reads. This module returns only verified data.
+//! The file resolves a range to spans of immutable chunks, so fetched data can never be outdated.
+//! `window` sizes the read-ahead, `read_ahead` runs it, `ranges` fetches the chunk ranges of a set
+//! of spans, `blocks` caches small ranges, `fetch` reads and verifies one range from a replica, and
+//! `locations` tracks chunks that have moved. This module returns only verified data.
 
 mod blocks;
 mod buffer_chain;
 mod fetch;
 mod hedge;
 mod locations;
-mod part;
-mod pipeline;
-mod seek;
+mod ranges;
+mod read_ahead;
 mod window;
 
-use std::sync::Arc;
+use std::{fmt, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use dfs_common::{Attr, ChunkRef, Layout};
+use dfs_common::{ChunkId, ErrorCode};
+use tokio::time::Instant;
 
-pub(crate) use blocks::{BlockCache, fetch_blocks, fetch_whole};
+pub(crate) use blocks::{BlockCache, fetch_whole};
 pub(crate) use hedge::HedgePolicy;
 pub(crate) use locations::LocationCache;
-pub(crate) use pipeline::ReadPipeline;
-pub use seek::Seek;
-pub(crate) use seek::seek;
+pub(crate) use read_ahead::ReadAhead;
 
-use crate::{Error, client::ClientInner, meta_client::VersionPin};
+use crate::{
+    ClusterFile, Error,
+    file::{Span, SpanData},
+};
+use ranges::FetchedRanges;
 
-/// Chunks up to this size are always fetched whole and verified by SHA-256, so that a small file
-/// takes one RPC.
-const SMALL_BYTES: usize = 128 << 10;
-
-/// A file version opened for reading. Its content is immutable, and it stays pinned until the
-/// reader is dropped, even if the file is unlinked or replaced.
+/// Reads a [`ClusterFile`], including its uncommitted changes, with read-ahead.
 pub struct FileReader {
-    attr: Attr,
-    pipeline: Arc<ReadPipeline>,
-    _pin: VersionPin,
+    file: ClusterFile,
+    read_ahead: Arc<ReadAhead>,
+}
+
+impl fmt::Debug for FileReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("FileReader").field(&self.file.ino()).finish()
+    }
 }
 
 impl FileReader {
-    pub(crate) fn new(
-        shared: Arc<ClientInner>,
-        attr: Attr,
-        layout: Arc<Layout>,
-        pin: VersionPin,
-    ) -> Self {
-        Self {
-            attr,
-            pipeline: ReadPipeline::new(shared, layout),
-            _pin: pin,
+    pub(crate) fn new(file: ClusterFile) -> Self {
+        let read_ahead = ReadAhead::new(file.shared());
+        Self { file, read_ahead }
+    }
+
+    /// Returns the file that is being read.
+    #[must_use]
+    pub fn file(&self) -> &ClusterFile {
+        &self.file
+    }
+
+    /// Reads `len` verified bytes at `offset`, or fewer at the end of the file. The result never
+    /// mixes two commits. Calls may run concurrently.
+    ///
+    /// # Errors
+    /// `Io` if every replica is corrupt, `Unavailable` if no replica or no leader was reachable
+    /// before the deadline, or the file has [failed](ClusterFile#failure).
+    pub async fn read_at(&self, offset: u64, len: usize) -> Result<Vec<Bytes>, Error> {
+        self.read(offset..offset.saturating_add(len as u64))
+            .await
+            .map_err(|error| error.context(format!("read inode {}", self.file.ino())))
+    }
+
+    async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, Error> {
+        let mut spans = self.file.resolve(range.clone()).await?;
+        loop {
+            let error = match self.read_spans(&spans).await {
+                Ok(data) => return Ok(data),
+                Err(error) => error,
+            };
+            let lost_chunk = match &error {
+                Error::ChunkLost { chunk, .. } => Some(*chunk),
+                _ if error.code() == ErrorCode::Unavailable
+                    && self.file.shared().meta.waits_past_deadline() => None,
+                _ => return Err(error),
+            };
+            // Usually the chunk was overwritten or compacted after its extent was cached.
+            if lost_chunk.is_some() {
+                Box::pin(self.file.reload(range.clone())).await?;
+            }
+            spans = self.file.resolve(range.clone()).await?;
+            if lost_chunk.is_some_and(|chunk| refers_to(&spans, chunk)) {
+                return Err(error);
+            }
         }
     }
 
-    /// Returns another reader of the same version with independent read-ahead state. The layout is
-    /// shared.
-    #[must_use]
-    pub fn clone_cursor(&self) -> Self {
-        let ReadPipeline { shared, layout, .. } = &*self.pipeline;
-        let pin = shared.meta.sessions.pin(layout.file_id());
-        Self::new(
-            Arc::clone(shared),
-            self.attr.clone(),
-            Arc::clone(layout),
-            pin,
-        )
+    async fn read_spans(&self, spans: &[Span]) -> Result<Vec<Bytes>, Error> {
+        let started = Instant::now();
+        let mut fetched = Vec::new();
+        for batch in self.read_ahead.observe(&self.file, spans) {
+            match batch.wait().await {
+                Ok(ranges) => fetched.push(ranges),
+                // This read has already waited for a whole deadline.
+                Err(error) if error.code() == ErrorCode::Unavailable && !batch.started_before(started) => {
+                    return Err(error);
+                }
+                // The error may concern other bytes of the batch. If not, the fetch below repeats it.
+                Err(_) => {}
+            }
+        }
+        let missing: Vec<_> = spans
+            .iter()
+            .filter(|span| !append_span(span, &fetched, &mut Vec::new()))
+            .collect();
+        if !missing.is_empty() {
+            let ranges = FetchedRanges::fetch(self.file.shared(), missing, 0).await?;
+            fetched.push(Arc::new(ranges));
+        }
+        let mut data = Vec::new();
+        for span in spans {
+            if !append_span(span, &fetched, &mut data) {
+                return Err(Error::Internal("a fetched range is incomplete"));
+            }
+        }
+        Ok(data)
     }
+}
 
-    /// Attributes of the file when it was opened.
-    #[must_use]
-    pub fn attr(&self) -> &Attr {
-        &self.attr
+fn refers_to(spans: &[Span], id: ChunkId) -> bool {
+    spans
+        .iter()
+        .any(|span| matches!(&span.data, SpanData::Chunk(chunk, _) if chunk.id == id))
+}
+
+/// Appends the bytes of `span` to `out`. Returns false if `fetched` lacks some of them.
+fn append_span(span: &Span, fetched: &[Arc<FetchedRanges>], out: &mut Vec<Bytes>) -> bool {
+    match &span.data {
+        SpanData::Zeros => append_zeros(span.length as usize, out),
+        SpanData::Memory(data) => out.push(data.clone()),
+        SpanData::Chunk(chunk, offset) => {
+            let mut rest = *offset..offset + span.length;
+            while !rest.is_empty() {
+                let appended = fetched
+                    .iter()
+                    .find_map(|ranges| ranges.append_prefix(chunk.id, rest.clone(), out));
+                match appended {
+                    Some(length) => rest.start += length,
+                    None => return false,
+                }
+            }
+        }
     }
+    true
+}
 
-    /// Returns the chunks of this version and their replica locations.
-    #[must_use]
-    pub fn layout(&self) -> &Layout {
-        &self.pipeline.layout
-    }
-
-    /// Returns the size of this version in bytes.
-    #[must_use]
-    pub fn size(&self) -> u64 {
-        self.pipeline.layout.size()
-    }
-
-    /// Returns the offset of the next data or hole at or after `offset`, at chunk granularity, or
-    /// `None` if there is none.
-    #[must_use]
-    pub fn seek(&self, offset: u64, whence: Seek) -> Option<u64> {
-        let Layout::Replicated {
-            size,
-            chunk_size,
-            chunks,
-            ..
-        } = self.layout();
-        seek(*size, (*chunk_size).into(), offset, whence, |index| {
-            usize::try_from(index)
-                .ok()
-                .and_then(|index| chunks.get(index))
-                .is_none_or(ChunkRef::is_hole)
-        })
-    }
-
-    /// Reads `len` verified bytes at `offset`, or fewer at the end of the file. Calls may run
-    /// concurrently.
-    ///
-    /// # Errors
-    /// `Io` if every replica is corrupt, or `Unavailable` if no replica was reachable before the
-    /// deadline.
-    pub async fn read_at(&self, offset: u64, len: usize) -> Result<Vec<Bytes>, Error> {
-        self.pipeline
-            .read(offset, len)
-            .await
-            .map_err(|error| error.context(format!("read inode {}", self.attr.ino)))
+/// Appends `len` zero bytes to `out`, without allocating them.
+fn append_zeros(mut len: usize, out: &mut Vec<Bytes>) {
+    static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
+    while len > 0 {
+        let take = len.min(ZEROS.len());
+        out.push(Bytes::from_static(&ZEROS[..take]));
+        len -= take;
     }
 }

@@ -1,23 +1,20 @@
-//! Session resume: checkpoints the session, its locks and its write leases for the next process on
-//! this machine.
+//! Session resume: checkpoints the session and its locks for the next process on this machine.
 //!
 //! The session of a crashed process lives until its lease expires. The next process opens a session
 //! with the same client id and gets that session back, locks included. It needs the lock list to
-//! report it to a new leader, and the write leases to release them. Its sequence numbers start
-//! above any that the previous process could have used.
+//! report it to a new leader. Reopening the session ends the previous process's name reservations,
+//! and the first renewal ends its pins. Its sequence numbers start above any that the previous process could have used.
 //!
 //! | the process dies before it               | the next process                                            |
 //! |------------------------------------------|-------------------------------------------------------------|
 //! | checkpoints the client id                | opens a new session; the old one expires                    |
 //! | checkpoints a granted lock               | is unaware of the lock, which expires with the session      |
 //! | receives the response to an unlock       | repeats the unlock                                          |
-//! | acquires a checkpointed write lease      | releases a nonexistent lease, which is a no-op              |
-//! | removes the record of a released lease   | releases it again, which the cluster harmlessly rejects     |
 
 use std::{collections::HashMap, sync::Arc};
 
 use dfs_common::{
-    FileId, InodeId, SessionId, Uuid,
+    InodeId, SessionId, Uuid,
     lock::{Lock, LockClass, LockMode, LockOwner, LockTable},
 };
 use dfs_daemon::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
@@ -28,7 +25,6 @@ use parking_lot::{Mutex, MutexGuard};
 pub const RESERVED_RECORD_KINDS: u8 = 16;
 const SESSION_KIND: u8 = 1;
 const LOCK_KIND: u8 = 2;
-const LEASE_KIND: u8 = 3;
 
 /// Sequence numbers reserved for each process: more than it can use in its lifetime.
 const SEQS_PER_PROCESS: u64 = 1 << 40;
@@ -42,7 +38,6 @@ pub struct SavedSession {
     previous: Option<PreviousSession>,
     locks: SavedLocks,
     lock_entries: Vec<(InodeId, RecordGuard)>,
-    leases: Vec<(FileId, RecordGuard)>,
     session_entry: Option<RecordGuard>,
 }
 
@@ -72,7 +67,6 @@ impl SavedSession {
             previous: None,
             locks: SavedLocks::default(),
             lock_entries: Vec::new(),
-            leases: Vec::new(),
             session_entry: None,
         };
         for (entry, record) in
@@ -97,10 +91,6 @@ impl SavedSession {
                     };
                     locks.push((ino, lock));
                     saved.lock_entries.push((ino, entry));
-                }
-                LEASE_KIND => {
-                    let file_id = FileId(record[16..32].try_into().expect("16 bytes"));
-                    saved.leases.push((file_id, entry));
                 }
                 // Drop unknown records, which a newer version may have written.
                 _ => {}
@@ -191,10 +181,7 @@ struct CheckpointInner {
 struct CheckpointState {
     /// The session of the previous process, until this one has opened a session.
     previous: Option<PreviousSession>,
-    /// Write leases of the previous process, to be released in its session.
-    leases_to_release: Vec<FileId>,
     session: Option<RecordGuard>,
-    leases: HashMap<FileId, RecordGuard>,
     locks: HashMap<InodeId, Vec<RecordGuard>>,
 }
 
@@ -208,10 +195,6 @@ impl SessionCheckpoint {
         };
         for (ino, entry) in saved.lock_entries {
             state.locks.entry(ino).or_default().push(entry);
-        }
-        for (file_id, entry) in saved.leases {
-            state.leases_to_release.push(file_id);
-            state.leases.insert(file_id, entry);
         }
         let inner = CheckpointInner {
             record_file: saved.record_file,
@@ -235,26 +218,18 @@ impl SessionCheckpoint {
         previous.map_or_else(Uuid::random, |previous| previous.client_id)
     }
 
-    /// Checkpoints a new session. Returns the base of its sequence numbers, the write leases to
-    /// release in it, and the previous process's session id if that session has expired.
+    /// Checkpoints a new session. Returns the base of its sequence numbers and, for this
+    /// process's first session, the id of the previous process's session.
     pub(crate) fn session_opened(
         &self,
         client_id: Uuid,
         id: SessionId,
-    ) -> (u64, Vec<FileId>, Option<SessionId>) {
+    ) -> (u64, Option<SessionId>) {
         let Some(inner) = &self.0 else {
-            return (0, Vec::new(), None);
+            return (0, None);
         };
         let mut state = Self::state(inner);
-        let previous = state.previous.take();
-        let expired_session = previous
-            .map(|previous| previous.id)
-            .filter(|previous| *previous != id);
-        let leases_to_release = std::mem::take(&mut state.leases_to_release);
-        if previous.is_none() || expired_session.is_some() {
-            // Write leases expire with their session, including those of this process.
-            state.leases.clear();
-        }
+        let previous = state.previous.take().map(|previous| previous.id);
         let mut record = [0; RECORD_BYTES];
         record[0] = SESSION_KIND;
         write_u64(&mut record, 8, inner.process_number);
@@ -268,36 +243,7 @@ impl SessionCheckpoint {
                 .map(|entry| state.session = Some(entry)),
         };
         log_failure(outcome, "session");
-        let leases_to_release = if expired_session.is_some() {
-            Vec::new()
-        } else {
-            leases_to_release
-        };
-        (
-            inner.process_number * SEQS_PER_PROCESS,
-            leases_to_release,
-            expired_session,
-        )
-    }
-
-    /// Checkpoints a write lease that has been or is about to be acquired.
-    pub(crate) fn add_lease(&self, file_id: FileId) {
-        let Some(inner) = &self.0 else { return };
-        let mut record = [0; RECORD_BYTES];
-        record[0] = LEASE_KIND;
-        record[16..32].copy_from_slice(file_id.as_bytes());
-        let result = inner.record_file.put(&record);
-        log_failure(
-            result.map(|entry| drop(Self::state(inner).leases.insert(file_id, entry))),
-            "write lease",
-        );
-    }
-
-    /// Removes the record of a released write lease.
-    pub(crate) fn remove_lease(&self, file_id: FileId) {
-        if let Some(inner) = &self.0 {
-            Self::state(inner).leases.remove(&file_id);
-        }
+        (inner.process_number * SEQS_PER_PROCESS, previous)
     }
 
     /// Replaces a file's lock records with the held locks and those whose release is
@@ -380,15 +326,8 @@ mod tests {
         let (first, _) =
             SessionCheckpoint::new(SavedSession::new(Arc::clone(&record_file), &mut Vec::new()));
         let client_id = first.client_id();
-        let (base, leases_to_release, expired_session) =
-            first.session_opened(client_id, SessionId(5));
-        assert_eq!(
-            (base, leases_to_release.len(), expired_session),
-            (SEQS_PER_PROCESS, 0, None)
-        );
-        first.add_lease(FileId([1; 16]));
-        first.add_lease(FileId([2; 16]));
-        first.remove_lease(FileId([1; 16]));
+        let opened = first.session_opened(client_id, SessionId(5));
+        assert_eq!(opened, (SEQS_PER_PROCESS, None));
         let locks = |all: &[(u64, Lock)]| {
             let mut locks = LockTable::default();
             all.iter()
@@ -417,36 +356,12 @@ mod tests {
         let releasing = vec![(InodeId(12), lock(5, 0))];
         assert_eq!(locks, SavedLocks { held, releasing });
         assert_eq!(second.client_id(), client_id);
-        let (base, leases_to_release, expired_session) =
-            second.session_opened(client_id, SessionId(5));
-        assert_eq!((base, expired_session), (2 * SEQS_PER_PROCESS, None));
-        assert_eq!(leases_to_release, [FileId([2; 16])]);
+        let opened = second.session_opened(client_id, SessionId(5));
+        assert_eq!(opened, (2 * SEQS_PER_PROCESS, Some(SessionId(5))));
         assert_ne!(
             second.client_id(),
             client_id,
             "later sessions use a new client id"
-        );
-        std::mem::forget(first);
-    }
-
-    #[test]
-    fn no_leases_are_released_after_session_expired() {
-        let record_file = RecordFile::new().expect("record file is created");
-        let (first, _) =
-            SessionCheckpoint::new(SavedSession::new(Arc::clone(&record_file), &mut Vec::new()));
-        let client_id = first.client_id();
-        first.session_opened(client_id, SessionId(5));
-        first.add_lease(FileId([1; 16]));
-        let (second, _) = SessionCheckpoint::new(reopen(&record_file));
-        let (_, leases_to_release, expired_session) =
-            second.session_opened(client_id, SessionId(6));
-        assert_eq!(
-            (leases_to_release.len(), expired_session),
-            (0, Some(SessionId(5)))
-        );
-        assert!(
-            reopen(&record_file).leases.is_empty(),
-            "the lease expired with the session"
         );
         std::mem::forget(first);
     }

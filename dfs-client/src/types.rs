@@ -1,9 +1,9 @@
 //! Arguments and results of operations.
 
-use dfs_common::{Attr, FileId, FileKind, InodeId, SessionId};
+use dfs_common::{Attr, FileKind, InodeId};
 use dfs_proto::v1;
 
-use crate::Error;
+use crate::{ClusterFile, Error};
 
 /// A file to create.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -33,19 +33,50 @@ pub struct MknodOptions {
     pub rdev: u32,
 }
 
-/// Result of creating a file.
+/// Result of [`crate::Client::create_file`].
+#[derive(Clone, Debug)]
+pub enum CreateOutcome {
+    /// The name is reserved for a new file.
+    Created(ClusterFile),
+    /// Another creator has reserved the name and not committed yet. This file has that creator's
+    /// inode number, mode and owner, so the commits of both merge.
+    Joined(ClusterFile),
+    /// The name exists, and refers to this inode, which may be of any kind.
+    Exists(Attr),
+}
+
+/// Result of a change to the entries of a directory. All attributes are from after the change.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CreatedFile {
-    /// Attributes of the new file, or of the existing one with this name.
+pub struct NamespaceChange {
+    /// The inode that was created, linked, moved or removed.
     pub attr: Attr,
-    /// Id of the new file's write lease; `None` if the file already existed.
-    pub file_id: Option<FileId>,
-    /// Whether the name existed already.
-    pub existed: bool,
-    /// The session that holds the write lease.
-    pub session: SessionId,
-    /// Attributes of the parent directory after the change, if the response includes them.
-    pub dir: Option<Attr>,
+    /// The directories whose entries have changed.
+    pub dirs: Vec<Attr>,
+    /// The inode that a rename has replaced.
+    pub replaced: Option<Attr>,
+}
+
+impl TryFrom<v1::MutateResponse> for NamespaceChange {
+    type Error = Error;
+
+    fn try_from(response: v1::MutateResponse) -> Result<Self, Error> {
+        Ok(Self {
+            attr: required_attr(response.attr)?,
+            dirs: response.dirs.into_iter().map(Attr::try_from).collect::<Result<_, _>>()?,
+            replaced: response.replaced.map(Attr::try_from).transpose()?,
+        })
+    }
+}
+
+/// Whether an extended attribute that is being set may or must exist.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum XattrMode {
+    /// Create or replace it.
+    Any,
+    /// Fail with `AlreadyExists` if it exists.
+    Create,
+    /// Fail with `NoAttribute` if it does not exist.
+    Replace,
 }
 
 /// Flags of renameat2(2).
@@ -119,9 +150,4 @@ pub(crate) fn required_attr(wire: Option<v1::Attr>) -> Result<Attr, Error> {
     Ok(wire
         .ok_or(Error::MissingField { field: "attr" })?
         .try_into()?)
-}
-
-/// Converts optional attributes that a response includes only to save an RPC.
-pub(crate) fn optional_attr(wire: Option<v1::Attr>) -> Option<Attr> {
-    wire?.try_into().ok()
 }

@@ -165,10 +165,12 @@ pub enum Failpoint {
     /// `dfs-meta restore`, `dfs-meta rescue`: the log is purged, but the final identity file is not
     /// written.
     RecoveryPurged,
-    /// Client: a file was created, but none of its content is stored.
+    /// Client: the name of a new file is reserved, but none of its content is stored.
     CreateAcknowledged,
     /// Client: all chunks of a file are stored, but the file is not committed.
     CommitChunksStored,
+    /// Client: data is committed to a staging inode, but not to the file that it is meant for.
+    CommitStaged,
     /// Client: a file is committed, but the writer has not received the result.
     CommitAcknowledged,
     /// Client: a lock is granted, but not checkpointed for session resume.

@@ -1,6 +1,6 @@
-//! Pins: the file versions that this client has open, which the leader must not garbage-collect.
+//! Pins: the open files and uncommitted chunks of this client, which the leader must not garbage-collect.
 //!
-//! Invariant: the set that the leader has acknowledged differs from `open` only in the versions
+//! Invariant: the set that the leader has acknowledged differs from `open` only in the pins
 //! listed in `changed`.
 
 use std::{
@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::FileId;
+use dfs_common::id::Pin;
 use parking_lot::Mutex;
 
 #[derive(Debug, Default)]
@@ -18,34 +18,34 @@ pub(crate) struct PinSet {
 
 #[derive(Debug, Default)]
 struct PinState {
-    open: HashMap<FileId, u32>,
-    changed: HashSet<FileId>,
-    acked: HashSet<FileId>,
+    open: HashMap<Pin, u32>,
+    changed: HashSet<Pin>,
+    acked: HashSet<Pin>,
 }
 
-/// Keeps a file version from being deleted until the pin is dropped.
+/// Keeps an unlinked file or uncommitted chunks from being deleted until the guard is dropped.
 #[derive(Debug)]
-pub struct VersionPin {
+pub struct PinGuard {
     pins: Arc<PinSet>,
-    file_id: FileId,
+    pin: Pin,
 }
 
 /// The pin changes that a session renewal reports to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PinDelta {
     pub(crate) full: bool,
-    pub(crate) pins: Vec<FileId>,
-    pub(crate) unpins: Vec<FileId>,
+    pub(crate) pins: Vec<Pin>,
+    pub(crate) unpins: Vec<Pin>,
 }
 
 impl PinSet {
-    pub(crate) fn pin(self: &Arc<Self>, file_id: FileId) -> VersionPin {
+    pub(crate) fn pin(self: &Arc<Self>, pin: Pin) -> PinGuard {
         let mut state = self.state.lock();
-        *state.open.entry(file_id).or_insert(0) += 1;
-        state.changed.insert(file_id);
-        VersionPin {
+        *state.open.entry(pin).or_insert(0) += 1;
+        state.changed.insert(pin);
+        PinGuard {
             pins: self.clone(),
-            file_id,
+            pin,
         }
     }
 
@@ -59,7 +59,7 @@ impl PinSet {
                 unpins: vec![],
             };
         }
-        // A version that was pinned and unpinned between two renewals need not be reported.
+        // An object that was pinned and unpinned between two renewals need not be reported.
         let PinState {
             open,
             changed,
@@ -90,23 +90,15 @@ impl PinSet {
     }
 }
 
-impl VersionPin {
-    /// Returns the id of the pinned version.
-    #[must_use]
-    pub fn file_id(&self) -> FileId {
-        self.file_id
-    }
-}
-
-impl Drop for VersionPin {
+impl Drop for PinGuard {
     fn drop(&mut self) {
         let mut state = self.pins.state.lock();
         let state = &mut *state;
-        if let Some(count) = state.open.get_mut(&self.file_id) {
+        if let Some(count) = state.open.get_mut(&self.pin) {
             *count -= 1;
             if *count == 0 {
-                state.open.remove(&self.file_id);
-                state.changed.insert(self.file_id);
+                state.open.remove(&self.pin);
+                state.changed.insert(self.pin);
             }
         }
     }
@@ -116,8 +108,8 @@ impl Drop for VersionPin {
 mod tests {
     use super::*;
 
-    fn id(n: u8) -> FileId {
-        FileId([n; 16])
+    fn id(n: u8) -> Pin {
+        Pin::Inode(dfs_common::InodeId(n.into()))
     }
 
     #[test]

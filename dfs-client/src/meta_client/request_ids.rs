@@ -76,17 +76,6 @@ impl RequestIds {
         Some(number)
     }
 
-    /// Waits until every number up to `number` is complete.
-    pub(crate) async fn wait_acked(&self, number: u64) {
-        loop {
-            let completed = self.completed.notified();
-            if self.acked() >= number {
-                return;
-            }
-            completed.await;
-        }
-    }
-
     /// Returns the highest number up to which all numbers are complete.
     pub(crate) fn acked(&self) -> u64 {
         self.state.lock().acked()
@@ -121,19 +110,6 @@ mod tests {
         drop(three);
         assert_eq!(seqs.acked(), 3);
         assert_eq!(seqs.next().await.number, 4);
-    }
-
-    #[tokio::test]
-    async fn wait_acked_waits_for_all_lower_numbers() {
-        let seqs = Arc::new(RequestIds::default());
-        let one = seqs.next().await;
-        let two = seqs.next().await;
-        drop(two);
-        let mut wait_acked = std::pin::pin!(seqs.wait_acked(2));
-        assert!(futures::poll!(&mut wait_acked).is_pending());
-        drop(one);
-        wait_acked.await;
-        seqs.wait_acked(0).await;
     }
 
     #[tokio::test]

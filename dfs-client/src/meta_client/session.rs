@@ -1,6 +1,7 @@
 //! One session with the metadata cluster, and its lease.
 
 use std::{
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -11,17 +12,31 @@ use std::{
 use dfs_common::{ClusterId, SessionId};
 use dfs_daemon::clock::boot_now_ns;
 
-use super::request_ids::RequestIds;
+use super::{request_ids::RequestIds, reservations::ReservationTable};
 use crate::ClusterSettings;
 
-/// A session with the cluster. A writer is bound to the session in which it was opened.
+/// A session with the cluster. Uncommitted changes are bound to the session in which they began.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) id: SessionId,
     pub(crate) request_ids: Arc<RequestIds>,
+    pub(super) reservations: ReservationTable,
+    /// Serializes `Abandon` requests, so that none arrives after a later reservation.
+    pub(super) abandon_lock: tokio::sync::Mutex<()>,
+    pub(super) inodes: tokio::sync::Mutex<InodeLease>,
+    /// Whether a new leader waits for this session's reservations.
+    pub(super) has_leased_inodes: AtomicBool,
     lost: AtomicBool,
     /// The session cannot expire before this time, according to [`boot_now_ns`].
     leased_until_ns: AtomicU64,
+}
+
+/// The most recent range of inode numbers that a session has leased.
+#[derive(Debug, Default)]
+pub(super) struct InodeLease {
+    pub(super) unused: Range<u64>,
+    /// Size of the whole range.
+    pub(super) count: u32,
 }
 
 impl Session {
@@ -29,6 +44,10 @@ impl Session {
         Self {
             id,
             request_ids: Arc::new(request_ids),
+            reservations: ReservationTable::default(),
+            abandon_lock: tokio::sync::Mutex::default(),
+            inodes: tokio::sync::Mutex::default(),
+            has_leased_inodes: AtomicBool::new(false),
             lost: AtomicBool::new(false),
             leased_until_ns: AtomicU64::new(0),
         }

@@ -1,4 +1,4 @@
-//! Random reads: fetches verified 64 KiB blocks through a small cache.
+//! Fetches ranges of chunks as verified 4 KiB blocks, through a cache for small ranges.
 
 use std::{num::NonZeroUsize, sync::Arc};
 
@@ -7,11 +7,11 @@ use dfs_common::{ChunkId, ChunkRef, checksum::BLOCK_BYTES};
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use super::{SMALL_BYTES, buffer_chain::BufferChain, fetch::fetch};
+use super::{buffer_chain::BufferChain, fetch::fetch};
 use crate::{Error, client::ClientInner};
 
 /// Maximum length of a cached range, in blocks. Longer ranges would evict everything else.
-const CACHED_RANGE_BLOCKS_MAX: usize = 8;
+const CACHED_RANGE_BLOCKS_MAX: usize = 16;
 
 /// LRU cache of blocks, shared by all files.
 #[derive(Debug)]
@@ -59,10 +59,9 @@ impl BlockCache {
 ///
 /// # Errors
 /// No replica returned valid data before the deadline.
-pub(crate) async fn fetch_blocks(
+pub(super) async fn fetch_blocks(
     shared: &Arc<ClientInner>,
     chunk: &ChunkRef,
-    index: u64,
     at: usize,
     len: usize,
 ) -> Result<Vec<Bytes>, Error> {
@@ -90,16 +89,9 @@ pub(crate) async fn fetch_blocks(
         tail.push((end_block, block));
     }
     if first_block < end_block {
-        // A small chunk is fetched whole, in one RPC, and verified by SHA-256.
-        let (from, to) = match chunk_len <= SMALL_BYTES {
-            true => (0, chunk_len),
-            false => (
-                first_block * BLOCK_BYTES,
-                (end_block * BLOCK_BYTES).min(chunk_len),
-            ),
-        };
-        let _memory = shared.budget.acquire_for_read((to - from) as u64);
-        let pieces = fetch(shared, chunk, index, from, to - from).await?;
+        let from = first_block * BLOCK_BYTES;
+        let to = (end_block * BLOCK_BYTES).min(chunk_len);
+        let pieces = fetch(shared, chunk, from, to - from).await?;
         if to - from <= CACHED_RANGE_BLOCKS_MAX * BLOCK_BYTES {
             shared.blocks.put(chunk.id, from / BLOCK_BYTES, &pieces);
         }
@@ -120,10 +112,9 @@ pub(crate) async fn fetch_blocks(
 pub(crate) async fn fetch_whole(
     shared: &Arc<ClientInner>,
     chunk: &ChunkRef,
-    index: u64,
 ) -> Result<Vec<Bytes>, Error> {
     let _memory = shared.budget.acquire_for_read(chunk.length.into());
-    Ok(fetch(shared, chunk, index, 0, chunk.length as usize)
+    Ok(fetch(shared, chunk, 0, chunk.length as usize)
         .await?
         .into_inner())
 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use dfs_common::{
     ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId,
     checksum::{self, BlockVerifier},
+    layout::Replicas,
 };
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::AttemptLog;
@@ -31,12 +32,11 @@ const ROUND_DELAY_MAX: Duration = Duration::from_secs(1);
 /// report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// State of fetching one part.
+/// State of fetching one range.
 struct ChunkFetch<'a> {
     shared: &'a Arc<ClientInner>,
     cluster_id: ClusterId,
     chunk: &'a ChunkRef,
-    index: u64,
     offset: usize,
     len: usize,
     replicas: Vec<NodeId>,
@@ -81,12 +81,12 @@ impl PendingRead {
 /// else by block CRCs.
 ///
 /// # Errors
-/// `Io` if every replica is corrupt or missing, or `Unavailable` if no replica was reachable before
+/// [`Error::ChunkLost`] if the chunk was deleted or every replica is corrupt or missing,
+/// or `Unavailable` if no replica was reachable before
 /// the deadline.
 pub(crate) async fn fetch(
     shared: &Arc<ClientInner>,
     chunk: &ChunkRef,
-    index: u64,
     offset: usize,
     len: usize,
 ) -> Result<BufferChain, Error> {
@@ -97,7 +97,6 @@ pub(crate) async fn fetch(
         shared,
         cluster_id,
         chunk,
-        index,
         offset,
         len,
         replicas,
@@ -141,7 +140,6 @@ pub(crate) async fn fetch(
             .any(|node| !fetch.bad_nodes.contains(node));
         if refreshed && !has_candidates {
             return Err(Error::ChunkLost {
-                index,
                 chunk: chunk.id,
                 tried: fetch.tried,
             });
@@ -242,7 +240,7 @@ impl ChunkFetch<'_> {
             }
             _ => {
                 self.shared.storage.record_failure(node.id);
-                tracing::debug!(node = %node.id, %error, chunk = self.index, "cannot read a replica");
+                tracing::debug!(node = %node.id, %error, chunk = %self.chunk.id, "cannot read a replica");
             }
         }
     }
@@ -251,16 +249,18 @@ impl ChunkFetch<'_> {
     async fn refresh_locations(&mut self) -> bool {
         let current_replicas = match locate(self.shared, self.chunk.id).await {
             Ok(current_replicas) => current_replicas,
-            Err(error) if error.code() == ErrorCode::NotFound => {
-                self.replicas.clear();
-                return true;
-            }
+            Err(error) if error.code() == ErrorCode::NotFound => Replicas::new(),
             Err(error) => {
                 self.tried.record("metadata leader", error);
                 return false;
             }
         };
-        // The metadata may not list every replica of an uncommitted chunk, so keep the known ones.
+        if current_replicas.is_empty() && !self.bad_nodes.is_empty() {
+            // The chunk is being deleted, so do not wait for its unreachable replicas.
+            self.replicas.clear();
+            return true;
+        }
+        // The leader does not know the replicas of an uncommitted chunk, so keep the known ones.
         for node in current_replicas
             .into_iter()
             .chain(self.chunk.replicas.iter().copied())
@@ -277,7 +277,6 @@ impl ChunkFetch<'_> {
             self.tried.record(&pending.node.address(), "no response");
         }
         Error::ChunkUnavailable {
-            index: self.index,
             chunk: self.chunk.id,
             tried: self.tried,
         }
@@ -383,7 +382,7 @@ async fn report_bad_replica(
 ) -> Result<(), Error> {
     let missing = error.code == ErrorCode::ChunkMissing;
     if missing && !locate(shared, chunk).await?.contains(&node) {
-        tracing::debug!(%chunk, %node, "the chunk has moved to other nodes");
+        tracing::debug!(%chunk, %node, "the chunk was deleted or has moved to other nodes");
         return Ok(());
     }
     tracing::warn!(%chunk, %node, %error, "found a bad replica; reading another one");

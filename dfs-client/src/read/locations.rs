@@ -1,6 +1,6 @@
 //! Cache of the current locations of chunks that have moved.
 //!
-//! A layout lists the replicas at the time the file was opened. Drain and rebalance may move them
+//! A layout lists the replicas at the time it was fetched. Drain and rebalance may move them
 //! while the file stays open.
 
 use std::{num::NonZeroUsize, sync::Arc};
@@ -35,12 +35,12 @@ impl LocationCache {
     }
 
     /// Updates cached entries from a freshly fetched layout.
-    pub(crate) fn update_from(&self, Layout::Replicated { chunks, .. }: &Layout) {
+    pub(crate) fn update_from(&self, layout: &Layout) {
         let mut moved = self.0.lock();
         if moved.is_empty() {
             return;
         }
-        for chunk in chunks {
+        for chunk in &layout.chunks {
             if let Some(cached_replicas) = moved.peek_mut(&chunk.id) {
                 cached_replicas.clone_from(&chunk.replicas);
             }
@@ -86,7 +86,7 @@ pub(super) async fn locate(shared: &Arc<ClientInner>, chunk: ChunkId) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{FileId, NodeId};
+    use dfs_common::NodeId;
 
     use super::*;
 
@@ -96,16 +96,13 @@ mod tests {
             id: ChunkId([7; 32]),
             length: 1,
             replicas: std::iter::once(NodeId(node)).collect(),
-            ..ChunkRef::HOLE
+            sha256: [0; 32],
         });
-        let layout = |chunk: &ChunkRef| {
-            let chunks = vec![ChunkRef::HOLE, chunk.clone()];
-            Layout::Replicated {
-                file_id: FileId([1; 16]),
-                size: 2,
-                chunk_size: 1,
-                chunks,
-            }
+        let layout = |chunk: &ChunkRef| Layout {
+            start: 0,
+            end: u64::MAX,
+            extents: Vec::new(),
+            chunks: vec![chunk.clone()],
         };
         let locations = LocationCache::new();
         locations.update_from(&layout(&newest));

@@ -12,8 +12,6 @@
 
 use std::collections::VecDeque;
 
-use dfs_common::checksum::BLOCK_BYTES;
-
 /// Bytes retained behind the highest read offset, because kernel read-ahead requests arrive out of
 /// order from two threads.
 const KEEP_BEHIND_BYTES: u64 = 2 << 20;
@@ -39,7 +37,9 @@ const DECAY_BLOCKS: u64 = 128;
 /// because they may be reading single columns of a table.
 const AHEAD_FROM_START: u64 = 4;
 const AHEAD_ELSEWHERE: u64 = 2;
-const BLOCK: u64 = BLOCK_BYTES as u64;
+/// Unit in which reads and gaps are counted. Transferring this much costs about as much as one more
+/// request.
+const BLOCK: u64 = 64 << 10;
 
 /// How a read relates to the preceding reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,8 +52,7 @@ pub(crate) enum AccessPattern {
     Random,
 }
 
-/// Blocks read and skipped by a stream. Counted in blocks, because a random read fetches whole
-/// blocks.
+/// Blocks read and skipped by a stream.
 #[derive(Default, Debug)]
 struct ReadDensity {
     read: u64,
@@ -479,7 +478,7 @@ mod tests {
         );
         assert_eq!(
             streamed, 999,
-            "a random read would fetch the same blocks, one after the other"
+            "read-ahead is cheaper than a request per read"
         );
     }
 

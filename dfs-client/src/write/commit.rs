@@ -1,312 +1,247 @@
-//! Commits the content and releases the write lease.
+//! Sends file commits to the leader, in batches of bounded size.
+//!
+//! A commit that is too large for one request is staged: its chunks are written to an unnamed inode
+//! in several parts, at their final offsets, and the commit itself only copies from that inode. If
+//! the client dies in between, the staging inode is garbage-collected.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{ops::Range, sync::Arc};
 
-use dfs_common::{Attr, ChunkRef, ErrorCode, FileId, SetAttr, SetTime, layout::chunk_count};
+use dfs_common::{
+    Attr, ErrorCode, Extent, InodeId,
+    commit::{Edit, FileCommit, NewInode, NewLink},
+    id::Pin,
+};
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_proto::{convert, v1, v1::mutate_request::Op};
-
-use super::{WriterInner, WriterState, background_commit::CommitBackoff, slot::Slot};
-use crate::{
-    Error,
-    meta_client::LeaseGuard,
-    types::{optional_attr, required_attr},
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, commit_result, mutate_request::Op},
 };
 
-impl WriterInner {
-    /// The pending version; opens a new one if it has ended.
-    pub(super) async fn ensure_lease(&self, state: &mut WriterState) -> Result<FileId, Error> {
-        match state.lease_id {
-            Some(file_id) => Ok(file_id),
-            None => self.claim(state, self.request_lease().await?),
-        }
-    }
+use crate::{
+    Error,
+    client::ClientInner,
+    meta_client::{Retry, Session},
+};
 
-    /// Like [`Self::ensure_lease`], but does not hold the state while it waits for the cluster.
-    pub(super) async fn prefetch_lease(&self) -> Result<(), Error> {
-        if !self.has_lease.load(Ordering::Acquire) {
-            let opened = self.request_lease().await?;
-            let mut state = self.lock().await?;
-            // Otherwise the new one ends here.
-            if state.lease_id.is_none() {
-                self.claim(&mut state, opened)?;
-            }
-        }
-        Ok(())
-    }
+/// Maximum weight of a request; see [`weight`]. About 1 MB, and a few milliseconds to apply.
+const REQUEST_WEIGHT_MAX: usize = 8192;
+/// Weight of a file without its chunks and edits. A request thus has at most 1,024 files.
+const FILE_WEIGHT: usize = 8;
+/// Bytes of extended attributes per unit of weight.
+const XATTR_BYTES_PER_WEIGHT: usize = 128;
 
-    async fn request_lease(&self) -> Result<LeaseGuard, Error> {
-        let operation = format!("open inode {} for writing", self.ino);
-        let op = |nonce| {
-            Op::OpenWrite(v1::OpenWrite {
-                ino: self.ino.0,
-                nonce,
-            })
-        };
-        self.shared()
-            .meta
-            .acquire_lease(Some(&self.session), operation, op)
-            .await
-            .map(|(_, opened)| opened)
-    }
-
-    fn claim(&self, state: &mut WriterState, opened: LeaseGuard) -> Result<FileId, Error> {
-        let (_, file_id) = opened.claim_required()?;
-        state.lease_id = Some(file_id);
-        state.commits = 0;
-        self.has_lease.store(true, Ordering::Release);
-        Ok(file_id)
-    }
-
-    pub(super) async fn commit(&self, set: SetAttr, done: bool) -> Result<Attr, Error> {
-        let mut state = self.lock().await?;
-        let state = &mut *state;
-        // Nobody has taken them, and they may be old by now.
-        *self.parent_attr.lock() = None;
-        if state.has_committed_content && !self.dirty.load(Ordering::Acquire) {
-            if done && state.attr.nlink > 0 {
-                self.release_lease(state);
-            }
-            return self.touch(state, set).await;
-        }
-        let published = async {
-            self.trim(state).await?;
-            self.flush(state).await?;
-            self.send_commit(state, set, done).await
-        };
-        match published.await {
-            Ok(attr) => Ok(attr),
-            // There was nothing to lose, and what is written later can still be published.
-            Err(error) if error.code() == ErrorCode::AlreadyExists => Err(error),
-            Err(error) => Err(self.fail(error)),
-        }
-    }
-
-    /// Applies attributes that were set after the last publication.
-    async fn touch(&self, state: &mut WriterState, mut set: SetAttr) -> Result<Attr, Error> {
-        let known = state.attr.mtime_ns;
-        set.mtime = set
-            .mtime
-            .filter(|time| matches!(time, SetTime::Now) || time.at(known) != known);
-        if set != SetAttr::default() {
-            let dfs = crate::Client {
-                inner: self.shared().clone(),
-            };
-            let attr = dfs.setattr(self.ino, set).await?;
-            // `state.attr` describes the version that this writer has published, even if somebody
-            // has replaced it since.
-            state.attr = Attr {
-                file_id: state.attr.file_id,
-                ..attr.clone()
-            };
-            return Ok(attr);
-        }
-        Ok(state.attr.clone())
-    }
-
-    /// Drops bytes after the end of the file, which an interrupted write may have left.
-    pub(super) async fn trim(&self, state: &mut WriterState) -> Result<(), Error> {
-        let size = self.size.load(Ordering::Acquire);
-        match usize::try_from(size % self.chunk_size).expect("chunks are small") {
-            // A full last chunk has no room for such bytes, and chunks after it are not committed.
-            0 => Ok(()),
-            keep => self.cut_slot(state, size / self.chunk_size, keep).await,
-        }
-    }
-
-    /// Stores every chunk on as many nodes as the write quorum requires.
-    async fn flush(&self, state: &mut WriterState) -> Result<(), Error> {
-        for index in state.slots.open_indices() {
-            self.send(state, index).await?;
-        }
-        while let Some((_, upload)) = state.slots.any_sending() {
-            upload.wait().await.as_ref().map_err(Clone::clone)?;
-            state.slots.reap();
-        }
-        Ok(())
-    }
-
-    async fn send_commit(
-        &self,
-        state: &mut WriterState,
-        set: SetAttr,
-        done: bool,
-    ) -> Result<Attr, Error> {
-        let size = self.size.load(Ordering::Acquire);
-        let count = chunk_count(
-            size,
-            u32::try_from(self.chunk_size).expect("chunks are small"),
-        );
-        state.slots.resize(count);
-        let pending = self.ensure_lease(state).await?;
-        failpoint::hit(Failpoint::CommitChunksStored);
-        let published = self.commit_changes(state, pending, size, set, done).await;
-        // Fall back to a full commit if another writer has committed in the meantime.
-
-        let response = match published {
-            Ok(Some(response)) => response,
-            Err(error) if error.code() != ErrorCode::VersionConflict => {
-                return Err(error);
-            }
-            Ok(None) | Err(_) => {
-                let chunks = rows(state.slots.iter().map(committed))?
-                    .into_iter()
-                    .map(|(_, chunk)| chunk)
-                    .collect();
-                let file_id = convert::id_bytes(pending.as_bytes());
-                let set = Some(convert::set_attr_to_wire(self.ino, &set));
-                let op = Op::CommitFile(v1::CommitFile {
-                    file_id,
-                    size,
-                    chunks,
-                    attrs: set,
-                    release_lease: done,
-                });
-                self.mutate(op, self.shared().options.deadline).await?
-            }
-        };
-        failpoint::hit(Failpoint::CommitAcknowledged);
-        let attr = self.finish_commit(state, pending, response)?;
-        // The cluster keeps a file without a name only as long as it has a writer.
-        if done && state.attr.nlink > 0 {
-            state.lease_id = None;
-            self.has_lease.store(false, Ordering::Release);
-            self.shared().meta.checkpoint.remove_lease(pending);
-        }
-        Ok(attr)
-    }
-
-    /// Notes that everything was published.
-    pub(super) fn finish_commit(
-        &self,
-        state: &mut WriterState,
-        pending: FileId,
-        response: v1::MutateResponse,
-    ) -> Result<Attr, Error> {
-        state.attr = required_attr(response.attr)?;
-        *self.parent_attr.lock() = optional_attr(response.dir);
-        state
-            .attr
-            .file_id
-            .map(|made| state.recognize_own_commit(pending, made));
-        state.base = state
-            .attr
-            .file_id
-            .map(|published| self.shared().meta.sessions.pin(published));
-        state.slots.mark_committed();
-        state.clone_source_pins.mark_committed();
-        state.commit_backoff = CommitBackoff::default();
-        self.in_doubt_versions.lock().clear();
-        state.has_committed_content = true;
-        self.dirty.store(false, Ordering::Release);
-        Ok(state.attr.clone())
-    }
-
-    /// Publishes only the changed chunks of a large file: the others would take megabytes in each
-    /// call. Returns `None` if everything has to be listed.
-    async fn commit_changes(
-        &self,
-        state: &WriterState,
-        pending: FileId,
-        size: u64,
-        set: SetAttr,
-        done: bool,
-    ) -> Result<Option<v1::MutateResponse>, Error> {
-        let base = state.base.as_ref();
-        let Some((base, changed)) = base.zip(state.slots.changed()) else {
-            return Ok(None);
-        };
-        let op = self.changes_op(pending, Some(base.file_id()), size, changed, set, done)?;
-        self.mutate(op, self.shared().options.deadline)
-            .await
-            .map(Some)
-    }
-
-    /// Publishes `changed` slots on top of `base`, or of nothing.
-    pub(super) fn changes_op<'a>(
-        &self,
-        pending: FileId,
-        base: Option<FileId>,
-        size: u64,
-        changed: impl Iterator<Item = (u64, &'a Slot)>,
-        set: SetAttr,
-        done: bool,
-    ) -> Result<Op, Error> {
-        let rows = rows(changed.map(committed))?;
-        Ok(Op::CommitChanges(v1::CommitChanges {
-            file_id: convert::id_bytes(pending.as_bytes()),
-            base: convert::id_bytes(base.unwrap_or(FileId([0; FileId::LEN])).as_bytes()),
-            size,
-            chunks: rows
-                .into_iter()
-                .map(|(index, chunk)| v1::ChangedChunk {
-                    index,
-                    chunk: Some(chunk),
-                })
-                .collect(),
-            attrs: Some(convert::set_attr_to_wire(self.ino, &set)),
-            release_lease: done,
-        }))
-    }
-
-    pub(super) async fn mutate(
-        &self,
-        op: Op,
-        limit: Duration,
-    ) -> Result<v1::MutateResponse, Error> {
-        self.shared()
-            .meta
-            .mutate_with_timeout(
-                limit,
-                &self.session,
-                format!("commit inode {}", self.ino),
-                op,
-            )
-            .await
-    }
-
-    /// Ends the pending version in the background.
-    pub(super) fn release_lease(&self, state: &mut WriterState) {
-        self.has_lease.store(false, Ordering::Release);
-        if let Some(file_id) = state.lease_id.take() {
-            self.shared().meta.release_lease(&self.session, file_id);
-        }
-    }
+/// The result of a file's commit.
+#[derive(Clone, Debug)]
+pub(crate) struct Committed {
+    pub(crate) attr: Attr,
+    /// The directory in which the commit has created a name.
+    pub(crate) parent: Option<Attr>,
 }
 
-/// The chunks for a commit, each with the index of its first slot. Consecutive holes are combined
-/// into one entry.
-pub(crate) fn rows(
-    slots: impl Iterator<Item = Result<(u64, v1::CommittedChunk), Error>>,
-) -> Result<Vec<(u32, v1::CommittedChunk)>, Error> {
-    let mut rows: Vec<(u32, v1::CommittedChunk)> = Vec::new();
-    for slot in slots {
-        let (index, chunk) = slot?;
-        let index = u32::try_from(index).expect("the number of chunks is limited");
-        match rows.last_mut() {
-            // Only a hole has length 0.
-            Some((first, hole))
-                if chunk.length == 0 && hole.length == 0 && *first + hole.hole_run == index =>
-            {
-                hole.hole_run += 1;
-            }
-            _ => rows.push((index, chunk)),
-        }
-    }
-    Ok(rows)
-}
-
-fn committed((index, slot): (u64, &Slot)) -> Result<(u64, v1::CommittedChunk), Error> {
-    let chunk = match slot {
-        Slot::Hole => (&ChunkRef::HOLE).into(),
-        Slot::Stored(stored) if stored.recorded => v1::CommittedChunk {
-            replicas: vec![],
-            ..(&stored.chunk).into()
-        },
-        Slot::Stored(stored) => (&stored.chunk).into(),
-        Slot::Open(_) | Slot::Sending(_) => {
-            return Err(Error::Internal("a chunk to commit is not stored yet"));
-        }
+/// Applies `commits` in order, and returns one result for each.
+///
+/// The ranges of a commit's `Write`, `Copy` and `PunchHole` edits must be disjoint. They must come
+/// after any `Truncate` that cuts them, and before any `Append`.
+pub(crate) async fn send_commits(
+    shared: &Arc<ClientInner>,
+    session: &Arc<Session>,
+    commits: Vec<FileCommit>,
+    retry: Retry,
+) -> Vec<Result<Committed, Error>> {
+    let sender = CommitSender {
+        shared,
+        session,
+        retry,
     };
-    Ok((index, chunk))
+    let mut results = Vec::with_capacity(commits.len());
+    let mut batch = Vec::new();
+    let mut batch_weight = 0;
+    for commit in commits {
+        let commit_weight = weight(&commit);
+        if batch_weight + commit_weight > REQUEST_WEIGHT_MAX {
+            results.extend(sender.send_batch(&batch).await);
+            batch.clear();
+            batch_weight = 0;
+        }
+        if commit_weight > REQUEST_WEIGHT_MAX {
+            results.push(Box::pin(sender.send_staged(commit)).await);
+        } else {
+            batch.push(commit);
+            batch_weight += commit_weight;
+        }
+    }
+    results.extend(sender.send_batch(&batch).await);
+    results
+}
+
+/// Returns the creation record of a staging inode.
+pub(crate) fn new_staging_inode(shared: &ClientInner) -> NewInode {
+    NewInode {
+        link: NewLink::None,
+        parent: InodeId::ROOT,
+        name: Vec::new(),
+        mode: 0o600,
+        uid: 0,
+        gid: 0,
+        btime: shared.meta.clock.now(),
+        xattrs: Vec::new(),
+    }
+}
+
+/// Estimates the size of a commit, in chunks and edits.
+fn weight(commit: &FileCommit) -> usize {
+    let xattrs = commit.create.iter().flat_map(|inode| &inode.xattrs);
+    let xattr_bytes: usize = xattrs.map(|(name, value)| name.len() + value.len()).sum();
+    FILE_WEIGHT + commit.chunks.len() + commit.edits.len() + xattr_bytes / XATTR_BYTES_PER_WEIGHT
+}
+
+struct CommitSender<'a> {
+    shared: &'a Arc<ClientInner>,
+    session: &'a Arc<Session>,
+    retry: Retry,
+}
+
+impl CommitSender<'_> {
+    /// Sends one request.
+    async fn send_batch(&self, batch: &[FileCommit]) -> Vec<Result<Committed, Error>> {
+        let operation = match batch {
+            [] => return Vec::new(),
+            [commit] => format!("commit inode {}", commit.ino),
+            _ => format!("commit {} files", batch.len()),
+        };
+        let op = Op::Commit(v1::Commit {
+            files: batch.iter().map(Into::into).collect(),
+        });
+        let meta = &self.shared.meta;
+        let response = match meta.mutate_in_session(self.session, self.retry, &operation, op).await {
+            Ok(response) => response,
+            Err(error) => return vec![Err(error); batch.len()],
+        };
+        let mut results = response.commits.into_iter();
+        batch
+            .iter()
+            .map(|commit| parse_result(commit, results.next(), &response.dirs))
+            .collect()
+    }
+
+    async fn send_staged(&self, commit: FileCommit) -> Result<Committed, Error> {
+        let meta = &self.shared.meta;
+        let staging = meta.allocate_inode_in(self.session, self.retry).await?;
+        let _pin = meta.sessions.pin(Pin::Inode(staging));
+        let (mut parts, commit) = split(commit, staging);
+        if let Some(first) = parts.first_mut() {
+            first.create = Some(new_staging_inode(self.shared));
+        }
+        for part in parts {
+            self.send_batch(&[part]).await.remove(0)?;
+            failpoint::hit(Failpoint::CommitStaged);
+        }
+        self.send_batch(&[commit]).await.remove(0)
+    }
+}
+
+fn parse_result(
+    commit: &FileCommit,
+    result: Option<v1::CommitResult>,
+    dirs: &[v1::Attr],
+) -> Result<Committed, Error> {
+    let attr = match result.and_then(|result| result.result) {
+        Some(commit_result::Result::Attr(attr)) => attr.try_into()?,
+        Some(commit_result::Result::Error(detail)) => {
+            let code = ErrorCode::from_wire(detail.code).unwrap_or(ErrorCode::Internal);
+            return Err(Error::Rpc {
+                operation: format!("commit inode {}", commit.ino),
+                source: RpcError::new(code, detail.message),
+            });
+        }
+        None => return Err(Error::MissingField { field: "commits" }),
+    };
+    let parent = commit
+        .create
+        .as_ref()
+        .filter(|inode| matches!(inode.link, NewLink::Shared | NewLink::Exclusive))
+        .and_then(|inode| dirs.iter().find(|dir| dir.ino == inode.parent.0))
+        .map(|dir| Attr::try_from(*dir))
+        .transpose()?;
+    Ok(Committed { attr, parent })
+}
+
+/// Splits `commit` into bounded parts that write its chunks to the inode `staging`, and an
+/// equivalent commit that copies from there.
+fn split(mut commit: FileCommit, staging: InodeId) -> (Vec<FileCommit>, FileCommit) {
+    let chunks = std::mem::take(&mut commit.chunks);
+    let edits = std::mem::take(&mut commit.edits);
+
+    // A chunk can be listed only once, and appended data cannot be copied. So chunks with appended
+    // data stay in the commit, under a new index.
+    let mut kept_index = vec![None; chunks.len()];
+    for edit in &edits {
+        if let Edit::Append(data) = edit {
+            kept_index[data.chunk as usize].get_or_insert_with(|| {
+                commit.chunks.push(chunks[data.chunk as usize].clone());
+                commit.chunks.len() as u32 - 1
+            });
+        }
+    }
+    let mut staged_extents = vec![Vec::new(); chunks.len()];
+    let mut staged_ranges = Vec::new();
+    let mut first_range_edit = None;
+    for mut edit in edits {
+        if !matches!(edit, Edit::Truncate { .. } | Edit::Extend { .. }) {
+            first_range_edit.get_or_insert(commit.edits.len());
+        }
+        match &mut edit {
+            Edit::Write(extent) if kept_index[extent.data.chunk as usize].is_none() => {
+                staged_extents[extent.data.chunk as usize].push(*extent);
+                staged_ranges.push(extent.offset..extent.end());
+                continue;
+            }
+            Edit::Write(Extent { data, .. }) | Edit::Append(data) => {
+                data.chunk = kept_index[data.chunk as usize].expect("the chunk is kept");
+            }
+            _ => {}
+        }
+        commit.edits.push(edit);
+    }
+
+    // The copies come first, because a copy that spans gaps would erase the other edits.
+    let gap_max = if commit.replace { u64::MAX } else { 0 };
+    let copies = merge_ranges(staged_ranges, gap_max).into_iter().map(|range| Edit::Copy {
+        source: staging,
+        source_offset: range.start,
+        offset: range.start,
+        length: range.end - range.start,
+    });
+    let position = first_range_edit.unwrap_or(0);
+    commit.edits.splice(position..position, copies);
+
+    let mut parts: Vec<FileCommit> = Vec::new();
+    for (index, (chunk, extents)) in chunks.into_iter().zip(staged_extents).enumerate() {
+        if kept_index[index].is_some() {
+            continue;
+        }
+        if parts.last().is_none_or(|part| weight(part) + extents.len() >= REQUEST_WEIGHT_MAX) {
+            parts.push(FileCommit::new(staging));
+        }
+        let part = parts.last_mut().expect("pushed above");
+        for mut extent in extents {
+            extent.data.chunk = part.chunks.len() as u32;
+            part.edits.push(Edit::Write(extent));
+        }
+        part.chunks.push(chunk);
+    }
+    (parts, commit)
+}
+
+/// Sorts disjoint ranges and joins those that are at most `gap_max` bytes apart.
+fn merge_ranges(mut ranges: Vec<Range<u64>>, gap_max: u64) -> Vec<Range<u64>> {
+    ranges.sort_unstable_by_key(|range| range.start);
+    ranges.dedup_by(|next, merged| {
+        let is_near = next.start - merged.end <= gap_max;
+        if is_near {
+            merged.end = next.end;
+        }
+        is_near
+    });
+    ranges
 }

@@ -17,12 +17,16 @@ use dfs_rpc::{backoff::Backoff, stall_timeout::StallTimeout};
 
 use crate::{
     Error, chunk, client::ClientInner, error::is_permanent_upload_error, hash::ChunkChecksums,
+    meta_client::Retry,
     placement::Placement,
 };
 
-/// How much longer than a call to a node an attempt may take. A storage node gives up another one
-/// that hangs after a call's time, and must still be able to say so.
+/// Time added to the timeout of an attempt, so that a primary whose secondary hangs can time out
+/// first and report which replica failed.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
+
+/// Delay between two rounds of attempts, each of which lasts until the deadline.
+const ROUND_DELAY: Duration = Duration::from_millis(250);
 
 /// State of storing one chunk.
 struct ChunkUpload<'a> {
@@ -36,8 +40,8 @@ struct ChunkUpload<'a> {
 }
 
 /// Stores `data` as chunk `index` of `file_id`. Every attempt uses a new chunk id: the bytes of an
-/// id never change, and after a lost answer it is unknown which nodes have them. `attempts` counts
-/// all attempts for this version.
+/// id never change, and after a lost response it is unknown which nodes have them. `attempts` counts
+/// all attempts for this file id.
 ///
 /// # Errors
 /// The error of the metadata (no space, not enough nodes), or no attempt reached the write quorum
@@ -49,7 +53,38 @@ pub(crate) async fn store(
     attempts: &AtomicU64,
     data: &Bytes,
 ) -> Result<ChunkRef, Error> {
+    store_with_retry(shared, Retry::UntilDeadline, file_id, index, attempts, data).await
+}
+
+/// Like [`store`], but `retry` decides what happens at the deadline.
+pub(crate) async fn store_with_retry(
+    shared: &Arc<ClientInner>,
+    retry: Retry,
+    file_id: FileId,
+    index: u64,
+    attempts: &AtomicU64,
+    data: &Bytes,
+) -> Result<ChunkRef, Error> {
     let sums = shared.hash_pool.checksums(data).await;
+    loop {
+        match store_until_deadline(shared, file_id, index, attempts, data, &sums).await {
+            Err(error) if error.is_upload_outage() && shared.meta.keeps_retrying(retry) => {
+                tracing::warn!(%error, ino = %file_id.ino(), "upload is stalled; retrying");
+                tokio::time::sleep(ROUND_DELAY).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn store_until_deadline(
+    shared: &Arc<ClientInner>,
+    file_id: FileId,
+    index: u64,
+    attempts: &AtomicU64,
+    data: &Bytes,
+    sums: &ChunkChecksums,
+) -> Result<ChunkRef, Error> {
     let options = &shared.options;
     // Leaves time for a second attempt if the first one meets a node that does not answer.
     let once = chunk::transfer_timeout(options.rpc_timeout + RESPONSE_MARGIN, data.len() as u64)
@@ -71,7 +106,7 @@ pub(crate) async fn store(
     loop {
         let chunk_id = ChunkId::derive(file_id, index, attempts.fetch_add(1, Ordering::Relaxed));
         let attempt = stall_timeout
-            .wait(state.attempt(index, file_id, chunk_id, data, &sums))
+            .wait(state.attempt(index, file_id, chunk_id, data, sums))
             .await;
         let error = match attempt.unwrap_or_else(|late| Ok(Err(late.into())))? {
             Ok(replicas) => {
@@ -198,6 +233,9 @@ impl ChunkUpload<'_> {
         stall_timeout: &mut StallTimeout<'_>,
     ) -> Result<(), Error> {
         let is_permanent = is_permanent_upload_error(error.code);
+        let code = if self.no_space { ErrorCode::NoSpace } else { error.code };
+        let message = format!("{}{}", error.message, self.tried);
+        self.shared.meta.record_retry(RpcError::new(code, message));
         self.attempts_left -= 1;
         // The first retry comes almost at once, because other nodes are probably healthy.
         let delay = match self.backoff.attempts() {

@@ -1,0 +1,1134 @@
+//! Open files.
+//!
+//! [`ClusterFile`] does the I/O and the waiting. `state` holds the committed and uncommitted layers
+//! of a file, `transaction` and `changes` one uncommitted layer, and `layout_cache` the committed
+//! one.
+//!
+//! Locks, in the order in which they are taken:
+//!
+//! | lock          | held                                                        |
+//! |---------------|-------------------------------------------------------------|
+//! | `commit_lock` | for a whole commit, and while an uncreated inode is changed |
+//! | `write_lock`  | for a whole write, and while a commit takes its snapshot    |
+//! | `state`       | never across an await; the only lock that readers take      |
+
+mod changes;
+mod layout_cache;
+mod new_inode;
+mod registry;
+mod state;
+mod transaction;
+
+use std::{collections::BTreeMap, fmt, ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use dfs_common::{
+    Attr, ChunkRef, ErrorCode, FileKind, InodeId, SetAttr,
+    commit::{Edit, FileCommit, NameReservation, NewInode, NewLink},
+    id::Pin,
+    layout::FILE_SIZE_MAX,
+};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_rpc::request_id;
+use futures::{StreamExt as _, stream};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::{
+    sync::{Notify, OwnedMutexGuard},
+    time::Instant,
+};
+
+pub(crate) use registry::FileRegistry;
+
+use crate::{
+    Client, Error, FileReader, NewFile, PinGuard, XattrMode,
+    client::{ClientInner, check_name},
+    meta_client::{Reservation, ReserveMode, ReserveOutcome, Retry, Session},
+    write::{new_staging_inode, send_commits},
+};
+use changes::{Location, SealedChunk};
+use layout_cache::{LayoutCache, PAGE_EXTENTS};
+use new_inode::PendingInode;
+use state::FileState;
+use transaction::{Transaction, UploadGroup};
+
+/// A write of up to this many bytes is applied entirely or not at all.
+const ATOMIC_WRITE_BYTES: usize = 1 << 20;
+/// Time after which an [`AppendEnd::MayContinue`] append is taken to be complete.
+const APPEND_CONTINUATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of files of a batch whose last chunks are uploaded concurrently.
+const BATCH_UPLOADS_MAX: usize = 64;
+
+/// How long a commit may take, and where it may cut a stream of appends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CommitMode {
+    /// The caller waits at most until the deadline, unless [`crate::Options::hard`] is set.
+    Foreground,
+    /// The caller waits through an outage of any length.
+    Background,
+    /// Like `Background`, but waits up to 2 s for the end of an [`AppendEnd::MayContinue`] append.
+    Periodic,
+}
+
+/// Whether an append ends a record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AppendEnd {
+    /// A commit may end after this data.
+    Complete,
+    /// The next append may belong to the same `write` system call, which the kernel has split.
+    MayContinue,
+}
+
+/// The result of a commit.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CommitOutcome {
+    /// The committed attributes, without changes that were made during the commit.
+    pub attr: Attr,
+    /// Attributes of the parent directory, if the commit has added a name to it.
+    pub parent: Option<Attr>,
+    /// Whether another client has changed the content since this file last saw it.
+    pub intervened: bool,
+}
+
+/// What [`ClusterFile::seek`] looks for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Seek {
+    /// The next stored byte.
+    Data,
+    /// The next byte in a hole. The end of the file counts as a hole.
+    Hole,
+}
+
+/// A range of a file whose bytes are all in one place.
+pub(crate) struct Span {
+    /// Offset in the file.
+    pub(crate) offset: u64,
+    pub(crate) length: u64,
+    pub(crate) data: SpanData,
+}
+
+pub(crate) enum SpanData {
+    Zeros,
+    Memory(Bytes),
+    /// A chunk and the offset in it.
+    Chunk(Arc<ChunkRef>, u64),
+}
+
+/// The spans of a range at one instant, except for the parts that are in staging inodes.
+#[derive(Default)]
+struct ReadPlan {
+    spans: Vec<Span>,
+    staged: Vec<StagedRange>,
+}
+
+struct StagedRange {
+    /// Offset in the file that is being read.
+    offset: u64,
+    staging: ClusterFile,
+    /// Range in the staging inode.
+    range: Range<u64>,
+}
+
+/// Why a layout is fetched.
+enum LayoutRequest {
+    /// To learn whether the file has changed.
+    Revalidate,
+    /// To get the extents from `offset` on, without evicting those in `needed`.
+    Page { offset: u64, needed: Range<u64> },
+}
+
+#[derive(Clone, Copy)]
+enum WritePosition {
+    At(u64),
+    End(AppendEnd),
+}
+
+/// The changes of one file that a commit has taken and uploaded.
+type Snapshot = Option<Arc<UploadGroup>>;
+
+/// An open regular file: its attributes, its cached layout, and uncommitted changes on top.
+///
+/// Clones share all state. Changes are visible to this file's readers immediately, and to other
+/// clients after [`ClusterFile::commit`]. The file stays usable if it is unlinked. Dropping the last
+/// clone discards uncommitted changes.
+///
+/// # Failure
+/// Uploads and commits are retried through an outage of any length. A caller that is waiting for
+/// them gets [`Error::Stalled`] at its deadline, and the changes are kept. If instead the cluster
+/// is full, rejects a commit, or expires the session while there are changes, the file *fails*: its
+/// changes are dropped, and reads, writes and commits return the error until
+/// [`ClusterFile::discard`] is called.
+///
+/// # Cancel safety
+/// Every future may be dropped. A write of up to 1 MiB is applied entirely or not at all, and a
+/// commit that has started continues in the background.
+#[derive(Clone)]
+pub struct ClusterFile {
+    inner: Arc<FileInner>,
+}
+
+struct FileInner {
+    shared: Arc<ClientInner>,
+    ino: InodeId,
+    /// Identifies this object within the client.
+    serial: u64,
+    commit_lock: Arc<tokio::sync::Mutex<()>>,
+    write_lock: tokio::sync::Mutex<()>,
+    state: Mutex<FileState>,
+    /// Time of the last append, if it may be continued.
+    incomplete_append: Mutex<Option<Instant>>,
+    /// Notified when an upload, a commit or an incomplete append ends, and on discard.
+    changed: Notify,
+    _pin: PinGuard,
+}
+
+impl Drop for FileInner {
+    fn drop(&mut self) {
+        self.shared.files.remove(self.serial);
+    }
+}
+
+impl fmt::Debug for ClusterFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ClusterFile").field(&self.ino()).finish()
+    }
+}
+
+impl ClusterFile {
+    fn new(
+        shared: &Arc<ClientInner>,
+        session: Arc<Session>,
+        pin: PinGuard,
+        attr: Attr,
+        pending_inode: Option<PendingInode>,
+    ) -> Self {
+        let layout = LayoutCache::new(shared.files.cached_ranges());
+        let inner = FileInner {
+            shared: shared.clone(),
+            ino: attr.ino,
+            serial: shared.files.next_serial(),
+            commit_lock: Arc::default(),
+            write_lock: tokio::sync::Mutex::default(),
+            state: Mutex::new(FileState::new(session, attr, layout, pending_inode)),
+            incomplete_append: Mutex::default(),
+            changed: Notify::new(),
+            _pin: pin,
+        };
+        Self {
+            inner: Arc::new(inner),
+        }
+    }
+
+    pub(crate) async fn open(shared: &Arc<ClientInner>, ino: InodeId) -> Result<Self, Error> {
+        // Pin first, so that the inode cannot be released after the response.
+        let pin = shared.meta.sessions.pin(Pin::Inode(ino));
+        let session = shared.meta.session().await?;
+        let page = shared.get_layout(ino, 0, PAGE_EXTENTS, None).await?;
+        let file = Self::new(shared, session, pin, page.attr.clone(), None);
+        let version = page.attr.data_version;
+        file.state().install(version, page.attr, page.layout, 0..0);
+        Ok(file)
+    }
+
+    /// Returns an empty file that its first commit creates, with the reserved name if there is one.
+    pub(crate) fn new_uncreated(
+        shared: &Arc<ClientInner>,
+        session: Arc<Session>,
+        ino: InodeId,
+        file: NewFile,
+        reservation: Option<Reservation>,
+    ) -> Self {
+        let now = shared.meta.clock.now();
+        let mut inode = NewInode {
+            link: NewLink::None,
+            parent: InodeId::ROOT,
+            name: Vec::new(),
+            mode: file.mode & 0o7777,
+            uid: file.uid,
+            gid: file.gid,
+            btime: now,
+            xattrs: Vec::new(),
+        };
+        if let Some(reserved) = reservation.as_ref().map(Reservation::get) {
+            inode.link = if file.exclusive { NewLink::Exclusive } else { NewLink::Shared };
+            inode.parent = reserved.parent;
+            inode.name.clone_from(&reserved.name);
+            inode.mode = reserved.mode;
+            inode.uid = reserved.uid;
+            inode.gid = reserved.gid;
+        }
+        let attr = Attr {
+            ino,
+            kind: FileKind::File,
+            mode: inode.mode,
+            uid: inode.uid,
+            gid: inode.gid,
+            size: 0,
+            nlink: 0,
+            atime: now,
+            mtime: now,
+            ctime: now,
+            btime: now,
+            rdev: 0,
+            generation: 0,
+            data_version: 0,
+            allocated_bytes: 0,
+        };
+        let pin = shared.meta.sessions.pin(Pin::Inode(ino));
+        let pending = PendingInode::new(inode, reservation);
+        Self::new(shared, session, pin, attr, Some(pending))
+    }
+
+    fn state(&self) -> MutexGuard<'_, FileState> {
+        self.inner.state.lock()
+    }
+
+    /// Locks the state, unless the file has failed.
+    fn checked_state(&self) -> Result<MutexGuard<'_, FileState>, Error> {
+        let mut state = self.state();
+        if let Err(error) = state.check() {
+            // The check may just have dropped uploads that other tasks are waiting for.
+            self.inner.changed.notify_waiters();
+            return Err(error);
+        }
+        Ok(state)
+    }
+
+    pub(crate) fn shared(&self) -> &Arc<ClientInner> {
+        &self.inner.shared
+    }
+
+    fn client(&self) -> Client {
+        Client {
+            inner: self.inner.shared.clone(),
+        }
+    }
+
+    /// Waits until `poll` returns a value or the file fails.
+    async fn wait_for<T>(&self, mut poll: impl FnMut(&mut FileState) -> Option<T>) -> Result<T, Error> {
+        loop {
+            let changed = self.inner.changed.notified();
+            if let Some(value) = poll(&mut *self.checked_state()?) {
+                return Ok(value);
+            }
+            changed.await;
+        }
+    }
+
+    /// Runs `work`, which waits for background activity, until the caller's deadline.
+    async fn within_deadline<T>(
+        &self,
+        verb: &str,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        match self.shared().within_deadline(work).await {
+            Some(result) => result,
+            None => Err(self.stalled(verb)),
+        }
+    }
+
+    fn stalled(&self, verb: &str) -> Error {
+        self.shared().meta.stalled(format!("{verb} inode {}", self.ino()))
+    }
+
+    /// Returns the inode number.
+    #[must_use]
+    pub fn ino(&self) -> InodeId {
+        self.inner.ino
+    }
+
+    /// Returns the attributes, including uncommitted changes. While there are any,
+    /// `allocated_bytes` is an upper bound. `generation` and `data_version` describe the committed
+    /// state, and are 0 before the first commit.
+    #[must_use]
+    pub fn attr(&self) -> Attr {
+        self.state().attr()
+    }
+
+    /// Returns the size in bytes, including uncommitted changes.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.state().size()
+    }
+
+    /// Returns whether there is anything to commit, or a commit is in flight.
+    #[must_use]
+    pub fn is_dirty(&self) -> bool {
+        self.state().is_dirty()
+    }
+
+    /// Returns whether the inode is known to exist in the cluster.
+    #[must_use]
+    pub fn is_created(&self) -> bool {
+        self.state().pending_inode().is_none()
+    }
+
+    /// Returns a counter that grows whenever the content changes other than through this file:
+    /// when a refresh, commit or read notices another client's commit, and when uncommitted changes
+    /// are dropped.
+    #[must_use]
+    pub fn content_epoch(&self) -> u64 {
+        self.state().content_epoch()
+    }
+
+    /// Returns the error with which the file has [failed](Self#failure), if any.
+    #[must_use]
+    pub fn failure(&self) -> Option<Error> {
+        self.checked_state().err()
+    }
+
+    /// Drops all uncommitted changes and clears a failure. A commit in flight is given up, but may
+    /// still be applied. A file that is not created yet also loses its name.
+    pub fn discard(&self) {
+        self.state().discard();
+        self.inner.changed.notify_waiters();
+    }
+
+    /// Adopts attributes that another request has returned, unless they are outdated. Returns false
+    /// if they belong to newer content, which only [`ClusterFile::refresh`] can adopt.
+    pub fn update_attr(&self, attr: &Attr) -> bool {
+        let mut state = self.state();
+        state.update_attr(attr);
+        attr.data_version <= state.data_version()
+    }
+
+    /// Changes attributes with the next commit, and returns the new attributes.
+    ///
+    /// # Errors
+    /// The file has failed, or `SessionExpired` if the client has no session at the moment.
+    pub fn set_attr(&self, change: SetAttr) -> Result<Attr, Error> {
+        let shared = self.shared();
+        let mut state = self.checked_state()?;
+        let session = shared.meta.sessions.live_session().ok_or_else(|| {
+            let operation = format!("set the attributes of inode {}", self.ino());
+            Error::rejected(ErrorCode::SessionExpired, operation)
+        })?;
+        state.set_session(session);
+        state.dirty(shared).set_attr(change, shared.meta.clock.now());
+        Ok(state.attr())
+    }
+
+    /// Returns a reader with its own read-ahead state.
+    #[must_use]
+    pub fn reader(&self) -> FileReader {
+        FileReader::new(self.clone())
+    }
+
+    /// Fetches the committed attributes and layout, and returns whether the content has changed.
+    /// Uncommitted changes stay on top of the new content.
+    ///
+    /// # Errors
+    /// The deadline expired, or `NotFound` if the file was deleted while the client had no session.
+    /// The file keeps its attributes and layout.
+    pub async fn refresh(&self) -> Result<bool, Error> {
+        let epoch = self.content_epoch();
+        let was_created = self.is_created();
+        match self.fetch_layout(LayoutRequest::Revalidate).await {
+            Err(error) if error.code() == ErrorCode::NotFound && !was_created => {}
+            result => drop(result?),
+        }
+        Ok(self.content_epoch() != epoch)
+    }
+
+    /// Fetches and installs a page of the layout, and returns the offset at which it ends.
+    async fn fetch_layout(&self, request: LayoutRequest) -> Result<u64, Error> {
+        let requested_at = self.state().data_version();
+        let (offset, needed, unless_version) = match request {
+            LayoutRequest::Revalidate => (0, 0..0, Some(requested_at)),
+            LayoutRequest::Page { offset, needed } => (offset, needed, None),
+        };
+        let page = self
+            .shared()
+            .get_layout(self.ino(), offset, PAGE_EXTENTS, unless_version)
+            .await?;
+        let end = page.layout.as_ref().map_or(u64::MAX, |layout| layout.end);
+        let install = async {
+            loop {
+                let changed = self.inner.changed.notified();
+                {
+                    let mut state = self.state();
+                    if state.can_install(page.attr.data_version) {
+                        state.install(requested_at, page.attr, page.layout, needed);
+                        return Ok(end);
+                    }
+                }
+                changed.await;
+            }
+        };
+        self.within_deadline("get the layout of", install).await
+    }
+
+    /// Returns the spans of `range`, or of its part before the end of the file, as of one instant.
+    pub(crate) async fn resolve(&self, range: Range<u64>) -> Result<Vec<Span>, Error> {
+        let ReadPlan { mut spans, staged } = self.plan_read(range).await?;
+        if staged.is_empty() {
+            return Ok(spans);
+        }
+        // The content of a staging inode never changes, so it can be resolved later.
+        for part in staged {
+            for mut span in part.staging.plan_read(part.range.clone()).await?.spans {
+                span.offset = span.offset - part.range.start + part.offset;
+                spans.push(span);
+            }
+        }
+        spans.sort_unstable_by_key(|span| span.offset);
+        Ok(spans)
+    }
+
+    async fn plan_read(&self, range: Range<u64>) -> Result<ReadPlan, Error> {
+        loop {
+            let planned = plan_cached(&*self.checked_state()?, range.clone());
+            let offset = match planned {
+                Ok(plan) => return Ok(plan),
+                Err(unknown_offset) => unknown_offset,
+            };
+            let needed = range.clone();
+            Box::pin(self.fetch_layout(LayoutRequest::Page { offset, needed })).await?;
+        }
+    }
+
+    /// Fetches the layout of `range` again, because a chunk in it no longer exists.
+    pub(crate) async fn reload(&self, range: Range<u64>) -> Result<(), Error> {
+        if self.is_created() {
+            self.reload_committed(range.clone()).await?;
+        }
+        for part in self.plan_read(range).await?.staged {
+            part.staging.reload_committed(part.range).await?;
+        }
+        Ok(())
+    }
+
+    async fn reload_committed(&self, range: Range<u64>) -> Result<(), Error> {
+        let mut offset = range.start;
+        while offset < range.end {
+            let needed = range.clone();
+            offset = self.fetch_layout(LayoutRequest::Page { offset, needed }).await?;
+        }
+        Ok(())
+    }
+
+    /// Shortens `range` to the last extent boundary in it, if it would otherwise cut an extent, so
+    /// that chunks are fetched whole. Returns the new end.
+    pub(crate) fn align_to_extents(&self, range: Range<u64>) -> u64 {
+        let state = self.state();
+        let mut at = range.start;
+        while at < range.end.min(state.size()) {
+            let (location, length) = state.locate(at);
+            let is_cut = matches!(location, Location::Stored(..)) && at + length > range.end;
+            if is_cut && at > range.start {
+                return at;
+            }
+            at += length;
+        }
+        range.end
+    }
+
+    /// Returns the offset of the next data or hole at or after `offset`, like lseek(2). Returns
+    /// `None` if `offset` is not within the file, or if data is wanted and only a hole follows.
+    ///
+    /// # Errors
+    /// The file has failed, or its layout cannot be fetched before the deadline.
+    pub async fn seek(&self, offset: u64, whence: Seek) -> Result<Option<u64>, Error> {
+        let mut at = offset;
+        loop {
+            let staged = {
+                let state = self.checked_state()?;
+                loop {
+                    let size = state.size();
+                    if at >= size {
+                        return Ok((whence == Seek::Hole && offset < size).then_some(size));
+                    }
+                    let (location, length) = state.locate(at);
+                    match location {
+                        Location::Unknown => break None,
+                        Location::Staged(ino, start) => {
+                            break Some((state.staging_file(ino), start..start + length));
+                        }
+                        _ if matches!(location, Location::Hole) == (whence == Seek::Hole) => {
+                            return Ok(Some(at));
+                        }
+                        _ => at += length,
+                    }
+                }
+            };
+            let Some((staging, range)) = staged else {
+                let needed = at..at;
+                self.fetch_layout(LayoutRequest::Page { offset: at, needed }).await?;
+                continue;
+            };
+            match Box::pin(staging.seek(range.start, whence)).await? {
+                Some(found) if found < range.end => return Ok(Some(at + (found - range.start))),
+                _ => at += range.end - range.start,
+            }
+        }
+    }
+
+    /// Writes `data` at `offset`. Waits only while the memory budget is exhausted or too many chunks
+    /// are in flight. If the range reaches uncommitted appended data, the file is committed first.
+    ///
+    /// # Errors
+    /// `TooLarge`, [`Error::Stalled`], or the file has [failed](Self#failure).
+    pub async fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
+        self.write(WritePosition::At(offset), data).await
+    }
+
+    /// Writes `data` at the end of the file. The commit places it after whatever other clients have
+    /// added by then.
+    ///
+    /// # Errors
+    /// Same as [`ClusterFile::write_at`].
+    pub async fn append(&self, data: &[u8], end: AppendEnd) -> Result<(), Error> {
+        self.write(WritePosition::End(end), data).await
+    }
+
+    async fn write(&self, mut position: WritePosition, data: &[u8]) -> Result<(), Error> {
+        if data.is_empty() {
+            return self.checked_state().map(drop);
+        }
+        let reach = match position {
+            WritePosition::At(offset) => self.checked_end(offset, data.len() as u64)?,
+            WritePosition::End(_) => 0,
+        };
+        let _guard = self.lock_for_change(reach).await?;
+        if let WritePosition::End(_) = position {
+            self.checked_end(self.size(), data.len() as u64)?;
+        }
+        for piece in data.chunks(ATOMIC_WRITE_BYTES) {
+            self.within_deadline("write", self.wait_for_capacity(piece.len())).await?;
+            self.buffer(position, piece)?;
+            if let WritePosition::At(offset) = &mut position {
+                *offset += piece.len() as u64;
+            }
+        }
+        match position {
+            WritePosition::At(_) => {}
+            WritePosition::End(AppendEnd::Complete) => self.complete_append(),
+            WritePosition::End(AppendEnd::MayContinue) => {
+                *self.inner.incomplete_append.lock() = Some(Instant::now());
+            }
+        }
+        Ok(())
+    }
+
+    fn complete_append(&self) {
+        if self.inner.incomplete_append.lock().take().is_some() {
+            self.inner.changed.notify_waiters();
+        }
+    }
+
+    fn checked_end(&self, offset: u64, length: u64) -> Result<u64, Error> {
+        let end = offset.checked_add(length);
+        end.filter(|end| *end <= FILE_SIZE_MAX).ok_or(Error::FileTooLarge {
+            ino: self.ino(),
+            limit: FILE_SIZE_MAX,
+        })
+    }
+
+    /// Takes the write lock for a change of the bytes before the offset `reach`.
+    async fn lock_for_change(&self, reach: u64) -> Result<tokio::sync::MutexGuard<'_, ()>, Error> {
+        let lock = async {
+            loop {
+                let guard = self.inner.write_lock.lock().await;
+                if self.checked_state()?.must_commit_before(reach) {
+                    drop(guard);
+                    Box::pin(self.commit(CommitMode::Background)).await?;
+                    continue;
+                }
+                self.ensure_session().await?;
+                return Ok(guard);
+            }
+        };
+        self.within_deadline("write", lock).await
+    }
+
+    /// Moves a clean file to a session that is known to be alive, because changes that are made in
+    /// an expired session are lost.
+    async fn ensure_session(&self) -> Result<(), Error> {
+        let is_doubtful = {
+            let state = self.state();
+            let session = state.session();
+            !state.is_dirty() && (session.is_lost() || session.lease_may_be_expired())
+        };
+        if is_doubtful {
+            let session = Box::pin(self.shared().meta.verified_session()).await?;
+            self.state().set_session(session);
+        }
+        Ok(())
+    }
+
+    /// Applies backpressure to a write of `length` bytes.
+    async fn wait_for_capacity(&self, length: usize) -> Result<(), Error> {
+        let shared = self.shared();
+        let uploads_max = shared.options.parallel_uploads.max(1);
+        let has_capacity = self
+            .wait_for(|state| {
+                (state.uploads_in_flight() <= uploads_max).then(|| state.has_capacity_for(length))
+            })
+            .await?;
+        if !has_capacity {
+            shared.files.wait_for_memory(&shared.budget).await;
+        }
+        Ok(())
+    }
+
+    fn buffer(&self, position: WritePosition, data: &[u8]) -> Result<(), Error> {
+        let shared = self.shared();
+        let mut state = self.checked_state()?;
+        let allocates = !state.has_capacity_for(data.len());
+        let transaction = state.dirty(shared);
+        transaction.touch(shared.meta.clock.now());
+        let filled = match position {
+            WritePosition::At(offset) => transaction.changes.write(offset, data),
+            WritePosition::End(_) => transaction.changes.append(data),
+        };
+        let uploads = transaction.uploads().clone();
+        drop(state);
+        if allocates {
+            shared.files.add_buffering(&self.inner);
+        }
+        for chunk in filled {
+            self.spawn_upload(uploads.clone(), chunk);
+        }
+        Ok(())
+    }
+
+    /// Starts the upload of all buffered data.
+    fn upload_buffers(&self) {
+        let sealed = self.state().seal_all();
+        for (uploads, chunk) in sealed {
+            self.spawn_upload(uploads, chunk);
+        }
+    }
+
+    fn spawn_upload(&self, uploads: Arc<UploadGroup>, chunk: SealedChunk) {
+        // The task must not keep the file open: dropping the file cancels the upload.
+        let file = Arc::downgrade(&self.inner);
+        self.shared().meta.tasks.spawn(request_id::propagate(async move {
+            let index = chunk.index;
+            if let Some(result) = uploads.upload(chunk).await
+                && let Some(inner) = file.upgrade()
+            {
+                Self { inner }.finish_upload(&uploads, index, result);
+            }
+        }));
+    }
+
+    fn finish_upload(&self, uploads: &Arc<UploadGroup>, index: u32, result: Result<ChunkRef, Error>) {
+        self.state().finish_upload(uploads, index, result);
+        self.inner.changed.notify_waiters();
+    }
+
+    /// Applies a change of the bytes before the offset `reach` that needs no buffer.
+    async fn change(&self, reach: u64, apply: impl FnOnce(&mut Transaction)) -> Result<(), Error> {
+        let shared = self.shared();
+        let _guard = self.lock_for_change(reach).await?;
+        let mut state = self.checked_state()?;
+        let transaction = state.dirty(shared);
+        transaction.touch(shared.meta.clock.now());
+        apply(transaction);
+        Ok(())
+    }
+
+    /// Sets the size to `size` bytes. Bytes that are cut off do not go to the trash.
+    ///
+    /// # Errors
+    /// Same as [`ClusterFile::write_at`].
+    pub async fn truncate(&self, size: u64) -> Result<(), Error> {
+        self.checked_end(size, 0)?;
+        self.change(size, |transaction| transaction.changes.truncate(size)).await
+    }
+
+    /// Sets the size to `size` bytes, unless the file is already at least that large.
+    ///
+    /// # Errors
+    /// Same as [`ClusterFile::write_at`].
+    pub async fn extend(&self, size: u64) -> Result<(), Error> {
+        self.checked_end(size, 0)?;
+        if size <= self.checked_state()?.size() {
+            return Ok(());
+        }
+        self.change(size, |transaction| transaction.changes.extend(size)).await
+    }
+
+    /// Turns `length` bytes at `offset` into a hole, without changing the size.
+    ///
+    /// # Errors
+    /// Same as [`ClusterFile::write_at`].
+    pub async fn punch_hole(&self, offset: u64, length: u64) -> Result<(), Error> {
+        let end = offset.saturating_add(length).min(self.checked_state()?.size());
+        if offset >= end {
+            return Ok(());
+        }
+        self.change(end, |transaction| transaction.changes.punch_hole(offset..end)).await
+    }
+
+    /// Empties the file, like `O_TRUNC`. The next commit moves the old content to the trash.
+    ///
+    /// # Errors
+    /// Same as [`ClusterFile::write_at`].
+    pub async fn replace_content(&self) -> Result<(), Error> {
+        self.change(0, |transaction| transaction.changes.replace()).await
+    }
+
+    /// Clones `length` bytes at `source_offset` of `source`, which may be this file, to `offset`.
+    /// No data is copied, and later changes of the source have no effect on the clone.
+    ///
+    /// Returns the number of bytes cloned, which is less than `length` at the end of the source.
+    /// Returns `None` without doing anything if the source has uncommitted changes.
+    ///
+    /// # Errors
+    /// Same as [`ClusterFile::write_at`], or the deadline expired.
+    pub async fn copy_from(
+        &self,
+        source: &Self,
+        source_offset: u64,
+        offset: u64,
+        length: u64,
+    ) -> Result<Option<u64>, Error> {
+        if source.checked_state()?.is_dirty() {
+            return Ok(None);
+        }
+        if length == 0 || source_offset >= FILE_SIZE_MAX || !source.is_created() {
+            return Ok(Some(0));
+        }
+        let staging = source.clone_to_staging(source_offset, length).await?;
+        let cloned = staging.size();
+        if cloned > 0 {
+            let end = self.checked_end(offset, cloned)?;
+            self.change(end, |transaction| transaction.insert_staged(offset, staging, cloned))
+                .await?;
+        }
+        Ok(Some(cloned))
+    }
+
+    /// Creates an unnamed inode whose content is a range of this file's committed content.
+    async fn clone_to_staging(&self, source_offset: u64, length: u64) -> Result<Self, Error> {
+        let shared = self.shared();
+        shared.meta.verified_session().await?;
+        let (session, ino) = shared.meta.allocate_inode().await?;
+        let pin = shared.meta.sessions.pin(Pin::Inode(ino));
+        let mut commit = FileCommit::new(ino);
+        commit.create = Some(new_staging_inode(shared));
+        commit.edits.push(Edit::Copy {
+            source: self.ino(),
+            source_offset,
+            offset: 0,
+            length: length.min(FILE_SIZE_MAX - source_offset),
+        });
+        let mut results = send_commits(shared, &session, vec![commit], Retry::UntilDeadline).await;
+        let committed = results
+            .remove(0)
+            .map_err(|error| error.context(format!("clone inode {}", self.ino())))?;
+        failpoint::hit(Failpoint::CommitStaged);
+        Ok(Self::new(shared, session, pin, committed.attr, None))
+    }
+
+    /// Atomically makes all changes that finished before this call durable and visible to other
+    /// clients. Commits of one file are serialized, but reads and writes may continue. A clean file
+    /// needs no request.
+    ///
+    /// # Errors
+    /// [`Error::Stalled`], in which case the commit continues in the background, or the file has
+    /// [failed](Self#failure) or was discarded.
+    pub async fn commit(&self, mode: CommitMode) -> Result<CommitOutcome, Error> {
+        Self::commit_all(self.shared(), std::slice::from_ref(self), mode)
+            .await
+            .remove(0)
+    }
+
+    /// See [`Client::commit_files`].
+    pub(crate) async fn commit_all(
+        shared: &Arc<ClientInner>,
+        files: &[Self],
+        mode: CommitMode,
+    ) -> Vec<Result<CommitOutcome, Error>> {
+        // A file may be listed twice. The map also gives a lock order that cannot deadlock.
+        let mut index_by_serial = BTreeMap::new();
+        let mut distinct = Vec::new();
+        for file in files {
+            index_by_serial.entry(file.inner.serial).or_insert_with(|| {
+                distinct.push(file.clone());
+                distinct.len() - 1
+            });
+            if mode != CommitMode::Periodic {
+                file.complete_append();
+            }
+        }
+        let commit = async {
+            let mut guards = Vec::with_capacity(distinct.len());
+            for index in index_by_serial.values() {
+                guards.push(distinct[*index].inner.commit_lock.clone().lock_owned().await);
+            }
+            let commit = Self::commit_locked(shared.clone(), distinct, guards, mode);
+            shared.meta.run_to_completion(commit).await
+        };
+        let results = match mode {
+            CommitMode::Foreground => shared.within_deadline(commit).await,
+            CommitMode::Background | CommitMode::Periodic => Some(commit.await),
+        };
+        files
+            .iter()
+            .map(|file| match &results {
+                Some(results) => results[index_by_serial[&file.inner.serial]].clone(),
+                None => Err(file.stalled("commit")),
+            })
+            .collect()
+    }
+
+    async fn commit_locked(
+        shared: Arc<ClientInner>,
+        files: Vec<Self>,
+        _commit_guards: Vec<OwnedMutexGuard<()>>,
+        mode: CommitMode,
+    ) -> Vec<Result<CommitOutcome, Error>> {
+        let snapshots: Vec<_> = stream::iter(files.clone())
+            .map(|file| file.upload_snapshot(mode))
+            .buffered(BATCH_UPLOADS_MAX)
+            .collect()
+            .await;
+
+        let mut results = Vec::with_capacity(files.len());
+        let mut sent = Vec::new();
+        for (index, (file, snapshot)) in files.iter().zip(snapshots).enumerate() {
+            let result = snapshot.and_then(|snapshot| {
+                let mut state = file.checked_state()?;
+                if let Some(uploads) = snapshot {
+                    sent.push((index, uploads, state.send_commit()?));
+                }
+                Ok(CommitOutcome {
+                    attr: state.committed_attr().clone(),
+                    parent: None,
+                    intervened: false,
+                })
+            });
+            results.push(result);
+        }
+        // All of these files have passed their check, so they are in the same session.
+        let Some((_, first_uploads, _)) = sent.first() else {
+            return results;
+        };
+
+        failpoint::hit(Failpoint::CommitChunksStored);
+        let commits = sent.iter().map(|(_, _, commit)| commit.clone()).collect();
+        let all_discarded = async {
+            for (_, uploads, _) in &sent {
+                uploads.cancelled().await;
+            }
+        };
+        let responses = tokio::select! {
+            biased;
+            responses = send_commits(&shared, first_uploads.session(), commits, Retry::Forever) => responses,
+            () = all_discarded => {
+                let discarded = sent.iter().map(|(_, _, commit)| commit.ino);
+                discarded.map(|ino| Err(Error::ChangesDiscarded { ino })).collect()
+            }
+        };
+        if responses.iter().any(Result::is_ok) {
+            failpoint::hit(Failpoint::CommitAcknowledged);
+        }
+        for ((index, _uploads, commit), response) in sent.into_iter().zip(responses) {
+            let file = &files[index];
+            results[index] = file.state().finish_commit(commit, response);
+            file.inner.changed.notify_waiters();
+        }
+        results
+    }
+
+    /// Takes the snapshot for a commit and waits until its chunks are stored.
+    async fn upload_snapshot(self, mode: CommitMode) -> Result<Snapshot, Error> {
+        let guard = self.lock_between_records(mode).await;
+        let snapshot = self.checked_state()?.begin_commit(self.shared());
+        drop(guard);
+        let Some((uploads, last_chunk)) = snapshot else {
+            return Ok(None);
+        };
+        // The last chunk is uploaded on this task, so that a small file needs no other.
+        if let Some(chunk) = last_chunk {
+            let index = chunk.index;
+            if let Some(result) = uploads.upload(chunk).await {
+                self.finish_upload(&uploads, index, result);
+            }
+        }
+        self.wait_for(|state| (!state.is_commit_uploading()).then_some(())).await?;
+        Ok(Some(uploads))
+    }
+
+    /// Takes the write lock. A periodic commit waits for a moment at which no append is incomplete,
+    /// because another client's append could otherwise land in the middle of a record.
+    async fn lock_between_records(&self, mode: CommitMode) -> tokio::sync::MutexGuard<'_, ()> {
+        let give_up_at = Instant::now() + 2 * APPEND_CONTINUATION_TIMEOUT;
+        loop {
+            let guard = self.inner.write_lock.lock().await;
+            let changed = self.inner.changed.notified();
+            let appended_at = *self.inner.incomplete_append.lock();
+            let wait_until = appended_at
+                .map(|at| give_up_at.min(at + APPEND_CONTINUATION_TIMEOUT))
+                .filter(|until| mode == CommitMode::Periodic && *until > Instant::now());
+            let Some(wait_until) = wait_until else {
+                return guard;
+            };
+            drop(guard);
+            tokio::select! {
+                biased;
+                () = changed => {}
+                () = tokio::time::sleep_until(wait_until) => {}
+            }
+        }
+    }
+
+    /// Waits for a commit in flight, and returns the commit lock if the file is still not created.
+    async fn lock_if_uncreated(&self) -> Result<Option<tokio::sync::MutexGuard<'_, ()>>, Error> {
+        if self.is_created() {
+            return Ok(None);
+        }
+        let lock = async { Ok(self.inner.commit_lock.lock().await) };
+        let guard = self.within_deadline("change", lock).await?;
+        Ok((!self.is_created()).then_some(guard))
+    }
+
+    /// Applies `change` and returns its result, unless the file is created.
+    async fn change_uncreated<T>(
+        &self,
+        change: impl FnOnce(&mut PendingInode) -> T,
+    ) -> Result<Option<T>, Error> {
+        let _guard = self.lock_if_uncreated().await?;
+        Ok(self.state().pending_inode().map(change))
+    }
+
+    /// Reserves a name for a file that is not created yet, in place of the name that it had.
+    /// Returns false without doing anything if the file is created.
+    ///
+    /// # Errors
+    /// `AlreadyExists`, `NotFound`, `NotDirectory`, `NameTooLong`, the deadline expired, or the file
+    /// has failed. The file keeps its old name.
+    pub async fn set_name(&self, parent: InodeId, name: &[u8]) -> Result<bool, Error> {
+        check_name("create", parent, name)?;
+        let Some(_guard) = self.lock_if_uncreated().await? else {
+            return Ok(false);
+        };
+        self.ensure_session().await?;
+        let session = self.checked_state()?.session().clone();
+        let attr = self.attr();
+        let request = NameReservation {
+            parent,
+            name: name.to_vec(),
+            ino: attr.ino,
+            mode: attr.mode,
+            uid: attr.uid,
+            gid: attr.gid,
+        };
+        let meta = &self.shared().meta;
+        let outcome = meta.reserve_name(&session, request, ReserveMode::Exclusive).await?;
+        let ReserveOutcome::Reserved(reservation) = outcome else {
+            return Err(Error::rejected(ErrorCode::AlreadyExists, format!("name inode {}", attr.ino)));
+        };
+        let mut state = self.checked_state()?;
+        Ok(state.pending_inode().map(|pending| pending.set_name(reservation)).is_some())
+    }
+
+    /// Removes the name of a file that is not created yet. Returns false without doing anything if
+    /// the file is created.
+    ///
+    /// # Errors
+    /// [`Error::Stalled`] if a commit in flight does not finish before the deadline.
+    pub async fn drop_name(&self) -> Result<bool, Error> {
+        Ok(self.change_uncreated(PendingInode::drop_name).await?.is_some())
+    }
+
+    /// Makes the first commit put the file into the trash instead of its directory. Returns false
+    /// without doing anything if the file is created.
+    ///
+    /// # Errors
+    /// Same as [`ClusterFile::drop_name`].
+    pub async fn send_to_trash(&self) -> Result<bool, Error> {
+        Ok(self.change_uncreated(PendingInode::send_to_trash).await?.is_some())
+    }
+
+    /// Like [`Client::getxattr`], but also works before the first commit.
+    ///
+    /// # Errors
+    /// Same as [`Client::getxattr`].
+    pub async fn getxattr(&self, name: &[u8]) -> Result<Vec<u8>, Error> {
+        let local = self.state().pending_inode().map(|pending| pending.getxattr(name));
+        match local {
+            Some(result) => result.map_err(|code| self.xattr_error("get", name, code)),
+            None => self.client().getxattr(self.ino(), name).await,
+        }
+    }
+
+    /// Like [`Client::listxattr`], but also works before the first commit.
+    ///
+    /// # Errors
+    /// Same as [`Client::listxattr`].
+    pub async fn listxattr(&self) -> Result<Vec<Vec<u8>>, Error> {
+        let local = self.state().pending_inode().map(|pending| pending.listxattr());
+        match local {
+            Some(names) => Ok(names),
+            None => self.client().listxattr(self.ino()).await,
+        }
+    }
+
+    /// Like [`Client::setxattr`]. Before the first commit, the attribute is sent with that commit.
+    ///
+    /// # Errors
+    /// Same as [`Client::setxattr`].
+    pub async fn setxattr(&self, name: &[u8], value: &[u8], mode: XattrMode) -> Result<(), Error> {
+        let local = self.change_uncreated(|pending| pending.setxattr(name, value, mode));
+        if let Some(result) = local.await? {
+            return result.map_err(|code| self.xattr_error("set", name, code));
+        }
+        self.update_attr(&self.client().setxattr(self.ino(), name, value, mode).await?);
+        Ok(())
+    }
+
+    /// Like [`Client::removexattr`], but also works before the first commit.
+    ///
+    /// # Errors
+    /// Same as [`Client::removexattr`].
+    pub async fn removexattr(&self, name: &[u8]) -> Result<(), Error> {
+        if let Some(result) = self.change_uncreated(|pending| pending.removexattr(name)).await? {
+            return result.map_err(|code| self.xattr_error("remove", name, code));
+        }
+        self.update_attr(&self.client().removexattr(self.ino(), name).await?);
+        Ok(())
+    }
+
+    fn xattr_error(&self, verb: &str, name: &[u8], code: ErrorCode) -> Error {
+        let name = name.escape_ascii();
+        Error::rejected(code, format!("{verb} attribute \"{name}\" of inode {}", self.ino()))
+    }
+}
+
+/// Plans a read of `range`, or returns the first offset whose layout is not cached.
+fn plan_cached(state: &FileState, range: Range<u64>) -> Result<ReadPlan, u64> {
+    let end = range.end.min(state.size());
+    let mut plan = ReadPlan::default();
+    let mut at = range.start;
+    while at < end {
+        let (location, length) = state.locate(at);
+        let length = length.min(end - at);
+        let offset = at;
+        at += length;
+        let data = match location {
+            Location::Unknown => return Err(offset),
+            Location::Hole => SpanData::Zeros,
+            Location::Buffered(buffer, start) => {
+                let bytes = &buffer[start as usize..(start + length) as usize];
+                SpanData::Memory(Bytes::copy_from_slice(bytes))
+            }
+            Location::Uploading(data, start) => {
+                SpanData::Memory(data.slice(start as usize..(start + length) as usize))
+            }
+            Location::Stored(chunk, start) => SpanData::Chunk(chunk.clone(), start),
+            Location::Staged(ino, start) => {
+                plan.staged.push(StagedRange {
+                    offset,
+                    staging: state.staging_file(ino),
+                    range: start..start + length,
+                });
+                continue;
+            }
+        };
+        plan.spans.push(Span { offset, length, data });
+    }
+    Ok(plan)
+}

@@ -1,0 +1,676 @@
+//! The uncommitted content changes of a file, as ordered range maps over the content below them.
+//! Pure: no I/O and no clock.
+//!
+//! ```text
+//!   write ──► buffered ──seal──► uploading ──► uploaded        hole        staged
+//! ```
+//!
+//! Writes are appended to one buffer. Sealing turns it into a chunk that holds only the live bytes,
+//! in file order. A sequentially written buffer already has that form and is not copied again.
+//!
+//! The changes do not depend on the content below them, which other clients may modify. They are
+//! equivalent to these edits, in order: truncate or replace, disjoint positional edits, extend,
+//! append.
+
+use std::{ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use dfs_common::{
+    ChunkRef, ChunkSlice, Extent, InodeId,
+    commit::{Edit, FileCommit},
+};
+
+use crate::{
+    budget::{ClientMemory, WriteBuffer},
+    range_map::{Lookup, Mapping, RangeMap},
+};
+
+/// Appended data has no file offset before the commit. The maps hold it from this position on,
+/// which is above the largest file offset.
+const APPEND_BASE: u64 = 1 << 63;
+/// Initial capacity of a buffer, in bytes. It quadruples up to the chunk size.
+const BUFFER_BYTES_MIN: usize = 4 << 10;
+/// Number of ranges at which a buffer is sealed even if it is not full.
+const BUFFER_RANGES_MAX: usize = 8192;
+/// Number of edits, after staging, at which the changes must be committed.
+const EDITS_MAX: usize = 32 << 10;
+
+/// What happens to the content below the changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum BaseContent {
+    Kept,
+    /// The smallest size that the file was truncated to.
+    Truncated(u64),
+    Replaced,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Source {
+    /// Index into [`Changes::chunks`].
+    Chunk(u32),
+    /// A staging inode.
+    Staged(InodeId),
+}
+
+enum DirtyChunk {
+    Uploading(Bytes),
+    Uploaded(Arc<ChunkRef>),
+}
+
+/// A chunk that the caller must upload and then report with [`Changes::chunk_uploaded`].
+pub(super) struct SealedChunk {
+    pub(super) index: u32,
+    pub(super) data: Bytes,
+}
+
+/// Where the bytes at some file offset are. Each `u64` is the offset within the source.
+pub(super) enum Location<'a> {
+    Hole,
+    Buffered(&'a [u8], u64),
+    Uploading(&'a Bytes, u64),
+    Stored(&'a Arc<ChunkRef>, u64),
+    Staged(InodeId, u64),
+    /// This layer does not know: the bytes are unchanged, or their extents are not cached.
+    Unknown,
+}
+
+pub(super) struct Changes {
+    memory: Arc<ClientMemory>,
+    chunk_size: usize,
+    base: BaseContent,
+    /// Lower bound of the file size before appended data.
+    min_size: u64,
+    appended_bytes: u64,
+    buffer: Option<WriteBuffer>,
+    /// Ranges in `buffer`. Disjoint from `sealed` and `holes`, which are disjoint too.
+    buffered: RangeMap<()>,
+    sealed: RangeMap<Source>,
+    holes: RangeMap<()>,
+    chunks: Vec<DirtyChunk>,
+    uploads_in_flight: usize,
+    /// Number of ranges at which [`Self::is_oversized`] counts the edits again.
+    next_edit_count_at: usize,
+}
+
+impl Changes {
+    pub(super) fn new(memory: Arc<ClientMemory>, chunk_size: u32) -> Self {
+        Self {
+            memory,
+            chunk_size: chunk_size as usize,
+            base: BaseContent::Kept,
+            min_size: 0,
+            appended_bytes: 0,
+            buffer: None,
+            buffered: RangeMap::default(),
+            sealed: RangeMap::default(),
+            holes: RangeMap::default(),
+            chunks: Vec::new(),
+            uploads_in_flight: 0,
+            next_edit_count_at: EDITS_MAX,
+        }
+    }
+
+    /// Returns the file size, given the size of the content below.
+    pub(super) fn size(&self, base_size: u64) -> u64 {
+        self.size_before_appends(base_size) + self.appended_bytes
+    }
+
+    fn size_before_appends(&self, base_size: u64) -> u64 {
+        let kept = match self.base {
+            BaseContent::Kept => base_size,
+            BaseContent::Truncated(size) => size,
+            BaseContent::Replaced => 0,
+        };
+        kept.max(self.min_size)
+    }
+
+    /// Returns the file offset of the appended data, if there is any.
+    pub(super) fn append_start(&self, base_size: u64) -> Option<u64> {
+        (self.appended_bytes > 0).then(|| self.size_before_appends(base_size))
+    }
+
+    /// Returns how many leading bytes of the content below are still part of the file.
+    fn kept_bytes(&self, base_size: u64) -> u64 {
+        match self.base {
+            BaseContent::Kept => base_size,
+            BaseContent::Truncated(size) => size.min(base_size),
+            BaseContent::Replaced => 0,
+        }
+    }
+
+    /// Returns an upper bound of the bytes that are not holes.
+    pub(super) fn allocated_bytes(&self, base_size: u64, base_allocated: u64) -> u64 {
+        let kept = base_allocated.min(self.kept_bytes(base_size));
+        let dirty = self.buffered.bytes() + self.sealed.bytes();
+        kept.saturating_add(dirty).min(self.size(base_size))
+    }
+
+    pub(super) fn uploads_in_flight(&self) -> usize {
+        self.uploads_in_flight
+    }
+
+    /// Returns whether `length` bytes can be written without allocating a larger buffer.
+    pub(super) fn has_capacity_for(&self, length: usize) -> bool {
+        let buffer = self.buffer.as_ref();
+        buffer.is_some_and(|buffer| buffer.remaining() >= length)
+    }
+
+    /// Returns where the byte at `at` is, and for how many bytes that holds. `at` must be less than
+    /// the file size.
+    pub(super) fn locate(&self, at: u64, base_size: u64) -> (Location<'_>, u64) {
+        let append_start = self.size_before_appends(base_size);
+        let (position, mut length) = match at.checked_sub(append_start) {
+            Some(offset) => (APPEND_BASE + offset, self.appended_bytes - offset),
+            None => (at, append_start - at),
+        };
+        match self.buffered.get(position) {
+            Lookup::Mapped(range) => {
+                let buffer = self.buffer.as_ref().expect("buffered ranges have a buffer");
+                return (Location::Buffered(buffer.as_ref(), range.offset), range.length);
+            }
+            Lookup::Gap(gap) => length = length.min(gap),
+        }
+        match self.sealed.get(position) {
+            Lookup::Mapped(range) => {
+                let location = match *range.source {
+                    Source::Staged(ino) => Location::Staged(ino, range.offset),
+                    Source::Chunk(index) => match &self.chunks[index as usize] {
+                        DirtyChunk::Uploading(data) => Location::Uploading(data, range.offset),
+                        DirtyChunk::Uploaded(chunk) => Location::Stored(chunk, range.offset),
+                    },
+                };
+                return (location, range.length);
+            }
+            Lookup::Gap(gap) => length = length.min(gap),
+        }
+        match self.holes.get(position) {
+            Lookup::Mapped(hole) => return (Location::Hole, length.min(hole.length)),
+            Lookup::Gap(gap) => length = length.min(gap),
+        }
+        match self.kept_bytes(base_size).saturating_sub(at) {
+            0 => (Location::Hole, length),
+            kept => (Location::Unknown, length.min(kept)),
+        }
+    }
+
+    /// Writes non-empty `data` at `offset`, and returns the chunks that this has filled.
+    pub(super) fn write(&mut self, offset: u64, data: &[u8]) -> Vec<SealedChunk> {
+        self.min_size = self.min_size.max(offset + data.len() as u64);
+        self.buffer_data(offset, data)
+    }
+
+    /// Like [`Self::write`], at the end of the file.
+    pub(super) fn append(&mut self, data: &[u8]) -> Vec<SealedChunk> {
+        if self.base == BaseContent::Replaced {
+            // Other clients cannot move the end of the file.
+            return self.write(self.min_size, data);
+        }
+        let position = APPEND_BASE + self.appended_bytes;
+        self.appended_bytes += data.len() as u64;
+        self.buffer_data(position, data)
+    }
+
+    /// Sets the size, which must not exceed [`Self::append_start`].
+    pub(super) fn truncate(&mut self, size: u64) {
+        self.clear(size..u64::MAX);
+        self.appended_bytes = 0;
+        self.min_size = size;
+        self.base = match self.base {
+            BaseContent::Kept => BaseContent::Truncated(size),
+            BaseContent::Truncated(earlier) => BaseContent::Truncated(earlier.min(size)),
+            BaseContent::Replaced => BaseContent::Replaced,
+        };
+    }
+
+    pub(super) fn extend(&mut self, size: u64) {
+        self.min_size = self.min_size.max(size);
+    }
+
+    /// Empties the file, and makes the commit move the old content to the trash.
+    pub(super) fn replace(&mut self) {
+        self.truncate(0);
+        self.base = BaseContent::Replaced;
+    }
+
+    pub(super) fn punch_hole(&mut self, range: Range<u64>) {
+        self.clear(range.clone());
+        if self.base != BaseContent::Replaced {
+            let hole = Mapping {
+                source: (),
+                offset: range.start,
+                length: range.end - range.start,
+            };
+            self.holes.insert(range.start, hole);
+        }
+    }
+
+    /// Places the first `length` bytes of the inode `staging` at `offset`.
+    pub(super) fn insert_staged(&mut self, offset: u64, staging: InodeId, length: u64) {
+        self.clear(offset..offset + length);
+        self.min_size = self.min_size.max(offset + length);
+        let mapping = Mapping {
+            source: Source::Staged(staging),
+            offset: 0,
+            length,
+        };
+        self.sealed.insert(offset, mapping);
+    }
+
+    fn clear(&mut self, range: Range<u64>) {
+        self.buffered.remove(range.clone());
+        self.sealed.remove(range.clone());
+        self.holes.remove(range);
+    }
+
+    fn buffer_data(&mut self, mut position: u64, mut data: &[u8]) -> Vec<SealedChunk> {
+        let mut filled = Vec::new();
+        if let Lookup::Mapped(range) = self.buffered.get(position)
+            && range.length >= data.len() as u64
+            && let Some(buffer) = &mut self.buffer
+        {
+            buffer.overwrite(range.offset as usize, data);
+            return filled;
+        }
+        self.clear(position..position + data.len() as u64);
+        while !data.is_empty() {
+            let used = self.buffer.as_ref().map_or(0, WriteBuffer::len);
+            let (piece, rest) = data.split_at(data.len().min(self.chunk_size - used));
+            self.buffer_with_capacity(used + piece.len()).append(piece);
+            let mapping = Mapping {
+                source: (),
+                offset: used as u64,
+                length: piece.len() as u64,
+            };
+            self.buffered.insert(position, mapping);
+            position += piece.len() as u64;
+            data = rest;
+
+            let is_full = used + piece.len() == self.chunk_size;
+            if is_full && self.buffered.bytes() <= self.chunk_size as u64 / 2 {
+                self.pack();
+            } else if is_full || self.buffered.len() >= BUFFER_RANGES_MAX {
+                filled.extend(self.seal());
+            }
+        }
+        filled
+    }
+
+    /// Returns the buffer, after growing it to hold at least `length` bytes.
+    fn buffer_with_capacity(&mut self, length: usize) -> &mut WriteBuffer {
+        let buffer = match self.buffer.take() {
+            Some(buffer) if buffer.len() + buffer.remaining() >= length => buffer,
+            smaller => {
+                // A file that has filled a chunk will probably fill the next one too.
+                let is_streaming = !self.chunks.is_empty() && !self.memory.has_excess_open_buffers();
+                let expected = if is_streaming { self.chunk_size } else { length };
+                let mut buffer = self.allocate(expected);
+                if let Some(smaller) = smaller {
+                    buffer.append(smaller.as_ref());
+                }
+                buffer
+            }
+        };
+        self.buffer.insert(buffer)
+    }
+
+    fn allocate(&self, length: usize) -> WriteBuffer {
+        let mut capacity = BUFFER_BYTES_MIN;
+        while capacity < length {
+            capacity *= 4;
+        }
+        self.memory.allocate(capacity.min(self.chunk_size))
+    }
+
+    /// Rewrites the buffer so that it holds only live bytes, in file order.
+    fn pack(&mut self) {
+        let Some(buffer) = &self.buffer else { return };
+        let is_packed = self.buffered.bytes() == buffer.len() as u64
+            && self.buffered.iter().map(|(_, range)| range.offset).is_sorted();
+        if is_packed {
+            return;
+        }
+        let mut packed = self.allocate(self.buffered.bytes() as usize);
+        let mut ranges = RangeMap::default();
+        for (start, range) in self.buffered.iter() {
+            let moved = Mapping {
+                offset: packed.len() as u64,
+                ..range.clone()
+            };
+            ranges.insert(start, moved);
+            packed.append(&buffer.as_ref()[range.offset as usize..][..range.length as usize]);
+        }
+        self.buffer = Some(packed);
+        self.buffered = ranges;
+    }
+
+    /// Turns the buffered data into a chunk. Returns `None` if there is none.
+    pub(super) fn seal(&mut self) -> Option<SealedChunk> {
+        self.pack();
+        let data = self.buffer.take().filter(|buffer| buffer.len() > 0)?.seal();
+        let index = u32::try_from(self.chunks.len()).expect("fewer than 2^32 chunks fit in memory");
+        for (start, range) in std::mem::take(&mut self.buffered).iter() {
+            let mapping = Mapping {
+                source: Source::Chunk(index),
+                offset: range.offset,
+                length: range.length,
+            };
+            self.sealed.insert(start, mapping);
+        }
+        self.chunks.push(DirtyChunk::Uploading(data.clone()));
+        self.uploads_in_flight += 1;
+        Some(SealedChunk { index, data })
+    }
+
+    pub(super) fn chunk_uploaded(&mut self, index: u32, chunk: ChunkRef) {
+        self.chunks[index as usize] = DirtyChunk::Uploaded(Arc::new(chunk));
+        self.uploads_in_flight -= 1;
+    }
+
+    /// Returns whether a commit would be too large even with staging, which needs one edit per run
+    /// of adjacent writes, or a single edit if the content is replaced.
+    pub(super) fn is_oversized(&mut self) -> bool {
+        let ranges = self.sealed.len() + self.holes.len();
+        if ranges < self.next_edit_count_at {
+            return false;
+        }
+        let mut edits = self.holes.len();
+        let mut run_end = None;
+        for (start, range) in self.sealed.iter() {
+            let is_write = matches!(range.source, Source::Chunk(_)) && start < APPEND_BASE;
+            let is_merged = self.base == BaseContent::Replaced || run_end == Some(start);
+            edits += usize::from(!(is_write && is_merged));
+            run_end = is_write.then_some(start + range.length);
+        }
+        if edits >= EDITS_MAX {
+            return true;
+        }
+        self.next_edit_count_at = ranges + EDITS_MAX / 4;
+        false
+    }
+
+    /// Returns the commit of these changes. The buffer must be sealed and all chunks uploaded.
+    ///
+    /// Chunks that were overwritten entirely are listed too, so that the cluster deletes them.
+    pub(super) fn to_commit(&self, ino: InodeId) -> FileCommit {
+        assert!(self.buffer.is_none(), "the buffer is sealed");
+        let mut commit = FileCommit::new(ino);
+        for chunk in &self.chunks {
+            match chunk {
+                DirtyChunk::Uploaded(chunk) => commit.chunks.push(ChunkRef::clone(chunk)),
+                DirtyChunk::Uploading(_) => unreachable!("all chunks are uploaded"),
+            }
+        }
+        // The size that the edits so far guarantee.
+        let mut size = 0;
+        match self.base {
+            BaseContent::Kept => {}
+            BaseContent::Truncated(truncated) => {
+                size = truncated;
+                commit.edits.push(Edit::Truncate { size });
+            }
+            BaseContent::Replaced => commit.replace = true,
+        }
+        for (offset, hole) in self.holes.iter() {
+            let length = hole.length;
+            commit.edits.push(Edit::PunchHole { offset, length });
+        }
+        let mut appends = Vec::new();
+        for (offset, range) in self.sealed.iter() {
+            let edit = match range.source {
+                Source::Staged(source) => Edit::Copy {
+                    source,
+                    source_offset: range.offset,
+                    offset,
+                    length: range.length,
+                },
+                Source::Chunk(chunk) => {
+                    let data = ChunkSlice {
+                        chunk,
+                        offset: range.offset as u32,
+                        length: range.length as u32,
+                    };
+                    if offset >= APPEND_BASE {
+                        appends.push(Edit::Append(data));
+                        continue;
+                    }
+                    Edit::Write(Extent { offset, data })
+                }
+            };
+            commit.edits.push(edit);
+            size = size.max(offset + range.length);
+        }
+        if self.min_size > size {
+            let size = self.min_size;
+            commit.edits.push(Edit::Extend { size });
+        }
+        commit.edits.append(&mut appends);
+        commit
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_common::ChunkId;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const CHUNK_SIZE: u32 = 32;
+    const STAGING: InodeId = InodeId(9);
+    const STAGED: &[u8] = b"0123456789abcdefghijklmnopqrstuvwxyz0123456789";
+
+    /// Changes, with the data of their chunks.
+    struct Fixture {
+        changes: Changes,
+        chunks: Vec<Vec<u8>>,
+        uploading: Vec<u32>,
+    }
+
+    impl Fixture {
+        fn new(chunk_size: u32) -> Self {
+            Self {
+                changes: Changes::new(ClientMemory::new(1 << 30, 0), chunk_size),
+                chunks: Vec::new(),
+                uploading: Vec::new(),
+            }
+        }
+
+        fn start_uploads(&mut self, sealed: impl IntoIterator<Item = SealedChunk>) {
+            for chunk in sealed {
+                assert!((1..=self.changes.chunk_size).contains(&chunk.data.len()));
+                self.chunks.push(chunk.data.to_vec());
+                self.uploading.push(chunk.index);
+            }
+        }
+
+        fn write(&mut self, offset: usize, data: &[u8]) {
+            let sealed = self.changes.write(offset as u64, data);
+            self.start_uploads(sealed);
+        }
+
+        fn seal(&mut self) {
+            let sealed = self.changes.seal();
+            self.start_uploads(sealed);
+        }
+
+        fn finish_uploads(&mut self) {
+            for index in self.uploading.drain(..) {
+                let mut id = [0; 32];
+                id[..4].copy_from_slice(&index.to_le_bytes());
+                let chunk = ChunkRef {
+                    id: ChunkId(id),
+                    length: self.chunks[index as usize].len() as u32,
+                    sha256: [0; 32],
+                    replicas: Default::default(),
+                };
+                self.changes.chunk_uploaded(index, chunk);
+            }
+        }
+
+        fn read(&self, base: &[u8]) -> Vec<u8> {
+            let mut content = Vec::new();
+            while (content.len() as u64) < self.changes.size(base.len() as u64) {
+                let at = content.len() as u64;
+                let (location, length) = self.changes.locate(at, base.len() as u64);
+                let zeros = vec![0; length as usize];
+                let (source, offset): (&[u8], u64) = match location {
+                    Location::Hole => (&zeros, 0),
+                    Location::Buffered(buffer, offset) => (buffer, offset),
+                    Location::Uploading(data, offset) => (data, offset),
+                    Location::Stored(chunk, offset) => {
+                        let index = u32::from_le_bytes(chunk.id.0[..4].try_into().expect("4 bytes"));
+                        (&self.chunks[index as usize], offset)
+                    }
+                    Location::Staged(_, offset) => (STAGED, offset),
+                    Location::Unknown => (base, at),
+                };
+                content.extend_from_slice(&source[offset as usize..][..length as usize]);
+            }
+            content
+        }
+
+        /// Commits on top of `base`, and returns the resulting content.
+        fn commit(&mut self, base: &[u8]) -> Vec<u8> {
+            self.seal();
+            self.finish_uploads();
+            let commit = self.changes.to_commit(InodeId(2));
+            let mut content = if commit.replace { vec![] } else { base.to_vec() };
+            for edit in commit.edits {
+                match edit {
+                    Edit::Write(extent) => {
+                        overwrite(&mut content, extent.offset as usize, self.slice(extent.data));
+                    }
+                    Edit::Append(data) => content.extend_from_slice(self.slice(data)),
+                    Edit::Truncate { size } => content.resize(size as usize, 0),
+                    Edit::Extend { size } => overwrite(&mut content, size as usize, &[]),
+                    Edit::PunchHole { offset, length } => {
+                        let hole = content.iter_mut().skip(offset as usize);
+                        hole.take(length as usize).for_each(|byte| *byte = 0);
+                    }
+                    Edit::Copy { source_offset, offset, length, .. } => {
+                        let data = &STAGED[source_offset as usize..][..length as usize];
+                        overwrite(&mut content, offset as usize, data);
+                    }
+                }
+            }
+            content
+        }
+
+        fn slice(&self, data: ChunkSlice) -> &[u8] {
+            &self.chunks[data.chunk as usize][data.offset as usize..][..data.length as usize]
+        }
+    }
+
+    fn overwrite(content: &mut Vec<u8>, offset: usize, data: &[u8]) {
+        content.resize(content.len().max(offset + data.len()), 0);
+        content[offset..offset + data.len()].copy_from_slice(data);
+    }
+
+    proptest! {
+        #[test]
+        fn reads_and_commit_match_a_byte_array(
+            base in prop::collection::vec(1..=255_u8, 0..120),
+            other_base in prop::collection::vec(1..=255_u8, 0..120),
+            steps in prop::collection::vec(
+                (0..20, 0..120_usize, prop::collection::vec(1..=255_u8, 1..45)),
+                0..40,
+            ),
+        ) {
+            let mut file = Fixture::new(CHUNK_SIZE);
+            let mut model = base.clone();
+            for (kind, offset, data) in steps {
+                let end = offset + data.len();
+                let append_start = file.changes.append_start(base.len() as u64);
+                let reaches_appends = append_start.is_some_and(|start| end as u64 > start);
+                match kind {
+                    0 | 1 => {
+                        let sealed = file.changes.append(&data);
+                        file.start_uploads(sealed);
+                        model.extend_from_slice(&data);
+                    }
+                    2 => file.seal(),
+                    3 => file.finish_uploads(),
+                    4 if offset < 30 => {
+                        file.changes.replace();
+                        model.clear();
+                    }
+                    _ if reaches_appends => {}
+                    5 => {
+                        file.changes.truncate(end as u64);
+                        model.resize(end, 0);
+                    }
+                    6 => {
+                        file.changes.extend(end as u64);
+                        overwrite(&mut model, end, &[]);
+                    }
+                    7 | 8 if end <= model.len() => {
+                        file.changes.punch_hole(offset as u64..end as u64);
+                        model[offset..end].fill(0);
+                    }
+                    9 => {
+                        file.changes.insert_staged(offset as u64, STAGING, data.len() as u64);
+                        overwrite(&mut model, offset, &STAGED[..data.len()]);
+                    }
+                    _ => {
+                        file.write(offset, &data);
+                        overwrite(&mut model, offset, &data);
+                    }
+                }
+                prop_assert_eq!(&file.read(&base), &model);
+            }
+            let allocated = file.changes.allocated_bytes(base.len() as u64, base.len() as u64);
+            prop_assert!(allocated >= model.iter().filter(|byte| **byte != 0).count() as u64);
+            prop_assert_eq!(file.commit(&base), model);
+            // Readers also see what the commit would produce after another client's commit.
+            prop_assert_eq!(file.read(&other_base), file.commit(&other_base));
+        }
+    }
+
+    #[test]
+    fn chunk_holds_only_live_bytes_in_file_order() {
+        let mut file = Fixture::new(CHUNK_SIZE);
+        file.write(100, b"xxxx");
+        file.write(10, b"ab");
+        file.write(99, b"cdef");
+        file.changes.truncate(103);
+        file.seal();
+        assert_eq!(file.chunks, [b"abcdef"]);
+    }
+
+    #[test]
+    fn overlapping_rewrites_upload_nothing() {
+        let mut file = Fixture::new(CHUNK_SIZE);
+        for round in 0..100 {
+            file.write(round % 2, b"abcdefgh");
+            file.write(4, b"ijklmnop");
+        }
+        assert!(file.chunks.is_empty());
+    }
+
+    #[test]
+    fn tiny_sequential_writes_need_one_small_buffer_and_one_edit() {
+        let mut file = Fixture::new(4 << 20);
+        for offset in 0..4096 {
+            file.write(offset, b"x");
+        }
+        assert_eq!(file.changes.memory.usage().1, 4096);
+        file.commit(&[]);
+        assert_eq!(file.changes.to_commit(InodeId(2)).edits.len(), 1);
+    }
+
+    #[test]
+    fn only_disjoint_ranges_over_kept_content_become_oversized() {
+        for (base, stride, expected) in [
+            (BaseContent::Kept, 2, true),
+            (BaseContent::Kept, 1, false),
+            (BaseContent::Replaced, 2, false),
+        ] {
+            let mut file = Fixture::new(1);
+            file.changes.base = base;
+            for index in 0..EDITS_MAX {
+                file.write(index * stride, b"x");
+            }
+            assert_eq!(file.changes.is_oversized(), expected, "{base:?}, {stride}");
+        }
+    }
+}

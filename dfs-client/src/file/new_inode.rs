@@ -1,0 +1,109 @@
+//! A file that its first commit will create: its name, the reservation of that name, and its
+//! extended attributes.
+
+use dfs_common::{
+    ErrorCode,
+    commit::{NewInode, NewLink},
+};
+
+use crate::{XattrMode, meta_client::Reservation};
+
+// The limits of the state machine. They are checked early, so that the commit cannot fail.
+const XATTR_NAME_BYTES_MAX: usize = 255;
+const XATTR_VALUE_BYTES_MAX: usize = 64 << 10;
+const XATTR_LIST_BYTES_MAX: usize = 64 << 10;
+const XATTR_TOTAL_BYTES_MAX: usize = 256 << 10;
+
+pub(super) struct PendingInode {
+    inode: NewInode,
+    reservation: Option<Reservation>,
+}
+
+impl PendingInode {
+    pub(super) fn new(inode: NewInode, reservation: Option<Reservation>) -> Self {
+        Self { inode, reservation }
+    }
+
+    pub(super) fn inode(&self) -> &NewInode {
+        &self.inode
+    }
+
+    /// Returns whether the commit adds a directory entry.
+    pub(super) fn has_name(&self) -> bool {
+        matches!(self.inode.link, NewLink::Shared | NewLink::Exclusive)
+    }
+
+    pub(super) fn set_name(&mut self, reservation: Reservation) {
+        self.inode.link = NewLink::Exclusive;
+        self.inode.parent = reservation.get().parent;
+        self.inode.name.clone_from(&reservation.get().name);
+        self.reservation = Some(reservation);
+    }
+
+    pub(super) fn drop_name(&mut self) {
+        self.inode.link = NewLink::None;
+        self.reservation = None;
+    }
+
+    pub(super) fn send_to_trash(&mut self) {
+        if self.has_name() {
+            self.inode.link = NewLink::Trash;
+            self.reservation = None;
+        }
+    }
+
+    /// Records that the inode exists, which has ended the reservation.
+    pub(super) fn created(self) {
+        if let Some(reservation) = self.reservation {
+            reservation.committed();
+        }
+    }
+
+    fn xattr_index(&self, name: &[u8]) -> Result<usize, usize> {
+        let xattrs = &self.inode.xattrs;
+        xattrs.binary_search_by(|(other, _)| other.as_slice().cmp(name))
+    }
+
+    pub(super) fn getxattr(&self, name: &[u8]) -> Result<Vec<u8>, ErrorCode> {
+        let index = self.xattr_index(name).map_err(|_| ErrorCode::NoAttribute)?;
+        Ok(self.inode.xattrs[index].1.clone())
+    }
+
+    pub(super) fn listxattr(&self) -> Vec<Vec<u8>> {
+        self.inode.xattrs.iter().map(|(name, _)| name.clone()).collect()
+    }
+
+    pub(super) fn setxattr(&mut self, name: &[u8], value: &[u8], mode: XattrMode) -> Result<(), ErrorCode> {
+        if name.len() > XATTR_NAME_BYTES_MAX {
+            return Err(ErrorCode::NameTooLong);
+        }
+        if name.is_empty() || name.contains(&0) {
+            return Err(ErrorCode::InvalidArgument);
+        }
+        if value.len() > XATTR_VALUE_BYTES_MAX {
+            return Err(ErrorCode::TooLarge);
+        }
+        let mut list_bytes = name.len() + 1;
+        let mut total_bytes = value.len();
+        for (other, value) in self.inode.xattrs.iter().filter(|(other, _)| other != name) {
+            list_bytes += other.len() + 1;
+            total_bytes += value.len();
+        }
+        match (self.xattr_index(name), mode) {
+            (Ok(_), XattrMode::Create) => return Err(ErrorCode::AlreadyExists),
+            (Err(_), XattrMode::Replace) => return Err(ErrorCode::NoAttribute),
+            _ if list_bytes > XATTR_LIST_BYTES_MAX || total_bytes > XATTR_TOTAL_BYTES_MAX => {
+                return Err(ErrorCode::NoSpace);
+            }
+            (Ok(index), _) => self.inode.xattrs[index].1 = value.to_vec(),
+            (Err(index), _) => self.inode.xattrs.insert(index, (name.to_vec(), value.to_vec())),
+        }
+        Ok(())
+    }
+
+    pub(super) fn removexattr(&mut self, name: &[u8]) -> Result<(), ErrorCode> {
+        let index = self.xattr_index(name).map_err(|_| ErrorCode::NoAttribute)?;
+        self.inode.xattrs.remove(index);
+        Ok(())
+    }
+}

@@ -1,0 +1,367 @@
+//! The state of an open file, and its synchronous transitions.
+//!
+//! ```text
+//!   dirty        changes since the last snapshot
+//!   committing   the snapshot that is being uploaded or sent
+//!   committed    attributes and cached layout of one data version
+//! ```
+//!
+//! Each layer lies on top of the next one. Invariant: the committed layer never includes the
+//! committing one, or appended data would appear twice.
+
+use std::{ops::Range, sync::Arc};
+
+use dfs_common::{
+    Attr, ChunkRef, InodeId, Layout,
+    commit::{FileCommit, NewLink},
+};
+
+use super::{
+    ClusterFile, CommitOutcome,
+    changes::{Location, SealedChunk},
+    layout_cache::LayoutCache,
+    new_inode::PendingInode,
+    transaction::{Cleanup, Transaction, UploadGroup},
+};
+use crate::{Error, client::ClientInner, meta_client::Session, write::Committed};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CommitPhase {
+    Uploading,
+    /// The cluster may have applied the commit.
+    Sent,
+}
+
+pub(super) struct FileState {
+    attr: Attr,
+    layout: LayoutCache,
+    /// `None` once the inode exists in the cluster.
+    pending_inode: Option<PendingInode>,
+    committing: Option<(Transaction, CommitPhase)>,
+    dirty: Option<Transaction>,
+    /// The session that protects the uncommitted changes. Replaced only while there are none.
+    session: Arc<Session>,
+    failure: Option<Error>,
+    content_epoch: u64,
+}
+
+impl FileState {
+    pub(super) fn new(
+        session: Arc<Session>,
+        attr: Attr,
+        layout: LayoutCache,
+        pending_inode: Option<PendingInode>,
+    ) -> Self {
+        Self {
+            attr,
+            layout,
+            pending_inode,
+            committing: None,
+            dirty: None,
+            session,
+            failure: None,
+            content_epoch: 0,
+        }
+    }
+
+    /// Returns the uncommitted layers, lowest first.
+    fn transactions(&self) -> impl Iterator<Item = &Transaction> {
+        let committing = self.committing.iter().map(|(transaction, _)| transaction);
+        committing.chain(&self.dirty)
+    }
+
+    fn transactions_mut(&mut self) -> impl Iterator<Item = &mut Transaction> {
+        let committing = self.committing.iter_mut().map(|(transaction, _)| transaction);
+        committing.chain(&mut self.dirty)
+    }
+
+    /// Returns the transaction that owns `uploads`, unless it has been dropped.
+    fn transaction_of(&mut self, uploads: &Arc<UploadGroup>) -> Option<&mut Transaction> {
+        self.transactions_mut()
+            .find(|transaction| Arc::ptr_eq(transaction.uploads(), uploads))
+    }
+
+    pub(super) fn attr(&self) -> Attr {
+        let mut attr = self.attr.clone();
+        if let Some(pending) = &self.pending_inode {
+            attr.nlink = pending.has_name().into();
+        }
+        for transaction in self.transactions() {
+            transaction.apply_to(&mut attr);
+        }
+        attr
+    }
+
+    pub(super) fn committed_attr(&self) -> &Attr {
+        &self.attr
+    }
+
+    pub(super) fn size(&self) -> u64 {
+        self.transactions()
+            .fold(self.attr.size, |size, transaction| transaction.changes.size(size))
+    }
+
+    pub(super) fn data_version(&self) -> u64 {
+        self.attr.data_version
+    }
+
+    pub(super) fn content_epoch(&self) -> u64 {
+        self.content_epoch
+    }
+
+    pub(super) fn pending_inode(&mut self) -> Option<&mut PendingInode> {
+        self.pending_inode.as_mut()
+    }
+
+    pub(super) fn is_dirty(&self) -> bool {
+        let link = self.pending_inode.as_ref().map(|pending| pending.inode().link);
+        self.transactions().next().is_some() || link.is_some_and(|link| link != NewLink::None)
+    }
+
+    /// Returns the error of a failed file. This is also where a lost session fails the file.
+    pub(super) fn check(&mut self) -> Result<(), Error> {
+        if self.session.is_lost() && self.is_dirty() {
+            self.fail(Error::WritesLost { ino: self.attr.ino });
+        }
+        self.failure.clone().map_or(Ok(()), Err)
+    }
+
+    fn fail(&mut self, error: Error) {
+        let first = self.failure.take().unwrap_or(error);
+        self.discard();
+        self.failure = Some(first);
+    }
+
+    pub(super) fn discard(&mut self) {
+        self.content_epoch += u64::from(self.committing.is_some() || self.dirty.is_some());
+        self.committing = None;
+        self.dirty = None;
+        self.failure = None;
+        if let Some(pending) = &mut self.pending_inode {
+            pending.drop_name();
+        }
+    }
+
+    pub(super) fn session(&self) -> &Arc<Session> {
+        &self.session
+    }
+
+    /// Moves a clean file to `session`. A dirty file stays in the session of its changes.
+    pub(super) fn set_session(&mut self, session: Arc<Session>) {
+        if !self.is_dirty() {
+            self.session = session;
+        }
+    }
+
+    /// Returns the transaction that receives new changes.
+    pub(super) fn dirty(&mut self, shared: &Arc<ClientInner>) -> &mut Transaction {
+        self.dirty
+            .get_or_insert_with(|| Transaction::new(shared, self.session.clone(), self.attr.ino))
+    }
+
+    /// Returns whether a commit must precede a change of the bytes before the offset `reach`. The
+    /// offset of appended data is unknown until it is committed, so no other edit can refer to it.
+    pub(super) fn must_commit_before(&mut self, reach: u64) -> bool {
+        let mut size = self.attr.size;
+        for transaction in self.transactions() {
+            let append_start = transaction.changes.append_start(size);
+            if append_start.is_some_and(|start| reach > start) {
+                return true;
+            }
+            size = transaction.changes.size(size);
+        }
+        self.dirty.as_mut().is_some_and(|dirty| dirty.changes.is_oversized())
+    }
+
+    pub(super) fn has_capacity_for(&self, length: usize) -> bool {
+        let dirty = self.dirty.as_ref();
+        dirty.is_some_and(|dirty| dirty.changes.has_capacity_for(length))
+    }
+
+    pub(super) fn uploads_in_flight(&self) -> usize {
+        self.transactions()
+            .map(|transaction| transaction.changes.uploads_in_flight())
+            .sum()
+    }
+
+    /// Returns where the byte at `at` is, and for how many bytes that holds. `at` must be less than
+    /// the file size.
+    pub(super) fn locate(&self, at: u64) -> (Location<'_>, u64) {
+        let committing = self.committing.as_ref().map(|(transaction, _)| transaction);
+        let snapshot_size = committing.map_or(self.attr.size, |transaction| {
+            transaction.changes.size(self.attr.size)
+        });
+        let layers = [(self.dirty.as_ref(), snapshot_size), (committing, self.attr.size)];
+        let mut limit = self.size() - at;
+        for (transaction, base_size) in layers {
+            let Some(transaction) = transaction else { continue };
+            let (location, length) = transaction.changes.locate(at, base_size);
+            limit = limit.min(length);
+            if !matches!(location, Location::Unknown) {
+                return (location, limit);
+            }
+        }
+        let (location, length) = self.layout.locate(at);
+        (location, limit.min(length))
+    }
+
+    /// Returns the staging inode that [`Self::locate`] has reported.
+    pub(super) fn staging_file(&self, ino: InodeId) -> ClusterFile {
+        self.transactions()
+            .find_map(|transaction| transaction.staging_file(ino))
+            .expect("a transaction keeps its staging inodes")
+            .clone()
+    }
+
+    /// Adopts newer attributes of the committed data version, and ignores any others.
+    pub(super) fn update_attr(&mut self, attr: &Attr) {
+        if attr.data_version == self.attr.data_version && attr.generation > self.attr.generation {
+            self.attr = attr.clone();
+        }
+    }
+
+    /// Returns whether a layout of `data_version` can be installed now. While a commit is
+    /// unresolved, it is unknown whether another version includes that commit.
+    pub(super) fn can_install(&self, data_version: u64) -> bool {
+        data_version == self.attr.data_version
+            || !matches!(self.committing, Some((_, CommitPhase::Sent)))
+    }
+
+    /// Installs the response to a layout request that was sent at data version `requested_at`.
+    pub(super) fn install(
+        &mut self,
+        requested_at: u64,
+        attr: Attr,
+        layout: Option<Layout>,
+        needed: Range<u64>,
+    ) {
+        let current = self.attr.data_version;
+        // If the version has not changed locally, a lower one means that the metadata was restored
+        // from a backup.
+        if attr.data_version < current && current != requested_at {
+            return;
+        }
+        if attr.data_version == current {
+            self.update_attr(&attr);
+        } else {
+            self.adopt_foreign_version(attr);
+        }
+        if let Some(layout) = layout {
+            self.layout.insert(layout, needed);
+        }
+    }
+
+    fn adopt_foreign_version(&mut self, attr: Attr) {
+        self.attr = attr;
+        self.layout.clear();
+        self.content_epoch += 1;
+        if let Some(pending) = self.pending_inode.take() {
+            pending.created();
+        }
+    }
+
+    /// Seals all buffers, to release their memory.
+    pub(super) fn seal_all(&mut self) -> Vec<(Arc<UploadGroup>, SealedChunk)> {
+        self.transactions_mut()
+            .filter_map(|transaction| {
+                let chunk = transaction.changes.seal()?;
+                Some((transaction.uploads().clone(), chunk))
+            })
+            .collect()
+    }
+
+    pub(super) fn finish_upload(
+        &mut self,
+        uploads: &Arc<UploadGroup>,
+        index: u32,
+        result: Result<ChunkRef, Error>,
+    ) {
+        let Some(transaction) = self.transaction_of(uploads) else {
+            return;
+        };
+        match result {
+            Ok(chunk) => transaction.changes.chunk_uploaded(index, chunk),
+            Err(error) => self.fail(error.context(format!("write inode {}", self.attr.ino))),
+        }
+    }
+
+    /// Takes the snapshot for a commit, and returns its uploads and its last chunk. Returns `None`
+    /// if the file is clean. The caller must hold the commit lock.
+    pub(super) fn begin_commit(
+        &mut self,
+        shared: &Arc<ClientInner>,
+    ) -> Option<(Arc<UploadGroup>, Option<SealedChunk>)> {
+        if !self.is_dirty() {
+            return None;
+        }
+        let transaction = self.dirty(shared);
+        let last_chunk = transaction.changes.seal();
+        let uploads = transaction.uploads().clone();
+        self.committing = self.dirty.take().map(|snapshot| (snapshot, CommitPhase::Uploading));
+        Some((uploads, last_chunk))
+    }
+
+    /// Returns whether the snapshot has chunks that are not stored yet.
+    pub(super) fn is_commit_uploading(&self) -> bool {
+        let committing = self.committing.as_ref();
+        committing.is_some_and(|(snapshot, _)| snapshot.changes.uploads_in_flight() > 0)
+    }
+
+    /// Returns the commit to send, once the snapshot is uploaded.
+    pub(super) fn send_commit(&mut self) -> Result<FileCommit, Error> {
+        self.check()?;
+        let ino = self.attr.ino;
+        let (snapshot, phase) = self.committing.as_mut().ok_or(Error::ChangesDiscarded { ino })?;
+        *phase = CommitPhase::Sent;
+        snapshot.uploads().set_cleanup(Cleanup::None);
+        let create = self.pending_inode.as_ref().map(|pending| pending.inode().clone());
+        Ok(snapshot.to_commit(ino, create))
+    }
+
+    pub(super) fn finish_commit(
+        &mut self,
+        commit: FileCommit,
+        result: Result<Committed, Error>,
+    ) -> Result<CommitOutcome, Error> {
+        let snapshot = self.committing.take().map(|(snapshot, _)| snapshot);
+        let Some(snapshot) = snapshot else {
+            // The snapshot was dropped while the commit was in flight.
+            if let Ok(committed) = result
+                && committed.attr.data_version > self.attr.data_version
+            {
+                self.adopt_foreign_version(committed.attr);
+            }
+            self.check()?;
+            return Err(Error::ChangesDiscarded { ino: commit.ino });
+        };
+        let Committed { attr, parent } = match result {
+            Ok(committed) => committed,
+            Err(error) => {
+                if !error.is_ambiguous() && !commit.chunks.is_empty() {
+                    snapshot.uploads().set_cleanup(Cleanup::Abandon);
+                }
+                self.content_epoch += 1;
+                self.fail(error.clone());
+                return Err(error);
+            }
+        };
+        let changes_content = commit.create.is_some() || commit.replace || !commit.edits.is_empty();
+        let intervened = attr.data_version != self.attr.data_version + u64::from(changes_content);
+        if intervened {
+            self.adopt_foreign_version(attr.clone());
+        } else if changes_content {
+            self.layout.apply(commit, self.attr.size);
+            self.attr = attr.clone();
+            if let Some(pending) = self.pending_inode.take() {
+                pending.created();
+            }
+        } else {
+            self.update_attr(&attr);
+        }
+        Ok(CommitOutcome {
+            attr,
+            parent,
+            intervened,
+        })
+    }
+}

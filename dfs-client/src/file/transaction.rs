@@ -1,0 +1,184 @@
+//! Everything that one commit of a file will contain, and the uploads that belong to it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::AtomicU64},
+};
+
+use dfs_common::{
+    Attr, ChunkRef, FileId, InodeId, SetAttr, SetTime, Timestamp,
+    commit::{FileCommit, NewInode},
+    id::Pin,
+};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    ClusterFile,
+    changes::{Changes, SealedChunk},
+};
+use crate::{
+    Error, PinGuard,
+    client::ClientInner,
+    meta_client::{Retry, Session},
+    write::store_with_retry,
+};
+
+/// The changes for one commit. Dropping it cancels its uploads.
+pub(super) struct Transaction {
+    pub(super) changes: Changes,
+    /// Times are always `SetTime::At`.
+    attrs: SetAttr,
+    /// Time of the latest change.
+    ctime: Option<Timestamp>,
+    /// The staging inodes that `changes` refers to.
+    staging: BTreeMap<InodeId, ClusterFile>,
+    uploads: Arc<UploadGroup>,
+}
+
+impl Transaction {
+    pub(super) fn new(shared: &Arc<ClientInner>, session: Arc<Session>, ino: InodeId) -> Self {
+        let file_id = FileId::generate(ino);
+        Self {
+            changes: Changes::new(shared.budget.clone(), shared.settings().chunk_size),
+            attrs: SetAttr::default(),
+            ctime: None,
+            staging: BTreeMap::new(),
+            uploads: Arc::new(UploadGroup {
+                shared: shared.clone(),
+                session,
+                file_id,
+                attempts: AtomicU64::new(0),
+                cancel: CancellationToken::new(),
+                cleanup: Mutex::new(Cleanup::None),
+                _pin: shared.meta.sessions.pin(Pin::Upload(file_id)),
+            }),
+        }
+    }
+
+    pub(super) fn uploads(&self) -> &Arc<UploadGroup> {
+        &self.uploads
+    }
+
+    /// Records a change of the content at `now`.
+    pub(super) fn touch(&mut self, now: Timestamp) {
+        self.attrs.mtime = Some(SetTime::At(now));
+        self.ctime = Some(now);
+    }
+
+    pub(super) fn set_attr(&mut self, change: SetAttr, now: Timestamp) {
+        let atime = change.atime.map(|time| SetTime::At(time.at(now)));
+        let mtime = change.mtime.map(|time| SetTime::At(time.at(now)));
+        self.attrs = SetAttr {
+            mode: change.mode.or(self.attrs.mode),
+            uid: change.uid.or(self.attrs.uid),
+            gid: change.gid.or(self.attrs.gid),
+            atime: atime.or(self.attrs.atime),
+            mtime: mtime.or(self.attrs.mtime),
+        };
+        self.ctime = Some(now);
+    }
+
+    /// Places the whole content of `staging` at `offset`.
+    pub(super) fn insert_staged(&mut self, offset: u64, staging: ClusterFile, length: u64) {
+        self.changes.insert_staged(offset, staging.ino(), length);
+        self.staging.insert(staging.ino(), staging);
+    }
+
+    pub(super) fn staging_file(&self, ino: InodeId) -> Option<&ClusterFile> {
+        self.staging.get(&ino)
+    }
+
+    /// Changes `attr` as the commit will.
+    pub(super) fn apply_to(&self, attr: &mut Attr) {
+        attr.allocated_bytes = self.changes.allocated_bytes(attr.size, attr.allocated_bytes);
+        attr.size = self.changes.size(attr.size);
+        attr.mode = self.attrs.mode.map_or(attr.mode, |mode| mode & 0o7777);
+        attr.uid = self.attrs.uid.unwrap_or(attr.uid);
+        attr.gid = self.attrs.gid.unwrap_or(attr.gid);
+        if let Some(ctime) = self.ctime {
+            attr.atime = self.attrs.atime.map_or(attr.atime, |time| time.at(ctime));
+            attr.mtime = self.attrs.mtime.map_or(attr.mtime, |time| time.at(ctime));
+            attr.ctime = attr.ctime.max(ctime);
+        }
+    }
+
+    /// Returns the commit. All data must be uploaded.
+    pub(super) fn to_commit(&self, ino: InodeId, create: Option<NewInode>) -> FileCommit {
+        let mut commit = self.changes.to_commit(ino);
+        commit.attrs = self.attrs;
+        if let Some(ctime) = self.ctime {
+            // The ctime can only be sent together with an mtime.
+            let mtime = self.attrs.mtime.map(|time| time.at(ctime));
+            let mtime = mtime.or(create.as_ref().map(|inode| inode.btime));
+            commit.attrs.mtime = mtime.map(|at| SetTime::Observed { at, ctime });
+        }
+        commit.create = create;
+        commit
+    }
+}
+
+impl Drop for Transaction {
+    fn drop(&mut self) {
+        self.uploads.cancel.cancel();
+    }
+}
+
+/// What happens to the chunks of an [`UploadGroup`] when it is dropped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cleanup {
+    /// There are no chunks, or a commit may have added them to the file.
+    None,
+    /// The leader is asked to delete them.
+    Abandon,
+}
+
+/// The chunks of one transaction, which share a file id. They stay pinned as long as an upload or
+/// the commit holds a reference, even if the transaction has been discarded.
+pub(super) struct UploadGroup {
+    shared: Arc<ClientInner>,
+    session: Arc<Session>,
+    file_id: FileId,
+    attempts: AtomicU64,
+    cancel: CancellationToken,
+    cleanup: Mutex<Cleanup>,
+    _pin: PinGuard,
+}
+
+impl UploadGroup {
+    /// Returns the session in which the transaction began, and with which it is lost.
+    pub(super) fn session(&self) -> &Arc<Session> {
+        &self.session
+    }
+
+    pub(super) fn set_cleanup(&self, cleanup: Cleanup) {
+        *self.cleanup.lock() = cleanup;
+    }
+
+    /// Completes when the transaction has been dropped.
+    pub(super) async fn cancelled(&self) {
+        self.cancel.cancelled().await;
+    }
+
+    /// Uploads a chunk, retrying through any outage. Returns `None` if the transaction is dropped.
+    pub(super) async fn upload(&self, chunk: SealedChunk) -> Option<Result<ChunkRef, Error>> {
+        self.set_cleanup(Cleanup::Abandon);
+        let upload = store_with_retry(
+            &self.shared,
+            Retry::Forever,
+            self.file_id,
+            chunk.index.into(),
+            &self.attempts,
+            &chunk.data,
+        );
+        self.cancel.run_until_cancelled(upload).await
+    }
+}
+
+impl Drop for UploadGroup {
+    fn drop(&mut self) {
+        if *self.cleanup.get_mut() == Cleanup::Abandon {
+            self.shared.meta.abandon_upload(&self.session, self.file_id);
+        }
+    }
+}

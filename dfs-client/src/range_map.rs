@@ -1,0 +1,165 @@
+//! An ordered map from byte ranges of a file to byte ranges of some source, such as a chunk.
+//!
+//! Invariant: ranges are not empty and do not overlap. Adjacent ranges that are contiguous in the
+//! same source are merged.
+
+use std::{collections::BTreeMap, ops::Range};
+
+/// `length` bytes of `source`, starting at `offset` in the source.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Mapping<S> {
+    pub(crate) source: S,
+    pub(crate) offset: u64,
+    pub(crate) length: u64,
+}
+
+impl<S: PartialEq> Mapping<S> {
+    fn is_continued_by(&self, next: &Self) -> bool {
+        self.source == next.source && self.offset + self.length == next.offset
+    }
+}
+
+/// The result of [`RangeMap::get`].
+pub(crate) enum Lookup<'a, S> {
+    /// The rest of the range that contains the position.
+    Mapped(Mapping<&'a S>),
+    /// Nothing is mapped for this many bytes.
+    Gap(u64),
+}
+
+#[derive(Debug)]
+pub(crate) struct RangeMap<S> {
+    ranges: BTreeMap<u64, Mapping<S>>,
+    bytes: u64,
+}
+
+impl<S> Default for RangeMap<S> {
+    fn default() -> Self {
+        Self {
+            ranges: BTreeMap::new(),
+            bytes: 0,
+        }
+    }
+}
+
+impl<S: Clone + PartialEq> RangeMap<S> {
+    /// Returns the number of ranges.
+    pub(crate) fn len(&self) -> usize {
+        self.ranges.len()
+    }
+
+    /// Returns the total length of all ranges.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns the start and the mapping of each range, in ascending order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &Mapping<S>)> {
+        self.ranges.iter().map(|(start, mapping)| (*start, mapping))
+    }
+
+    pub(crate) fn get(&self, at: u64) -> Lookup<'_, S> {
+        if let Some((start, mapping)) = self.ranges.range(..=at).next_back()
+            && at - start < mapping.length
+        {
+            return Lookup::Mapped(Mapping {
+                source: &mapping.source,
+                offset: mapping.offset + (at - start),
+                length: mapping.length - (at - start),
+            });
+        }
+        let next = self.ranges.range(at..).next();
+        Lookup::Gap(next.map_or(u64::MAX, |(start, _)| *start) - at)
+    }
+
+    /// Maps the range that begins at `start`, replacing whatever it overlaps.
+    pub(crate) fn insert(&mut self, start: u64, mut mapping: Mapping<S>) {
+        if mapping.length == 0 {
+            return;
+        }
+        let end = start + mapping.length;
+        self.remove(start..end);
+        self.bytes += mapping.length;
+        if let Some(next) = self.ranges.get(&end)
+            && mapping.is_continued_by(next)
+        {
+            mapping.length += next.length;
+            self.ranges.remove(&end);
+        }
+        if let Some((previous_start, previous)) = self.ranges.range_mut(..start).next_back()
+            && previous_start + previous.length == start
+            && previous.is_continued_by(&mapping)
+        {
+            previous.length += mapping.length;
+            return;
+        }
+        self.ranges.insert(start, mapping);
+    }
+
+    pub(crate) fn remove(&mut self, range: Range<u64>) {
+        if range.is_empty() {
+            return;
+        }
+        self.split_at(range.start);
+        self.split_at(range.end);
+        while let Some((&start, mapping)) = self.ranges.range(range.clone()).next() {
+            self.bytes -= mapping.length;
+            self.ranges.remove(&start);
+        }
+    }
+
+    fn split_at(&mut self, at: u64) {
+        if let Some((start, head)) = self.ranges.range_mut(..at).next_back()
+            && at - start < head.length
+        {
+            let head_length = at - start;
+            let tail = Mapping {
+                source: head.source.clone(),
+                offset: head.offset + head_length,
+                length: head.length - head_length,
+            };
+            head.length = head_length;
+            self.ranges.insert(at, tail);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const SIZE: u64 = 48;
+
+    proptest! {
+        #[test]
+        fn matches_a_byte_array(
+            steps in prop::collection::vec((0..SIZE, 0..16_u64, prop::option::of((0..2_u8, 0..2_u64))), 0..40),
+        ) {
+            let mut map = RangeMap::default();
+            let mut model = vec![None; SIZE as usize + 16];
+            for (start, length, target) in steps {
+                match target {
+                    Some((source, shift)) => {
+                        map.insert(start, Mapping { source, offset: start + shift, length });
+                    }
+                    None => map.remove(start..start + length),
+                }
+                for at in start..start + length {
+                    model[at as usize] = target.map(|(source, shift)| (source, at + shift));
+                }
+            }
+            for (at, expected) in model.iter().enumerate() {
+                let found = match map.get(at as u64) {
+                    Lookup::Mapped(mapping) => Some((*mapping.source, mapping.offset)),
+                    Lookup::Gap(_) => None,
+                };
+                prop_assert_eq!(found, *expected);
+            }
+            prop_assert_eq!(map.bytes(), model.iter().flatten().count() as u64);
+            let runs = model.chunk_by(|a, b| a.map(|(source, at)| (source, at + 1)) == *b);
+            prop_assert_eq!(map.len(), runs.filter(|run| run[0].is_some()).count());
+        }
+    }
+}

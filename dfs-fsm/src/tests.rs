@@ -1,12 +1,13 @@
-//! Tests of the state machine. Most files test individual rules; `model` compares the whole
-//! behaviour with a model.
+//! Tests of the state machine. Most files test individual rules; `properties` and `content_model`
+//! compare random histories with reference models.
 
 mod admin;
-mod chunk_map;
 mod chunks;
+mod commits;
+mod compaction;
+mod content_model;
 mod deletion;
 mod events;
-mod files;
 mod fixture;
 mod model;
 mod namespace;

@@ -15,7 +15,7 @@ const MINUTE_NS: i64 = 60_000_000_000;
 
 /// The reason given by the error.
 fn rejected(fixture: &mut Fixture, node: u32, action: AdminAction) -> String {
-    let error = fixture.administer(node, action).expect_err("refused");
+    let error = fixture.administer(node, action).expect_err("rejected");
     assert_eq!(error.code(), ErrorCode::NotPermitted);
     error.to_string()
 }
@@ -47,16 +47,16 @@ fn draining_replicas_are_live_but_need_replacement() {
         (fixture.node(1).state(), fixture.node(1).admin),
         (NodeState::Draining, AdminState::Draining)
     );
-    let figures = fixture.state.counters();
+    let counters = fixture.state.counters();
     assert_eq!(
-        (figures.full, figures.moving, figures.under_replicated),
+        (counters.full, counters.moving, counters.under_replicated),
         (2, 2, 0),
         "nothing is in danger"
     );
     assert_eq!(
-        (figures.missing_replicas, figures.missing_bytes),
+        (counters.missing_replicas, counters.missing_bytes),
         (2, 200),
-        "and two copies are to be made"
+        "and two replicas are to be made"
     );
     assert_eq!(
         fixture.state.drain_remaining(NodeId(1)),
@@ -75,12 +75,12 @@ fn draining_replicas_are_live_but_need_replacement() {
     copy(&mut fixture, 1, 4);
     assert_eq!(fixture.state.drain_remaining(NodeId(1)).chunks, 1);
     copy(&mut fixture, 2, 4);
-    let figures = fixture.state.counters();
+    let counters = fixture.state.counters();
     assert_eq!(
         (
-            figures.moving,
-            figures.missing_replicas,
-            figures.over_replicated
+            counters.moving,
+            counters.missing_replicas,
+            counters.over_replicated
         ),
         (0, 0, 0)
     );
@@ -101,12 +101,12 @@ fn last_replicas_on_draining_nodes_are_at_risk() {
         .expect("may be drained");
     fixture.set_health(2, NodeLiveness::Dead);
     fixture.set_health(3, NodeLiveness::Dead);
-    let figures = fixture.state.counters();
+    let counters = fixture.state.counters();
     assert_eq!(
         (
-            figures.missing,
-            figures.endangered,
-            figures.missing_replicas
+            counters.missing,
+            counters.endangered,
+            counters.missing_replicas
         ),
         (0, 1, 3)
     );
@@ -159,12 +159,12 @@ fn undrain_restores_replica_counts() {
     fixture
         .administer(1, AdminAction::Undrain)
         .expect("may come back");
-    let figures = fixture.state.counters();
+    let counters = fixture.state.counters();
     assert_eq!(
         (
-            figures.moving,
-            figures.missing_replicas,
-            figures.over_replicated
+            counters.moving,
+            counters.missing_replicas,
+            counters.over_replicated
         ),
         (0, 0, 1)
     );
@@ -265,18 +265,15 @@ fn drained_node_can_be_removed_and_cannot_rejoin() {
 fn lossy_removal_requires_force_and_records_event() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    let (_, id) = fixture.create(s, ROOT, "f");
-    fixture.ok(
+    fixture.publish_chunks(
         s,
-        commit(
-            id,
-            &[
-                stored(1, &[1, 2]),
-                stored(2, &[1, 2]),
-                stored(3, &[1, 2, 3]),
-            ],
-            true,
-        ),
+        ROOT,
+        "f",
+        &[
+            stored(1, &[1, 2]),
+            stored(2, &[1, 2]),
+            stored(3, &[1, 2, 3]),
+        ],
     );
     fixture.set_health(2, NodeLiveness::Dead);
     fixture.must(Command::ReplicasLost {
@@ -287,11 +284,11 @@ fn lossy_removal_requires_force_and_records_event() {
         rejected(&mut fixture, 1, AdminAction::Remove { force: false })
             .contains("2 chunks with no replica on another responsive node")
     );
-    let mut observed_time = Vec::new();
+    let mut last_event = Vec::new();
     let impact = fixture
         .state
         .impact(NodeId(1), || true, &mut |chunk, lost| {
-            observed_time.push((chunk.0[0], lost))
+            last_event.push((chunk.0[0], lost))
         });
     assert_eq!(
         (
@@ -301,12 +298,12 @@ fn lossy_removal_requires_force_and_records_event() {
         ),
         (3, 2, 1)
     );
-    assert_eq!(observed_time, [(1, true), (2, true), (3, false)]);
+    assert_eq!(last_event, [(1, true), (2, true), (3, false)]);
     fixture
         .administer(1, AdminAction::Remove { force: true })
         .expect("accepted");
-    let figures = fixture.state.counters();
-    assert_eq!((figures.missing, figures.endangered), (2, 1));
+    let counters = fixture.state.counters();
+    assert_eq!((counters.missing, counters.endangered), (2, 1));
     let removed = fixture
         .state
         .events_after(0)
@@ -406,30 +403,6 @@ fn dead_node_can_be_force_removed() {
         .administer(1, AdminAction::Remove { force: true })
         .expect("accepted");
     assert_eq!(fixture.state.counters().under_replicated, 1);
-}
-
-#[test]
-fn staged_chunks_block_node_removal() {
-    let mut fixture = Fixture::new();
-    let s = fixture.session(1);
-    let (_, id) = fixture.create(s, ROOT, "f");
-    fixture.must(Command::CommitChunks {
-        acks: vec![ack(1, &[1, 2], id)],
-    });
-    fixture
-        .administer(1, AdminAction::Drain)
-        .expect("may be drained");
-    assert_eq!(
-        fixture.state.drain_remaining(NodeId(1)).chunks,
-        1,
-        "it may be published at any moment"
-    );
-    assert!(fixture.administer(1, AdminAction::FinishDrain).is_err());
-    assert_eq!(
-        fixture.state.counters().missing_replicas,
-        0,
-        "and is not repaired before"
-    );
 }
 
 #[test]

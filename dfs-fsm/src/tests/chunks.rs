@@ -1,6 +1,6 @@
-//! References, replica acks, garbage, deletion, danger.
+//! Chunk references, replica reports, deletion and under-replication.
 
-use dfs_common::{ChunkId, ErrorCode, FileId, NodeId, node::NodeLiveness};
+use dfs_common::{ChunkId, ErrorCode, InodeId, NodeId, node::NodeLiveness};
 
 use super::fixture::*;
 use crate::{Command, CommandReply, RepairLimits};
@@ -24,118 +24,29 @@ fn held_on(fixture: &Fixture, n: u8) -> Vec<u32> {
 }
 
 #[test]
-fn late_ack_adds_replica() {
+fn replica_reported_after_commit_is_added() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    let (_, id) = fixture.create(s, ROOT, "f");
-    fixture.ok(s, commit(id, &[stored(1, &[1, 2])], true));
+    fixture.publish_chunks(s, ROOT, "f", &[stored(1, &[1, 2])]);
     assert_eq!(fixture.state.counters().under_replicated, 1);
-    assert!(
-        skipped(fixture.must(Command::CommitChunks {
-            acks: vec![ack(1, &[2, 3], id)]
-        }))
-        .is_empty()
-    );
+    let replicas = vec![(chunk_id(1), NodeId(2)), (chunk_id(1), NodeId(3))];
+    assert!(skipped(fixture.must(Command::ReplicasAdded { replicas })).is_empty());
     assert_eq!(held_on(&fixture, 1), [1, 2, 3]);
     assert_eq!(fixture.state.counters().full, 1);
-}
-
-#[test]
-fn early_ack_stages_chunk_until_commit() {
-    let mut fixture = Fixture::new();
-    let s = fixture.session(1);
-    let (_, id) = fixture.create(s, ROOT, "f");
-    let acks = vec![
-        ack(1, &[1, 2], id),
-        ack(2, &[1], id),
-        ack(3, &[1], file_id(99)),
-    ];
-    assert_eq!(skipped(fixture.must(Command::CommitChunks { acks })), [3]);
-    assert_eq!(fixture.state.counters().chunks, 0);
-    // The second chunk has only one replica, which is not enough for a commit.
-    assert!(
-        fixture
-            .run(s, commit(id, &[stored(1, &[]), stored(2, &[])], false))
-            .is_err()
-    );
-    fixture.ok(s, commit(id, &[stored(1, &[])], false));
-    assert_eq!(
-        fixture.state.chunk(chunk_id(2)).map(|chunk| chunk.refs()),
-        Some(1)
-    );
-    fixture.ok(s, commit(id, &[stored(1, &[])], true));
-    assert!(fixture.state.chunk(chunk_id(2)).is_none());
-    assert_eq!(fixture.to_delete(1), [2]);
-}
-
-#[test]
-fn resumed_upload_stages_existing_chunks() {
-    let mut fixture = Fixture::new();
-    let first = fixture.session(1);
-    let second = fixture.session(2);
-    let (_, killed) = fixture.create(first, ROOT, "killed");
-    let (_, resumed) = fixture.create(second, ROOT, "resumed");
-    fixture.must(Command::CommitChunks {
-        acks: vec![ack(1, &[1, 2], killed)],
-    });
-    for _ in 0..2 {
-        fixture.must(Command::CommitChunks {
-            acks: vec![ack(1, &[1, 2], resumed)],
-        });
-    }
-    fixture.must(Command::ExpireSessions {
-        sessions: vec![first],
-    });
-    assert_eq!(
-        fixture.state.chunk(chunk_id(1)).map(|chunk| chunk.refs()),
-        Some(1)
-    );
-    fixture.ok(second, commit(resumed, &[stored(1, &[])], true));
-    assert_eq!(
-        fixture.state.chunk(chunk_id(1)).map(|chunk| chunk.refs()),
-        Some(1)
-    );
-    // Write leases do not hold committed chunks.
-    let (_, other) = fixture.create(second, ROOT, "other");
-    fixture.must(Command::CommitChunks {
-        acks: vec![ack(1, &[1, 2], other)],
-    });
-    assert_eq!(
-        fixture.state.chunk(chunk_id(1)).map(|chunk| chunk.refs()),
-        Some(1)
-    );
-}
-
-#[test]
-fn conflicting_ack_is_skipped() {
-    let mut fixture = Fixture::new();
-    let s = fixture.session(1);
-    fixture.publish(s, ROOT, "f", &[1]);
-    let mut other = ack(1, &[4], file_id(1));
-    other.sha256 = [0; 32];
-    assert_eq!(
-        skipped(fixture.must(Command::CommitChunks { acks: vec![other] })),
-        [1]
-    );
-    assert_eq!(held_on(&fixture, 1), [1, 2, 3]);
 }
 
 #[test]
 fn unreferenced_chunk_is_pending_delete_until_acknowledged() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    let file = fixture.publish(s, ROOT, "f", &[1, 1, 2]).ino;
-    let id = fixture.open_write(s, file);
-    fixture.ok(s, commit(id, &[stored(1, &[])], true));
+    fixture.publish(s, ROOT, "garbage", &[1, 1, 2]);
+    let file = fixture.publish(s, ROOT, "f", &[1]).ino;
+    fixture.ok(s, unlink(ROOT, "garbage"));
     assert_eq!(fixture.state.counters().garbage_bytes, 100);
-    fixture.must(Command::ReleaseVersions {
-        file_ids: vec![id, file_id(77)],
+    fixture.must(Command::ReleaseInodes {
+        inodes: vec![file, ROOT, InodeId(77)],
     });
-    assert_eq!(
-        fixture.content(file),
-        [1],
-        "a current version is not released"
-    );
+    assert_eq!(fixture.content(file), [1], "a linked file is not released");
     fixture.release();
     assert_eq!(
         fixture.state.chunk(chunk_id(1)).map(|chunk| chunk.refs()),
@@ -157,7 +68,7 @@ fn unreferenced_chunk_is_pending_delete_until_acknowledged() {
     assert_eq!(
         fixture.to_delete(1),
         [2],
-        "a doomed chunk that is reported again stays doomed"
+        "a report does not cancel a pending delete"
     );
     let confirm = Command::ConfirmDeleted {
         node: NodeId(1),
@@ -172,21 +83,14 @@ fn unreferenced_chunk_is_pending_delete_until_acknowledged() {
 fn pending_delete_does_not_count_towards_quorum() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    let (_, id) = fixture.create(s, ROOT, "f");
-    let unknown = vec![(chunk_id(1), file_id(55)), (chunk_id(2), id)];
-    assert_eq!(
-        skipped(fixture.must(Command::DeleteOrphans {
-            node: NodeId(1),
-            chunks: unknown
-        })),
-        [2]
-    );
-    assert!(
-        fixture
-            .run(s, commit(id, &[stored(1, &[1, 2])], true))
-            .is_err()
-    );
-    fixture.ok(s, commit(id, &[stored(1, &[1, 2, 3])], true));
+    let file = fixture.new_file(s, ROOT, "f");
+    fixture.must(Command::DeleteOrphans {
+        node: NodeId(1),
+        chunks: vec![chunk_id(1)],
+    });
+    let too_few = appending(file.clone(), &[stored(1, &[1, 2])]);
+    assert_eq!(fixture.code(s, commit(too_few)), ErrorCode::InvalidArgument);
+    fixture.ok(s, commit(appending(file, &[stored(1, &[1, 2, 3])])));
     assert_eq!(held_on(&fixture, 1), [2, 3]);
 }
 
@@ -195,10 +99,7 @@ fn referenced_chunks_are_not_deleted_as_orphans() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
     fixture.publish(s, ROOT, "f", &[1]);
-    let chunks = vec![
-        (chunk_id(1), FileId([3; 16])),
-        (chunk_id(2), FileId([3; 16])),
-    ];
+    let chunks = vec![chunk_id(1), chunk_id(2)];
     assert_eq!(
         skipped(fixture.must(Command::DeleteOrphans {
             node: NodeId(4),
@@ -262,14 +163,13 @@ fn orphan_replicas_are_returned() {
 fn the_most_endangered_chunk_comes_first() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    let (_, id) = fixture.create(s, ROOT, "f");
     let chunks = [
         stored(1, &[1, 2, 3]),
         stored(2, &[1, 2]),
         stored(3, &[1, 4]),
         stored(4, &[2, 4]),
     ];
-    fixture.ok(s, commit(id, &chunks, true));
+    fixture.publish_chunks(s, ROOT, "f", &chunks);
     let order = |fixture: &Fixture| {
         fixture
             .state
@@ -282,13 +182,13 @@ fn the_most_endangered_chunk_comes_first() {
     assert_eq!(order(&fixture), [(1, 2), (1, 3), (2, 1), (2, 4)]);
     fixture.set_health(4, NodeLiveness::Dead);
     assert_eq!(order(&fixture), [(0, 3), (1, 2), (1, 4), (2, 1)]);
-    let figures = fixture.state.counters();
+    let counters = fixture.state.counters();
     assert_eq!(
         (
-            figures.missing,
-            figures.under_replicated,
-            figures.endangered,
-            figures.full
+            counters.missing,
+            counters.under_replicated,
+            counters.endangered,
+            counters.full
         ),
         (1, 3, 2, 0)
     );
@@ -302,7 +202,7 @@ fn the_most_endangered_chunk_comes_first() {
     assert_eq!(
         order(&fixture),
         [(2, 2), (2, 3), (2, 4)],
-        "a suspect node's copies count"
+        "a suspect node's replicas count"
     );
 }
 
@@ -310,8 +210,7 @@ fn the_most_endangered_chunk_comes_first() {
 fn garbage_is_repaired_until_it_is_released() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    let (_, id) = fixture.create(s, ROOT, "f");
-    fixture.ok(s, commit(id, &[stored(1, &[1, 2])], true));
+    fixture.publish_chunks(s, ROOT, "f", &[stored(1, &[1, 2])]);
     assert_eq!(fixture.state.under_replicated(None).count(), 1);
     fixture.ok(s, unlink(ROOT, "f"));
     assert_eq!(
@@ -319,17 +218,17 @@ fn garbage_is_repaired_until_it_is_released() {
         1,
         "a program may have it open"
     );
-    let figures = fixture.state.counters();
+    let counters = fixture.state.counters();
     assert_eq!(
         (
-            figures.chunks,
-            figures.under_replicated,
-            figures.missing_replicas
+            counters.chunks,
+            counters.under_replicated,
+            counters.missing_replicas
         ),
         (0, 0, 0),
         "no file is in danger"
     );
-    assert_eq!(figures.garbage_chunks, 1);
+    assert_eq!(counters.garbage_chunks, 1);
     fixture.release();
     assert_eq!(fixture.state.under_replicated(None).count(), 0);
 }
@@ -367,7 +266,7 @@ fn over_replicated_chunks_are_indexed_until_released() {
     assert_eq!(
         over_replicated(&fixture),
         Vec::<u8>::new(),
-        "copies of dead nodes do not count"
+        "replicas of dead nodes do not count"
     );
     fixture.set_health(3, NodeLiveness::Alive);
     fixture.ok(s, unlink(ROOT, "f"));
@@ -422,7 +321,7 @@ fn repair_limits_are_stored_and_validated() {
         };
         let error = fixture
             .apply(Command::SetRepairLimits { limits })
-            .expect_err("refused");
+            .expect_err("rejected");
         assert_eq!(error.code(), ErrorCode::InvalidArgument);
     }
     assert_eq!(fixture.state.repair_limits(), limits);

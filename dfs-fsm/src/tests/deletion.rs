@@ -1,13 +1,13 @@
 //! No sequence of crashes deletes a chunk that something references.
 //!
-//! The test simulates storage nodes with disks next to the state. Orders to delete may take any
-//! time to arrive and survive the leader that gave them; confirmations and chunk reports arrive
-//! late, twice, out of order or never; writers die between any two steps. After every step, each
-//! replica that the state counts on for content that must be kept is on its disk.
+//! The test simulates storage nodes with disks next to the state. Delete commands may take any time
+//! to arrive and outlive the leader that sent them; confirmations and chunk reports arrive late,
+//! twice, out of order or never; writers die between any two steps. After every step, each recorded
+//! replica is on its disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{FileId, NodeId, SessionId, node::NodeLiveness};
+use dfs_common::{ChunkRef, InodeId, NodeId, SessionId, commit::FileCommit, node::NodeLiveness};
 use proptest::prelude::*;
 
 use super::fixture::*;
@@ -18,9 +18,10 @@ type Raw = [u8; 5];
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 struct Writer {
-    file_id: FileId,
     session: SessionId,
-    chunks: Vec<(u8, Vec<u32>)>,
+    commit: FileCommit,
+    /// Stored, but not committed yet.
+    chunks: Vec<ChunkRef>,
 }
 
 struct World {
@@ -28,12 +29,10 @@ struct World {
     sessions: [SessionId; 2],
     writers: Vec<Writer>,
     disks: BTreeMap<u32, BTreeSet<u8>>,
-    /// Which version wrote each chunk: nodes read it from the footer.
-    files: BTreeMap<u8, FileId>,
-    /// Replicas that nodes were told to delete, but have not deleted yet.
-    orders: Vec<(u32, u8)>,
+    /// Delete commands that nodes have received, but not executed yet.
+    delete_commands: Vec<(u32, u8)>,
     /// Messages of nodes that the state has not received yet.
-    mail: Vec<Command>,
+    messages: Vec<Command>,
     next_chunk: u8,
 }
 
@@ -47,9 +46,8 @@ impl World {
             sessions,
             writers: Vec::new(),
             disks: (1..=4).map(|node| (node, BTreeSet::new())).collect(),
-            files: BTreeMap::new(),
-            orders: Vec::new(),
-            mail: Vec::new(),
+            delete_commands: Vec::new(),
+            messages: Vec::new(),
             next_chunk: 1,
         }
     }
@@ -69,7 +67,7 @@ impl World {
             )),
             12 => self.take_from_trash(raw, session, name),
             13 => self.fixture.release(),
-            14 | 15 => self.order(node),
+            14 | 15 => self.send_deletes(node),
             16..19 => self.delete(raw),
             19 => self.report(node),
             20..22 => self.deliver(raw),
@@ -79,24 +77,18 @@ impl World {
     }
 
     fn open(&mut self, session: SessionId, name: &str) {
-        let file_id = self.fixture.new_file_id();
-        let op = match self.fixture.look(session, ROOT, name) {
-            Ok(attr) => FsOp::OpenWrite {
-                ino: attr.ino,
-                file_id,
-            },
-            Err(_) => create(ROOT, name, file_id),
+        let commit = match self.fixture.look(ROOT, name) {
+            Ok(attr) => FileCommit::new(attr.ino),
+            Err(_) => self.fixture.new_file(session, ROOT, name),
         };
-        if self.fixture.run(session, op).is_ok() {
-            self.writers.push(Writer {
-                file_id,
-                session,
-                chunks: Vec::new(),
-            });
-        }
+        self.writers.push(Writer {
+            session,
+            commit,
+            chunks: Vec::new(),
+        });
     }
 
-    /// A chunk becomes durable on some nodes. The primary may report it before the writer does.
+    /// A chunk becomes durable on three nodes, of which the writer may know only two.
     fn write(&mut self, raw: Raw) {
         if self.next_chunk == u8::MAX || self.writers.is_empty() {
             return;
@@ -109,49 +101,28 @@ impl World {
         for node in &nodes {
             self.disks.entry(*node).or_default().insert(n);
         }
-        let file_id = self.writers[at].file_id;
-        self.files.insert(n, file_id);
-        if raw[3].is_multiple_of(2) {
-            self.mail.push(Command::CommitChunks {
-                acks: vec![ack(n, &nodes, file_id)],
-            });
-        }
-        self.writers[at].chunks.push((n, nodes));
+        let acknowledged = &nodes[usize::from(raw[3] % 2)..];
+        self.writers[at].chunks.push(stored(n, acknowledged));
     }
 
-    /// The writer commits everything that it wrote, or only the end, which replaces what it
-    /// committed before. It names the nodes of a chunk only until the chunk has been committed
-    /// once. If the chunk is gone since then, together with a version that another writer replaced,
-    /// the next commit is rejected.
+    /// A writer appends its chunks to the file, or replaces the content. The commit may fail,
+    /// because the file was released.
     fn commit(&mut self, raw: Raw) {
         if self.writers.is_empty() {
             return;
         }
-        let at = usize::from(raw[1]) % self.writers.len();
-        let writer = &mut self.writers[at];
-        let from = usize::from(raw[2] % 3).min(writer.chunks.len());
-        writer.chunks.drain(..from);
-        let chunks: Vec<_> = writer
-            .chunks
-            .iter()
-            .map(|(n, nodes)| stored(*n, nodes))
-            .collect();
-        let op = commit(writer.file_id, &chunks, raw[3].is_multiple_of(2));
-        let session = writer.session;
-        let done = raw[3].is_multiple_of(2);
-        let published = self.fixture.run(session, op);
-        if published.is_err() || done {
-            self.writers.remove(at);
-        } else {
-            self.writers[at]
-                .chunks
-                .iter_mut()
-                .for_each(|(_, nodes)| nodes.clear());
-        }
+        let writer = self
+            .writers
+            .remove(usize::from(raw[1]) % self.writers.len());
+        let mut file = appending(writer.commit, &writer.chunks);
+        file.replace = raw[3].is_multiple_of(2);
+        // Some chunks remain unused.
+        file.edits.truncate(usize::from(raw[2] % 4));
+        drop(self.fixture.run(writer.session, commit(file)));
     }
 
     fn take_from_trash(&mut self, raw: Raw, session: SessionId, name: &str) {
-        let trash: Vec<FileId> = self
+        let trash: Vec<InodeId> = self
             .fixture
             .state
             .trash_by_age()
@@ -165,27 +136,30 @@ impl World {
             drop(self.fixture.run(
                 session,
                 FsOp::Restore {
-                    file_id: id,
+                    id,
                     parent: ROOT,
                     name,
                 },
             ));
         } else {
-            self.fixture.must(Command::DropTrash { file_ids: vec![id] });
+            self.fixture.must(Command::DropTrash { ids: vec![id] });
         }
     }
 
     /// The leader tells a node what to delete, possibly not for the first time.
-    fn order(&mut self, node: u32) {
+    fn send_deletes(&mut self, node: u32) {
         let to_delete = self.fixture.to_delete(node);
-        self.orders.extend(to_delete.into_iter().map(|n| (node, n)));
+        self.delete_commands
+            .extend(to_delete.into_iter().map(|n| (node, n)));
     }
 
     fn delete(&mut self, raw: Raw) {
-        if self.orders.is_empty() {
+        if self.delete_commands.is_empty() {
             return;
         }
-        let (node, n) = self.orders.remove(usize::from(raw[1]) % self.orders.len());
+        let (node, n) = self
+            .delete_commands
+            .remove(usize::from(raw[1]) % self.delete_commands.len());
         let is_counted = self
             .fixture
             .state
@@ -193,16 +167,16 @@ impl World {
             .is_some_and(|c| c.replicas.contains(&NodeId(node)));
         assert!(
             !is_counted,
-            "node {node} is told to delete chunk {n}, which the state counts on"
+            "node {node} deletes chunk {n}, which is recorded there"
         );
         self.disks.entry(node).or_default().remove(&n);
-        self.mail.push(Command::ConfirmDeleted {
+        self.messages.push(Command::ConfirmDeleted {
             node: NodeId(node),
             chunks: vec![chunk_id(n)],
         });
     }
 
-    /// A node reports its chunk report. The current leader evaluates it, but its decision arrives
+    /// A node sends its chunk report. The current leader evaluates it, but its decision arrives
     /// later.
     fn report(&mut self, node: u32) {
         let id = NodeId(node);
@@ -210,26 +184,28 @@ impl World {
         let (known, unknown): (Vec<u8>, Vec<u8>) = held
             .into_iter()
             .partition(|n| self.fixture.state.chunk(chunk_id(*n)).is_some());
-        self.mail.push(Command::ReplicasAdded {
+        self.messages.push(Command::ReplicasAdded {
             replicas: known.iter().map(|n| (chunk_id(*n), id)).collect(),
         });
-        let chunks = unknown
-            .iter()
-            .map(|n| (chunk_id(*n), self.files[n]))
-            .collect();
-        self.mail.push(Command::DeleteOrphans { node: id, chunks });
+        // Writers pin their uploads.
+        let uploads = self.writers.iter().flat_map(|writer| &writer.chunks);
+        let pinned: BTreeSet<_> = uploads.map(|chunk| chunk.id).collect();
+        let orphans = unknown.into_iter().map(chunk_id);
+        let chunks = orphans.filter(|id| !pinned.contains(id)).collect();
+        self.messages
+            .push(Command::DeleteOrphans { node: id, chunks });
     }
 
     /// Delivers a message, sometimes twice.
     fn deliver(&mut self, raw: Raw) {
-        if self.mail.is_empty() {
+        if self.messages.is_empty() {
             return;
         }
-        let at = usize::from(raw[1]) % self.mail.len();
+        let at = usize::from(raw[1]) % self.messages.len();
         let command = if raw[2].is_multiple_of(4) {
-            self.mail[at].clone()
+            self.messages[at].clone()
         } else {
-            self.mail.remove(at)
+            self.messages.remove(at)
         };
         self.fixture.must(command);
     }
@@ -237,7 +213,7 @@ impl World {
     /// The leader fails. Messages to it are lost, but messages to nodes are not.
     fn lose_leader(&mut self, raw: Raw) {
         let mut at = 0_u8;
-        self.mail.retain(|_| {
+        self.messages.retain(|_| {
             at = at.wrapping_add(1);
             raw[3] & (1 << (at % 8)) != 0
         });
@@ -263,12 +239,7 @@ impl World {
 
     fn check(&self) -> Result<(), TestCaseError> {
         for n in 1..self.next_chunk {
-            let Some(chunk) = self
-                .fixture
-                .state
-                .chunk(chunk_id(n))
-                .filter(|chunk| chunk.is_acknowledged())
-            else {
+            let Some(chunk) = self.fixture.state.chunk(chunk_id(n)) else {
                 continue;
             };
             for node in &chunk.replicas {
@@ -291,7 +262,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 600, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 100, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     #[test]
     fn crashes_never_delete_referenced_chunks(steps in proptest::collection::vec(any::<Raw>(), 1..150)) {

@@ -7,7 +7,7 @@ use dfs_common::{
 
 use super::fixture::*;
 use crate::{
-    Command, EventKind, MetaState,
+    Command, EventKind,
     cluster::event::{EVENT_BYTES_MAX, EVENTS_MAX},
 };
 
@@ -22,13 +22,13 @@ fn events_since(fixture: &Fixture, after: u64) -> Vec<EventKind> {
 #[test]
 fn first_event_is_cluster_created() {
     let fixture = Fixture::new();
-    let event_list = events_since(&fixture, 0);
+    let events = events_since(&fixture, 0);
     assert_eq!(
-        event_list[0],
+        events[0],
         EventKind::ClusterCreated {
             replication: 3,
             write_quorum: 2,
-            chunk_size: SLOT
+            chunk_size: CHUNK_SIZE
         }
     );
     let joined = |n: u32| EventKind::NodeRegistered {
@@ -37,16 +37,13 @@ fn first_event_is_cluster_created() {
         created: true,
     };
     assert_eq!(
-        event_list
+        events
             .iter()
             .filter(|kind| kind.name() == "node-registered")
             .count(),
         4
     );
-    assert!(
-        (1..=4).all(|n| event_list.contains(&joined(n))),
-        "{event_list:?}"
-    );
+    assert!((1..=4).all(|n| events.contains(&joined(n))), "{events:?}");
 }
 
 #[test]
@@ -131,13 +128,13 @@ fn wiped_node_is_recorded() {
         capacity_bytes,
         incarnation,
     });
-    let event_list = events_since(&fixture, before);
+    let events = events_since(&fixture, before);
     assert!(
-        event_list.contains(&EventKind::NodeWiped {
+        events.contains(&EventKind::NodeWiped {
             node: NodeId(1),
             replicas: 0
         }),
-        "{event_list:?}"
+        "{events:?}"
     );
 }
 
@@ -155,7 +152,7 @@ fn sequence_numbers_continue_after_eviction() {
         fixture.state.first_event(),
         fixture.state.last_event() - EVENTS_MAX as u64 + 1
     );
-    let restored = MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]).expect("reads");
+    let restored = read(&bytes_of(&fixture.state)).expect("reads");
     assert!(restored == fixture.state);
 }
 

@@ -1,37 +1,35 @@
 //! A state with short helpers for commands. After every command, all invariants are checked.
 
 use dfs_common::{
-    Attr, ChunkId, ClusterId, ErrorCode, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid,
-    layout::Replicas, node::NodeLiveness,
+    Attr, ChunkId, ChunkRef, ChunkSlice, ClusterId, ErrorCode, Extent, InodeId, NodeId, SessionId,
+    Timestamp, Uuid,
+    commit::{Edit, FileCommit, NewInode, NewLink},
+    layout::Replicas,
+    node::NodeLiveness,
 };
 
 use crate::{
-    AdminAction, ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, CommittedChunk,
-    FsOp, MetaState, ReplicaAck, SnapshotError, StorageNode, check::check,
+    AdminAction, ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FileExtent,
+    FsOp, Invalidation, MetaState, SnapshotError, StorageNode, check::check,
 };
 
 /// Bytes of a chunk in these tests.
-pub(super) const SLOT: u32 = 100;
+pub(super) const CHUNK_SIZE: u32 = 100;
 pub(super) const ROOT: InodeId = InodeId::ROOT;
-
-pub(super) fn file_id(n: u64) -> FileId {
-    let mut id = [0xf0; 16];
-    id[8..].copy_from_slice(&n.to_be_bytes());
-    FileId(id)
-}
+/// The birth time of new files.
+pub(super) const BTIME: Timestamp = Timestamp::from_ns(500);
 
 pub(super) fn chunk_id(n: u8) -> ChunkId {
     ChunkId([n; 32])
 }
 
-/// A full slot of chunk `n`, durable on `nodes`.
-pub(super) fn stored(n: u8, nodes: &[u32]) -> CommittedChunk {
-    CommittedChunk {
-        chunk: chunk_id(n),
-        length: SLOT,
+/// Chunk `n`, of full length and durable on `nodes`.
+pub(super) fn stored(n: u8, nodes: &[u32]) -> ChunkRef {
+    ChunkRef {
+        id: chunk_id(n),
+        length: CHUNK_SIZE,
         sha256: [n; 32],
         replicas: replicas(nodes),
-        hole_run: 1,
     }
 }
 
@@ -39,57 +37,23 @@ pub(super) fn replicas(nodes: &[u32]) -> Replicas {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-pub(super) fn ack(n: u8, nodes: &[u32], file: FileId) -> ReplicaAck {
-    ReplicaAck {
-        chunk: chunk_id(n),
-        length: SLOT,
-        sha256: [n; 32],
-        replicas: replicas(nodes),
-        file,
-    }
-}
-
 pub(super) fn bytes_of(state: &MetaState) -> Vec<u8> {
     let mut bytes = Vec::new();
     state
         .write_snapshot(&mut bytes)
-        .expect("memory takes everything");
+        .expect("writing to memory succeeds");
     bytes
 }
 
-/// Reads a snapshot of a state with pages of this size.
-pub(super) fn read(bytes: &[u8], slots_per_block: usize) -> Result<MetaState, SnapshotError> {
-    MetaState {
-        block_slots: slots_per_block,
-        ..MetaState::empty()
-    }
-    .read_into(&mut &bytes[..])
+/// Lowers the limits, so that a few chunks need several reclassification steps.
+pub(super) fn with_test_limits(mut state: MetaState) -> MetaState {
+    state.limits.reclassify_step = 4;
+    state
 }
 
-pub(super) fn create(parent: InodeId, name: &str, id: FileId) -> FsOp {
-    let name = name.as_bytes().to_vec();
-    FsOp::Create {
-        parent,
-        name,
-        mode: 0o644,
-        uid: 1,
-        gid: 2,
-        exclusive: false,
-        file_id: id,
-    }
-}
-
-pub(super) fn create_exclusive(parent: InodeId, name: &str, id: FileId) -> FsOp {
-    let name = name.as_bytes().to_vec();
-    FsOp::Create {
-        parent,
-        name,
-        mode: 0o644,
-        uid: 1,
-        gid: 2,
-        exclusive: true,
-        file_id: id,
-    }
+/// Reads the snapshot of a fixture's state.
+pub(super) fn read(mut bytes: &[u8]) -> Result<MetaState, SnapshotError> {
+    MetaState::read_snapshot(&mut bytes).map(with_test_limits)
 }
 
 pub(super) fn mkdir(parent: InodeId, name: &str) -> FsOp {
@@ -144,33 +108,99 @@ pub(super) fn rename_with(
     }
 }
 
-/// Full slots.
-pub(super) fn commit(id: FileId, chunks: &[CommittedChunk], done: bool) -> FsOp {
-    let size = chunks.len() as u64 * u64::from(SLOT);
-    FsOp::CommitFile {
-        file_id: id,
-        size,
-        chunks: chunks.to_vec(),
-        attrs: SetAttr::default(),
-        release_lease: done,
+pub(super) fn commit(file: FileCommit) -> FsOp {
+    FsOp::Commit { files: vec![file] }
+}
+
+/// The first commit of an empty file.
+pub(super) fn creating(ino: InodeId, parent: InodeId, name: &str) -> FileCommit {
+    let create = Some(NewInode {
+        link: NewLink::Shared,
+        parent,
+        name: name.as_bytes().to_vec(),
+        mode: 0o644,
+        uid: 1,
+        gid: 2,
+        btime: BTIME,
+        xattrs: Vec::new(),
+    });
+    FileCommit {
+        create,
+        ..FileCommit::new(ino)
     }
 }
 
-/// Full slots, of which these were changed.
-pub(super) fn commit_changes(
-    id: FileId,
-    base: FileId,
-    slots: usize,
-    changed: &[(u32, CommittedChunk)],
-) -> FsOp {
-    let size = slots as u64 * u64::from(SLOT);
-    FsOp::CommitChanges {
-        file_id: id,
-        base,
-        size,
-        chunks: changed.to_vec(),
-        attrs: SetAttr::default(),
-        release_lease: false,
+/// Adds whole chunks to the end of a commit.
+pub(super) fn appending(mut file: FileCommit, chunks: &[ChunkRef]) -> FileCommit {
+    for chunk in chunks {
+        let index = file.chunks.len() as u32;
+        file.edits.push(Edit::Append(slice(index, 0, chunk.length)));
+        file.chunks.push(chunk.clone());
+    }
+    file
+}
+
+/// A commit that replaces the content of a file by whole chunks.
+pub(super) fn replacing(ino: InodeId, chunks: &[ChunkRef]) -> FileCommit {
+    appending(
+        FileCommit {
+            replace: true,
+            ..FileCommit::new(ino)
+        },
+        chunks,
+    )
+}
+
+pub(super) fn editing(ino: InodeId, chunks: &[ChunkRef], edits: &[Edit]) -> FileCommit {
+    FileCommit {
+        chunks: chunks.to_vec(),
+        edits: edits.to_vec(),
+        ..FileCommit::new(ino)
+    }
+}
+
+pub(super) fn slice(chunk: u32, offset: u32, length: u32) -> ChunkSlice {
+    ChunkSlice {
+        chunk,
+        offset,
+        length,
+    }
+}
+
+/// `chunk` is an index into the chunks of the commit.
+pub(super) fn write(offset: u64, chunk: u32, chunk_offset: u32, length: u32) -> Edit {
+    Edit::Write(Extent {
+        offset,
+        data: slice(chunk, chunk_offset, length),
+    })
+}
+
+pub(super) fn copy(source: InodeId, source_offset: u64, offset: u64, length: u64) -> Edit {
+    Edit::Copy {
+        source,
+        source_offset,
+        offset,
+        length,
+    }
+}
+
+pub(super) fn extent(offset: u64, chunk: u8, chunk_offset: u32, length: u32) -> FileExtent {
+    FileExtent {
+        offset,
+        length,
+        chunk: chunk_id(chunk),
+        chunk_offset,
+    }
+}
+
+/// Presents the result of committing one file like that of any other mutation.
+pub(super) fn flatten(result: ApplyResult) -> ApplyResult {
+    match result? {
+        CommandReply::Committed { mut files } if files.len() == 1 => Ok(CommandReply::Mutated {
+            attr: files.remove(0)?,
+            replaced: None,
+        }),
+        reply => Ok(reply),
     }
 }
 
@@ -179,22 +209,23 @@ pub(super) struct Fixture {
     pub(super) now_ns: i64,
     /// Everything that was applied, in order.
     pub(super) batches: Vec<CommandBatch>,
+    /// The invalidations of the last command.
+    pub(super) changes: Vec<Invalidation>,
     seqs: std::collections::BTreeMap<SessionId, u64>,
-    files: u64,
 }
 
 impl Fixture {
-    /// Four live nodes, three wanted replicas, a write quorum of two, and no session.
+    /// Four live nodes, a replication factor of three, a write quorum of two, and no session.
     pub(super) fn new() -> Self {
         let mut fixture = Self {
-            state: MetaState::default(),
+            state: with_test_limits(MetaState::default()),
             now_ns: 1000,
             batches: Vec::new(),
             seqs: Default::default(),
-            files: 0,
+            changes: Vec::new(),
         };
         let settings = ClusterSettings {
-            chunk_size: SLOT,
+            chunk_size: CHUNK_SIZE,
             replication: 3,
             write_quorum: 2,
         };
@@ -221,19 +252,26 @@ impl Fixture {
         self.now_ns += 10;
         let batch = CommandBatch {
             now_ns: self.now_ns,
-            entropy: 0,
             commands: vec![command],
         };
-        let outcome = self.state.apply(&batch).remove(0);
+        self.changes.clear();
+        let outcome = self
+            .state
+            .apply_with_changes(&batch, |_, change| self.changes.push(change))
+            .remove(0);
         assert_eq!(check(&self.state), Ok(()), "after {batch:?}");
         self.batches.push(batch);
         outcome
     }
 
     pub(super) fn must(&mut self, command: Command) -> CommandReply {
-        let text = format!("{command:?}");
         self.apply(command)
-            .unwrap_or_else(|error| panic!("{text}: {error}"))
+            .unwrap_or_else(|error| panic!("{:?}: {error}", self.batches.last()))
+    }
+
+    /// The time of the last command.
+    pub(super) fn now(&self) -> Timestamp {
+        Timestamp::from_ns(self.now_ns)
     }
 
     pub(super) fn session(&mut self, n: u8) -> SessionId {
@@ -251,64 +289,59 @@ impl Fixture {
         let seq = self.seqs.entry(session).or_default();
         *seq += 1;
         let seq = *seq;
-        self.apply(Command::Mutate {
+        flatten(self.apply(Command::Mutate {
             session,
             seq,
             acked: seq - 1,
             op,
-        })
+        }))
     }
 
     pub(super) fn code(&mut self, session: SessionId, op: FsOp) -> ErrorCode {
-        let text = format!("{op:?}");
         match self.run(session, op) {
             Err(error) => error.code(),
-            Ok(reply) => panic!("{text}: {reply:?}"),
+            Ok(reply) => panic!("{:?}: {reply:?}", self.batches.last()),
         }
     }
 
     pub(super) fn ok(&mut self, session: SessionId, op: FsOp) -> CommandReply {
-        let text = format!("{op:?}");
         self.run(session, op)
-            .unwrap_or_else(|error| panic!("{text}: {error}"))
+            .unwrap_or_else(|error| panic!("{:?}: {error}", self.batches.last()))
     }
 
     pub(super) fn attr(&mut self, session: SessionId, op: FsOp) -> Attr {
         match self.ok(session, op) {
-            CommandReply::Mutated {
-                attr: Some(attr), ..
-            } => attr,
+            CommandReply::Mutated { attr, .. } => attr,
             other => panic!("{other:?}"),
         }
     }
 
-    pub(super) fn new_file_id(&mut self) -> FileId {
-        self.files += 1;
-        file_id(self.files)
+    pub(super) fn lease(&mut self, session: SessionId, count: u32) -> InodeId {
+        match self.ok(session, FsOp::LeaseInodes { count }) {
+            CommandReply::InodesLeased { first } => first,
+            other => panic!("{other:?}"),
+        }
     }
 
-    /// Creates a file and returns its write lease.
-    pub(super) fn create(
+    /// Leases an inode number, and returns the commit that would create the file.
+    pub(super) fn new_file(
         &mut self,
         session: SessionId,
         parent: InodeId,
         name: &str,
-    ) -> (Attr, FileId) {
-        let id = self.new_file_id();
-        match self.ok(session, create(parent, name, id)) {
-            CommandReply::Mutated {
-                attr: Some(attr),
-                file_id: Some(file_id),
-                existed: false,
-            } => (attr, file_id),
-            other => panic!("{other:?}"),
-        }
+    ) -> FileCommit {
+        creating(self.lease(session, 1), parent, name)
     }
 
-    pub(super) fn open_write(&mut self, session: SessionId, ino: InodeId) -> FileId {
-        let file_id = self.new_file_id();
-        self.ok(session, FsOp::OpenWrite { ino, file_id });
-        file_id
+    pub(super) fn publish_chunks(
+        &mut self,
+        session: SessionId,
+        parent: InodeId,
+        name: &str,
+        chunks: &[ChunkRef],
+    ) -> Attr {
+        let file = self.new_file(session, parent, name);
+        self.attr(session, commit(appending(file, chunks)))
     }
 
     /// Commits a file with these chunks, each on nodes 1, 2 and 3.
@@ -319,46 +352,37 @@ impl Fixture {
         name: &str,
         chunks: &[u8],
     ) -> Attr {
-        let (_, file_id) = self.create(session, parent, name);
         let chunks: Vec<_> = chunks.iter().map(|n| stored(*n, &[1, 2, 3])).collect();
-        self.attr(session, commit(file_id, &chunks, true))
+        self.publish_chunks(session, parent, name, &chunks)
     }
 
     pub(super) fn mkdir(&mut self, session: SessionId, parent: InodeId, name: &str) -> InodeId {
         self.attr(session, mkdir(parent, name)).ino
     }
 
-    pub(super) fn look(
-        &self,
-        session: SessionId,
-        parent: InodeId,
-        name: &str,
-    ) -> Result<Attr, ErrorCode> {
-        self.state.lookup(Some(session), parent, name.as_bytes())
+    pub(super) fn look(&self, parent: InodeId, name: &str) -> Result<Attr, ErrorCode> {
+        self.state.lookup(parent, name.as_bytes())
     }
 
-    /// Names in a directory as a session sees them.
-    pub(super) fn names(&self, session: SessionId, ino: InodeId) -> Vec<String> {
-        let page = self
-            .state
-            .readdir(Some(session), ino, b"", 4096)
-            .expect("a directory");
+    /// Names in a directory.
+    pub(super) fn names(&self, ino: InodeId) -> Vec<String> {
+        let page = self.state.readdir(ino, b"", 4096).expect("a directory");
         page.entries
             .into_iter()
             .map(|entry| String::from_utf8(entry.name).expect("text"))
             .collect()
     }
 
-    /// Chunk numbers of the current content of a file.
-    pub(super) fn content(&self, ino: InodeId) -> Vec<u8> {
-        self.content_of(self.state.current_version(ino).expect("a file"))
+    pub(super) fn extents(&self, ino: InodeId) -> Vec<FileExtent> {
+        self.state.extents(ino, 0).collect()
     }
 
-    /// Chunk numbers of a version.
-    pub(super) fn content_of(&self, version: FileId) -> Vec<u8> {
-        let dfs_common::Layout::Replicated { chunks, .. } =
-            self.state.layout_of(version).expect("a version").layout;
-        chunks.iter().map(|chunk| chunk.id.0[0]).collect()
+    /// The chunk number of each extent of a file.
+    pub(super) fn content(&self, ino: InodeId) -> Vec<u8> {
+        self.state
+            .extents(ino, 0)
+            .map(|extent| extent.chunk.0[0])
+            .collect()
     }
 
     pub(super) fn set_health(&mut self, node: u32, health: NodeLiveness) {
@@ -383,8 +407,8 @@ impl Fixture {
 
     /// Releases all garbage.
     pub(super) fn release(&mut self) {
-        let file_ids = self.state.garbage().map(|(_, id)| id).collect();
-        self.must(Command::ReleaseVersions { file_ids });
+        let inodes = self.state.garbage().map(|(_, id)| id).collect();
+        self.must(Command::ReleaseInodes { inodes });
     }
 
     pub(super) fn to_delete(&self, node: u32) -> Vec<u8> {

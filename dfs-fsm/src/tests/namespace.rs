@@ -1,14 +1,15 @@
 //! Names, directories, links, renames, attributes.
 
-use dfs_common::{ErrorCode, FileKind, InodeId, SetAttr, SetTime};
+use dfs_common::{ErrorCode, FileKind, InodeId, SetAttr, SetTime, Timestamp};
 
 use super::fixture::*;
-use crate::FsOp;
+use crate::{CommandReply, FsOp};
 
 #[test]
 fn names_are_checked() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
+    let ino = fixture.lease(s, 1);
     let long = "x".repeat(256);
     for (name, code) in [
         ("", ErrorCode::InvalidArgument),
@@ -20,7 +21,7 @@ fn names_are_checked() {
     ] {
         assert_eq!(fixture.code(s, mkdir(ROOT, name)), code, "{name:?}");
         assert_eq!(
-            fixture.code(s, create(ROOT, name, file_id(1))),
+            fixture.code(s, commit(creating(ino, ROOT, name))),
             code,
             "{name:?}"
         );
@@ -40,25 +41,19 @@ fn directories_count_their_subdirectories() {
     let a = fixture.mkdir(s, ROOT, "a");
     let b = fixture.mkdir(s, a, "b");
     fixture.publish(s, a, "f", &[1]);
-    assert_eq!(fixture.look(s, ROOT, "a").map(|attr| attr.nlink), Ok(3));
+    assert_eq!(fixture.look(ROOT, "a").map(|attr| attr.nlink), Ok(3));
     fixture.ok(s, rename((a, "b"), (ROOT, "b")));
-    assert_eq!(fixture.state.getattr(None, a).map(|attr| attr.nlink), Ok(2));
+    assert_eq!(fixture.state.getattr(a).map(|attr| attr.nlink), Ok(2));
+    assert_eq!(fixture.state.getattr(ROOT).map(|attr| attr.nlink), Ok(4));
     assert_eq!(
-        fixture.state.getattr(None, ROOT).map(|attr| attr.nlink),
-        Ok(4)
-    );
-    assert_eq!(
-        fixture.state.lookup(None, b, b"..").map(|attr| attr.ino),
+        fixture.state.lookup(b, b"..").map(|attr| attr.ino),
         Ok(ROOT)
     );
     assert_eq!(
-        fixture.state.lookup(None, ROOT, b"..").map(|attr| attr.ino),
+        fixture.state.lookup(ROOT, b"..").map(|attr| attr.ino),
         Ok(ROOT)
     );
-    assert_eq!(
-        fixture.state.lookup(None, b, b".").map(|attr| attr.ino),
-        Ok(b)
-    );
+    assert_eq!(fixture.state.lookup(b, b".").map(|attr| attr.ino), Ok(b));
 }
 
 #[test]
@@ -72,27 +67,13 @@ fn rmdir_requires_empty_directory() {
     assert_eq!(fixture.code(s, unlink(ROOT, "a")), ErrorCode::IsDirectory);
     assert_eq!(fixture.code(s, rmdir(ROOT, "none")), ErrorCode::NotFound);
     fixture.ok(s, unlink(a, "f"));
-    fixture.ok(s, rmdir(ROOT, "a"));
-    assert_eq!(fixture.look(s, ROOT, "a"), Err(ErrorCode::NotFound));
-    assert_eq!(fixture.code(s, mkdir(a, "x")), ErrorCode::NotFound);
-}
-
-#[test]
-fn reserved_name_makes_directory_non_empty() {
-    let mut fixture = Fixture::new();
-    let a = fixture.session(1);
-    let b = fixture.session(2);
-    let dir = fixture.mkdir(a, ROOT, "dir");
-    fixture.mkdir(b, ROOT, "other");
-    let (_, id) = fixture.create(a, dir, "new");
-    assert_eq!(fixture.code(a, rmdir(ROOT, "dir")), ErrorCode::NotEmpty);
-    assert_eq!(fixture.code(b, rmdir(ROOT, "dir")), ErrorCode::NotEmpty);
+    let removed = fixture.attr(s, rmdir(ROOT, "a"));
     assert_eq!(
-        fixture.code(b, rename((ROOT, "other"), (ROOT, "dir"))),
-        ErrorCode::NotEmpty
+        (removed.ino, removed.nlink, removed.ctime),
+        (a, 0, fixture.now())
     );
-    fixture.ok(a, FsOp::AbortFile { file_id: id });
-    fixture.ok(b, rmdir(ROOT, "dir"));
+    assert_eq!(fixture.look(ROOT, "a"), Err(ErrorCode::NotFound));
+    assert_eq!(fixture.code(s, mkdir(a, "x")), ErrorCode::NotFound);
 }
 
 #[test]
@@ -101,7 +82,7 @@ fn non_directory_has_no_entries() {
     let s = fixture.session(1);
     let file = fixture.publish(s, ROOT, "f", &[1]).ino;
     assert_eq!(fixture.code(s, mkdir(file, "x")), ErrorCode::NotDirectory);
-    assert_eq!(fixture.look(s, file, "x"), Err(ErrorCode::NotDirectory));
+    assert_eq!(fixture.look(file, "x"), Err(ErrorCode::NotDirectory));
     assert_eq!(
         fixture.code(s, mkdir(InodeId(99), "x")),
         ErrorCode::NotFound
@@ -115,14 +96,11 @@ fn entries_are_listed_in_byte_order_and_pages() {
     for name in ["b", "a", "ab", "c", "aa"] {
         fixture.mkdir(s, ROOT, name);
     }
-    fixture.create(s, ROOT, "ac");
+    fixture.publish(s, ROOT, "ac", &[]);
     let mut after = Vec::new();
     let mut seen = Vec::new();
     loop {
-        let page = fixture
-            .state
-            .readdir(Some(s), ROOT, &after, 2)
-            .expect("a directory");
+        let page = fixture.state.readdir(ROOT, &after, 2).expect("a directory");
         seen.extend(
             page.entries
                 .iter()
@@ -139,8 +117,6 @@ fn entries_are_listed_in_byte_order_and_pages() {
             .clone();
     }
     assert_eq!(seen, ["a", "aa", "ab", "ac", "b", "c"]);
-    let other = fixture.session(2);
-    assert_eq!(fixture.names(other, ROOT), ["a", "aa", "ab", "b", "c"]);
 }
 
 #[test]
@@ -149,19 +125,25 @@ fn a_rename_replaces_a_file_and_its_content_becomes_garbage() {
     let s = fixture.session(1);
     let new = fixture.publish(s, ROOT, "new", &[1]);
     let old = fixture.publish(s, ROOT, "old", &[2]);
-    fixture.ok(s, rename((ROOT, "new"), (ROOT, "old")));
-    assert_eq!(fixture.names(s, ROOT), ["old"]);
+    let CommandReply::Mutated { attr, replaced } =
+        fixture.ok(s, rename((ROOT, "new"), (ROOT, "old")))
+    else {
+        panic!("wrong reply");
+    };
+    assert_eq!((attr.ino, attr.ctime), (new.ino, fixture.now()));
     assert_eq!(
-        fixture.look(s, ROOT, "old").map(|attr| attr.ino),
-        Ok(new.ino)
+        replaced.map(|attr| (attr.ino, attr.nlink)),
+        Some((old.ino, 0))
     );
+    assert_eq!(fixture.names(ROOT), ["old"]);
+    assert_eq!(fixture.look(ROOT, "old").map(|attr| attr.ino), Ok(new.ino));
     assert_eq!(
         fixture
             .state
             .garbage()
-            .map(|(_, id)| Some(id))
+            .map(|(_, id)| id)
             .collect::<Vec<_>>(),
-        [old.file_id]
+        [old.ino]
     );
 }
 
@@ -186,12 +168,9 @@ fn rename_checks_kinds_and_emptiness() {
         ErrorCode::NotEmpty
     );
     fixture.ok(s, rename((ROOT, "b"), (ROOT, "a")));
-    assert_eq!(fixture.look(s, ROOT, "a").map(|attr| attr.ino), Ok(b));
-    assert_eq!(fixture.state.getattr(None, a), Err(ErrorCode::NotFound));
-    assert_eq!(
-        fixture.state.getattr(None, ROOT).map(|attr| attr.nlink),
-        Ok(3)
-    );
+    assert_eq!(fixture.look(ROOT, "a").map(|attr| attr.ino), Ok(b));
+    assert_eq!(fixture.state.getattr(a), Err(ErrorCode::NotFound));
+    assert_eq!(fixture.state.getattr(ROOT).map(|attr| attr.nlink), Ok(3));
 }
 
 #[test]
@@ -234,7 +213,7 @@ fn a_rename_onto_itself_or_its_other_name_changes_nothing() {
     fixture.ok(s, link(file, ROOT, "b"));
     fixture.ok(s, rename((ROOT, "a"), (ROOT, "a")));
     fixture.ok(s, rename((ROOT, "a"), (ROOT, "b")));
-    assert_eq!(fixture.names(s, ROOT), ["a", "b"]);
+    assert_eq!(fixture.names(ROOT), ["a", "b"]);
     assert_eq!(
         fixture.code(s, rename_with((ROOT, "a"), (ROOT, "a"), true, false)),
         ErrorCode::AlreadyExists
@@ -257,13 +236,10 @@ fn rename_honors_flags() {
     );
     let e = fixture.mkdir(s, ROOT, "e");
     fixture.ok(s, rename_with((d, "f"), (ROOT, "e"), false, true));
-    assert_eq!(fixture.look(s, d, "f").map(|attr| attr.ino), Ok(e));
-    assert_eq!(fixture.look(s, ROOT, "e").map(|attr| attr.ino), Ok(f));
-    assert_eq!(
-        fixture.state.getattr(None, ROOT).map(|attr| attr.nlink),
-        Ok(3)
-    );
-    assert_eq!(fixture.state.getattr(None, d).map(|attr| attr.nlink), Ok(3));
+    assert_eq!(fixture.look(d, "f").map(|attr| attr.ino), Ok(e));
+    assert_eq!(fixture.look(ROOT, "e").map(|attr| attr.ino), Ok(f));
+    assert_eq!(fixture.state.getattr(ROOT).map(|attr| attr.nlink), Ok(3));
+    assert_eq!(fixture.state.getattr(d).map(|attr| attr.nlink), Ok(3));
 }
 
 #[test]
@@ -281,7 +257,8 @@ fn hard_links_share_inode_until_last_unlink() {
     assert_eq!(fixture.attr(s, unlink(ROOT, "a")).nlink, 1);
     assert_eq!(fixture.content(file), [1]);
     assert_eq!(fixture.attr(s, unlink(d, "b")).nlink, 0);
-    assert_eq!(fixture.state.getattr(None, file), Err(ErrorCode::NotFound));
+    fixture.release();
+    assert_eq!(fixture.state.getattr(file), Err(ErrorCode::NotFound));
 }
 
 #[test]
@@ -297,7 +274,18 @@ fn the_setgid_bit_of_a_directory_is_inherited() {
     fixture.ok(s, FsOp::SetAttr { ino: d, attrs: set });
     let sub = fixture.attr(s, mkdir(d, "sub"));
     assert_eq!((sub.mode, sub.gid), (0o2755, 77));
-    let (file, _) = fixture.create(s, d, "f");
+    let file = fixture.attr(
+        s,
+        FsOp::Mknod {
+            parent: d,
+            name: b"f".to_vec(),
+            kind: FileKind::File,
+            mode: 0o644,
+            uid: 1,
+            gid: 2,
+            rdev: 0,
+        },
+    );
     assert_eq!((file.mode, file.gid), (0o644, 77));
 }
 
@@ -306,26 +294,28 @@ fn mutations_update_timestamps() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
     let d = fixture.mkdir(s, ROOT, "d");
-    let made = fixture.state.getattr(None, d).expect("made");
+    let made = fixture.state.getattr(d).expect("made");
     assert_eq!(
-        (made.atime_ns, made.mtime_ns, made.ctime_ns),
-        (fixture.now_ns, fixture.now_ns, fixture.now_ns)
+        (made.atime, made.mtime, made.ctime),
+        (fixture.now(), fixture.now(), fixture.now())
     );
     fixture.mkdir(s, d, "x");
     assert_eq!(
-        fixture.state.getattr(None, d).map(|attr| attr.mtime_ns),
-        Ok(fixture.now_ns)
+        fixture.state.getattr(d).map(|attr| attr.mtime),
+        Ok(fixture.now())
     );
+    let distant = Timestamp::new(i64::MIN, 999_999_999).expect("valid");
     let set = SetAttr {
-        atime: Some(SetTime::At(-5)),
+        atime: Some(SetTime::At(distant)),
         mtime: Some(SetTime::Now),
         ..SetAttr::default()
     };
     let attr = fixture.attr(s, FsOp::SetAttr { ino: d, attrs: set });
     assert_eq!(
-        (attr.atime_ns, attr.mtime_ns, attr.ctime_ns),
-        (-5, fixture.now_ns, fixture.now_ns)
+        (attr.atime, attr.mtime, attr.ctime),
+        (distant, fixture.now(), fixture.now())
     );
+    assert_eq!(attr.btime, made.ctime);
     assert!(attr.generation > made.generation);
 }
 
@@ -333,7 +323,7 @@ fn mutations_update_timestamps() {
 fn special_files_and_symlinks() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    let mknod = |name: &str, kind, id| FsOp::Mknod {
+    let mknod = |name: &str, kind| FsOp::Mknod {
         parent: ROOT,
         name: name.as_bytes().to_vec(),
         kind,
@@ -341,24 +331,18 @@ fn special_files_and_symlinks() {
         uid: 0,
         gid: 0,
         rdev: 7,
-        file_id: id,
     };
-    let device = fixture.attr(s, mknod("dev", FileKind::CharDevice, file_id(0)));
+    let device = fixture.attr(s, mknod("dev", FileKind::CharDevice));
     assert_eq!((device.kind, device.rdev), (FileKind::CharDevice, 7));
+    assert_eq!(fixture.attr(s, mknod("fifo", FileKind::Fifo)).rdev, 0);
+    let file = fixture.attr(s, mknod("file", FileKind::File));
+    assert_eq!((file.size, file.data_version), (0, 1));
     assert_eq!(
-        fixture
-            .attr(s, mknod("fifo", FileKind::Fifo, file_id(0)))
-            .rdev,
-        0
-    );
-    let file = fixture.attr(s, mknod("file", FileKind::File, file_id(50)));
-    assert_eq!((file.size, file.file_id), (0, Some(file_id(50))));
-    assert_eq!(
-        fixture.code(s, mknod("d", FileKind::Directory, file_id(51))),
+        fixture.code(s, mknod("d", FileKind::Directory)),
         ErrorCode::InvalidArgument
     );
     assert_eq!(
-        fixture.code(s, mknod("dev", FileKind::Fifo, file_id(51))),
+        fixture.code(s, mknod("dev", FileKind::Fifo)),
         ErrorCode::AlreadyExists
     );
     let symlink = |target: &[u8]| FsOp::Symlink {
@@ -387,10 +371,7 @@ fn special_files_and_symlinks() {
         Err(ErrorCode::InvalidArgument)
     );
     fixture.ok(s, unlink(ROOT, "dev"));
-    assert_eq!(
-        fixture.state.getattr(None, device.ino),
-        Err(ErrorCode::NotFound)
-    );
+    assert_eq!(fixture.state.getattr(device.ino), Err(ErrorCode::NotFound));
 }
 
 #[test]

@@ -99,7 +99,7 @@ fn a_node_needs_a_uuid_a_name_and_an_address() {
         register(9, &"x".repeat(300), "a:1"),
     ] {
         assert_eq!(
-            fixture.apply(command).expect_err("refused").code(),
+            fixture.apply(command).expect_err("rejected").code(),
             ErrorCode::InvalidArgument
         );
     }

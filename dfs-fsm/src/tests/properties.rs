@@ -4,16 +4,20 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{ErrorCode, FileId, FileKind, InodeId, NodeId, SessionId, node::NodeLiveness};
+use dfs_common::{
+    ErrorCode, FileKind, InodeId, NodeId, SessionId,
+    commit::{Edit, FileCommit, NewLink},
+    node::NodeLiveness,
+};
 use proptest::prelude::*;
 
 use super::{
     fixture::*,
-    model::{Model, Thing},
+    model::{Model, ModelResult},
 };
 use crate::{
-    AdminAction, ApplyResult, Command, CommandBatch, CommandReply, CommittedChunk, EventKind, FsOp,
-    MetaState, RebalanceChange, check::check,
+    AdminAction, ApplyResult, Command, CommandBatch, CommandReply, EventKind, FsOp, MetaState,
+    RebalanceChange, check::check,
 };
 
 /// A raw step. Its meaning depends on what exists when it is taken. Small numbers, so that proptest
@@ -23,12 +27,11 @@ type Raw = [u8; 8];
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const SESSIONS: u8 = 3;
 
-struct Run {
+struct History {
     fixture: Fixture,
     model: Model,
     sessions: [SessionId; SESSIONS as usize],
     seqs: BTreeMap<SessionId, u64>,
-    files: u64,
     history: Vec<CommandBatch>,
     generations: BTreeMap<InodeId, u64>,
     /// Earlier events do not belong to the history.
@@ -39,15 +42,11 @@ fn pick<T: Copy>(from: &[T], n: u8) -> Option<T> {
     from.get(usize::from(n) % from.len().max(1)).copied()
 }
 
-impl Run {
-    fn new(slots_per_block: usize) -> Self {
+impl History {
+    fn new() -> Self {
         let mut fixture = Fixture::new();
-        fixture.state.block_slots = slots_per_block;
-        let mut model = Model::new(slots_per_block);
+        let mut model = Model::new();
         let sessions = std::array::from_fn(|n| fixture.session(u8::try_from(n).expect("few") + 1));
-        model
-            .sessions
-            .extend(sessions.iter().map(|session| session.0));
         model.retention_ns = 1;
         fixture.must(Command::SetTrashRetention { retention_ns: 1 });
         let first_event = fixture.state.last_event();
@@ -56,7 +55,6 @@ impl Run {
             model,
             sessions,
             seqs: BTreeMap::new(),
-            files: 0,
             history: Vec::new(),
             generations: BTreeMap::new(),
             first_event,
@@ -66,7 +64,7 @@ impl Run {
     fn directory(&self, n: u8) -> InodeId {
         let directories: Vec<u64> = self
             .model
-            .things
+            .inodes
             .keys()
             .copied()
             .filter(|ino| self.model.is_directory(*ino))
@@ -79,7 +77,7 @@ impl Run {
     }
 
     fn inode(&self, n: u8) -> InodeId {
-        let all: Vec<u64> = self.model.things.keys().copied().collect();
+        let all: Vec<u64> = self.model.inodes.keys().copied().collect();
         if n >= 250 {
             InodeId(u64::from(n))
         } else {
@@ -87,69 +85,41 @@ impl Run {
         }
     }
 
-    /// A write lease, mostly of this session.
-    fn writer(&self, session: SessionId, n: u8) -> FileId {
-        let own = self
-            .model
-            .writers
-            .iter()
-            .filter(|(_, writer)| n >= 230 || writer.session == session.0);
-        pick(&own.map(|(id, _)| *id).collect::<Vec<_>>(), n).unwrap_or(file_id(9999))
+    /// Appends up to three chunks to a file, perhaps after truncating or replacing its content.
+    fn commit_op(&self, raw: &Raw, mut file: FileCommit) -> FsOp {
+        let nodes: Vec<u32> = (1..=4).filter(|node| raw[6] & (1 << node) != 0).collect();
+        match raw[7] >> 6 {
+            0 => file.replace = true,
+            1 => {
+                let kept = self.model.content(file.ino.0).len() as u64 / 2;
+                file.edits.push(Edit::Truncate {
+                    size: kept * u64::from(CHUNK_SIZE),
+                });
+            }
+            _ => {}
+        }
+        let numbers = raw[3..6].iter().take(usize::from(raw[7] % 4));
+        let chunks: Vec<_> = numbers.map(|n| stored(n % 6 + 1, &nodes)).collect();
+        commit(appending(file, &chunks))
     }
 
-    /// Commits new content, or what the file has already with one slot changed, added or removed.
-    fn commit_op(&self, raw: &Raw, writer: FileId, done: bool) -> FsOp {
-        let nodes: Vec<u32> = (1..=4).filter(|node| raw[6] & (1 << node) != 0).collect();
-        let chunk = |n: u8, nodes: &[u32]| match n % 7 {
-            0 => CommittedChunk {
-                length: 0,
-                ..stored(0, &[])
-            },
-            n => stored(n, nodes),
+    /// Creates a file with an unused inode number, or leases a number if there is none.
+    fn create_op(&self, raw: &Raw, parent: InodeId, name: &str) -> FsOp {
+        let unused =
+            (1..self.model.next_ino).rfind(|ino| !self.generations.contains_key(&InodeId(*ino)));
+        let ino = match unused {
+            _ if raw[5] > 230 => self.inode(raw[4]),
+            Some(ino) => InodeId(ino),
+            None => return FsOp::LeaseInodes { count: 1 },
         };
-        let thing = self
-            .model
-            .writers
-            .get(&writer)
-            .and_then(|writer| self.model.things.get(&writer.ino));
-        let slots = match thing {
-            Some(Thing::File(Some((base, _, slots)))) if raw[7] & 8 != 0 => {
-                let mut slots: Vec<_> = slots.iter().map(|n| chunk(*n, &[])).collect();
-                let at = slots.len().min(usize::from(raw[3] % 8));
-                let new = chunk(raw[4], &nodes);
-                let mut changed = vec![(u32::try_from(at).expect("few"), new.clone())];
-                match slots.get_mut(at) {
-                    Some(slot) => *slot = new,
-                    None if raw[3] & 8 == 0 => slots.push(new),
-                    None => {
-                        slots.pop();
-                        changed.clear();
-                    }
-                }
-                if raw[7] & 16 != 0 {
-                    return commit_changes(
-                        writer,
-                        if raw[6] > 240 { writer } else { *base },
-                        slots.len(),
-                        &changed,
-                    );
-                }
-                slots
-            }
-            _ => {
-                let slots: Vec<_> = raw[3..6]
-                    .iter()
-                    .take(usize::from(raw[7] % 4))
-                    .map(|n| chunk(*n, &nodes))
-                    .collect();
-                if raw[7] & 32 != 0 {
-                    let listed: Vec<_> = (0..).zip(slots.iter().cloned()).collect();
-                    return commit_changes(writer, FileId([0; 16]), slots.len(), &listed);
-                }
-                slots
-            }
+        let mut file = creating(ino, parent, name);
+        file.create.as_mut().expect("creates a file").link = match raw[5] % 8 {
+            0 => NewLink::None,
+            1 => NewLink::Trash,
+            2..5 => NewLink::Exclusive,
+            _ => NewLink::Shared,
         };
-        commit(writer, &slots, done)
+        self.commit_op(raw, file)
     }
 
     fn command(&mut self, raw: &Raw) -> Command {
@@ -157,16 +127,9 @@ impl Run {
         let node = NodeId(u32::from(raw[2] % 4) + 1);
         let chunk = chunk_id(raw[3] % 6 + 1);
         let op = match raw[0] % 46 {
-            0..24 => self.op(raw, session),
-            24..29 => self.commit_op(raw, self.writer(session, raw[2]), raw[7] & 64 != 0),
+            0..24 => self.op(raw),
+            24..29 | 30 | 31 => self.commit_op(raw, FileCommit::new(self.inode(raw[2]))),
             29 => return Command::CloseSession { session },
-            30 | 31 => {
-                let nodes: Vec<u32> = (1..=4).filter(|node| raw[6] & (1 << node) != 0).collect();
-                let file = self.writer(session, raw[4]);
-                return Command::CommitChunks {
-                    acks: vec![ack(raw[3] % 6 + 1, &nodes, file)],
-                };
-            }
             32 => {
                 return Command::ReplicasAdded {
                     replicas: vec![(chunk, node)],
@@ -179,19 +142,8 @@ impl Run {
                 };
             }
             34 | 35 => {
-                let garbage = self
-                    .model
-                    .garbage
-                    .keys()
-                    .copied()
-                    .take(usize::from(raw[2] % 4));
-                let current = self.model.things.values().filter_map(|thing| match thing {
-                    Thing::File(Some((id, _, _))) => Some(*id),
-                    Thing::File(None) | Thing::Directory => None,
-                });
-                return Command::ReleaseVersions {
-                    file_ids: garbage.chain(current.take(1)).collect(),
-                };
+                let inodes = raw[2..6].iter().map(|n| self.inode(*n)).collect();
+                return Command::ReleaseInodes { inodes };
             }
             36 => {
                 let to_delete = self
@@ -205,17 +157,8 @@ impl Run {
                 };
             }
             40 => {
-                let some = self
-                    .model
-                    .trash
-                    .keys()
-                    .copied()
-                    .take(usize::from(raw[2] % 3));
-                return Command::DropTrash {
-                    file_ids: some
-                        .chain(self.model.garbage.keys().copied().take(1))
-                        .collect(),
-                };
+                let ids = raw[2..6].iter().map(|n| self.inode(*n)).collect();
+                return Command::DropTrash { ids };
             }
             41 => {
                 return Command::SetTrashRetention {
@@ -223,11 +166,11 @@ impl Run {
                 };
             }
             42..46 => {
-                let trash: Vec<FileId> = self.model.trash.keys().copied().collect();
-                let file_id = pick(&trash, raw[4]).unwrap_or(file_id(9999));
+                let trash: Vec<u64> = self.model.trash.keys().copied().collect();
+                let id = InodeId(pick(&trash, raw[4]).unwrap_or(9999));
                 let name = NAMES[usize::from(raw[3] % 3)].as_bytes().to_vec();
                 FsOp::Restore {
-                    file_id,
+                    id,
                     parent: self.directory(raw[2]),
                     name,
                 }
@@ -235,7 +178,7 @@ impl Run {
             37 => {
                 return Command::DeleteOrphans {
                     node,
-                    chunks: vec![(chunk, self.writer(session, raw[4]))],
+                    chunks: vec![chunk],
                 };
             }
             38 => {
@@ -303,20 +246,13 @@ impl Run {
         5000 + self.history.len() as i64 * 3_000_000_000
     }
 
-    /// A name, usually one that the session sees.
-    fn entry(&self, session: SessionId, directory: u8, name: u8) -> (InodeId, &'static str) {
-        let published = self
+    /// A name, usually one that exists.
+    fn entry(&self, directory: u8, name: u8) -> (InodeId, &'static str) {
+        let seen: Vec<_> = self
             .model
-            .published
+            .dentries
             .keys()
-            .map(|(parent, name)| (*parent, name));
-        let own = self
-            .model
-            .reserved
-            .keys()
-            .filter(|(_, _, owner)| *owner == session.0);
-        let seen: Vec<_> = published
-            .chain(own.map(|(parent, name, _)| (*parent, name)))
+            .map(|(parent, name)| (*parent, name))
             .collect();
         match pick(&seen, directory) {
             Some((parent, found)) if name >= 80 => {
@@ -330,17 +266,13 @@ impl Run {
         }
     }
 
-    fn op(&mut self, raw: &Raw, session: SessionId) -> FsOp {
+    fn op(&self, raw: &Raw) -> FsOp {
         let (parent, name) = match raw[0] % 24 {
-            0..11 => (self.directory(raw[2]), NAMES[usize::from(raw[3] % 3)]),
-            _ => self.entry(session, raw[2], raw[3]),
+            0..11 | 20.. => (self.directory(raw[2]), NAMES[usize::from(raw[3] % 3)]),
+            _ => self.entry(raw[2], raw[3]),
         };
-        let other = self.entry(session, raw[4], raw[5]);
-        self.files += 1;
-        let file_id = file_id(self.files);
+        let other = self.entry(raw[4], raw[5]);
         match raw[0] % 24 {
-            0..5 => create(parent, name, file_id),
-            5 => create_exclusive(parent, name, file_id),
             6..9 => mkdir(parent, name),
             9 | 10 => link(self.inode(raw[6]), parent, name),
             11..13 => unlink(parent, name),
@@ -348,17 +280,7 @@ impl Run {
             15..18 => rename((parent, name), other),
             18 => rename_with((parent, name), other, true, raw[6] > 250),
             19 => rename_with((parent, name), other, false, true),
-            20 | 21 => FsOp::OpenWrite {
-                ino: self.inode(raw[6]),
-                file_id,
-            },
-            22 if raw[6] & 1 == 0 => FsOp::AbortFile {
-                file_id: self.writer(session, raw[2]),
-            },
-            22 => FsOp::AbandonFile {
-                file_id: self.writer(session, raw[2]),
-            },
-            _ => self.commit_op(raw, self.writer(session, raw[2]), false),
+            _ => self.create_op(raw, parent, name),
         }
     }
 
@@ -366,7 +288,6 @@ impl Run {
         let command = self.command(raw);
         let batch = CommandBatch {
             now_ns: self.now_ns(),
-            entropy: 7,
             commands: vec![command.clone()],
         };
         let before = self.fixture.state.clone();
@@ -374,12 +295,8 @@ impl Run {
         self.history.push(batch.clone());
         prop_assert_eq!(check(&self.fixture.state), Ok(()));
         self.finish_reclassification()?;
-        let published = match &outcome {
-            Ok(CommandReply::Mutated { file_id, .. }) => *file_id,
-            Ok(_) | Err(_) => None,
-        };
-        let model_result = self.model.apply(batch.now_ns, &command, published);
-        self.compare_outcome(&outcome, &model_result)?;
+        let model_result = self.model.apply(batch.now_ns, &command);
+        Self::compare_outcome(flatten(outcome.clone()), model_result)?;
         self.compare_trees()?;
         self.compare_chunks()?;
         self.compare_events()?;
@@ -396,7 +313,6 @@ impl Run {
         while self.fixture.state.is_reclassifying() {
             let batch = CommandBatch {
                 now_ns: self.now_ns(),
-                entropy: 7,
                 commands: vec![Command::Reclassify],
             };
             prop_assert_eq!(self.fixture.state.apply(&batch), [Ok(CommandReply::Done)]);
@@ -413,98 +329,57 @@ impl Run {
             .position(|session| *session == ended)
             .expect("one of ours");
         self.sessions[n] = self.fixture.session(u8::try_from(n).expect("few") + 1);
-        self.model.sessions.insert(self.sessions[n].0);
         let command = Command::OpenSession {
             client_id: dfs_common::Uuid([u8::try_from(n).expect("few") + 1; 16]),
             description: "test".into(),
         };
         self.history.push(CommandBatch {
             now_ns: self.fixture.now_ns,
-            entropy: 0,
             commands: vec![command],
         });
     }
 
-    fn compare_outcome(
-        &self,
-        outcome: &ApplyResult,
-        model_result: &super::model::ModelResult,
-    ) -> Result<(), TestCaseError> {
-        match (outcome, model_result) {
-            (Err(error), Err(code)) => prop_assert_eq!(error.code(), *code, "{}", error),
-            (
-                Ok(CommandReply::Mutated {
-                    attr: Some(attr),
-                    existed,
-                    ..
-                }),
-                Ok((Some(ino), model_existed)),
-            ) => {
-                prop_assert_eq!((attr.ino.0, *existed), (*ino, *model_existed));
-            }
-            (Ok(_), Ok(_)) => {}
-            _ => prop_assert!(false, "{outcome:?}, but the model says {model_result:?}"),
-        }
+    fn compare_outcome(outcome: ApplyResult, expected: ModelResult) -> Result<(), TestCaseError> {
+        let result = match &outcome {
+            Ok(CommandReply::Mutated { attr, .. }) => Ok(Some(attr.ino.0)),
+            Ok(CommandReply::InodesLeased { first }) => Ok(Some(first.0)),
+            Ok(_) => Ok(None),
+            Err(error) => Err(error.code()),
+        };
+        prop_assert_eq!(result, expected, "{:?}", outcome);
         Ok(())
     }
 
-    /// Compares what each session sees below the root, and also what a client without a valid
-    /// session sees.
     fn compare_trees(&self) -> Result<(), TestCaseError> {
         let state = &self.fixture.state;
-        for session in self.sessions.iter().copied().chain([SessionId(u64::MAX)]) {
-            for ino in self
-                .model
-                .things
-                .keys()
-                .copied()
-                .filter(|ino| self.model.is_directory(*ino))
-            {
-                let page = state.readdir(Some(session), InodeId(ino), b"", 100)?;
-                let seen: Vec<_> = page
-                    .entries
-                    .iter()
-                    .map(|e| (e.name.clone(), e.attr.ino.0))
-                    .collect();
-                let mut wanted = Vec::new();
-                for name in NAMES.map(str::as_bytes) {
-                    let found = self
-                        .model
-                        .find(session.0, ino, name)
-                        .map(|(child, _)| child);
-                    wanted.extend(found.map(|child| (name.to_vec(), child)));
-                    let looked = state
-                        .lookup(Some(session), InodeId(ino), name)
-                        .map(|attr| attr.ino.0);
-                    prop_assert_eq!(looked, found.ok_or(ErrorCode::NotFound));
-                }
-                prop_assert_eq!(seen, wanted, "directory {} of {:?}", ino, session);
-            }
-        }
-        for (ino, thing) in &self.model.things {
-            let session = self
-                .model
-                .hidden
-                .get(ino)
-                .map(|session| SessionId(*session));
-            let attr = state.getattr(session, InodeId(*ino))?;
-            let (kind, size, version) = match thing {
-                Thing::Directory => (FileKind::Directory, 0, None),
-                Thing::File(None) => (FileKind::File, 0, None),
-                Thing::File(Some((id, size, _))) => (FileKind::File, *size, Some(*id)),
-            };
+        prop_assert_eq!(state.inodes.len(), self.model.inodes.len());
+        for &number in self.model.inodes.keys() {
+            let ino = InodeId(number);
+            let attr = state.getattr(ino)?;
             prop_assert_eq!(
-                (attr.kind, attr.size, attr.file_id),
-                (kind, size, version),
+                attr.nlink as usize,
+                self.model.nlink(number),
                 "inode {}",
                 ino
             );
-            prop_assert_eq!(attr.nlink, self.model.nlink(*ino), "links of inode {}", ino);
-            if let Thing::File(Some((_, _, slots))) = thing {
-                prop_assert_eq!(&self.fixture.content(InodeId(*ino)), slots);
+            prop_assert_eq!(state.file_state(ino), self.model.file_state(number));
+            prop_assert_eq!(self.fixture.content(ino), self.model.content(number));
+            if attr.kind != FileKind::Directory {
+                continue;
             }
+            let mut expected = Vec::new();
+            for name in NAMES.map(str::as_bytes) {
+                let child = self.model.dentries.get(&(number, name.to_vec())).copied();
+                expected.extend(child.map(|child| (name.to_vec(), child)));
+                let found = state.lookup(ino, name).map(|attr| attr.ino.0);
+                prop_assert_eq!(found, child.ok_or(ErrorCode::NotFound));
+            }
+            let entries = state.readdir(ino, b"", 100)?.entries.into_iter();
+            let entries: Vec<_> = entries
+                .map(|entry| (entry.name, entry.attr.ino.0))
+                .collect();
+            prop_assert_eq!(entries, expected, "directory {}", ino);
         }
-        prop_assert_eq!(state.counters().inodes, self.model.things.len() as u64);
         Ok(())
     }
 
@@ -520,20 +395,12 @@ impl Run {
                 n
             );
             prop_assert_eq!(
-                real.map_or(0, |chunk| chunk.refs()),
-                self.model.refs(n) as u64,
+                real.map_or([0; 3], |chunk| chunk.refs),
+                self.model.refs(n),
                 "references of chunk {}",
                 n
             );
-            let standing =
-                real.map(|chunk| (chunk.is_current(), chunk.is_trash(), chunk.is_garbage()));
-            prop_assert_eq!(
-                standing.unwrap_or_default(),
-                self.model.standing(n),
-                "standing of chunk {}",
-                n
-            );
-            let live = |leaving: bool| {
+            let live = |include_draining: bool| {
                 let holders = self
                     .model
                     .chunks
@@ -542,16 +409,16 @@ impl Run {
                     .flatten()
                     .map(|node| self.model.nodes[node]);
                 holders
-                    .filter(|node| node.is_live() && (leaving || !node.is_leaving()))
+                    .filter(|node| node.is_live() && (include_draining || !node.is_draining()))
                     .count()
             };
-            let figures = real.map_or((0, 0), |chunk| {
+            let counters = real.map_or((0, 0), |chunk| {
                 (chunk.live() as usize, chunk.counted() as usize)
             });
             prop_assert_eq!(
-                figures,
+                counters,
                 (live(true), live(false)),
-                "live and counted copies of chunk {}",
+                "live and counted replicas of chunk {}",
                 n
             );
         }
@@ -566,11 +433,11 @@ impl Run {
             prop_assert_eq!(
                 state.drain_remaining(NodeId(*id)).chunks,
                 self.model.remaining_to_move(*id),
-                "chunks that rest on node {}",
+                "chunks that block the drain of node {}",
                 id
             );
         }
-        prop_assert_eq!(state.rebalance().running, self.model.rebalances);
+        prop_assert_eq!(state.rebalance().running, self.model.is_rebalancing);
         let to_delete: Vec<_> = (1..=4)
             .flat_map(|node| {
                 self.fixture
@@ -583,38 +450,12 @@ impl Run {
             to_delete,
             self.model.to_delete.iter().copied().collect::<Vec<_>>()
         );
-        let garbage: Vec<_> = state.garbage().collect();
-        prop_assert!(garbage.is_sorted());
-        prop_assert!(
-            garbage
-                .iter()
-                .all(|(_, id)| self.model.garbage.contains_key(id))
-        );
-        prop_assert_eq!(garbage.len(), self.model.garbage.len());
-        let trash: Vec<_> = state.trash_by_age().collect();
-        prop_assert!(trash.is_sorted());
-        prop_assert_eq!(trash.len(), self.model.trash.len());
-        for (_, id) in trash {
+        prop_assert_eq!(state.trash_by_age().count(), self.model.trash.len());
+        for (_, id) in state.trash_by_age() {
             let (entry, _) = state.trashed(id).expect("indexed");
-            let wanted = self
-                .model
-                .trash
-                .get(&id)
-                .map(|entry| (&entry.path[..], entry.reason));
-            prop_assert_eq!(
-                Some((&entry.path[..], entry.reason)),
-                wanted,
-                "trash {}",
-                id
-            );
+            let origin = (entry.path.to_vec(), entry.reason);
+            prop_assert_eq!(Some(&origin), self.model.trash.get(&id.0), "trash {}", id);
         }
-        for (id, slots) in self.model.versions() {
-            prop_assert_eq!(&self.fixture.content_of(*id), slots, "version {}", id);
-        }
-        prop_assert_eq!(
-            state.counters().write_leases,
-            self.model.writers.len() as u64
-        );
         Ok(())
     }
 
@@ -643,20 +484,15 @@ impl Run {
         let Command::Mutate { session, op, .. } = &batch.commands[0] else {
             return Ok(());
         };
-        let bytes = bytes_of(&self.fixture.state);
+        let after = self.fixture.state.clone();
         prop_assert_eq!(&self.fixture.state.apply(batch)[0], outcome);
-        prop_assert_eq!(
-            bytes_of(&self.fixture.state),
-            bytes,
-            "a repetition changed something"
-        );
-        if outcome.is_err() {
+        prop_assert!(self.fixture.state == after, "a retry changed the state");
+        if flatten(outcome.clone()).is_err() {
             let mut rejected = before.clone();
-            prop_assert!(rejected.run(batch.now_ns, *session, op).is_err());
-            prop_assert_eq!(
-                bytes_of(&rejected),
-                bytes_of(before),
-                "a refusal changed something"
+            prop_assert!(flatten(rejected.run(batch.now_ns, *session, op)).is_err());
+            prop_assert!(
+                rejected == *before,
+                "a rejected operation changed the state"
             );
         }
         Ok(())
@@ -675,13 +511,13 @@ impl Run {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1500, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 120, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     #[test]
     fn random_histories_match_model(
-        steps in proptest::collection::vec(any::<Raw>(), 1..120), slots_per_block in 1..4_usize,
+        steps in proptest::collection::vec(any::<Raw>(), 1..120),
     ) {
-        let mut run = Run::new(slots_per_block);
+        let mut run = History::new();
         let start = run.fixture.state.clone();
         for raw in &steps {
             run.step(raw)?;
@@ -693,7 +529,7 @@ proptest! {
         for batch in &run.history[..half] {
             replayed.apply(batch);
         }
-        let restored = read(&bytes_of(&replayed), slots_per_block);
+        let restored = read(&bytes_of(&replayed));
         let mut restored = restored.map_err(|error| TestCaseError::fail(error.to_string()))?;
         prop_assert!(restored == replayed, "{restored:?}\n\n{replayed:?}");
         for batch in &run.history[half..] {

@@ -1,10 +1,10 @@
-//! Storage nodes with more replicas than one command recounts, which is four in tests.
+//! Storage nodes with more replicas than one command reclassifies, which is four in tests.
 
 use dfs_common::{ErrorCode, NodeId, node::NodeLiveness};
 use proptest::prelude::*;
 
 use super::fixture::*;
-use crate::{AdminAction, Command, EventKind, MetaState};
+use crate::{AdminAction, Command, EventKind};
 
 const CHUNKS: [u8; 10] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10];
 
@@ -16,7 +16,7 @@ pub(super) fn filled() -> Fixture {
     fixture
 }
 
-/// Number of commands until everything is recounted.
+/// Number of commands until everything is reclassified.
 pub(super) fn finish(fixture: &mut Fixture) -> usize {
     (0..)
         .find(|_| !fixture.state.is_reclassifying() || fixture.apply(Command::Reclassify).is_err())
@@ -37,7 +37,7 @@ fn reclassification_step_is_bounded() {
     assert_eq!(
         fixture.state.counters().under_replicated,
         10,
-        "nothing is left to recount"
+        "nothing is left to reclassify"
     );
 }
 
@@ -85,7 +85,7 @@ fn death_event_includes_unprocessed_replicas() {
     for (node, wanted) in [(2, (10, 0)), (3, (0, 10))] {
         fixture.set_health(node, NodeLiveness::Dead);
         assert!(fixture.state.is_reclassifying());
-        let observed_time = fixture
+        let last_event = fixture
             .state
             .events_after(0)
             .last()
@@ -94,14 +94,14 @@ fn death_event_includes_unprocessed_replicas() {
             endangered,
             missing,
             ..
-        }) = observed_time
+        }) = last_event
         else {
-            panic!("{observed_time:?}")
+            panic!("{last_event:?}")
         };
         assert_eq!((endangered, missing), wanted);
         finish(&mut fixture);
-        let figures = fixture.state.counters();
-        assert_eq!((figures.endangered, figures.missing), wanted);
+        let counters = fixture.state.counters();
+        assert_eq!((counters.endangered, counters.missing), wanted);
     }
 }
 
@@ -114,7 +114,7 @@ fn final_event_reports_combined_impact() {
             .events_after(0)
             .last()
             .map(|event| event.kind.clone())
-            .expect("told")
+            .expect("an event")
     };
     (1..=3).for_each(|node| fixture.set_health(node, NodeLiveness::Dead));
     finish(&mut fixture);
@@ -126,17 +126,17 @@ fn final_event_reports_combined_impact() {
         }
     );
     fixture.set_health(1, NodeLiveness::Alive);
-    let observed_time = last(&fixture);
+    let last_event = last(&fixture);
     assert!(
         matches!(
-            observed_time,
+            last_event,
             EventKind::NodeState {
                 endangered: 0,
                 missing: 0,
                 ..
             }
         ),
-        "not known yet: {observed_time:?}"
+        "not known yet: {last_event:?}"
     );
     finish(&mut fixture);
     assert_eq!(
@@ -170,7 +170,7 @@ fn replicas_of_removed_node_are_dropped_incrementally() {
     assert_eq!(
         finish(&mut fixture),
         3,
-        "ten copies, and three to be deleted"
+        "ten replicas, and three to be deleted"
     );
     assert_eq!(
         (fixture.node(1).chunk_count, fixture.to_delete(1)),
@@ -185,13 +185,13 @@ fn replicas_of_removed_node_are_dropped_incrementally() {
 }
 
 proptest! {
-    /// After each command, the lab checks that all stats agree with how each replica counts.
+    /// After each command, the fixture checks that all statistics match the replica classes.
     #[test]
     fn changes_may_interrupt_each_other(steps in proptest::collection::vec((0..13u8, 1..4u32, 0..10usize), 1..60)) {
         let mut fixture = filled();
         for (what, node, chunk) in steps {
             let id = NodeId(node);
-let chunk = chunk_id(CHUNKS[chunk]);
+            let chunk = chunk_id(CHUNKS[chunk]);
             let health = fixture.node(node).health;
             let set = |health, from| Command::SetNodeHealth { node: id, health, from };
             // Some of these are rejected.
@@ -206,7 +206,7 @@ let chunk = chunk_id(CHUNKS[chunk]);
                 9 => Command::SetReplication { replication: node, write_quorum: 1 },
                 _ => Command::Reclassify,
             });
-            let restored = MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]);
+            let restored = read(&bytes_of(&fixture.state));
             prop_assert!(restored.is_ok_and(|restored| restored == fixture.state));
         }
         finish(&mut fixture);

@@ -1,14 +1,14 @@
-//! A recorded log, `recorded.txt`, must always come to the same states.
+//! The recorded log in `recorded.txt` must always produce the same states.
 //!
-//! Metadata nodes of two releases apply the same log during an upgrade. This test fails if a
-//! program applies it differently than the one that recorded it, or encodes commands or snapshots
-//! differently: by accident, or because a change does not depend on the rules (see the module
-//! `command`).
+//! Metadata nodes of two releases apply the same log during an upgrade. This test fails if the code
+//! applies it differently than the release that recorded it, or encodes commands or snapshots
+//! differently: by accident, or because a change does not depend on the feature version (see the
+//! module `command`).
 //!
 //! Each line has the result, the command, and the encoded batch. A result is the CRC32C of the
-//! snapshot after it, or the number of the error code. `DFS_UPDATE_LOG=1` records [`script`] anew.
+//! snapshot after it, or the number of the error code. `DFS_UPDATE_LOG=1` records [`script`] again.
 //! **From the first release on, existing lines may not change**: new commands come at the end of
-//! the script, after those that set their rules.
+//! the script, after the command that sets their feature version.
 
 use std::{
     collections::BTreeSet,
@@ -17,7 +17,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::{FileKind, NodeId, SetAttr, SetTime, checksum::crc32c, node::NodeLiveness};
+use dfs_common::{
+    FileKind, NodeId, SetAttr, SetTime, Timestamp,
+    checksum::crc32c,
+    commit::{Edit, NewLink},
+    node::NodeLiveness,
+};
 use serde::{
     Deserialize, Deserializer,
     de::{Error as _, Visitor, value::Error},
@@ -26,14 +31,15 @@ use serde::{
 
 use super::{fixture::*, nodes::register};
 use crate::{
-    AdminAction, CLOCK_JUMP_MIN_NS, Command, CommandBatch, CommittedChunk, EventKind,
-    FEATURE_VERSION_MAX, FsOp, MetaState, RebalanceChange, RepairLimits, RestoreInfo,
-    cluster::event::EVENTS_MAX, decode_exact, snapshot::SnapshotRecord,
+    AdminAction, CLOCK_JUMP_MIN_NS, Command, CommandBatch, EventKind, FEATURE_VERSION_MAX, FsOp,
+    MetaState, RebalanceChange, RepairLimits, RestoreInfo, cluster::event::EVENTS_MAX,
+    decode_exact, snapshot::SnapshotRecord,
 };
 
-const HELP: &str = "If you changed what a command does or how something is encoded: members of two releases would make \
-                    different states of one log. Let it depend on the rules (dfs-fsm/src/command.rs). Before the \
-                    first release, run this test with DFS_UPDATE_LOG=1 instead, and look at the change";
+const HELP: &str = "If you changed the effect or the encoding of a command, nodes of two releases \
+    would derive different states from one log. Make the change depend on the feature version \
+    (dfs-fsm/src/command.rs). Before the first release, run this test with DFS_UPDATE_LOG=1 \
+    instead, and review the difference";
 
 fn path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/recorded.txt")
@@ -58,7 +64,7 @@ fn result(state: &mut MetaState, last_ns: &mut i64, batch: &CommandBatch) -> Str
     let outcomes = state.apply(batch);
     match outcomes.iter().find_map(|outcome| outcome.as_ref().err()) {
         // Only the code: the text may change, although sessions store it until it is acknowledged.
-        Some(error) => format!("refused-{}", error.code() as u32),
+        Some(error) => format!("rejected-{}", error.code() as u32),
         None => format!("{:08x}", crc32c(&bytes_of(state))),
     }
 }
@@ -86,7 +92,7 @@ fn recorded_log_replays_to_same_states() {
         fs::write(path(), record(&script())).expect("the source can be written");
     }
     let text = fs::read_to_string(path()).expect("it is there");
-    let mut state = MetaState::default();
+    let mut state = with_test_limits(MetaState::default());
     let mut last_ns = 0;
     let mut commands = Vec::new();
     let mut records = BTreeSet::new();
@@ -105,7 +111,7 @@ fn recorded_log_replays_to_same_states() {
 }
 
 fn record(script: &[CommandBatch]) -> String {
-    let mut state = MetaState::default();
+    let mut state = with_test_limits(MetaState::default());
     let mut last_ns = 0;
     let mut line = |batch: &CommandBatch| {
         let bytes = postcard::to_allocvec(batch).expect("it can be encoded");
@@ -136,16 +142,16 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
         Command::Rebalance { change } => Some(change),
         _ => None,
     });
-    let event_list = commands.iter().filter_map(|command| match command {
-        Command::RecordEvents { events: event_list } => Some(event_list),
+    let recorded_events = commands.iter().filter_map(|command| match command {
+        Command::RecordEvents { events } => Some(events),
         _ => None,
     });
-    let lacking = [
-        lacking::<Command>(commands.iter()),
-        lacking::<FsOp>(ops),
-        lacking::<AdminAction>(actions),
-        lacking::<RebalanceChange>(rebalances),
-        lacking::<EventKind>(event_list.flatten()),
+    let missing = [
+        missing::<Command>(commands.iter()),
+        missing::<FsOp>(ops),
+        missing::<AdminAction>(actions),
+        missing::<RebalanceChange>(rebalances),
+        missing::<EventKind>(recorded_events.flatten()),
         (0..)
             .zip(variants::<SnapshotRecord>())
             // Only a bug can halt garbage collection; `refcounts` tests that record.
@@ -154,14 +160,14 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
             .collect(),
     ];
     assert_eq!(
-        lacking.concat(),
+        missing.concat(),
         [""; 0],
         "add them to the end of the script, and run the test with DFS_UPDATE_LOG=1"
     );
 }
 
 /// The variants of an enum that `seen` does not have.
-fn lacking<'a, T: Deserialize<'a> + Debug + 'a>(
+fn missing<'a, T: Deserialize<'a> + Debug + 'a>(
     seen: impl Iterator<Item = &'a T>,
 ) -> Vec<&'static str> {
     let seen: BTreeSet<String> = seen.map(name).collect();
@@ -223,8 +229,8 @@ impl<'de> Deserializer<'de> for &mut Names {
     }
 }
 
-/// One fact of each kind, decoded from the number of its kind and bytes of 1.
-fn event_list() -> Vec<EventKind> {
+/// One event of each kind, decoded from the number of its kind and bytes of 1.
+fn one_event_of_each_kind() -> Vec<EventKind> {
     let event_kind = |kind: usize| {
         let mut bytes = [1; 256];
         bytes[0] = u8::try_from(kind).expect("few kinds");
@@ -263,7 +269,6 @@ fn script() -> Vec<CommandBatch> {
         },
     );
     let kind = FileKind::CharDevice;
-    let file_id = file_id(1 << 32);
     fixture.ok(
         a,
         FsOp::Mknod {
@@ -274,7 +279,6 @@ fn script() -> Vec<CommandBatch> {
             uid: 5,
             gid: 6,
             rdev: 7,
-            file_id,
         },
     );
     let ino = fixture.publish(a, dir, "file", &[1, 2, 1]).ino;
@@ -292,7 +296,7 @@ fn script() -> Vec<CommandBatch> {
         uid: Some(8),
         gid: Some(9),
         atime: Some(SetTime::Now),
-        mtime: Some(SetTime::At(10)),
+        mtime: Some(SetTime::At(Timestamp::from_ns(10))),
     };
     fixture.ok(a, FsOp::SetAttr { ino, attrs: set });
     for (name, value) in [("user.kept", "value"), ("user.removed", "")] {
@@ -315,43 +319,61 @@ fn script() -> Vec<CommandBatch> {
         },
     );
 
-    let written = fixture.open_write(b, ino);
-    fixture.ok(
-        b,
-        commit(written, &[stored(3, &[1, 2, 3]), stored(1, &[])], false),
-    );
-    let (_, pending) = fixture.create(b, dir, "reserved");
-    fixture.must(Command::CommitChunks {
-        acks: vec![ack(4, &[1, 4], pending)],
+    let mut edited = replacing(ino, &[stored(3, &[1, 2, 3]), stored(4, &[1, 4])]);
+    edited.edits.extend([
+        write(10, 1, 20, 30),
+        copy(ino, 50, 250, 100),
+        Edit::PunchHole {
+            offset: 60,
+            length: 5,
+        },
+        Edit::Truncate { size: 340 },
+        Edit::Extend { size: 1 << 40 },
+    ]);
+    let time = fixture.now();
+    edited.attrs.mtime = Some(SetTime::Observed {
+        at: time,
+        ctime: time,
     });
-    fixture.ok(b, rename((dir, "reserved"), (ROOT, "reserved")));
-    let (_, aborted) = fixture.create(a, ROOT, "aborted");
-    fixture.ok(a, FsOp::AbortFile { file_id: aborted });
-    let (_, left) = fixture.create(a, ROOT, "left");
-    fixture.ok(a, FsOp::AbandonFile { file_id: left });
-    let orphan = fixture.publish(a, ROOT, "orphan", &[5]);
-    fixture.open_write(b, orphan.ino);
-    fixture.ok(a, unlink(ROOT, "orphan"));
+    fixture.ok(b, commit(edited));
+    fixture.must(Command::Compact {
+        ino,
+        chunk: stored(5, &[2, 3]),
+        sources: vec![
+            extent(0, 3, 0, 60),
+            extent(65, 3, 65, 35),
+            extent(100, 4, 0, 5),
+        ],
+    });
+    for (link, name) in [
+        (NewLink::None, ""),
+        (NewLink::Shared, "file"),
+        (NewLink::Exclusive, "exclusive"),
+        (NewLink::Trash, "trashed"),
+    ] {
+        let mut file = fixture.new_file(b, dir, name);
+        let new = file.create.as_mut().expect("creates a file");
+        new.link = link;
+        new.xattrs.push((text("user.new"), text("value")));
+        fixture.ok(b, commit(file));
+    }
 
     let removed = ["restored", "dropped"].map(|name| {
-        let file = fixture
-            .publish(a, ROOT, name, &[6, 7])
-            .file_id
-            .expect("published");
+        let file = fixture.publish(a, ROOT, name, &[6, 7]).ino;
         fixture.ok(a, unlink(ROOT, name));
         file
     });
     fixture.ok(
         a,
         FsOp::Restore {
-            file_id: removed[0],
+            id: removed[0],
             parent: dir,
             name: text("restored"),
         },
     );
     fixture.publish(a, ROOT, "last", &[8]);
     fixture.must(Command::DropTrash {
-        file_ids: removed.to_vec(),
+        ids: removed.to_vec(),
     });
     fixture.release();
 
@@ -366,7 +388,7 @@ fn script() -> Vec<CommandBatch> {
     });
     fixture.must(Command::DeleteOrphans {
         node: NodeId(2),
-        chunks: vec![(chunk_id(99), left), (chunk_id(98), left)],
+        chunks: vec![chunk_id(99), chunk_id(98)],
     });
     fixture.must(Command::ConfirmDeleted {
         node: NodeId(2),
@@ -409,7 +431,7 @@ fn script() -> Vec<CommandBatch> {
         change: RebalanceChange::Start,
     });
     fixture.must(Command::RecordEvents {
-        events: event_list(),
+        events: one_event_of_each_kind(),
     });
     fixture.must(Command::Rebalance {
         change: RebalanceChange::End {
@@ -418,12 +440,10 @@ fn script() -> Vec<CommandBatch> {
     });
 
     let c = fixture.session(3);
-    fixture.create(c, ROOT, "unfinished");
     fixture.must(Command::CloseSession { session: b });
     fixture.must(Command::ExpireSessions { sessions: vec![c] });
     fixture.batches.push(CommandBatch {
         now_ns: fixture.now_ns,
-        entropy: 0,
         commands: Vec::new(),
     });
     result(
@@ -439,35 +459,7 @@ fn script() -> Vec<CommandBatch> {
     fixture.must(Command::SetFeatureVersion { version: 2 });
 
     let d = fixture.session(4);
-    let (_, large) = fixture.create(d, ROOT, "large");
-    for last in [30, 31] {
-        let hole = CommittedChunk {
-            length: 0,
-            hole_run: 300,
-            ..stored(0, &[])
-        };
-        let size = 301 * u64::from(SLOT);
-        let chunks = vec![hole, stored(last, &[1, 2])];
-        fixture.ok(
-            d,
-            FsOp::CommitFile {
-                file_id: large,
-                size,
-                chunks,
-                attrs: SetAttr::default(),
-                release_lease: false,
-            },
-        );
-    }
-    let base = fixture
-        .look(d, ROOT, "large")
-        .ok()
-        .and_then(|attr| attr.file_id)
-        .expect("published");
-    fixture.ok(
-        d,
-        commit_changes(large, base, 302, &[(0, stored(32, &[1, 2]))]),
-    );
+    fixture.publish_chunks(d, ROOT, "large", &[30, 31].map(|n| stored(n, &[1, 2])));
 
     fixture
         .apply(register(9, "storage-3", "new:4000"))

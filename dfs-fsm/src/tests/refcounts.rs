@@ -13,7 +13,6 @@ use crate::{
 fn apply(state: &mut MetaState, command: Command) -> ApplyResult {
     let batch = CommandBatch {
         now_ns: 1_000_000,
-        entropy: 0,
         commands: vec![command],
     };
     state.apply(&batch).remove(0)
@@ -31,8 +30,8 @@ fn mutate(state: &mut MetaState, session: SessionId, op: FsOp) {
 }
 
 fn release_all(state: &mut MetaState) -> ApplyResult {
-    let file_ids = state.garbage().map(|(_, id)| id).collect();
-    apply(state, Command::ReleaseVersions { file_ids })
+    let inodes = state.garbage().map(|(_, id)| id).collect();
+    apply(state, Command::ReleaseInodes { inodes })
 }
 
 fn halt_events(state: &MetaState) -> usize {
@@ -53,8 +52,7 @@ fn underflowed() -> (MetaState, SessionId, InodeId) {
     fixture.ok(session, unlink(ROOT, "a"));
     let mut state = fixture.state;
     let shared = state.chunks.get_mut(&chunk_id(1)).expect("is recorded");
-    shared.current = 0;
-    shared.garbage = 0;
+    shared.refs = [0; 3];
     release_all(&mut state).expect("the underflow is not known yet");
     (state, session, survivor)
 }
@@ -65,8 +63,11 @@ fn chunk_underflow_raises_event_and_deletes_nothing() {
     assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Chunk(chunk_id(1))));
     assert_eq!(halt_events(&state), 1);
     assert_eq!(state.counters().pending_deletes, 0);
-    let dfs_common::Layout::Replicated { chunks, .. } =
-        state.layout(survivor).expect("is readable").layout;
+    let chunks = state
+        .layout(survivor, 0, 1)
+        .expect("is readable")
+        .layout
+        .chunks;
     assert_eq!(chunks[0].id, chunk_id(1));
     assert!(!chunks[0].replicas.is_empty());
 }
@@ -81,7 +82,7 @@ fn halt_rejects_deletions_but_not_mutations() {
     assert_eq!(release_all(&mut state), halted);
     let orphans = Command::DeleteOrphans {
         node: NodeId(1),
-        chunks: vec![(chunk_id(9), file_id(99))],
+        chunks: vec![chunk_id(9)],
     };
     assert_eq!(apply(&mut state, orphans), halted);
     assert_eq!(state.counters().pending_deletes, 0);
@@ -112,32 +113,17 @@ fn halt_survives_snapshot_and_is_lifted_by_restore() {
 }
 
 #[test]
-fn block_underflow_halts_gc() {
-    let mut fixture = Fixture::new();
-    fixture.state.block_slots = 2;
-    let session = fixture.session(1);
-    fixture.publish(session, ROOT, "f", &[1, 2, 3]);
-    let mut state = fixture.state;
-    state.blocks.get_mut(&0).expect("is in use").versions = [0; 3];
-    mutate(&mut state, session, unlink(ROOT, "f"));
-    assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Block(0)));
-}
-
-#[test]
-fn staged_underflow_halts_gc() {
+fn underflow_in_commit_halts_gc() {
     let mut fixture = Fixture::new();
     let session = fixture.session(1);
-    let (_, file_id) = fixture.create(session, ROOT, "f");
-    fixture.must(Command::CommitChunks {
-        acks: vec![ack(1, &[1, 2], file_id)],
-    });
+    let ino = fixture.publish(session, ROOT, "f", &[1, 2]).ino;
     let mut state = fixture.state;
     state
         .chunks
         .get_mut(&chunk_id(1))
-        .expect("is staged")
-        .staged = 0;
-    mutate(&mut state, session, FsOp::AbortFile { file_id });
+        .expect("is recorded")
+        .referenced_bytes = 99;
+    mutate(&mut state, session, commit(replacing(ino, &[])));
     assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Chunk(chunk_id(1))));
     assert_eq!(state.counters().pending_deletes, 0);
 }
@@ -148,7 +134,7 @@ fn link_count_underflow_halts_gc() {
     let session = fixture.session(1);
     let ino = fixture.publish(session, ROOT, "f", &[1]).ino;
     let mut state = fixture.state;
-    state.inode_mut(ino).expect("exists").names = 0;
+    state.inode_mut(ino).expect("exists").nlink = 0;
     mutate(&mut state, session, unlink(ROOT, "f"));
     assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Inode(ino)));
 }

@@ -1,4 +1,4 @@
-//! Changes of the number of replicas and of the write quorum. In tests, a command recounts four
+//! Changes of the number of replicas and of the write quorum. In tests, a command reclassifies four
 //! chunks.
 
 use dfs_common::ErrorCode;
@@ -30,29 +30,35 @@ fn invalid_replication_is_rejected() {
 }
 
 #[test]
-fn earlier_placements_commit_with_earlier_quorum() {
+fn session_commits_with_lowest_quorum_since_it_was_opened() {
     let mut fixture = Fixture::new();
-    let s = fixture.session(1);
     fixture.must(set(3, 1));
-    let (_, before) = fixture.create(s, ROOT, "before");
-    fixture.must(set(3, 3));
-    let (_, soon) = fixture.create(s, ROOT, "soon");
-    fixture.now_ns += 60_000_000_000;
-    let (_, later) = fixture.create(s, ROOT, "later");
-    fixture.ok(s, commit(before, &[stored(1, &[1])], true));
-    fixture.ok(s, commit(soon, &[stored(2, &[1])], true));
-    assert_eq!(
-        fixture.code(s, commit(later, &[stored(3, &[1, 2])], true)),
-        ErrorCode::InvalidArgument
-    );
+    let first = fixture.session(1);
     fixture.must(set(3, 2));
-    fixture.ok(s, commit(later, &[stored(3, &[1, 2])], true));
+    let second = fixture.session(2);
+    fixture.must(set(3, 3));
+    let third = fixture.session(3);
+    for (session, chunk, nodes) in [
+        (first, 1, &[1][..]),
+        (second, 2, &[1, 2]),
+        (third, 3, &[1, 2, 3]),
+    ] {
+        let file = fixture.new_file(session, ROOT, &chunk.to_string());
+        let too_few = appending(file.clone(), &[stored(chunk, &nodes[1..])]);
+        assert_eq!(
+            fixture.code(session, commit(too_few)),
+            ErrorCode::InvalidArgument
+        );
+        fixture.ok(session, commit(appending(file, &[stored(chunk, nodes)])));
+    }
+    fixture.must(set(3, 1));
+    fixture.publish_chunks(second, ROOT, "lowered", &[stored(4, &[1])]);
 }
 
 #[test]
 fn replication_change_supersedes_unfinished_one() {
     let mut fixture = filled();
-    let figures = |fixture: &Fixture| {
+    let counters = |fixture: &Fixture| {
         let counters = fixture.state.counters();
         (
             counters.under_replicated,
@@ -62,17 +68,17 @@ fn replication_change_supersedes_unfinished_one() {
     };
     fixture.must(set(4, 2));
     assert_eq!(
-        (figures(&fixture), fixture.state.is_reclassifying()),
+        (counters(&fixture), fixture.state.is_reclassifying()),
         ((4, 6, 0), true)
     );
     fixture.must(set(3, 2));
     assert_eq!(
-        (figures(&fixture), fixture.state.is_reclassifying()),
+        (counters(&fixture), fixture.state.is_reclassifying()),
         ((0, 10, 0), false),
         "only four had to change back"
     );
     fixture.must(set(4, 2));
     fixture.must(set(1, 1));
     assert_eq!(finish(&mut fixture), 2);
-    assert_eq!(figures(&fixture), (0, 10, 10));
+    assert_eq!(counters(&fixture), (0, 10, 10));
 }

@@ -36,7 +36,7 @@ fn acknowledged_sequence_number_is_rejected() {
     let code = |fixture: &mut Fixture, seq, acked| {
         fixture
             .apply(mutate(s, seq, acked, "x"))
-            .expect_err("refused")
+            .expect_err("rejected")
             .code()
     };
     assert_eq!(code(&mut fixture, 1, 0), ErrorCode::AlreadyAcknowledged);
@@ -52,7 +52,6 @@ fn full_result_cache_gives_retryable_error() {
     let s = fixture.session(1);
     let batch = |from: u64, to: u64| crate::CommandBatch {
         now_ns: 1,
-        entropy: 0,
         commands: (from..=to).map(|seq| mutate(s, seq, 0, "a")).collect(),
     };
     let max = OUTCOMES_MAX as u64;
@@ -104,5 +103,5 @@ fn cluster_is_initialized_once() {
         settings: Default::default(),
     };
     assert_eq!(fixture.must(other), CommandReply::Cluster { cluster_id });
-    assert_eq!(fixture.state.settings().chunk_size, SLOT);
+    assert_eq!(fixture.state.settings().chunk_size, CHUNK_SIZE);
 }

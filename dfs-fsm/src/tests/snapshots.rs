@@ -1,34 +1,26 @@
 //! A snapshot restores what was written; damaged ones are rejected.
 
+use std::sync::LazyLock;
+
 use proptest::prelude::*;
 
 use super::fixture::*;
 use crate::{Command, FEATURE_VERSION_MAX, MetaState, SnapshotError, check::check};
 
-/// Slots of a page in [`rich`].
-const PAGE: usize = 2;
-
-/// A state that contains records of every kind.
+/// A state with sessions, cached results, hard links, trash, garbage and pending deletes.
 fn rich() -> Fixture {
     let mut fixture = Fixture::new();
-    fixture.state.block_slots = PAGE;
     let a = fixture.session(1);
     let b = fixture.session(2);
     let d = fixture.mkdir(a, ROOT, "d");
     let file = fixture.publish(a, d, "f", &[1, 2, 1]).ino;
-    fixture.publish(a, ROOT, "gone", &[3]);
-    fixture.ok(a, unlink(ROOT, "gone"));
+    fixture.publish(a, ROOT, "released", &[3]);
+    fixture.ok(a, unlink(ROOT, "released"));
     fixture.release();
-    let id = fixture.open_write(b, file);
-    fixture.ok(b, commit(id, &[stored(1, &[])], false));
-    let (made, pending) = fixture.create(b, d, "reserved");
-    fixture.ok(b, link(made.ino, ROOT, "reserved too"));
-    fixture.publish(b, ROOT, "replaced", &[]);
-    fixture.create(b, ROOT, "new");
-    fixture.ok(b, rename((ROOT, "new"), (ROOT, "replaced")));
-    fixture.must(Command::CommitChunks {
-        acks: vec![ack(6, &[1, 4], pending)],
-    });
+    fixture.publish(a, ROOT, "garbage", &[2, 4]);
+    fixture.ok(a, unlink(ROOT, "garbage"));
+    fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+    fixture.ok(b, link(file, ROOT, "link"));
     fixture.ok(
         a,
         crate::FsOp::SetXattr {
@@ -40,18 +32,9 @@ fn rich() -> Fixture {
         },
     );
     fixture.code(a, mkdir(ROOT, "d"));
-    let paged = fixture.publish(a, ROOT, "paged", &[11, 12, 13, 14, 15]).ino;
-    let id = fixture.open_write(a, paged);
-    for changed in [16, 17] {
-        fixture.ok(
-            a,
-            commit(
-                id,
-                &[11, 12, changed, 14, 15].map(|n| stored(n, &[1, 2])),
-                false,
-            ),
-        );
-    }
+    let mut replace = replacing(file, &[stored(5, &[1, 4])]);
+    replace.edits.push(copy(file, 50, 500, 100));
+    fixture.ok(b, commit(replace));
     fixture
 }
 
@@ -59,20 +42,19 @@ fn rich() -> Fixture {
 fn snapshot_round_trip_preserves_behavior() {
     let mut fixture = rich();
     let bytes = bytes_of(&fixture.state);
-    let mut restored = read(&bytes, PAGE).expect("just written");
+    let mut restored = read(&bytes).expect("just written");
     assert!(restored == fixture.state);
     assert_eq!(check(&restored), Ok(()));
     assert_eq!(bytes_of(&restored), bytes);
     assert_eq!(restored.counters(), fixture.state.counters());
     let batch = crate::CommandBatch {
         now_ns: 1 << 40,
-        entropy: 0,
         commands: vec![
             Command::ExpireSessions {
                 sessions: fixture.state.sessions().map(|session| session.id).collect(),
             },
-            Command::ReleaseVersions {
-                file_ids: fixture.state.garbage().map(|(_, id)| id).collect(),
+            Command::ReleaseInodes {
+                inodes: fixture.state.garbage().map(|(_, id)| id).collect(),
             },
         ],
     };
@@ -94,11 +76,7 @@ fn trailing_bytes_are_not_consumed() {
 fn truncated_snapshot_is_rejected() {
     let bytes = bytes_of(&rich().state);
     for end in 0..bytes.len() {
-        assert!(
-            read(&bytes[..end], PAGE).is_err(),
-            "{end} of {}",
-            bytes.len()
-        );
+        assert!(read(&bytes[..end]).is_err(), "{end} of {}", bytes.len());
     }
     assert!(matches!(
         MetaState::read_snapshot(&mut &[9, 0, 0, 0][..]),
@@ -121,14 +99,14 @@ fn record_with_trailing_bytes_is_rejected() {
 #[test]
 fn feature_version_is_monotonic_and_persisted() {
     let mut fixture = rich();
-    let restored = read(&bytes_of(&fixture.state), PAGE).expect("just written");
+    let restored = read(&bytes_of(&fixture.state)).expect("just written");
     assert_eq!(restored.feature_version(), FEATURE_VERSION_MAX);
     let next = FEATURE_VERSION_MAX + 1;
     for version in [next, 1, next] {
         fixture.must(Command::SetFeatureVersion { version });
         assert_eq!(fixture.state.feature_version(), next);
     }
-    let unknown = read(&bytes_of(&fixture.state), PAGE).expect_err("another program wrote it");
+    let unknown = read(&bytes_of(&fixture.state)).expect_err("another program wrote it");
     assert!(
         matches!(unknown, SnapshotError::FeatureVersion { found } if found == FEATURE_VERSION_MAX + 1),
         "{unknown}"
@@ -150,12 +128,8 @@ fn a_snapshot_of_a_clone_is_not_changed_by_later_commands() {
 fn long_lists_span_several_records() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    let (attr, id) = fixture.create(s, ROOT, "large");
-    let chunks = vec![stored(1, &[1, 2]); 10_000];
-    fixture.ok(s, commit(id, &chunks, true));
-    let restored =
-        MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]).expect("just written");
-    assert_eq!(restored.layout(attr.ino), fixture.state.layout(attr.ino));
+    fixture.publish(s, ROOT, "large", &[1; 5000]);
+    assert!(read(&bytes_of(&fixture.state)).expect("just written") == fixture.state);
 }
 
 proptest! {
@@ -170,14 +144,15 @@ proptest! {
     fn corrupt_snapshot_never_panics(
         at in any::<prop::sample::Index>(), value in any::<u8>(),
     ) {
-        let mut bytes = bytes_of(&rich().state);
+        static SNAPSHOT: LazyLock<Vec<u8>> = LazyLock::new(|| bytes_of(&rich().state));
+        let mut bytes = SNAPSHOT.clone();
         let at = at.index(bytes.len());
         bytes[at] = value;
-        if let Ok(mut state) = read(&bytes, PAGE) {
+        if let Ok(mut state) = read(&bytes) {
             let sessions = state.sessions().map(|session| session.id).collect();
-            let file_ids = state.garbage().map(|(_, id)| id).collect();
-            let commands = vec![Command::ExpireSessions { sessions }, Command::ReleaseVersions { file_ids }];
-            state.apply(&crate::CommandBatch { now_ns: 0, entropy: 0, commands });
+            let inodes = state.garbage().map(|(_, id)| id).collect();
+            let commands = vec![Command::ExpireSessions { sessions }, Command::ReleaseInodes { inodes }];
+            state.apply(&crate::CommandBatch { now_ns: 0, commands });
         }
     }
 }

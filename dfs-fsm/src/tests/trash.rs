@@ -1,9 +1,11 @@
 //! What goes into the trash, what does not, and how it is restored or deleted.
 
-use dfs_common::{ErrorCode, FileId, InodeId, SetAttr, node::NodeLiveness};
+use dfs_common::{ErrorCode, InodeId, SetAttr, node::NodeLiveness};
 
 use super::fixture::*;
-use crate::{Command, CommandReply, FsOp, MetaState, TrashReason, content::trash::TrashCursor};
+use crate::{
+    Command, CommandReply, FileState, FsOp, MetaState, TrashReason, content::trash::TrashCursor,
+};
 
 const SECOND_NS: i64 = 1_000_000_000;
 
@@ -32,9 +34,9 @@ fn listed(state: &MetaState) -> Vec<(String, TrashReason)> {
     shown.collect()
 }
 
-fn restore(file_id: FileId, parent: InodeId, name: &str) -> FsOp {
+fn restore(id: InodeId, parent: InodeId, name: &str) -> FsOp {
     FsOp::Restore {
-        file_id,
+        id,
         parent,
         name: name.as_bytes().to_vec(),
     }
@@ -76,17 +78,19 @@ fn restore_preserves_content_and_attributes() {
         listed(&fixture.state),
         [("/moved/e/f".into(), TrashReason::Removed)]
     );
-    let id = file.file_id.expect("published");
-    assert_eq!(fixture.state.trashed(id).map(|(_, size)| size), Some(200));
+    let id = file.ino;
+    assert_eq!(
+        fixture.state.trashed(id).map(|(_, attr)| attr.size),
+        Some(200)
+    );
     assert_eq!(fixture.state.garbage().count(), 0);
     let after = fixture.attr(s, restore(id, ROOT, "back"));
-    assert_ne!(after.ino, before.ino, "inode numbers are never used again");
-    let event_list = |a: &dfs_common::Attr| {
-        (
-            a.mode, a.uid, a.gid, a.size, a.mtime_ns, a.atime_ns, a.nlink, a.file_id,
-        )
+    let expected = dfs_common::Attr {
+        ctime: fixture.now(),
+        generation: after.generation,
+        ..before
     };
-    assert_eq!(event_list(&after), event_list(&before));
+    assert_eq!(after, expected);
     assert_eq!(
         fixture.state.getxattr(after.ino, b"user.a"),
         Ok(b"v".to_vec())
@@ -102,10 +106,7 @@ fn restore_preserves_content_and_attributes() {
 fn restoring_never_overwrites() {
     let mut fixture = fixture();
     let s = fixture.session(1);
-    let id = fixture
-        .publish(s, ROOT, "f", &[1])
-        .file_id
-        .expect("published");
+    let id = fixture.publish(s, ROOT, "f", &[1]).ino;
     fixture.ok(s, unlink(ROOT, "f"));
     fixture.publish(s, ROOT, "f", &[2]);
     assert_eq!(
@@ -133,8 +134,7 @@ fn replaced_content_is_kept_whichever_way_it_was_replaced() {
     );
     let file = fixture.publish(s, ROOT, "written", &[3]);
     wait(&mut fixture, 20);
-    let writer = fixture.open_write(s, file.ino);
-    fixture.ok(s, commit(writer, &[stored(4, &[1, 2])], true));
+    fixture.ok(s, commit(replacing(file.ino, &[stored(4, &[1, 2])])));
     assert_eq!(
         listed(&fixture.state),
         [
@@ -142,12 +142,7 @@ fn replaced_content_is_kept_whichever_way_it_was_replaced() {
             ("/written".into(), TrashReason::Replaced)
         ]
     );
-    assert_eq!(
-        fixture
-            .attr(s, restore(old.file_id.expect("published"), ROOT, "o"))
-            .size,
-        100
-    );
+    assert_eq!(fixture.attr(s, restore(old.ino, ROOT, "o")).size, 100);
 }
 
 #[test]
@@ -166,25 +161,41 @@ fn unlinking_one_hard_link_trashes_nothing() {
 }
 
 #[test]
-fn intermediate_commits_are_not_trashed() {
+fn replace_moves_old_content_to_a_new_inode() {
     let mut fixture = fixture();
     let s = fixture.session(1);
-    let file = fixture.publish(s, ROOT, "log", &[1]);
-    let writer = fixture.open_write(s, file.ino);
-    for n in 2..20 {
-        wait(&mut fixture, 60);
-        fixture.ok(s, commit(writer, &[stored(n, &[1, 2])], false));
-    }
+    let old = fixture.publish(s, ROOT, "f", &[1]);
+    fixture.ok(s, commit(replacing(old.ino, &[])));
+    fixture.ok(s, commit(replacing(old.ino, &[stored(2, &[1, 2])])));
+    let ids: Vec<InodeId> = fixture.state.trash_by_age().map(|(_, id)| id).collect();
+    assert_eq!(ids.len(), 1, "empty content is not kept");
+    let (entry, attr) = fixture.state.trashed(ids[0]).expect("indexed");
+    assert_eq!(entry.ino, old.ino);
     assert_eq!(
-        listed(&fixture.state),
-        [("/log".into(), TrashReason::Replaced)]
+        attr,
+        dfs_common::Attr {
+            ino: ids[0],
+            nlink: 0,
+            ..old
+        }
     );
-    assert!(
-        fixture
-            .state
-            .trashed(file.file_id.expect("published"))
-            .is_some()
-    );
+    assert_eq!(fixture.content(ids[0]), [1]);
+    assert_eq!(fixture.content(old.ino), [2]);
+}
+
+#[test]
+fn bytes_overwritten_in_place_are_not_trashed() {
+    let mut fixture = fixture();
+    let s = fixture.session(1);
+    let ino = fixture.publish(s, ROOT, "f", &[1, 2]).ino;
+    wait(&mut fixture, 60);
+    let edits = [
+        write(0, 0, 0, 100),
+        dfs_common::commit::Edit::Truncate { size: 100 },
+    ];
+    fixture.ok(s, commit(editing(ino, &[stored(3, &[1, 2])], &edits)));
+    assert_eq!(listed(&fixture.state), []);
+    assert_eq!(fixture.to_delete(1), [1, 2]);
 }
 
 #[test]
@@ -193,139 +204,61 @@ fn frequent_rewrites_do_not_fill_trash() {
     let s = fixture.session(1);
     let file = fixture.publish(s, ROOT, "f", &[1]);
     for n in 0..30 {
-        let writer = fixture.open_write(s, file.ino);
-        fixture.ok(s, commit(writer, &[stored(2 + n % 2, &[1, 2])], true));
+        fixture.ok(
+            s,
+            commit(replacing(file.ino, &[stored(2 + n % 2, &[1, 2])])),
+        );
     }
     assert_eq!(listed(&fixture.state).len(), 8);
     assert!(
         fixture
             .state
-            .trashed(file.file_id.expect("published"))
-            .is_some(),
-        "the first state is among them"
+            .trash_by_age()
+            .any(|(_, id)| fixture.content(id) == [1]),
+        "the first content is among them"
     );
     // Content that was current for a while is always kept.
     wait(&mut fixture, 60);
-    let writer = fixture.open_write(s, file.ino);
-    fixture.ok(s, commit(writer, &[stored(9, &[1, 2])], true));
+    fixture.ok(s, commit(replacing(file.ino, &[stored(9, &[1, 2])])));
     assert_eq!(listed(&fixture.state).len(), 9);
 }
 
 #[test]
-fn backed_up_versions_are_always_trashed() {
+fn content_of_the_last_backup_is_always_trashed() {
     let mut fixture = fixture();
     let s = fixture.session(1);
-    let [log, busy] = ["log", "busy"].map(|name| fixture.publish(s, ROOT, name, &[1]).ino);
-    let logger = fixture.open_write(s, log);
-    let write_both = |fixture: &mut Fixture, n: u8| {
-        fixture.ok(s, commit(logger, &[stored(n, &[1, 2])], false));
-        let writer = fixture.open_write(s, busy);
-        fixture.ok(s, commit(writer, &[stored(n, &[1, 2])], true));
-    };
-    (2..12).for_each(|n| write_both(&mut fixture, n));
-    let paths = |fixture: &Fixture, path: &str| {
-        listed(&fixture.state)
-            .iter()
-            .filter(|(listed, _)| listed == path)
-            .count()
-    };
-    assert_eq!(
-        (paths(&fixture, "/log"), paths(&fixture, "/busy")),
-        (1, 8),
-        "no more is worth keeping"
-    );
+    let ino = fixture.publish(s, ROOT, "f", &[1]).ino;
+    for n in 2..12 {
+        fixture.ok(s, commit(replacing(ino, &[stored(n, &[1, 2])])));
+    }
+    assert_eq!(listed(&fixture.state).len(), 8);
     fixture.must(Command::NoteBackup);
-    let backup = MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]).expect("reads");
-    assert!(backup == fixture.state);
     wait(&mut fixture, 1);
-    (12..15).for_each(|n| write_both(&mut fixture, n));
-    for ino in [log, busy] {
-        let id = backup
-            .attr(ino)
-            .and_then(|attr| attr.file_id)
-            .expect("published");
-        assert!(
-            fixture.state.trashed(id).is_some(),
-            "a restored tree would miss its chunks"
-        );
+    for n in 12..15 {
+        fixture.ok(s, commit(replacing(ino, &[stored(n, &[1, 2])])));
     }
-    assert_eq!(
-        (paths(&fixture, "/log"), paths(&fixture, "/busy")),
-        (2, 9),
-        "only what the backup refers to is added"
-    );
+    assert_eq!(listed(&fixture.state).len(), 9);
+    assert_eq!(fixture.to_delete(1), [9, 10, 12, 13]);
 }
 
 #[test]
-fn unlinked_open_file_is_trashed_when_lease_ends() {
+fn trash_entry_includes_writes_after_the_unlink() {
     let mut fixture = fixture();
     let s = fixture.session(1);
-    let file = fixture.publish(s, ROOT, "f", &[1]);
-    let writer = fixture.open_write(s, file.ino);
+    let ino = fixture.publish(s, ROOT, "f", &[1]).ino;
     fixture.ok(s, unlink(ROOT, "f"));
-    assert_eq!(listed(&fixture.state), []);
-    let bytes = bytes_of(&fixture.state);
-    assert!(MetaState::read_snapshot(&mut &bytes[..]).expect("reads") == fixture.state);
-    fixture.ok(s, FsOp::AbortFile { file_id: writer });
-    assert_eq!(
-        listed(&fixture.state),
-        [("/f".into(), TrashReason::Removed)]
+    fixture.ok(
+        s,
+        commit(editing(
+            ino,
+            &[stored(2, &[1, 2])],
+            &[write(100, 0, 0, 100)],
+        )),
     );
-}
-
-#[test]
-fn file_with_revoked_name_is_trashed_when_lease_ends() {
-    let mut fixture = fixture();
-    let a = fixture.session(1);
-    let b = fixture.session(2);
-    fixture.publish(b, ROOT, "y", &[1]);
-    let (_, copy) = fixture.create(a, ROOT, "x");
-    let (_, unresponsive) = fixture.create(a, ROOT, "z");
-    fixture.ok(b, rename((ROOT, "y"), (ROOT, "x")));
-    fixture.ok(b, rename((ROOT, "x"), (ROOT, "z")));
-    let published = fixture.attr(a, commit(copy, &[stored(2, &[1, 2])], true));
-    assert_eq!(
-        fixture.code(a, commit(unresponsive, &[], true)),
-        ErrorCode::AlreadyExists,
-        "there is nothing to keep"
-    );
-    [copy, unresponsive]
-        .into_iter()
-        .for_each(|file_id| drop(fixture.ok(a, FsOp::AbortFile { file_id })));
-    assert_eq!(
-        listed(&fixture.state),
-        [("/x".into(), TrashReason::Replaced)]
-    );
-    assert_eq!(
-        fixture
-            .attr(
-                a,
-                restore(published.file_id.expect("published"), ROOT, "copy")
-            )
-            .size,
-        100
-    );
-}
-
-#[test]
-fn replaced_file_is_trashed_when_replacement_leaves() {
-    let mut fixture = fixture();
-    let s = fixture.session(1);
-    for name in ["f", "g"] {
-        fixture.publish(s, ROOT, name, &[1]);
-        fixture.create(s, ROOT, "tmp");
-        fixture.ok(s, rename((ROOT, "tmp"), (ROOT, name)));
-    }
-    assert_eq!(listed(&fixture.state), []);
-    fixture.ok(s, unlink(ROOT, "f"));
-    fixture.ok(s, rename((ROOT, "g"), (ROOT, "h")));
-    assert_eq!(
-        listed(&fixture.state),
-        [
-            ("/f".into(), TrashReason::Removed),
-            ("/g".into(), TrashReason::Replaced)
-        ]
-    );
+    fixture.must(Command::ReleaseInodes { inodes: vec![ino] });
+    assert_eq!(fixture.state.file_state(ino), Some(FileState::Trashed));
+    assert_eq!(fixture.state.counters().trash_bytes, 200);
+    assert_eq!(fixture.attr(s, restore(ino, ROOT, "f")).size, 200);
 }
 
 #[test]
@@ -355,14 +288,14 @@ fn garbage_age_includes_time_in_trash() {
     let s = fixture.session(1);
     let file = fixture.publish(s, ROOT, "f", &[1, 2]);
     fixture.ok(s, unlink(ROOT, "f"));
-    let id = file.file_id.expect("published");
+    let id = file.ino;
     let at_ns = fixture.now_ns;
     wait(&mut fixture, 100);
-    let file_ids = vec![id, file_id(4711)];
+    let ids = vec![id, InodeId(4711)];
     assert_eq!(
-        fixture.must(Command::DropTrash { file_ids }),
+        fixture.must(Command::DropTrash { ids }),
         CommandReply::TrashDropped {
-            versions: 1,
+            files: 1,
             bytes: 200
         }
     );
@@ -386,42 +319,42 @@ fn trash_chunks_are_repaired_and_counted_separately() {
     fixture.publish(s, ROOT, "f", &[1]);
     fixture.publish(s, ROOT, "kept", &[2]);
     fixture.ok(s, unlink(ROOT, "f"));
-    let figures = fixture.state.counters();
+    let counters = fixture.state.counters();
     assert_eq!(
         (
-            figures.trash_versions,
-            figures.trash_chunks,
-            figures.trash_bytes
+            counters.trash_files,
+            counters.trash_chunks,
+            counters.trash_bytes
         ),
         (1, 1, 100)
     );
     assert_eq!(
         (
-            figures.trash_replicas,
-            figures.trash_replica_bytes,
-            figures.chunks,
-            figures.garbage_bytes
+            counters.trash_replicas,
+            counters.trash_replica_bytes,
+            counters.chunks,
+            counters.garbage_bytes
         ),
         (3, 300, 1, 0)
     );
     fixture.set_health(1, NodeLiveness::Dead);
     fixture.set_health(2, NodeLiveness::Dead);
-    let figures = fixture.state.counters();
+    let counters = fixture.state.counters();
     assert_eq!(
         (
-            figures.trash_under_replicated,
-            figures.trash_endangered,
-            figures.trash_missing
+            counters.trash_under_replicated,
+            counters.trash_endangered,
+            counters.trash_missing
         ),
         (1, 1, 0)
     );
-    assert_eq!((figures.under_replicated, figures.endangered), (1, 1));
-    let danger: Vec<u8> = fixture
+    assert_eq!((counters.under_replicated, counters.endangered), (1, 1));
+    let under_replicated: Vec<u8> = fixture
         .state
         .under_replicated(None)
         .map(|(_, id)| id.0[0])
         .collect();
-    assert_eq!(danger, [1, 2]);
+    assert_eq!(under_replicated, [1, 2]);
     fixture.set_health(3, NodeLiveness::Dead);
     assert_eq!(fixture.state.counters().trash_missing, 1);
 }
@@ -435,7 +368,7 @@ fn shared_chunks_do_not_count_as_trash() {
     fixture.ok(s, unlink(ROOT, "f"));
     assert_eq!(
         (
-            fixture.state.counters().trash_versions,
+            fixture.state.counters().trash_files,
             fixture.state.counters().trash_chunks
         ),
         (1, 0)
@@ -443,7 +376,7 @@ fn shared_chunks_do_not_count_as_trash() {
     fixture.ok(s, unlink(ROOT, "copy"));
     assert_eq!(
         (
-            fixture.state.counters().trash_versions,
+            fixture.state.counters().trash_files,
             fixture.state.counters().trash_chunks
         ),
         (2, 1)
@@ -458,7 +391,7 @@ fn trash_survives_snapshot() {
     fixture.publish(s, ROOT, "g", &[2]);
     fixture.ok(s, unlink(ROOT, "f"));
     let bytes = bytes_of(&fixture.state);
-    let restored = MetaState::read_snapshot(&mut &bytes[..]).expect("reads");
+    let restored = read(&bytes).expect("reads");
     assert!(restored == fixture.state);
     assert_eq!(listed(&restored), [("/f".into(), TrashReason::Removed)]);
     assert_eq!(restored.trash_retention_ns(), 60 * SECOND_NS);

@@ -9,8 +9,8 @@ use dfs_common::{
 use super::{Model, ModelResult};
 use crate::{AdminAction, AdminState};
 
-/// Wanted number of replicas in these tests.
-const WANTED: usize = 3;
+/// The replication factor in these tests.
+const REPLICATION: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in super::super) struct Node {
@@ -24,22 +24,22 @@ impl Node {
         admin: AdminState::InService,
     };
 
-    fn is_gone(self) -> bool {
+    fn is_decommissioned(self) -> bool {
         self.admin == AdminState::Decommissioned
     }
 
     pub(in super::super) fn is_live(self) -> bool {
-        !self.is_gone() && self.health != NodeLiveness::Dead
+        !self.is_decommissioned() && self.health != NodeLiveness::Dead
     }
 
-    pub(in super::super) fn is_leaving(self) -> bool {
+    pub(in super::super) fn is_draining(self) -> bool {
         matches!(self.admin, AdminState::Draining | AdminState::Drained)
     }
 
-    fn shown(self) -> NodeState {
+    fn state(self) -> NodeState {
         match self.health {
-            _ if self.is_gone() => NodeState::Decommissioned,
-            NodeLiveness::Alive if self.is_leaving() => NodeState::Draining,
+            _ if self.is_decommissioned() => NodeState::Decommissioned,
+            NodeLiveness::Alive if self.is_draining() => NodeState::Draining,
             NodeLiveness::Alive if self.admin != AdminState::InService => NodeState::Maintenance,
             health => health.into(),
         }
@@ -49,25 +49,25 @@ impl Node {
 impl Model {
     pub(super) fn set_health(&mut self, id: u32, health: NodeLiveness) -> ModelResult {
         let node = self.nodes.get_mut(&id).expect("one of ours");
-        if node.is_gone() {
+        if node.is_decommissioned() {
             return Err(ErrorCode::NotPermitted);
         }
-        let from = node.shown();
+        let from = node.state();
         node.health = health;
-        let to = node.shown();
+        let to = node.state();
         if from != to {
             self.transitions.push((id, from, to));
         }
         if health == NodeLiveness::Dead && matches!(node.admin, AdminState::Maintenance { .. }) {
             node.admin = AdminState::InService;
         }
-        Ok((None, false))
+        Ok(None)
     }
 
     pub(super) fn administer(&mut self, now_ns: i64, id: u32, action: AdminAction) -> ModelResult {
         let node = self.nodes[&id];
         let remaining_to_move = self.remaining_to_move(id);
-        let may_go = self.may_go(id);
+        let is_removable = self.is_removable(id);
         let next = match (action, node.admin) {
             (_, AdminState::Decommissioned) => return Err(ErrorCode::NotPermitted),
             (AdminAction::Drain, AdminState::Draining | AdminState::Drained) => node.admin,
@@ -86,7 +86,7 @@ impl Model {
                 AdminState::Drained
             }
             (AdminAction::FinishDrain, _) => return Err(ErrorCode::NodeStateConflict),
-            (AdminAction::StartMaintenance { .. }, _) if node.is_leaving() || !node.is_live() => {
+            (AdminAction::StartMaintenance { .. }, _) if node.is_draining() || !node.is_live() => {
                 return Err(ErrorCode::NotPermitted);
             }
             (AdminAction::StartMaintenance { until_ns }, _) if until_ns <= now_ns => {
@@ -103,7 +103,7 @@ impl Model {
                 AdminState::InService
             }
             (AdminAction::EndMaintenance { .. }, admin) => admin,
-            (AdminAction::Remove { force: lose }, _) if lose || may_go => {
+            (AdminAction::Remove { force }, _) if force || is_removable => {
                 AdminState::Decommissioned
             }
             (AdminAction::Remove { .. }, _) => return Err(ErrorCode::NotPermitted),
@@ -115,11 +115,11 @@ impl Model {
                 .for_each(|holders| holders.retain(|node| *node != id));
             self.to_delete.retain(|(node, _)| *node != id);
         }
-        Ok((None, false))
+        Ok(None)
     }
 
     /// Number of replicas of a chunk on nodes for which `of` is true, leaving out one node.
-    fn copies(&self, chunk: u8, without: Option<u32>, of: impl Fn(Node) -> bool) -> usize {
+    fn replicas(&self, chunk: u8, without: Option<u32>, of: impl Fn(Node) -> bool) -> usize {
         self.chunks[&chunk]
             .iter()
             .filter(|node| Some(**node) != without && of(self.nodes[*node]))
@@ -129,12 +129,12 @@ impl Model {
     /// Number of chunks on a draining node that have too few replicas elsewhere.
     pub(in super::super) fn remaining_to_move(&self, id: u32) -> u64 {
         let node = self.nodes[&id];
-        if !node.is_live() || !node.is_leaving() {
+        if !node.is_live() || !node.is_draining() {
             return 0;
         }
-        let counts = |node: Node| node.is_live() && !node.is_leaving();
+        let counts = |node: Node| node.is_live() && !node.is_draining();
         let remaining_to_move = |(chunk, holders): (&u8, &std::collections::BTreeSet<u32>)| {
-            holders.contains(&id) && self.copies(*chunk, None, counts) < WANTED
+            holders.contains(&id) && self.replicas(*chunk, None, counts) < REPLICATION
         };
         self.chunks
             .iter()
@@ -143,22 +143,22 @@ impl Model {
     }
 
     /// Whether a node may be removed without accepting losses.
-    fn may_go(&self, id: u32) -> bool {
+    fn is_removable(&self, id: u32) -> bool {
         let node = self.nodes[&id];
-        let counts = |node: Node| node.is_live() && !node.is_leaving();
+        let counts = |node: Node| node.is_live() && !node.is_draining();
         let held = self
             .chunks
             .iter()
             .filter(|(_, holders)| holders.contains(&id));
         let is_safe = |chunk: u8| {
             // If a chunk has only one live replica, a dead node's replica may be the last one soon.
-            let live = self.copies(chunk, Some(id), Node::is_live);
-            // Repair replicas only what a version lists.
-            let is_repaired = node.is_live() || live >= WANTED || self.versions_with(chunk) == 0;
+            let live = self.replicas(chunk, Some(id), Node::is_live);
+            let is_repaired = node.is_live() || live >= REPLICATION;
             is_repaired
-                && (live > 1 || (live == 1 && self.copies(chunk, Some(id), counts) >= WANTED))
+                && (live > 1
+                    || (live == 1 && self.replicas(chunk, Some(id), counts) >= REPLICATION))
         };
-        let is_ready = !node.is_live() || (node.is_leaving() && self.remaining_to_move(id) == 0);
+        let is_ready = !node.is_live() || (node.is_draining() && self.remaining_to_move(id) == 0);
         is_ready && held.into_iter().all(|(chunk, _)| is_safe(*chunk))
     }
 }

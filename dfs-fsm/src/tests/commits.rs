@@ -1,0 +1,572 @@
+//! Commits: creating files, edits, attributes, layouts, hostile input and cost.
+
+use dfs_common::{
+    ChunkId, ChunkRef, ErrorCode, FileKind, InodeId, SessionId, SetAttr, SetTime, Timestamp,
+    commit::{Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
+    layout::{CHUNK_SIZE_MAX, FILE_SIZE_MAX},
+};
+
+use super::fixture::*;
+use crate::{
+    ApplyError, COMMIT_FILES_MAX, Command, CommandBatch, CommandReply, FileState, FsOp,
+    InvalidEdit, Invalidation, MetaState, TrashReason, content::extent_map::EXTENTS_VISITED,
+    record::Inode,
+};
+
+fn new_inode(commit: &mut FileCommit) -> &mut NewInode {
+    commit.create.as_mut().expect("creates a file")
+}
+
+fn linked_as(mut commit: FileCommit, link: NewLink) -> FileCommit {
+    new_inode(&mut commit).link = link;
+    commit
+}
+
+/// Asserts that a commit fails with `code` and changes nothing.
+#[track_caller]
+fn assert_rejected(fixture: &mut Fixture, session: SessionId, file: FileCommit, code: ErrorCode) {
+    let mut expected = fixture.state.clone();
+    assert_eq!(fixture.code(session, commit(file)), code);
+    expected.sessions = fixture.state.sessions.clone();
+    assert!(fixture.state == expected);
+}
+
+#[test]
+fn leases_are_disjoint_and_recorded_in_the_session() {
+    let mut fixture = Fixture::new();
+    let a = fixture.session(1);
+    let b = fixture.session(2);
+    for count in [0, INODE_LEASE_MAX + 1] {
+        let code = fixture.code(a, FsOp::LeaseInodes { count });
+        assert_eq!(code, ErrorCode::InvalidArgument);
+    }
+    assert!(
+        !fixture
+            .state
+            .sessions()
+            .any(|session| session.has_leased_inodes)
+    );
+    let first = fixture.lease(a, 10);
+    assert_eq!(fixture.mkdir(b, ROOT, "d").0, first.0 + 10);
+    assert!(fixture.state.is_inode_allocated(InodeId(first.0 + 9)));
+    assert!(!fixture.state.is_inode_allocated(InodeId(first.0 + 11)));
+    let leased = fixture
+        .state
+        .sessions()
+        .map(|session| session.has_leased_inodes);
+    assert_eq!(leased.collect::<Vec<_>>(), [true, false]);
+}
+
+#[test]
+fn first_commit_creates_name_attributes_and_content() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let mut file = appending(fixture.new_file(s, ROOT, "f"), &[stored(1, &[1, 2])]);
+    new_inode(&mut file).xattrs = vec![(b"user.a".to_vec(), b"v".to_vec())];
+    file.attrs.uid = Some(9);
+    let attr = fixture.attr(s, commit(file));
+    assert_eq!(fixture.look(ROOT, "f").as_ref(), Ok(&attr));
+    assert_eq!(
+        (attr.mode, attr.uid, attr.gid, attr.nlink),
+        (0o644, 9, 2, 1)
+    );
+    assert_eq!(
+        (attr.size, attr.allocated_bytes, attr.data_version),
+        (100, 100, 1)
+    );
+    assert_eq!((attr.btime, attr.atime), (BTIME, BTIME));
+    assert_eq!((attr.mtime, attr.ctime), (fixture.now(), fixture.now()));
+    assert_eq!(
+        fixture.state.getxattr(attr.ino, b"user.a"),
+        Ok(b"v".to_vec())
+    );
+    assert_eq!(fixture.changes.len(), 3);
+    assert!(fixture.changes.contains(&Invalidation::Inode(attr.ino)));
+    assert!(fixture.changes.contains(&Invalidation::Inode(ROOT)));
+
+    let empty = fixture.publish(s, ROOT, "empty", &[]);
+    assert_eq!(
+        (empty.mtime, empty.ctime, empty.data_version),
+        (BTIME, BTIME, 1)
+    );
+}
+
+#[test]
+fn creators_that_share_a_reservation_merge() {
+    let mut fixture = Fixture::new();
+    let a = fixture.session(1);
+    let b = fixture.session(2);
+    let file = fixture.new_file(a, ROOT, "log");
+    let first = fixture.attr(b, commit(appending(file.clone(), &[stored(1, &[1, 2])])));
+    let second = fixture.attr(a, commit(file.clone()));
+    assert_eq!((second.data_version, second.mtime), (2, first.mtime));
+    let third = fixture.attr(a, commit(appending(file, &[stored(2, &[1, 2])])));
+    assert_eq!((third.data_version, third.nlink), (3, 1));
+    assert_eq!(fixture.content(third.ino), [1, 2]);
+}
+
+#[test]
+fn link_mode_decides_what_happens_to_the_name() {
+    let mut fixture = Fixture::new();
+    fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+    let s = fixture.session(1);
+    let winner = fixture.publish(s, ROOT, "f", &[1]);
+    let file = fixture.new_file(s, ROOT, "f");
+    assert_rejected(
+        &mut fixture,
+        s,
+        linked_as(file, NewLink::Exclusive),
+        ErrorCode::AlreadyExists,
+    );
+    for (link, name, reason) in [
+        (NewLink::Shared, "f", Some(TrashReason::Replaced)),
+        (NewLink::Trash, "g", Some(TrashReason::Removed)),
+        (NewLink::None, "", None),
+    ] {
+        let file = linked_as(fixture.new_file(s, ROOT, name), link);
+        let attr = fixture.attr(s, commit(appending(file, &[stored(2, &[1, 2])])));
+        assert_eq!((attr.nlink, attr.size), (0, 100), "{link:?}");
+        let entry = fixture.state.trashed(attr.ino);
+        assert_eq!(entry.map(|(entry, _)| entry.reason), reason, "{link:?}");
+    }
+    assert_eq!(fixture.look(ROOT, "f"), Ok(winner));
+    assert_eq!(fixture.names(ROOT), ["f"]);
+    let counters = fixture.state.counters();
+    assert_eq!(
+        (
+            counters.inodes,
+            counters.trash_files,
+            counters.garbage_files
+        ),
+        (2, 2, 1)
+    );
+}
+
+#[test]
+fn create_requires_leased_number_and_existing_parent() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let dir = fixture.mkdir(s, ROOT, "d");
+    let file = fixture.new_file(s, dir, "f");
+    for (ino, code) in [
+        (InodeId(0), ErrorCode::InvalidArgument),
+        (InodeId(file.ino.0 + 1), ErrorCode::InvalidArgument),
+        (dir, ErrorCode::IsDirectory),
+    ] {
+        assert_rejected(
+            &mut fixture,
+            s,
+            FileCommit {
+                ino,
+                ..file.clone()
+            },
+            code,
+        );
+    }
+    for (xattrs, code) in [
+        (vec![(Vec::new(), Vec::new())], ErrorCode::InvalidArgument),
+        (
+            (1..6).map(|n| (vec![n], vec![0; 64 << 10])).collect(),
+            ErrorCode::NoSpace,
+        ),
+    ] {
+        let mut file = file.clone();
+        new_inode(&mut file).xattrs = xattrs;
+        assert_rejected(&mut fixture, s, file, code);
+    }
+    assert_rejected(
+        &mut fixture,
+        s,
+        FileCommit::new(file.ino),
+        ErrorCode::NotFound,
+    );
+    fixture.ok(s, rmdir(ROOT, "d"));
+    for link in [NewLink::Shared, NewLink::Exclusive, NewLink::Trash] {
+        assert_rejected(
+            &mut fixture,
+            s,
+            linked_as(file.clone(), link),
+            ErrorCode::NotFound,
+        );
+    }
+}
+
+#[test]
+fn overwrite_splits_extents_and_contiguous_slices_merge() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let ino = fixture.publish(s, ROOT, "f", &[1]).ino;
+    let clone = fixture.publish(s, ROOT, "clone", &[1]).ino;
+    let edits = [write(40, 0, 0, 10), write(50, 0, 10, 10)];
+    fixture.ok(s, commit(editing(ino, &[stored(2, &[1, 2])], &edits)));
+    assert_eq!(
+        fixture.extents(ino),
+        [
+            extent(0, 1, 0, 40),
+            extent(40, 2, 0, 20),
+            extent(60, 1, 60, 40)
+        ]
+    );
+    let chunk = fixture.state.chunk(chunk_id(1)).expect("referenced");
+    assert_eq!((chunk.refs(), chunk.referenced_bytes()), (3, 180));
+    fixture.ok(s, commit(editing(ino, &[], &[copy(clone, 30, 30, 40)])));
+    assert_eq!(fixture.extents(ino), [extent(0, 1, 0, 100)]);
+    assert_eq!(fixture.to_delete(1), [2]);
+}
+
+#[test]
+fn unused_chunks_of_a_commit_are_deleted() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let ino = fixture.publish(s, ROOT, "f", &[1]).ino;
+    let chunks = [1, 2, 3, 4].map(|n| stored(n, &[1, 2]));
+    let edits = [write(100, 1, 0, 100), write(100, 2, 0, 100)];
+    fixture.ok(s, commit(editing(ino, &chunks, &edits)));
+    assert_eq!(fixture.content(ino), [1, 3]);
+    assert_eq!(fixture.to_delete(1), [2, 4]);
+}
+
+#[test]
+fn only_content_changes_increment_data_version() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let before = fixture.publish(s, ROOT, "f", &[1]);
+    let mut file = FileCommit::new(before.ino);
+    assert_eq!(fixture.attr(s, commit(file.clone())), before);
+    assert_eq!(fixture.changes, []);
+    file.attrs.mode = Some(0o600);
+    let after = fixture.attr(s, commit(file.clone()));
+    assert_eq!(
+        (after.data_version, after.mtime, after.ctime),
+        (1, before.mtime, fixture.now())
+    );
+    file.replace = true;
+    let after = fixture.attr(s, commit(file));
+    assert_eq!(
+        (after.data_version, after.size, after.mtime),
+        (2, 0, fixture.now())
+    );
+    assert_eq!(fixture.changes, [Invalidation::Inode(before.ino)]);
+}
+
+#[test]
+fn recently_observed_ctime_is_preserved() {
+    const SECOND_NS: i64 = 1_000_000_000;
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let observed = |ctime| SetAttr {
+        mtime: Some(SetTime::Observed { at: ctime, ctime }),
+        ..SetAttr::default()
+    };
+    let mut file = appending(fixture.new_file(s, ROOT, "f"), &[stored(1, &[1, 2])]);
+    file.attrs = observed(BTIME);
+    let created = fixture.attr(s, commit(file));
+    assert_eq!((created.mtime, created.ctime), (BTIME, BTIME));
+
+    // The second case is older than the limit, and the third older than the inode's ctime.
+    for (wait_s, age_s, is_kept) in [(10, 2, true), (10, 4, false), (1, 2, false)] {
+        fixture.now_ns += wait_s * SECOND_NS;
+        let time = Timestamp::from_ns(fixture.now_ns - age_s * SECOND_NS);
+        let mut file = editing(created.ino, &[], &[Edit::Truncate { size: 1 }]);
+        file.attrs = observed(time);
+        let attr = fixture.attr(s, commit(file));
+        assert_eq!(attr.mtime, time);
+        assert_eq!(attr.ctime, if is_kept { time } else { fixture.now() });
+    }
+}
+
+#[test]
+fn unlinked_file_stays_writable_until_released() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let ino = fixture.publish(s, ROOT, "f", &[1]).ino;
+    fixture.ok(s, unlink(ROOT, "f"));
+    let file = appending(FileCommit::new(ino), &[stored(2, &[1, 2])]);
+    let attr = fixture.attr(s, commit(file));
+    assert_eq!((attr.kind, attr.nlink, attr.size), (FileKind::File, 0, 200));
+    assert_eq!(fixture.state.file_state(ino), Some(FileState::Garbage));
+    assert_eq!(fixture.state.files(None).collect::<Vec<_>>(), [ino]);
+    assert_eq!(fixture.state.counters().garbage_bytes, 200);
+    assert_eq!(fixture.code(s, link(ino, ROOT, "g")), ErrorCode::NotFound);
+    fixture.release();
+    assert_eq!(fixture.state.getattr(ino), Err(ErrorCode::NotFound));
+    assert_eq!(fixture.to_delete(1), [1, 2]);
+}
+
+#[test]
+fn files_of_one_operation_succeed_or_fail_independently_and_in_order() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let staging = linked_as(fixture.new_file(s, ROOT, ""), NewLink::None);
+    let staging = appending(staging, &[stored(1, &[1, 2])]);
+    let invalid = appending(fixture.new_file(s, ROOT, "invalid"), &[stored(2, &[1])]);
+    let mut target = fixture.new_file(s, ROOT, "f");
+    target.edits.push(copy(staging.ino, 0, 0, u64::MAX));
+    let files = vec![staging, invalid, target];
+    let CommandReply::Committed { files } = fixture.ok(s, FsOp::Commit { files }) else {
+        panic!("wrong reply");
+    };
+    let sizes: Vec<_> = files
+        .iter()
+        .map(|file| Some(file.as_ref().ok()?.size))
+        .collect();
+    assert_eq!(sizes, [Some(100), None, Some(100)]);
+    assert_eq!(fixture.names(ROOT), ["f"]);
+}
+
+#[test]
+fn layout_covers_a_range_and_lists_each_chunk_once() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let ino = fixture.publish(s, ROOT, "f", &[1, 2, 1, 3, 4]).ino;
+    let hole = Edit::PunchHole {
+        offset: 300,
+        length: 100,
+    };
+    fixture.ok(s, commit(editing(ino, &[], &[hole])));
+    let layout = fixture.state.layout(ino, 50, 3).expect("a file").layout;
+    assert_eq!((layout.start, layout.end), (50, 400));
+    let extents: Vec<_> = layout
+        .extents
+        .iter()
+        .map(|e| (e.offset, e.data.chunk))
+        .collect();
+    assert_eq!(extents, [(0, 0), (100, 1), (200, 0)]);
+    assert_eq!(layout.chunks, [1, 2].map(|n| stored(n, &[1, 2, 3])));
+    let rest = fixture.state.layout(ino, 300, 1).expect("a file").layout;
+    assert_eq!((rest.extents.len(), rest.end), (1, u64::MAX));
+    let beyond = fixture
+        .state
+        .layout(ino, u64::MAX, 0)
+        .expect("a file")
+        .layout;
+    assert_eq!((beyond.extents.len(), beyond.end), (0, u64::MAX));
+    assert_eq!(
+        fixture.state.layout(ROOT, 0, 1),
+        Err(ErrorCode::IsDirectory)
+    );
+}
+
+#[test]
+fn file_can_reach_but_not_exceed_maximum_size() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let ino = fixture.publish(s, ROOT, "f", &[1]).ino;
+    let chunks = [stored(2, &[1, 2])];
+    let last = write(FILE_SIZE_MAX - 10, 0, 0, 10);
+    let attr = fixture.attr(s, commit(editing(ino, &chunks, &[last])));
+    assert_eq!((attr.size, attr.allocated_bytes), (FILE_SIZE_MAX, 110));
+    for edit in [
+        write(FILE_SIZE_MAX - 9, 0, 0, 10),
+        write(u64::MAX, 0, 0, 10),
+        Edit::Append(slice(0, 0, 1)),
+        Edit::Truncate {
+            size: FILE_SIZE_MAX + 1,
+        },
+        Edit::Extend { size: u64::MAX },
+        copy(ino, 0, 1, u64::MAX),
+        copy(ino, 0, u64::MAX, 1),
+    ] {
+        assert_rejected(
+            &mut fixture,
+            s,
+            editing(ino, &chunks, &[edit]),
+            ErrorCode::TooLarge,
+        );
+    }
+    let edits = [
+        copy(ino, u64::MAX, u64::MAX, u64::MAX),
+        Edit::PunchHole {
+            offset: u64::MAX,
+            length: u64::MAX,
+        },
+        Edit::PunchHole {
+            offset: 50,
+            length: u64::MAX,
+        },
+    ];
+    let attr = fixture.attr(s, commit(editing(ino, &[], &edits)));
+    assert_eq!((attr.size, attr.allocated_bytes), (FILE_SIZE_MAX, 50));
+}
+
+#[test]
+fn invalid_edit_rejects_the_whole_commit() {
+    let mut fixture = Fixture::new();
+    fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+    let s = fixture.session(1);
+    let ino = fixture.publish(s, ROOT, "f", &[1]).ino;
+    for (edit, code) in [
+        (write(0, 1, 0, 1), ErrorCode::InvalidArgument),
+        (write(0, 0, 0, 0), ErrorCode::InvalidArgument),
+        (write(0, 0, 1, 100), ErrorCode::InvalidArgument),
+        (write(0, 0, u32::MAX, 2), ErrorCode::InvalidArgument),
+        (
+            Edit::Append(slice(u32::MAX, 0, 1)),
+            ErrorCode::InvalidArgument,
+        ),
+        (copy(InodeId(99), 0, 0, 1), ErrorCode::NotFound),
+        (copy(ROOT, 0, 0, 1), ErrorCode::IsDirectory),
+    ] {
+        let mut file = editing(ino, &[stored(2, &[1, 2])], &[write(0, 0, 0, 100), edit]);
+        file.replace = true;
+        assert_rejected(&mut fixture, s, file, code);
+    }
+}
+
+#[test]
+fn invalid_chunk_rejects_the_whole_commit() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let ino = fixture.publish(s, ROOT, "f", &[1]).ino;
+    let with_length = |n, length| ChunkRef {
+        length,
+        ..stored(n, &[1, 2])
+    };
+    for invalid in [
+        stored(0, &[1, 2]),
+        with_length(3, 0),
+        with_length(3, CHUNK_SIZE + 1),
+        with_length(1, 99),
+        with_length(2, 99),
+        ChunkRef {
+            sha256: [0; 32],
+            ..stored(1, &[1, 2])
+        },
+        stored(3, &[]),
+        stored(3, &[1, 1]),
+        stored(3, &[1, 99]),
+    ] {
+        let id = invalid.id;
+        let file = editing(ino, &[stored(2, &[1, 2]), invalid], &[write(0, 0, 0, 100)]);
+        let error = fixture.run(s, commit(file.clone())).expect_err("invalid");
+        assert!(error.to_string().contains(&id.to_string()), "{error}");
+        assert_rejected(&mut fixture, s, file, ErrorCode::InvalidArgument);
+    }
+}
+
+#[test]
+fn copied_extents_are_limited_per_operation() {
+    let mut fixture = Fixture::new();
+    fixture.state.limits.commit_copy_extents = 5;
+    let s = fixture.session(1);
+    let ino = fixture.publish(s, ROOT, "f", &[1, 2, 3]).ino;
+    let files = vec![editing(ino, &[], &[copy(ino, 0, 300, 300)]); 2];
+    let CommandReply::Committed { files } = fixture.ok(s, FsOp::Commit { files }) else {
+        panic!("wrong reply");
+    };
+    assert!(files[0].is_ok());
+    let source = InvalidEdit::TooManyExtents;
+    assert_eq!(
+        files[1],
+        Err(ApplyError::InvalidEdit {
+            ino,
+            index: 0,
+            source
+        })
+    );
+}
+
+#[test]
+fn largest_commit_result_fits_in_a_snapshot() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let file = fixture.new_file(s, InodeId(u64::MAX), &"x".repeat(2000));
+    let files = vec![file.clone(); COMMIT_FILES_MAX + 1];
+    let result = fixture.run(s, FsOp::Commit { files });
+    assert!(matches!(result, Err(ApplyError::TooManyFiles { .. })));
+    let files = vec![file; COMMIT_FILES_MAX];
+    assert!(fixture.run(s, FsOp::Commit { files }).is_ok());
+    assert!(read(&bytes_of(&fixture.state)).expect("just written") == fixture.state);
+}
+
+/// A file of `size` bytes without holes, in chunks of `chunk_size`.
+fn dense_file(size: u64, chunk_size: u32) -> (Fixture, SessionId, InodeId) {
+    let mut fixture = Fixture::new();
+    fixture.state.settings.chunk_size = CHUNK_SIZE_MAX;
+    let s = fixture.session(1);
+    let mut file = fixture.new_file(s, ROOT, "f");
+    file.chunks.push(ChunkRef {
+        length: chunk_size,
+        ..stored(1, &[1, 2, 3])
+    });
+    let extents = (size / u64::from(chunk_size)) as usize;
+    file.edits = vec![Edit::Append(slice(0, 0, chunk_size)); extents];
+    let attr = fixture.attr(s, commit(file));
+    assert_eq!(attr.allocated_bytes, size);
+    (fixture, s, attr.ino)
+}
+
+fn mutation(session: SessionId, op: FsOp) -> CommandBatch {
+    CommandBatch {
+        now_ns: 5000,
+        commands: vec![Command::Mutate {
+            session,
+            seq: 100,
+            acked: 99,
+            op,
+        }],
+    }
+}
+
+/// The estimated cost of an overwrite, a hole and an append in a file of `size` bytes, the extents
+/// that estimating and applying them visits, and the chunk records that they change.
+fn work_of_small_commit(size: u64, chunk_size: u32) -> (u64, u64, Vec<ChunkId>) {
+    let (mut fixture, s, ino) = dense_file(size, chunk_size);
+    let edits = [
+        write(size / 2 + 1000, 0, 0, 50),
+        Edit::PunchHole {
+            offset: size / 4 + 1000,
+            length: 10,
+        },
+        Edit::Append(slice(0, 50, 50)),
+    ];
+    let batch = mutation(s, commit(editing(ino, &[stored(2, &[1, 2, 3])], &edits)));
+    // As while a snapshot is being written.
+    let before: MetaState = fixture.state.clone();
+    EXTENTS_VISITED.set(0);
+    let cost = fixture.state.apply_cost(&batch);
+    fixture.state.apply(&batch);
+    let visited = EXTENTS_VISITED.get();
+    assert_eq!(
+        fixture.state.extent_count(ino),
+        before.extent_count(ino) + 4
+    );
+    let changed = fixture
+        .state
+        .chunks(None)
+        .filter(|(id, chunk)| before.chunk(*id) != Some(chunk))
+        .map(|(id, _)| id);
+    (cost, visited, changed.collect())
+}
+
+#[test]
+fn small_commit_does_the_same_work_in_1_tib_as_in_1_mib() {
+    let small = work_of_small_commit(1 << 20, 16 << 10);
+    assert_eq!(work_of_small_commit(1 << 40, CHUNK_SIZE_MAX), small);
+    let (cost, visited, _) = small;
+    assert!(cost < 10 && (1..20).contains(&visited), "{small:?}");
+}
+
+#[test]
+fn cost_estimate_counts_the_extents_that_change() {
+    let (fixture, s, ino) = dense_file(100_000, 100);
+    let cost = |op| fixture.state.apply_cost(&mutation(s, op));
+    let edit_cost = |edit| cost(commit(editing(ino, &[], &[edit])));
+    assert_eq!(edit_cost(Edit::Truncate { size: 50_000 }), 501);
+    assert_eq!(edit_cost(copy(ino, 0, 100_000, u64::MAX)), 1001);
+    assert_eq!(
+        cost(commit(FileCommit {
+            replace: true,
+            ..FileCommit::new(ino)
+        })),
+        1000
+    );
+    assert_eq!(cost(unlink(ROOT, "f")), 1000);
+    assert_eq!(fixture.state.release_cost(ino), 1001);
+}
+
+#[test]
+fn inode_stays_small() {
+    // With its one extent, this is the largest part of the memory per file; see docs/benchmarks.md.
+    assert_eq!(size_of::<Inode>(), 176);
+}

@@ -32,6 +32,21 @@ pub enum Failpoint {
     ChunkSynced,
     /// Storage: the file has its final name, but its directory is not synced.
     ChunkRenamed,
+    /// Storage: a segment was created, but its directory is not synced.
+    SegmentCreated,
+    /// Storage: records were appended to a segment, but are not synced.
+    SegmentWritten,
+    /// Storage: the footer of a segment is written, but not synced.
+    SegmentFooterWritten,
+    /// Storage: copies of a segment's live records are durable, but the originals are not marked as
+    /// deleted.
+    SegmentCopied,
+    /// Storage: a segment has no live record, but its file still exists.
+    SegmentEmptied,
+    /// Storage: a corrupt record is linked into quarantine, but not marked as deleted.
+    RecordQuarantined,
+    /// Storage: a record was copied back from quarantine, but is still linked there.
+    RecordRestored,
     /// Storage primary: the local replica is durable, but not acknowledged.
     PrimaryStored,
     /// Storage secondary or repair target: the replica is durable, but not acknowledged to the

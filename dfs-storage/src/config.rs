@@ -43,7 +43,8 @@ pub struct Config {
     /// smaller]
     #[arg(long, value_name = "SIZE")]
     pub reserve: Option<ByteSize>,
-    /// Memory for chunk data in flight, at least 16M
+    /// Memory for chunk data in flight, at least 16M; the index of small chunks takes up to half as
+    /// much again
     #[arg(long, default_value = "128M", value_name = "SIZE")]
     pub memory: ByteSize,
     /// Disk I/O threads; most of them are usually blocked in fsync

@@ -1,19 +1,24 @@
 //! The chunk storage engine interface.
 //!
 //! All calls are synchronous and may block for as long as the disk does, so callers run them on the
-//! [`IoPool`](crate::io_pool::IoPool), never on a runtime thread. [`file_per_chunk::FileEngine`]
-//! stores the chunks of one volume; [`crate::volume::VolumeSet`] combines the volumes of a node.
+//! [`IoPool`](crate::io_pool::IoPool), never on a runtime thread. [`VolumeEngine`] stores the
+//! chunks of one volume, in segments and chunk files; [`crate::volume::VolumeSet`] combines the
+//! volumes of a node.
 //!
 //! Invariants: the data stored under an id never changes; a chunk is visible only when it is
 //! complete and durable; a chunk with an invalid footer is reported as corrupt and never served.
 
+mod counters;
 mod direct;
 pub mod file_per_chunk;
 pub mod footer;
+pub mod inspect;
 mod listing;
 pub mod quarantine;
+mod segment;
 mod shard;
 mod space;
+mod volume_engine;
 mod writer;
 
 use std::{fmt, io, path::PathBuf, sync::Arc};
@@ -29,11 +34,19 @@ use dfs_daemon::atomic_file;
 use dfs_proto::status::RpcError;
 
 use crate::io_pool::IoPoolError;
+pub use counters::IoCounters;
 pub use listing::scan_progress;
+pub use segment::SegmentTask;
 pub use space::SpaceUsage;
 pub(crate) use space::statvfs;
+pub use volume_engine::{PackOutcome, VolumeEngine, VolumeLimits};
 
-/// Identity, length and checksums of a chunk. Stored in the footer of its file.
+/// Chunks shorter than this many bytes are packed into segments.
+pub const PACKED_BYTES_LIMIT: u32 = 256 << 10;
+/// The unit in which the page cache reads and writes files.
+const PAGE_BYTES: u64 = 4 << 10;
+
+/// Identity, length and checksums of a chunk. Stored with its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkInfo {
     /// Chunk id.
@@ -66,6 +79,16 @@ impl ChunkInfo {
 }
 
 impl ChunkInfo {
+    /// Returns the entry of the chunk in a chunk report.
+    #[must_use]
+    pub fn entry(&self) -> ChunkEntry {
+        ChunkEntry {
+            id: self.id,
+            file_id: self.file_id,
+            length: self.length,
+        }
+    }
+
     /// Verifies `bytes`, which start at `offset` (a multiple of 4 KiB) and end at a block boundary
     /// or at the end of the chunk.
     ///
@@ -85,6 +108,50 @@ impl ChunkInfo {
             }
         }
         Ok(())
+    }
+}
+
+/// A complete chunk in memory whose data matches its block checksums. Cloning is cheap.
+#[derive(Clone, Debug)]
+pub struct WholeChunk {
+    info: Arc<ChunkInfo>,
+    data: Bytes,
+}
+
+impl WholeChunk {
+    /// Verifies `data` against `info`.
+    ///
+    /// # Errors
+    /// [`EngineError::Length`] or [`EngineError::CorruptInTransit`].
+    pub fn new(info: ChunkInfo, data: Bytes) -> Result<Self, EngineError> {
+        let id = info.id;
+        if data.len() != info.length as usize
+            || info.block_crcs.len() != checksum::block_count(info.length.into())
+        {
+            return Err(EngineError::Length {
+                id,
+                expected: info.length.into(),
+                found: data.len() as u64,
+            });
+        }
+        info.verify_blocks(0, &data)
+            .map_err(|mismatch| EngineError::CorruptInTransit { id, mismatch })?;
+        Ok(Self {
+            info: Arc::new(info),
+            data,
+        })
+    }
+
+    /// Returns the identity and checksums.
+    #[must_use]
+    pub fn info(&self) -> &ChunkInfo {
+        &self.info
+    }
+
+    /// Returns the data.
+    #[must_use]
+    pub fn data(&self) -> &Bytes {
+        &self.data
     }
 }
 
@@ -121,6 +188,35 @@ impl ChunkPage {
         if self.damaged.len() < DAMAGED_MAX {
             self.damaged.push(id);
         }
+    }
+
+    /// Merges pages of the same id range from several stores. The result ends where the first
+    /// incomplete page ends.
+    pub(crate) fn merge(pages: Vec<ChunkPage>, limit: usize) -> ChunkPage {
+        let end = pages
+            .iter()
+            .filter(|page| !page.last)
+            .filter_map(|page| page.chunks.last())
+            .map(|entry| entry.id)
+            .min();
+        let mut merged = ChunkPage {
+            last: pages.iter().all(|page| page.last),
+            ..ChunkPage::default()
+        };
+        for page in pages {
+            merged.chunks.extend(page.chunks);
+            page.damaged.into_iter().for_each(|id| merged.damaged(id));
+        }
+        merged.chunks.sort_unstable_by_key(|entry| entry.id);
+        merged.chunks.dedup_by_key(|entry| entry.id);
+        if let Some(end) = end {
+            merged.chunks.retain(|entry| entry.id <= end);
+        }
+        if merged.chunks.len() > limit {
+            merged.chunks.truncate(limit);
+            merged.last = false;
+        }
+        merged
     }
 }
 
@@ -167,6 +263,9 @@ pub enum Corruption {
     /// The footer is invalid.
     #[error(transparent)]
     Footer(#[from] footer::FooterError),
+    /// The header of a record in a segment is invalid.
+    #[error("the record header is invalid")]
+    RecordHeader,
     /// A block does not match its checksum.
     #[error(transparent)]
     Block(#[from] BlockMismatch),
@@ -288,6 +387,11 @@ impl EngineError {
         matches!(self, Self::Io { source, .. } if listing::is_file_error(source))
     }
 
+    /// Returns whether the error means that one replica is corrupt or unreadable.
+    pub(crate) fn is_replica_damage(&self) -> bool {
+        matches!(self, Self::Corrupt { .. }) || self.is_file_error()
+    }
+
     /// Returns whether the error counts against the volume's health. Running out of file
     /// descriptors or memory is not a disk error. Permission errors are also excluded, because
     /// probes detect them if they affect the whole volume.
@@ -317,7 +421,7 @@ impl EngineError {
 
 /// A chunk store.
 pub trait ChunkEngine: Send + Sync + fmt::Debug + 'static {
-    /// Starts writing a chunk and reserves its space.
+    /// Starts writing a chunk file and reserves its space.
     ///
     /// # Errors
     /// [`EngineError::NoSpace`] if the chunk does not fit, or an I/O error.

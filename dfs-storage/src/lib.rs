@@ -3,11 +3,11 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`engine`] | chunk files on one volume |
+//! | [`engine`] | segments and chunk files on one volume |
 //! | [`volume`] | data directories, their identity and health |
 //! | [`service`] | gRPC services and the upload pipeline |
 //! | [`report`] | registration, heartbeats and chunk reports |
-//! | [`tasks`] | deletion, repair, verification, scrub, quarantine, volume monitoring |
+//! | [`tasks`] | deletion, repair, verification, scrub, quarantine, segment maintenance, volume monitoring |
 //! | [`node`], [`server`] | shared state, startup and shutdown |
 
 pub mod budget;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use dfs_common::disk_report::{DiskReport, ScrubPass};
 use dfs_daemon::metrics::{MetricWriter, Registry, register_collector};
 
-use crate::node::StorageNode;
+use crate::{engine::IoCounters, node::StorageNode};
 
 /// Registers the metrics of `node`.
 pub(crate) fn register(registry: &mut Registry, node: &Arc<StorageNode>) {
@@ -23,6 +23,7 @@ pub(crate) fn register(registry: &mut Registry, node: &Arc<StorageNode>) {
         write_disk_metrics(collector, &reports);
         write_scrub_metrics(collector, &reports);
         write_sync_metrics(collector, &node);
+        write_io_metrics(collector, &node);
         let stats = node.stats();
         collector.counter(
             "dfs_storage_written_bytes",
@@ -111,6 +112,42 @@ fn write_scrub_metrics(collector: &mut MetricWriter<'_>, reports: &[DiskReport])
         reports
             .iter()
             .filter_map(|report| Some((label(report), report.scrub.last?.ended_ns as f64 / 1e9))),
+    );
+}
+
+fn total(node: &StorageNode, counter: fn(&IoCounters) -> u64) -> u64 {
+    node.volumes()
+        .iter()
+        .map(|volume| counter(volume.counters()))
+        .sum()
+}
+
+fn write_io_metrics(collector: &mut MetricWriter<'_>, node: &StorageNode) {
+    collector.counter(
+        "dfs_storage_disk_written_bytes",
+        "Bytes written to chunk files and segments, in whole pages",
+        total(node, IoCounters::written_bytes),
+    );
+    collector.counter(
+        "dfs_storage_data_syncs",
+        "Syncs of chunk data: one per group commit or chunk file",
+        total(node, IoCounters::data_syncs),
+    );
+    collector.counter(
+        "dfs_storage_metadata_syncs",
+        "Syncs of chunk and segment directories and of segment footers",
+        total(node, IoCounters::metadata_syncs),
+    );
+    // Offline volumes have no chunks.
+    let packed_chunks: u64 = node
+        .volumes()
+        .iter()
+        .filter_map(|volume| volume.with_engine(|engine| Ok(engine.packed_chunks())).ok())
+        .sum();
+    collector.gauge(
+        "dfs_storage_packed_chunks",
+        "Chunks stored in segments",
+        packed_chunks,
     );
 }
 

@@ -25,7 +25,7 @@ use crate::{
         chunk_report::{ChangeTracker, CorruptReplica},
         outbox::Outbox,
     },
-    service::inflight_writes::InflightWrites,
+    service::{group_commit::CommitQueue, inflight_writes::InflightWrites},
     stats::TransferStats,
     task_group::TaskGroup,
     tasks::{scrub::Scrubber, verify::VerifyQueue},
@@ -85,6 +85,7 @@ pub struct StorageNode {
     limits: TransferLimits,
     tasks: TaskGroup,
     writes: InflightWrites,
+    commit_queue: CommitQueue,
 }
 
 impl StorageNode {
@@ -123,6 +124,7 @@ impl StorageNode {
             limits,
             tasks: TaskGroup::default(),
             writes: InflightWrites::default(),
+            commit_queue: CommitQueue::default(),
         }
     }
 
@@ -192,6 +194,10 @@ impl StorageNode {
 
     pub(crate) fn writes(&self) -> &InflightWrites {
         &self.writes
+    }
+
+    pub(crate) fn commit_queue(&self) -> &CommitQueue {
+        &self.commit_queue
     }
 
     /// Returns the membership, or `None` before the first registration.

@@ -21,6 +21,7 @@ use tokio::{
 };
 
 use crate::{
+    budget::MEMORY_PER_PACKED_RECORD,
     config::Config,
     engine,
     io_pool::IoPool,
@@ -37,7 +38,7 @@ use crate::{
         quarantine,
         repair::RepairRunner,
         scrub::{self, Scrubber},
-        volume_monitor,
+        segments, volume_monitor,
     },
     volume::{
         Volume, VolumeLimits,
@@ -224,6 +225,7 @@ impl StorageServer {
             scrubber.start(&node);
         }
         volume_monitor::start(&node, uuid);
+        segments::start(&node);
         let limits = quarantine::QuarantineLimits {
             retention: config.quarantine_retention.0,
             bytes: config.quarantine_size.0,
@@ -293,6 +295,7 @@ impl StorageServer {
         if !self.heartbeat.is_finished() {
             let _ = timeout(Duration::from_millis(200), self.heartbeat).await;
         }
+        segments::seal_all(&self.node).await;
         // Stop all I/O before the next process can lock the directories.
         self.node
             .volumes()
@@ -398,7 +401,7 @@ fn open_volumes(config: &Config, dirs: NodeDirs) -> Result<Vec<Arc<Scrubber>>, S
     }
 }
 
-/// Returns the space limits of each volume. Volumes on the same file system share its free space.
+/// Returns the limits of each volume. Volumes on the same file system share its free space.
 fn volume_limits(config: &Config, dirs: &NodeDirs) -> Vec<VolumeLimits> {
     // Skip unusable directories, because their disks may hang.
     let usable = dirs
@@ -408,7 +411,7 @@ fn volume_limits(config: &Config, dirs: &NodeDirs) -> Vec<VolumeLimits> {
     let devices: Vec<Option<u64>> = usable
         .map(|path| Some(std::fs::metadata(path?).ok()?.dev()))
         .collect();
-
+    let packed_records = (config.memory.0 / MEMORY_PER_PACKED_RECORD) as usize / devices.len();
     devices
         .iter()
         .map(|device| VolumeLimits {
@@ -418,6 +421,7 @@ fn volume_limits(config: &Config, dirs: &NodeDirs) -> Vec<VolumeLimits> {
                 .iter()
                 .filter(|other| other.is_some() && *other == device)
                 .count() as u64,
+            packed_records,
         })
         .collect()
 }

@@ -6,6 +6,7 @@
 
 mod control;
 pub(crate) mod get;
+pub mod group_commit;
 pub mod inflight_writes;
 pub mod ingest;
 pub(crate) mod put;
@@ -119,7 +120,7 @@ impl Service<Request<Body>> for ReplicationRouter {
             Ok(match request.uri().path() {
                 crate::service::replicate::PATH => {
                     let traffic = traffic(&request);
-                    replica::replicate_chunk(&node, request.into_body(), traffic)
+                    replica::replicate_chunk(&node, request.into_body(), traffic).await
                 }
                 _ => tonic::Status::unimplemented("unknown method").into_http(),
             })

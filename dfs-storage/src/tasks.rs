@@ -7,5 +7,6 @@ pub mod delete;
 pub mod quarantine;
 pub mod repair;
 pub mod scrub;
+pub mod segments;
 pub mod verify;
 pub mod volume_monitor;

@@ -33,10 +33,11 @@ pub use self::{
     set::{SharedPlacement, VolumeSet},
 };
 use self::{health::VolumeHealth, probe::probe_dir};
+pub use crate::engine::VolumeLimits;
 use crate::{
     engine::{
-        ChunkEngine as _, ChunkInfo, ChunkWriter, EngineError, StoredChunk, WriteOutcome,
-        file_per_chunk::FileEngine,
+        ChunkEngine as _, ChunkInfo, ChunkWriter, EngineError, IoCounters, PackOutcome,
+        StoredChunk, VolumeEngine, WholeChunk, WriteOutcome,
     },
     io_pool::IoSlot,
     volume::dir::{LockedDir, NodeMembership, VolumeDir, VolumeDirError, VolumeIdentity},
@@ -64,17 +65,6 @@ pub enum VolumeError {
     Engine(#[from] EngineError),
 }
 
-/// Space limits of a volume.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct VolumeLimits {
-    /// Maximum bytes of chunks; `None` for the size of the file system.
-    pub capacity: Option<u64>,
-    /// Bytes to leave free on the file system; `None` for the default.
-    pub reserve: Option<u64>,
-    /// Number of this node's volumes on the same file system, which share its free space.
-    pub share: u64,
-}
-
 /// One data directory of a storage node, normally on its own disk.
 #[derive(Debug)]
 pub struct Volume {
@@ -88,6 +78,7 @@ pub struct Volume {
     calls: Mutex<Vec<(Arc<IoSlot>, Instant)>>,
     /// Latency of making a chunk durable, in seconds.
     sync_latency: Histogram,
+    counters: Arc<IoCounters>,
 }
 
 /// Registers a call as in progress on a volume until dropped.
@@ -117,7 +108,7 @@ struct VolumeState {
 #[derive(Debug)]
 struct OnlineVolume {
     dir: Mutex<VolumeDir>,
-    engine: FileEngine,
+    engine: VolumeEngine,
 }
 
 impl Volume {
@@ -125,8 +116,12 @@ impl Volume {
     ///
     /// # Errors
     /// An I/O error.
-    fn start(dir: VolumeDir, limits: VolumeLimits) -> Result<OnlineVolume, VolumeError> {
-        let engine = FileEngine::open(dir.path(), limits.capacity, limits.reserve, limits.share)?;
+    fn start(
+        dir: VolumeDir,
+        limits: VolumeLimits,
+        counters: &Arc<IoCounters>,
+    ) -> Result<OnlineVolume, VolumeError> {
+        let engine = VolumeEngine::open(dir.path(), limits, counters.clone())?;
         Ok(OnlineVolume {
             dir: Mutex::new(dir),
             engine,
@@ -144,9 +139,10 @@ impl Volume {
         let (id, id_known) = dir
             .as_ref()
             .map_or_else(|_| (Uuid::random(), false), |dir| (dir.volume_id(), true));
+        let counters = Arc::default();
         let opened = dir
             .map_err(VolumeError::from)
-            .and_then(|dir| Self::start(dir, limits))
+            .and_then(|dir| Self::start(dir, limits, &counters))
             .map_err(|error| error.to_string());
         if let Err(reason) = &opened {
             tracing::error!(disk = %path.display(), reason, "cannot use a data directory; continuing with the others");
@@ -167,6 +163,7 @@ impl Volume {
             io_error: Notify::new(),
             calls: Mutex::default(),
             sync_latency: metrics::latency_histogram(),
+            counters,
         }
     }
 
@@ -249,6 +246,12 @@ impl Volume {
         &self.sync_latency
     }
 
+    /// Returns the counters of physical writes and syncs.
+    #[must_use]
+    pub fn counters(&self) -> &IoCounters {
+        &self.counters
+    }
+
     /// Returns the reason that the volume is offline, or `None` if it is online.
     #[must_use]
     pub fn offline_reason(&self) -> Option<String> {
@@ -267,7 +270,7 @@ impl Volume {
     /// The error of `work`, or [`EngineError::VolumeOffline`].
     pub fn with_engine<T>(
         &self,
-        work: impl FnOnce(&FileEngine) -> Result<T, EngineError>,
+        work: impl FnOnce(&VolumeEngine) -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
         let online = self.online()?;
         self.call(&online, || work(&online.engine))
@@ -291,7 +294,23 @@ impl Volume {
         self.io_error.notified().await;
     }
 
-    /// Starts writing a chunk.
+    /// Stores small chunks with one group commit.
+    ///
+    /// # Errors
+    /// See [`VolumeEngine::pack`].
+    pub(super) fn pack(&self, chunks: &[&WholeChunk]) -> Result<Vec<PackOutcome>, EngineError> {
+        let started = Instant::now();
+        let outcomes = self.with_engine(|engine| engine.pack(chunks))?;
+        let seconds = started.elapsed().as_secs_f64();
+        for outcome in &outcomes {
+            if *outcome == PackOutcome::Packed(WriteOutcome::Created) {
+                self.sync_latency.observe(seconds);
+            }
+        }
+        Ok(outcomes)
+    }
+
+    /// Starts writing a chunk file.
     ///
     /// # Errors
     /// See [`crate::engine::ChunkEngine::begin`].
@@ -357,7 +376,8 @@ impl Volume {
         Ok(identity.volume_id())
     }
 
-    /// Returns whether chunk directories were found externally removed since the last call.
+    /// Returns whether chunk directories or segments were found externally removed since the last
+    /// call.
     pub fn take_dirs_removed(&self) -> bool {
         self.online()
             .is_ok_and(|online| online.engine.take_dirs_removed())
@@ -440,7 +460,7 @@ impl Volume {
         })?;
         let dir = locked.into_dir(node, name, membership)?;
         let id = dir.volume_id();
-        let online = Self::start(dir, self.limits)?;
+        let online = Self::start(dir, self.limits, &self.counters)?;
         let mut state = self.state_mut();
         state.id = id;
         state.id_known = true;

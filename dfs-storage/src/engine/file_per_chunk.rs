@@ -33,8 +33,8 @@ use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    ChunkEngine, ChunkInfo, ChunkPage, ChunkWriter, Corruption, EngineError, OnUnreadable,
-    SpaceUsage, StoredChunk, VerifyOutcome, WriteOutcome,
+    ChunkEngine, ChunkInfo, ChunkPage, ChunkWriter, Corruption, EngineError, IoCounters,
+    OnUnreadable, SpaceUsage, StoredChunk, VerifyOutcome, VolumeLimits, WriteOutcome,
     direct::AlignedBufferPool,
     footer::{self, FooterError, TRAILER_BYTES},
     listing,
@@ -64,7 +64,8 @@ pub(super) struct EngineInner {
     /// Buffers for direct writes.
     pub(super) direct: AlignedBufferPool,
     shards: ShardTree,
-    quarantine: Quarantine,
+    pub(super) counters: Arc<IoCounters>,
+    quarantine: Arc<Quarantine>,
     stripes: [Mutex<()>; STRIPES],
     open_chunks: Mutex<LruCache<ChunkId, Arc<ChunkFile>>>,
     /// Chunks with a corrupt replica that cannot be quarantined.
@@ -92,18 +93,12 @@ impl FileEngine {
     /// Opens the engine in `dir`: creates missing directories, removes temporary files and counts
     /// the chunks.
     ///
-    /// `capacity` limits the bytes of chunks (default: the size of the file system). `reserve`
-    /// bytes are left free on the file system (default: the smaller of 1 GiB and 1 % of the
-    /// capacity). The free space is split equally among the `share` volumes on the same file
-    /// system.
-    ///
     /// # Errors
     /// A directory cannot be created or read.
     pub fn open(
         dir: &Path,
-        capacity: Option<u64>,
-        reserve: Option<u64>,
-        share: u64,
+        limits: VolumeLimits,
+        counters: Arc<IoCounters>,
     ) -> Result<Self, EngineError> {
         let chunks = dir.join("chunks");
         let tmp = dir.join("tmp");
@@ -118,12 +113,17 @@ impl FileEngine {
         let root_inode =
             fs::symlink_metadata(&chunks).map_err(|e| EngineError::io("stat", &chunks, e))?;
         let root_inode = (root_inode.dev(), root_inode.ino());
-        let shards = ShardTree::new(chunks);
+        let shards = ShardTree::new(chunks, counters.clone());
         let count = listing::count(&shards)?;
         if count.foreign > 0 {
             tracing::warn!(dir = %shards.root().display(), files = count.foreign, "ignoring files that are not chunks");
         }
-        let space = Arc::new(SpaceTracker::new(dir.into(), capacity, reserve, share));
+        let space = Arc::new(SpaceTracker::new(
+            dir.into(),
+            limits.capacity,
+            limits.reserve,
+            limits.share,
+        ));
         space.add(count.bytes, count.chunks);
         let stripes = std::array::from_fn(|_| Mutex::new(()));
         let open = Mutex::new(LruCache::new(OPEN_CHUNKS_MAX));
@@ -134,7 +134,8 @@ impl FileEngine {
             space,
             direct,
             shards,
-            quarantine,
+            counters,
+            quarantine: Arc::new(quarantine),
             stripes,
             open_chunks: open,
             unquarantined,
@@ -144,6 +145,16 @@ impl FileEngine {
             root_inode,
             unreadable: OnceLock::new(),
         })
+    }
+
+    /// Returns the space accounting of the volume.
+    pub(super) fn space(&self) -> &Arc<SpaceTracker> {
+        &self.shared.space
+    }
+
+    /// Returns the quarantine of the volume.
+    pub(super) fn quarantine(&self) -> &Arc<Quarantine> {
+        &self.shared.quarantine
     }
 
     /// Returns whether the chunk directory is still the one that was opened. Also scans for removed

@@ -43,6 +43,11 @@ pub fn scan_progress() -> u64 {
     SCAN_PROGRESS.load(Ordering::Relaxed)
 }
 
+/// Records that a startup scan has made progress.
+pub(super) fn record_scan_progress() {
+    SCAN_PROGRESS.fetch_add(1, Ordering::Relaxed);
+}
+
 /// Result of the startup scan.
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
 pub(super) struct ScanTotals {
@@ -114,7 +119,7 @@ fn count_top(
             }
         }
         shards.mark_durable(top, leaf);
-        SCAN_PROGRESS.fetch_add(1, Ordering::Relaxed);
+        record_scan_progress();
     }
     Ok(())
 }
@@ -230,7 +235,7 @@ impl DirLister {
                 Err(_) => tries += 1,
             }
             // Retries are slow but bounded, so they count as progress.
-            SCAN_PROGRESS.fetch_add(1, Ordering::Relaxed);
+            record_scan_progress();
             // Transient errors, such as a path failover, clear within seconds.
             std::thread::sleep(self.retry_delay);
         };

@@ -1,11 +1,14 @@
 //! The quarantine directory, which keeps corrupt replicas for inspection.
 //!
 //! ```text
-//! DIR/quarantine/<id>-<milliseconds since the Unix epoch>-<random>.bad
+//! DIR/quarantine/<id>-<milliseconds since the Unix epoch>-<random>.bad                  chunk file
+//! DIR/quarantine/<id>-<milliseconds since the Unix epoch>-<salt>-<offset>-<length>.bad  record
 //! ```
 //!
-//! A replica is moved here by a rename, so it needs no extra space. It is no longer served or
-//! reported, and an intact replica can replace it immediately.
+//! A chunk file is moved here by a rename. For a record, the whole segment is hard-linked here.
+//! Neither needs extra space or reads the replica, so one that is only temporarily unreadable stays
+//! restorable. A quarantined replica is no longer served or reported, and an intact replica can
+//! replace it immediately.
 
 use std::{
     ffi::OsStr,
@@ -21,6 +24,8 @@ use dfs_daemon::{
     failpoint::{self, Failpoint},
 };
 
+use super::segment::format::{self, RecordAddress};
+
 /// A replica in quarantine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct QuarantinedFile {
@@ -28,14 +33,20 @@ pub struct QuarantinedFile {
     pub id: ChunkId,
     /// Wall-clock time at which the replica was quarantined.
     pub quarantined_at: SystemTime,
-    /// Size of the file in bytes.
+    /// Size of the chunk file or record in bytes.
     pub bytes: u64,
     path: PathBuf,
+    record: Option<RecordAddress>,
 }
 
 impl QuarantinedFile {
     pub(super) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Returns the address of the replica in the file, or `None` if that is a chunk file.
+    pub(super) fn record(&self) -> Option<RecordAddress> {
+        self.record
     }
 }
 
@@ -86,21 +97,8 @@ impl Quarantine {
         id: ChunkId,
         bytes: u64,
     ) -> io::Result<()> {
-        let ms = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or(Duration::ZERO)
-            .as_millis();
-        let name = format!("{id}-{ms:013}-{:08x}.bad", rand::random::<u32>());
-        let destination = self.dir.join(name);
-        fs::rename(file, &destination).or_else(|error| {
-            // Recreate the quarantine directory if it was removed externally.
-            if error.kind() != io::ErrorKind::NotFound || self.dir.exists() {
-                return Err(error);
-            }
-            fs::create_dir(&self.dir)?;
-            atomic_file::sync_parent(&self.dir)?;
-            fs::rename(file, &destination)
-        })?;
+        let suffix = format!("{:08x}", rand::random::<u32>());
+        let destination = self.create_entry(id, &suffix, |to| fs::rename(file, to))?;
         failpoint::hit(Failpoint::QuarantineRenamed);
         self.replicas.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -111,25 +109,56 @@ impl Quarantine {
         Ok(())
     }
 
-    /// Lists all quarantined replicas, oldest first. Skips foreign files.
-    pub(super) fn list(&self) -> io::Result<Vec<QuarantinedFile>> {
-        let mut files = Vec::new();
-        for entry in fs::read_dir(&self.dir)? {
-            let entry = entry?;
-            let Some((id, at)) = parse(&entry.file_name()) else {
-                continue;
-            };
-            // The inode may be on a bad sector, which must not fail the volume.
-            let bytes = entry.metadata().map_or(0, |meta| meta.len());
-            files.push(QuarantinedFile {
-                id,
-                quarantined_at: at,
-                bytes,
-                path: entry.path(),
-            });
+    /// Hard-links the segment that contains a corrupt record into the quarantine.
+    pub(super) fn link_record(
+        &self,
+        segment: &Path,
+        id: ChunkId,
+        address: RecordAddress,
+    ) -> io::Result<()> {
+        let suffix = format!(
+            "{:016x}-{}-{}",
+            address.salt, address.offset, address.length
+        );
+        let link = self.create_entry(id, &suffix, |to| fs::hard_link(segment, to))?;
+        self.replicas.fetch_add(1, Ordering::Relaxed);
+        self.bytes.fetch_add(
+            format::record_bytes(address.length).into(),
+            Ordering::Relaxed,
+        );
+        if let Err(error) = atomic_file::sync_parent(&link) {
+            tracing::warn!(chunk = %id, %error, "cannot sync the link of a corrupt replica in quarantine");
         }
-        files.sort_by_key(|replica| (replica.quarantined_at, replica.id));
-        Ok(files)
+        Ok(())
+    }
+
+    /// Calls `create` with the path for a new entry, and returns that path.
+    fn create_entry(
+        &self,
+        id: ChunkId,
+        suffix: &str,
+        create: impl Fn(&Path) -> io::Result<()>,
+    ) -> io::Result<PathBuf> {
+        let ms = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or(Duration::ZERO)
+            .as_millis();
+        let path = self.dir.join(format!("{id}-{ms:013}-{suffix}.bad"));
+        create(&path).or_else(|error| {
+            // Recreate the quarantine directory if it was removed externally.
+            if error.kind() != io::ErrorKind::NotFound || self.dir.exists() {
+                return Err(error);
+            }
+            fs::create_dir(&self.dir)?;
+            atomic_file::sync_parent(&self.dir)?;
+            create(&path)
+        })?;
+        Ok(path)
+    }
+
+    /// Lists all quarantined replicas, oldest first.
+    pub(super) fn list(&self) -> io::Result<Vec<QuarantinedFile>> {
+        list(&self.dir)
     }
 
     /// Deletes a quarantined replica. Idempotent.
@@ -155,12 +184,51 @@ impl Quarantine {
     }
 }
 
-fn parse(name: &OsStr) -> Option<(ChunkId, SystemTime)> {
-    let mut parts = name.to_str()?.strip_suffix(".bad")?.split('-');
-    let id = parts.next()?.parse().ok()?;
-    let ms = parts.next()?.parse().ok()?;
-    parts.next()?;
-    Some((id, UNIX_EPOCH.checked_add(Duration::from_millis(ms))?))
+/// Lists the replicas in the quarantine directory `dir`, oldest first. Skips foreign files.
+pub(super) fn list(dir: &Path) -> io::Result<Vec<QuarantinedFile>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let Some((id, quarantined_at, record)) = parse(&entry.file_name()) else {
+            continue;
+        };
+        let bytes = match record {
+            Some(address) => format::record_bytes(address.length).into(),
+            // The inode may be on a bad sector, which must not fail the volume.
+            None => entry.metadata().map_or(0, |meta| meta.len()),
+        };
+        files.push(QuarantinedFile {
+            id,
+            quarantined_at,
+            bytes,
+            path: entry.path(),
+            record,
+        });
+    }
+    files.sort_by_key(|replica| (replica.quarantined_at, replica.id));
+    Ok(files)
+}
+
+fn parse(name: &OsStr) -> Option<(ChunkId, SystemTime, Option<RecordAddress>)> {
+    let parts: Vec<&str> = name.to_str()?.strip_suffix(".bad")?.split('-').collect();
+    let record = match parts[..] {
+        [_, _, _] => None,
+        [_, _, salt, offset, length] => Some(RecordAddress {
+            salt: u64::from_str_radix(salt, 16).ok()?,
+            offset: offset.parse().ok()?,
+            length: length
+                .parse()
+                .ok()
+                .filter(|length| format::is_valid_length(*length))?,
+        }),
+        _ => return None,
+    };
+    let since_epoch = Duration::from_millis(parts[1].parse().ok()?);
+    Some((
+        parts[0].parse().ok()?,
+        UNIX_EPOCH.checked_add(since_epoch)?,
+        record,
+    ))
 }
 
 #[cfg(test)]

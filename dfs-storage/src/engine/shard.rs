@@ -14,7 +14,10 @@ use std::{
     io,
     ops::Range,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use dfs_common::ChunkId;
@@ -22,6 +25,8 @@ use dfs_daemon::{
     atomic_file,
     failpoint::{self, Failpoint},
 };
+
+use super::IoCounters;
 
 /// The tree of chunk directories.
 #[derive(Debug)]
@@ -34,17 +39,19 @@ pub(super) struct ShardTree {
     durable_tops: Vec<AtomicBool>,
     /// Whether directories that contained chunks were found removed.
     dirs_removed: AtomicBool,
+    counters: Arc<IoCounters>,
 }
 
 impl ShardTree {
     /// Creates the state for the tree under `root`, which must exist.
-    pub(super) fn new(root: PathBuf) -> Self {
+    pub(super) fn new(root: PathBuf, counters: Arc<IoCounters>) -> Self {
         let flags = |count| (0..count).map(|_| AtomicBool::new(false)).collect();
         Self {
             root,
             durable: flags(1 << 12),
             durable_tops: flags(1 << 8),
             dirs_removed: AtomicBool::new(false),
+            counters,
         }
     }
 
@@ -136,11 +143,14 @@ impl ShardTree {
     pub(super) fn sync(&self, id: ChunkId) -> io::Result<()> {
         let leaf = self.leaf(id);
         let is_durable = &self.durable[index(id.0[0], leaf_of(id))];
+        self.counters.record_metadata_sync();
         atomic_file::sync_dir(&leaf)?;
         if !is_durable.load(Ordering::Acquire) {
+            self.counters.record_metadata_sync();
             atomic_file::sync_parent(&leaf)?;
             let is_top_durable = &self.durable_tops[usize::from(id.0[0])];
             if !is_top_durable.load(Ordering::Acquire) {
+                self.counters.record_metadata_sync();
                 atomic_file::sync_dir(&self.root)?;
                 is_top_durable.store(true, Ordering::Release);
             }
@@ -267,7 +277,7 @@ mod tests {
         let root = dir.path().join("chunks");
         let tmp = dir.path().join("tmp");
         let id = ChunkId::derive(dfs_common::FileId([1; 16]), 0, 0);
-        let shards = ShardTree::new(root.clone());
+        let shards = ShardTree::new(root.clone(), Arc::default());
         fs::create_dir(&root).expect("mkdir");
         let commit = || {
             fs::write(&tmp, b"x").expect("write");

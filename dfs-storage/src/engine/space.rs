@@ -23,7 +23,7 @@ const RESERVE_MAX: u64 = 1 << 30;
 pub struct SpaceUsage {
     /// Used plus free bytes.
     pub capacity_bytes: u64,
-    /// Bytes of chunk files.
+    /// Bytes of chunk files and segments, including deleted records that are not reclaimed yet.
     pub used_bytes: u64,
     /// Bytes that may still be written.
     pub available_bytes: u64,
@@ -41,8 +41,12 @@ pub(super) struct SpaceTracker {
     reserve: Option<u64>,
     /// Number of this node's volumes on the file system.
     volumes_on_file_system: u64,
+    /// Bytes and number of chunk files.
     used: AtomicU64,
     chunks: AtomicU64,
+    /// Bytes of segments, and number of chunks in them.
+    segment_bytes: AtomicU64,
+    packed_chunks: AtomicU64,
     reserved: AtomicU64,
 }
 
@@ -61,6 +65,8 @@ impl SpaceTracker {
             volumes_on_file_system: share,
             used: AtomicU64::new(0),
             chunks: AtomicU64::new(0),
+            segment_bytes: AtomicU64::new(0),
+            packed_chunks: AtomicU64::new(0),
             reserved: AtomicU64::new(0),
         }
     }
@@ -81,11 +87,17 @@ impl SpaceTracker {
         sub(&self.chunks, chunks);
     }
 
+    /// Sets the total size of the segments and the number of chunks in them.
+    pub(super) fn set_packed(&self, bytes: u64, chunks: u64) {
+        self.segment_bytes.store(bytes, Ordering::Relaxed);
+        self.packed_chunks.store(chunks, Ordering::Relaxed);
+    }
+
     /// Returns the number of chunks and their total bytes.
     pub(super) fn counts(&self) -> (u64, u64) {
         (
-            self.chunks.load(Ordering::Relaxed),
-            self.used.load(Ordering::Relaxed),
+            self.chunks.load(Ordering::Relaxed) + self.packed_chunks.load(Ordering::Relaxed),
+            self.used.load(Ordering::Relaxed) + self.segment_bytes.load(Ordering::Relaxed),
         )
     }
 
@@ -97,8 +109,12 @@ impl SpaceTracker {
             total: fs_stats.f_files,
             free: fs_stats.f_favail,
         };
+        let average_file_bytes = self
+            .used
+            .load(Ordering::Relaxed)
+            .checked_div(self.chunks.load(Ordering::Relaxed));
         let available = (fs_stats.f_bavail * fs_stats.f_frsize)
-            .min(inodes.usable_bytes(total, used.checked_div(chunks)));
+            .min(inodes.usable_bytes(total, average_file_bytes));
         let capacity = self.capacity.unwrap_or(total);
         let reserve = self.reserve.unwrap_or(RESERVE_MAX.min(capacity / 100));
         let free = (available / self.volumes_on_file_system)
@@ -154,7 +170,7 @@ struct InodeCounts {
 
 impl InodeCounts {
     /// Estimates how many bytes of chunks the free inodes can hold, given the file system size and
-    /// the average chunk size in bytes.
+    /// the average size of a chunk file in bytes.
     ///
     /// While most inodes are free, the estimate assumes that bytes and inodes run out together. The
     /// weight of the observed average grows as inodes are used up. A few small chunks therefore do

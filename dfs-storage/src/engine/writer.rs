@@ -162,6 +162,9 @@ impl ChunkWriter for ChunkFileWriter {
         }
         .map_err(io_error("write the footer of"))?;
         failpoint::hit(Failpoint::ChunkWritten);
+        let counters = &self.shared.counters;
+        counters.record_write(0, footer::file_bytes(self.info.length));
+        counters.record_data_sync();
         self.file.sync_data().map_err(io_error("sync"))?;
         failpoint::hit(Failpoint::ChunkSynced);
         let outcome = self.shared.commit(&self.tmp.path, &self.info)?;

@@ -559,7 +559,7 @@ impl HeartbeatTask {
         match &listed.page {
             Ok(page) => {
                 for id in &page.damaged {
-                    tracing::warn!(chunk = %id, "chunk has an invalid footer; queued for verification");
+                    tracing::warn!(chunk = %id, "replica is damaged; queued for verification");
                     self.node.verify_queue().suspect(*id);
                 }
                 self.page = Some(listed);

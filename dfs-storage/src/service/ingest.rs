@@ -11,6 +11,9 @@
 //! consumer therefore neither blocks the others within a chunk nor holds more than one chunk. Only
 //! [`SlowSenderLimiter`] releases memory early. If a queue closes before the declared length, the
 //! sender has aborted and the consumers discard their data.
+//!
+//! Small chunks bypass this pipeline: they are received whole and stored by
+//! [`group_commit`](super::group_commit).
 
 use std::{mem, ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
 
@@ -29,7 +32,7 @@ use tokio::{
 };
 
 use crate::{
-    engine::{ChunkEntry, ChunkInfo, ChunkWriter, WriteOutcome},
+    engine::{ChunkEntry, ChunkInfo, ChunkWriter, WholeChunk, WriteOutcome},
     node::StorageNode,
     service::inflight_writes::WriteGuard,
 };
@@ -190,6 +193,26 @@ impl<'a> ChunkReceiver<'a> {
     }
 }
 
+/// Receives a small chunk in full and verifies it.
+///
+/// # Errors
+/// See [`ChunkReceiver::next`] and [`WholeChunk::new`].
+pub async fn receive_whole(
+    node: &StorageNode,
+    mut receiver: ChunkReceiver<'_>,
+    info: ChunkInfo,
+) -> Result<WholeChunk, RpcError> {
+    let mut pieces = Vec::new();
+    while let Some(batch) = receiver.next().await? {
+        pieces.extend(batch);
+    }
+    let data = match <[Bytes; 1]>::try_from(pieces) {
+        Ok([piece]) => piece,
+        Err(pieces) => pieces.concat().into(),
+    };
+    WholeChunk::new(info, data).map_err(|error| node.to_rpc_error(error))
+}
+
 /// Shrinks the memory permit of a slow sender when the budget is contended.
 ///
 /// The permit covers the whole chunk, so a few clients on slow links would otherwise hold the
@@ -304,7 +327,7 @@ pub(crate) fn release_memory(memory: &Mutex<Option<Arc<MemoryPermit>>>) {
     drop(memory.lock().take());
 }
 
-/// Writes a chunk to a local volume as it arrives in `queue`, and records it for the next chunk
+/// Writes a chunk file on a local volume as it arrives in `queue`, and records it for the next chunk
 /// report. Releases `memory` after the last write, before the sync.
 ///
 /// # Errors
@@ -319,11 +342,7 @@ pub async fn write_local(
     // A job on a hung disk never drops its captures, so the mutex allows releasing the permit from
     // outside.
     let memory = Arc::new(Mutex::new(Some(memory)));
-    let entry = ChunkEntry {
-        id: info.id,
-        file_id: info.file_id,
-        length: info.length,
-    };
+    let entry = info.entry();
     let mut incoming = WriteBatcher {
         queue,
         remaining: info.length as usize,
@@ -361,12 +380,22 @@ pub async fn write_local(
             ControlFlow::Break(outcome) => break outcome,
         }
     };
+    record_stored(node, entry, guard, outcome);
+    Ok(outcome)
+}
+
+/// Records a durable local replica in its write guard, the stats and the next chunk report.
+pub(super) fn record_stored(
+    node: &StorageNode,
+    entry: ChunkEntry,
+    guard: &WriteGuard,
+    outcome: WriteOutcome,
+) {
     if outcome == WriteOutcome::Created {
         guard.mark_created();
     }
     node.stats().record_write(entry.length.into());
     node.changes().record_added(entry);
-    Ok(outcome)
 }
 
 #[cfg(test)]

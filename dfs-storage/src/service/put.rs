@@ -7,12 +7,16 @@
 //!    lists every failed node.
 //! 3. Respond. A replica that becomes durable later is reported in its own node's heartbeat.
 //!
+//! A small chunk is received whole and verified first. It then goes to the local group commit, and
+//! to each other replica as one message.
+//!
 //! The consumers (the local write and each replica) are separate tasks, so a client that
 //! disconnects after its last byte does not cancel them. Remote replicas of a failed upload are
 //! orphan chunks, which are deleted after the next full chunk report.
 
 use std::{collections::BTreeSet, fmt::Write as _, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use dfs_common::{ErrorCode, NodeId};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
@@ -37,9 +41,10 @@ use tonic::body::Body;
 use super::validate;
 use crate::{
     budget::WAIT_LIMIT,
-    engine::ChunkInfo,
+    engine::{ChunkInfo, PACKED_BYTES_LIMIT, WholeChunk},
     node::StorageNode,
     service::{
+        group_commit,
         inflight_writes::WriteGuard,
         ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, queue_length},
         replicate::{self, StallPolicy},
@@ -47,9 +52,10 @@ use crate::{
     stats::StreamGuard,
 };
 
-/// Maximum time that the response waits for replicas beyond the quorum. The wait is also limited to
-/// the time that reaching the quorum took. A late replica costs a Raft log entry, and the chunk
-/// appears under-replicated until the next heartbeat.
+/// Bounds for how long the response waits for replicas beyond the quorum. Within them, it waits for
+/// as long as reaching the quorum took. A late replica costs a Raft log entry, and the chunk appears
+/// under-replicated until the next heartbeat.
+const STRAGGLER_MIN: Duration = Duration::from_millis(2);
 const STRAGGLER_MAX: Duration = Duration::from_millis(20);
 
 pub(super) async fn put_chunk(
@@ -88,18 +94,26 @@ pub(crate) async fn handle(
     let limiter = SlowSenderLimiter::new(&node.budgets().uploads, permit.downgrade());
     let resources = UploadPermit {
         memory: Arc::new(permit),
-        _stream: Arc::new(node.stats().stream_guard()),
+        stream: Arc::new(node.stats().stream_guard()),
     };
-    let (upload, queues) = PrimaryUpload::start(node, info, quorum, header, channels, resources)?;
-    upload.run(&mut reader, traffic, queues, limiter).await
+    let receiver = ChunkReceiver::new(&mut reader, traffic, info.length, node.limits().stall);
+    if info.length < PACKED_BYTES_LIMIT {
+        let chunk = ingest::receive_whole(node, receiver, info.clone()).await?;
+        let mut upload = PrimaryUpload::new(node, info, quorum, channels.len())?;
+        upload.start_small(chunk, header, channels, resources)?;
+        return upload.finish().await;
+    }
+    let mut upload = PrimaryUpload::new(node, info, quorum, channels.len())?;
+    let queues = upload.start_large(header, channels, resources)?;
+    upload.receive(receiver, queues, limiter).await?;
+    upload.finish().await
 }
 
 /// Resources that an upload holds until its last consumer finishes. The memory is released earlier,
 /// once all consumers have the data.
-#[derive(Clone)]
 struct UploadPermit {
     memory: Arc<MemoryPermit>,
-    _stream: Arc<StreamGuard>,
+    stream: Arc<StreamGuard>,
 }
 
 /// Result of storing one replica.
@@ -108,110 +122,154 @@ struct ReplicaOutcome {
     result: Result<(), RpcError>,
 }
 
+/// The data for another node's replica.
+enum ReplicaData {
+    Whole(Bytes),
+    Streamed(mpsc::Receiver<Batch>),
+}
+
 struct PrimaryUpload {
     node: Arc<StorageNode>,
     info: ChunkInfo,
     quorum: usize,
+    started_at: Instant,
+    outcome_sender: mpsc::Sender<ReplicaOutcome>,
     outcomes: mpsc::Receiver<ReplicaOutcome>,
     pending: BTreeSet<NodeId>,
     stored: Vec<NodeId>,
     failed: Vec<(NodeId, RpcError)>,
-    /// Shared with the local write task. If the write is never acknowledged, the replica is deleted
-    /// when the upload and that task have both dropped the guard.
+    /// Shared with the local write. If the write is never acknowledged, the replica is deleted when
+    /// the upload and that write have both dropped the guard.
     guard: Arc<WriteGuard>,
 }
 
 impl PrimaryUpload {
-    /// Spawns a consumer for every replica.
-    fn start(
+    /// Creates an upload that will be forwarded to `forwards` other nodes.
+    fn new(
         node: &Arc<StorageNode>,
         info: ChunkInfo,
         quorum: usize,
+        forwards: usize,
+    ) -> Result<Self, RpcError> {
+        let guard = Arc::new(WriteGuard::begin(node, info.id)?);
+        let (outcome_sender, outcomes) = mpsc::channel(1 + forwards);
+        Ok(Self {
+            node: node.clone(),
+            info,
+            quorum,
+            started_at: Instant::now(),
+            outcome_sender,
+            outcomes,
+            pending: BTreeSet::new(),
+            stored: Vec::new(),
+            failed: Vec::new(),
+            guard,
+        })
+    }
+
+    /// Starts storing a small chunk on every replica.
+    fn start_small(
+        &mut self,
+        chunk: WholeChunk,
         header: PutChunkHeader,
         channels: Vec<Channel>,
         resources: UploadPermit,
-    ) -> Result<(Self, Vec<mpsc::Sender<Batch>>), RpcError> {
-        let local_node = node.member()?.node;
-        let guard = Arc::new(WriteGuard::begin(node, info.id)?);
-        let (outcome_tx, outcomes) = mpsc::channel(1 + channels.len());
-        let mut queues = Vec::with_capacity(1 + channels.len());
-        let mut pending = BTreeSet::from([local_node]);
-        let mut queue = || {
-            let (tx, rx) = mpsc::channel(queue_length(info.length));
-            queues.push(tx);
-            rx
+    ) -> Result<(), RpcError> {
+        let data = chunk.data().clone();
+        let memory = resources.memory.clone();
+        let write = group_commit::store(&self.node, chunk, self.guard.clone(), memory);
+        self.spawn_local(write, &resources)?;
+        self.spawn_forwards(header, channels, &resources, || {
+            ReplicaData::Whole(data.clone())
+        });
+        Ok(())
+    }
+
+    /// Spawns a consumer for every replica of a large chunk, and returns their queues.
+    fn start_large(
+        &mut self,
+        header: PutChunkHeader,
+        channels: Vec<Channel>,
+        resources: UploadPermit,
+    ) -> Result<Vec<mpsc::Sender<Batch>>, RpcError> {
+        let capacity = queue_length(self.info.length);
+        let (sender, queue) = mpsc::channel(capacity);
+        let mut queues = vec![sender];
+        let node = self.node.clone();
+        let info = self.info.clone();
+        let guard = self.guard.clone();
+        let memory = resources.memory.clone();
+        let write = async move {
+            ingest::write_local(&node, info, queue, &guard, memory)
+                .await
+                .map(drop)
         };
-        let local_queue = queue();
-        node.tasks().spawn(request_id::propagate({
-            let node = node.clone();
-            let info = info.clone();
-            let outcome_tx = outcome_tx.clone();
-            let guard = guard.clone();
-            let UploadPermit {
-                memory,
-                _stream: stream,
-            } = resources.clone();
-            async move {
-                let result = ingest::write_local(&node, info, local_queue, &guard, memory)
-                    .await
-                    .map(drop);
-                if result.is_ok() {
-                    failpoint::hit(Failpoint::PrimaryStored);
-                }
-                let _ = outcome_tx
-                    .send(ReplicaOutcome {
-                        node: local_node,
-                        result,
-                    })
-                    .await;
-                drop(stream);
-            }
-        }));
-        for (to, channel) in header.forward.iter().zip(channels) {
-            pending.insert(NodeId(to.node_id));
+        self.spawn_local(write, &resources)?;
+        self.spawn_forwards(header, channels, &resources, || {
+            let (sender, queue) = mpsc::channel(capacity);
+            queues.push(sender);
+            ReplicaData::Streamed(queue)
+        });
+        Ok(queues)
+    }
+
+    fn spawn_local(
+        &mut self,
+        write: impl Future<Output = Result<(), RpcError>> + Send + 'static,
+        resources: &UploadPermit,
+    ) -> Result<(), RpcError> {
+        self.spawn_replica(self.node.member()?.node, resources, async move {
+            write.await?;
+            failpoint::hit(Failpoint::PrimaryStored);
+            Ok(())
+        });
+        Ok(())
+    }
+
+    fn spawn_forwards(
+        &mut self,
+        mut header: PutChunkHeader,
+        channels: Vec<Channel>,
+        resources: &UploadPermit,
+        mut data: impl FnMut() -> ReplicaData,
+    ) {
+        for (to, channel) in std::mem::take(&mut header.forward)
+            .into_iter()
+            .zip(channels)
+        {
+            let target = NodeId(to.node_id);
             let header = PutChunkHeader {
-                forward: vec![],
                 write_quorum: 1,
                 node_id: to.node_id,
                 ..header.clone()
             };
-            let UploadPermit {
-                memory,
-                _stream: guard,
-            } = resources.clone();
-            let replica = forward(node.clone(), to.clone(), channel, header, queue(), memory);
-            let outcome_tx = outcome_tx.clone();
-            node.tasks().spawn(request_id::propagate(async move {
-                let _ = outcome_tx.send(replica.await).await;
-                drop(guard);
-            }));
+            let memory = resources.memory.clone();
+            let replica = forward(self.node.clone(), to, channel, header, data(), memory);
+            self.spawn_replica(target, resources, replica);
         }
-        let stored = vec![];
-        let failed = vec![];
-        let upload = Self {
-            node: node.clone(),
-            info,
-            quorum,
-            outcomes,
-            pending,
-            stored,
-            failed,
-            guard,
-        };
-        Ok((upload, queues))
     }
 
-    /// Receives the data, waits for the quorum and builds the response.
-    async fn run(
-        mut self,
-        reader: &mut ChunkStreamReader<PutChunkHeader>,
-        traffic: &TrafficCounter,
-        queues: Vec<mpsc::Sender<Batch>>,
-        limiter: SlowSenderLimiter<'_>,
-    ) -> Result<PutChunkResponse, RpcError> {
-        let started_at = Instant::now();
-        self.receive(reader, traffic, queues, limiter).await?;
-        self.collect(started_at).await;
+    /// Spawns the task that stores the replica on `node`, so that it outlives the response.
+    fn spawn_replica(
+        &mut self,
+        node: NodeId,
+        resources: &UploadPermit,
+        store: impl Future<Output = Result<(), RpcError>> + Send + 'static,
+    ) {
+        self.pending.insert(node);
+        let outcomes = self.outcome_sender.clone();
+        let stream = resources.stream.clone();
+        self.node.tasks().spawn(request_id::propagate(async move {
+            let result = store.await;
+            // The upload is gone if it has failed or the client has disconnected.
+            let _ = outcomes.send(ReplicaOutcome { node, result }).await;
+            drop(stream);
+        }));
+    }
+
+    /// Waits for the quorum and builds the response.
+    async fn finish(mut self) -> Result<PutChunkResponse, RpcError> {
+        self.collect().await;
         if self.stored.len() < self.quorum {
             return self.quorum_failure_response();
         }
@@ -223,16 +281,11 @@ impl PrimaryUpload {
     /// Forwards the data until it is complete or the quorum is unreachable.
     async fn receive(
         &mut self,
-        reader: &mut ChunkStreamReader<PutChunkHeader>,
-        traffic: &TrafficCounter,
+        receiver: ChunkReceiver<'_>,
         queues: Vec<mpsc::Sender<Batch>>,
         limiter: SlowSenderLimiter<'_>,
     ) -> Result<(), RpcError> {
-        let receiver = fan_out(
-            ChunkReceiver::new(reader, traffic, self.info.length, self.node.limits().stall),
-            queues,
-            limiter,
-        );
+        let receiver = fan_out(receiver, queues, limiter);
         let mut receiver = std::pin::pin!(receiver);
         loop {
             tokio::select! {
@@ -249,7 +302,7 @@ impl PrimaryUpload {
     }
 
     /// Waits until the quorum is reached, unreachable or timed out.
-    async fn collect(&mut self, started_at: Instant) {
+    async fn collect(&mut self) {
         let deadline = Instant::now() + self.node.limits().response;
         while self.stored.len() < self.quorum {
             if self.is_quorum_unreachable() {
@@ -270,7 +323,11 @@ impl PrimaryUpload {
                 }
             }
         }
-        let straggler_deadline = Instant::now() + started_at.elapsed().min(STRAGGLER_MAX);
+        let straggler_deadline = Instant::now()
+            + self
+                .started_at
+                .elapsed()
+                .clamp(STRAGGLER_MIN, STRAGGLER_MAX);
         while !self.pending.is_empty()
             && let Ok(Some(outcome)) = timeout_at(straggler_deadline, self.outcomes.recv()).await
         {
@@ -341,6 +398,7 @@ impl PrimaryUpload {
 
     /// Logs the results of replicas that finish after the response.
     async fn log_late(mut self) {
+        drop(self.outcome_sender);
         while let Some(ReplicaOutcome { node, result }) = self.outcomes.recv().await {
             match result {
                 Ok(()) => failpoint::hit(Failpoint::LateReplicaStored),
@@ -368,32 +426,39 @@ async fn fan_out(
     Ok(())
 }
 
-/// Sends a replica to another node as its data arrives in `queue`. Releases the memory when that
-/// node has acknowledged all data.
+/// Sends a replica to another node. Releases the memory when that node has acknowledged all data.
 async fn forward(
     node: Arc<StorageNode>,
     to: ForwardTo,
     channel: Channel,
     header: PutChunkHeader,
-    queue: mpsc::Receiver<Batch>,
+    data: ReplicaData,
     memory: Arc<MemoryPermit>,
-) -> ReplicaOutcome {
+) -> Result<(), RpcError> {
     let policy = StallPolicy {
         timeout: node.limits().stall,
         contended: Some((&node.budgets().uploads, node.limits().stall_contended)),
     };
-    let target = NodeId(to.node_id);
     let length = header.length;
     let memory = Mutex::new(Some(memory));
-
-    let result = replicate::send(channel, header, queue, policy, |bytes| { if bytes >= length { ingest::release_memory(&memory); } }).await.map_err(|error| {
+    let on_progress = |received| {
+        if received >= length {
+            ingest::release_memory(&memory);
+        }
+    };
+    let result = match data {
+        ReplicaData::Whole(data) => {
+            replicate::send_whole(channel, &header, data, policy, on_progress).await
+        }
+        ReplicaData::Streamed(queue) => {
+            replicate::send(channel, header, queue, policy, on_progress).await
+        }
+    };
+    result.map_err(|error| {
+        let target = NodeId(to.node_id);
         if error.code == ErrorCode::Indeterminate && node.changes().record_unreachable(target) {
             tracing::info!(node = %target, address = %to.address, %error, "storage node is unreachable");
         }
         RpcError::new(error.code, format!("{}: {}", to.address, error.message))
-    });
-    ReplicaOutcome {
-        node: target,
-        result,
-    }
+    })
 }

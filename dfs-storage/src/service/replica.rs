@@ -1,4 +1,7 @@
 //! `ReplicateChunk`: receives a replica from another storage node.
+//!
+//! A large chunk is streamed to its file and acknowledged as it arrives. A small chunk is received
+//! whole, and its response is a single message unless the disk is slow.
 
 use std::{slice, sync::Arc, time::Duration};
 
@@ -9,6 +12,7 @@ use dfs_proto::{
     v1::{PutChunkHeader, ReplicateChunkResponse},
 };
 use dfs_rpc::{
+    memory_budget::MemoryPermit,
     request_id,
     stall_timeout::TrafficCounter,
     stream::{self, BodySender, ChunkStreamReader},
@@ -23,8 +27,10 @@ use tonic::body::Body;
 use super::validate;
 use crate::{
     budget::WAIT_LIMIT,
+    engine::{ChunkInfo, PACKED_BYTES_LIMIT},
     node::StorageNode,
     service::{
+        group_commit,
         inflight_writes::WriteGuard,
         ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, batch_bytes},
     },
@@ -47,42 +53,32 @@ const SENDER_STALL_FACTOR: u32 = 12;
 /// acknowledging never blocks.
 const RESPONSE_QUEUE: usize = 72;
 
-pub(super) fn replicate_chunk(
+pub(super) async fn replicate_chunk(
     node: &Arc<StorageNode>,
     body: Body,
     traffic: TrafficCounter,
 ) -> Response<Body> {
-    let (mut responses, response_body) = stream::body(RESPONSE_QUEUE);
-    let task = {
-        let node = node.clone();
-        async move {
-            let _guard = node.stats().stream_guard();
-            // Sending fails only if the sender has disconnected and no longer needs the result.
-            let _ = match receive(&node, body, &traffic, &mut responses).await {
-                Ok(()) => responses.finish().await,
-                Err(error) => {
-                    tracing::debug!(%error, "cannot receive a replica");
-                    responses.fail(error).await
-                }
-            };
-        }
-    };
-    // Return the response headers immediately, so that the sender receives acks while it sends.
-    node.tasks().spawn(request_id::propagate(task));
-    stream::response(response_body)
+    handle(node, body, traffic).await.unwrap_or_else(|error| {
+        tracing::debug!(%error, "cannot receive a replica");
+        stream::error_response(error)
+    })
 }
 
-async fn receive(
+/// Returns the stall timeout for the sending node. The primary forwards a client's data and applies
+/// its own timeout to that client. A dead primary is detected sooner, by the connection.
+fn sender_stall(node: &StorageNode) -> Duration {
+    node.limits().stall * SENDER_STALL_FACTOR
+}
+
+async fn handle(
     node: &Arc<StorageNode>,
     body: Body,
-    traffic: &TrafficCounter,
-    responses: &mut BodySender,
-) -> Result<(), RpcError> {
+    traffic: TrafficCounter,
+) -> Result<Response<Body>, RpcError> {
+    let stream_guard = node.stats().stream_guard();
     let mut reader = ChunkStreamReader::<PutChunkHeader>::new(body);
-    // The primary forwards a client's data and applies its own timeout to that client. A dead
-    // primary is detected sooner, by the connection.
-    let stall = node.limits().stall * SENDER_STALL_FACTOR;
-    let header = ingest::with_stall_timeout(traffic, stall, reader.header()).await?;
+    let stall = sender_stall(node);
+    let header = ingest::with_stall_timeout(&traffic, stall, reader.header()).await?;
     let info = validate::put_header(node, &header)?;
     let length = info.length;
     let permit = node
@@ -90,6 +86,87 @@ async fn receive(
         .replicas
         .acquire_within(REPLICA_BYTES_MAX.min(length as usize) as u64, WAIT_LIMIT)
         .await?;
+    if length < PACKED_BYTES_LIMIT {
+        let receiver = ChunkReceiver::new(&mut reader, &traffic, length, stall);
+        return receive_small(node, receiver, info, permit).await;
+    }
+    // Return the response headers immediately, so that the sender receives acks while it sends.
+    let (mut responses, response_body) = stream::body(RESPONSE_QUEUE);
+    let task_node = node.clone();
+    node.tasks().spawn(request_id::propagate(async move {
+        let result =
+            receive_large(&task_node, reader, &traffic, info, permit, &mut responses).await;
+        send_result(responses, length, result).await;
+        drop(stream_guard);
+    }));
+    Ok(stream::response(response_body))
+}
+
+/// Ends a streamed response.
+async fn send_result(mut responses: BodySender, length: u32, result: Result<(), RpcError>) {
+    // Sending fails only if the sender has disconnected. The next heartbeat reports the replica.
+    match result {
+        Ok(()) => {
+            let _ = responses.send_message(&done(length)).await;
+            let _ = responses.finish().await;
+        }
+        Err(error) => {
+            tracing::debug!(%error, "cannot receive a replica");
+            let _ = responses.fail(error).await;
+        }
+    }
+}
+
+fn done(length: u32) -> ReplicateChunkResponse {
+    ReplicateChunkResponse {
+        received: length,
+        done: true,
+    }
+}
+
+async fn receive_small(
+    node: &Arc<StorageNode>,
+    receiver: ChunkReceiver<'_>,
+    info: ChunkInfo,
+    permit: MemoryPermit,
+) -> Result<Response<Body>, RpcError> {
+    let length = info.length;
+    let chunk = ingest::receive_whole(node, receiver, info).await?;
+    let guard = Arc::new(WriteGuard::begin(node, chunk.info().id)?);
+    // Keep the replica even if the sender disconnects during the write. It may be the only one left.
+    guard.mark_acknowledged();
+    let stored = group_commit::store(node, chunk, guard, Arc::new(permit));
+    let mut stored = Box::pin(async move {
+        stored.await?;
+        failpoint::hit(Failpoint::ReplicaStored);
+        Ok(())
+    });
+    if let Ok(result) = timeout(ACK_TIME, &mut stored).await {
+        return result.map(|()| stream::unary_response(&done(length)));
+    }
+    // The disk is slow. Tell the sender that all data has arrived.
+    let (mut responses, response_body) = stream::body(RESPONSE_QUEUE);
+    node.tasks().spawn(request_id::propagate(async move {
+        let received = ReplicateChunkResponse {
+            received: length,
+            done: false,
+        };
+        let _ = responses.send_message(&received).await;
+        send_result(responses, length, stored.await).await;
+    }));
+    Ok(stream::response(response_body))
+}
+
+async fn receive_large(
+    node: &Arc<StorageNode>,
+    mut reader: ChunkStreamReader<PutChunkHeader>,
+    traffic: &TrafficCounter,
+    info: ChunkInfo,
+    permit: MemoryPermit,
+    responses: &mut BodySender,
+) -> Result<(), RpcError> {
+    let stall = sender_stall(node);
+    let length = info.length;
     let limiter = SlowSenderLimiter::new(&node.budgets().replicas, permit.downgrade());
     let guard = WriteGuard::begin(node, info.id)?;
     let (queue, incoming) = mpsc::channel(QUEUED_BATCHES_MAX);
@@ -125,13 +202,6 @@ async fn receive(
     }
     failpoint::hit(Failpoint::ReplicaStored);
     guard.mark_acknowledged();
-    // If the sender has disconnected, the next heartbeat reports the replica.
-    let _ = responses
-        .send_message(&ReplicateChunkResponse {
-            received: length,
-            done: true,
-        })
-        .await;
     Ok(())
 }
 

@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use dfs_common::ErrorCode;
 use dfs_proto::{
     status::RpcError,
@@ -25,6 +26,7 @@ use dfs_proto::{
 };
 use dfs_rpc::memory_budget::MemoryBudget;
 use dfs_rpc::{
+    stall_timeout::TrafficCounter,
     stream::{self, BodySender, MessageReader},
     transport::Channel,
 };
@@ -146,6 +148,31 @@ pub async fn send(
         receive.await
     };
     tokio::select! {
+        outcome = exchange => outcome,
+        stalled = watch_for_stall(&progress, &policy) => Err(stalled),
+    }
+}
+
+/// Like [`send`], for a small chunk that is complete in memory. The request is one message.
+///
+/// # Errors
+/// See [`send`].
+pub async fn send_whole(
+    mut channel: Channel,
+    header: &PutChunkHeader,
+    data: Bytes,
+    policy: StallPolicy<'_>,
+    on_progress: impl Fn(u32),
+) -> Result<(), RpcError> {
+    let progress = Progress::new();
+    progress.set_awaiting_receiver(true);
+    let body = stream::buffered_body(header, data, &TrafficCounter::default());
+    let exchange = async {
+        let responses = stream::call(&mut channel, stream::request(PATH, body)).await?;
+        receive(responses, header.length, &progress, on_progress).await
+    };
+    tokio::select! {
+        biased;
         outcome = exchange => outcome,
         stalled = watch_for_stall(&progress, &policy) => Err(stalled),
     }

@@ -28,7 +28,7 @@ use dfs_rpc::with_timeout;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    engine::{ChunkEntry, EngineError, file_per_chunk::FileEngine, quarantine::QuarantinedFile},
+    engine::{ChunkEntry, EngineError, VolumeEngine, quarantine::QuarantinedFile},
     node::StorageNode,
     volume::Volume,
 };
@@ -90,13 +90,13 @@ async fn run(node: Arc<StorageNode>, meta: Arc<LeaderClient>, limits: Quarantine
 
 /// Lists the quarantined replicas of a volume, oldest first.
 async fn list(node: &StorageNode, volume: &Arc<Volume>) -> Result<Vec<QuarantinedFile>, RpcError> {
-    with_engine(node, volume, FileEngine::quarantined).await
+    with_engine(node, volume, VolumeEngine::quarantined).await
 }
 
 async fn with_engine<T: Send + 'static>(
     node: &StorageNode,
     volume: &Arc<Volume>,
-    work: impl FnOnce(&FileEngine) -> Result<T, EngineError> + Send + 'static,
+    work: impl FnOnce(&VolumeEngine) -> Result<T, EngineError> + Send + 'static,
 ) -> Result<T, RpcError> {
     let volume = volume.clone();
     Ok(node

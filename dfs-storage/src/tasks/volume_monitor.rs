@@ -81,7 +81,7 @@ async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid) {
             None => {}
         }
         if volume.take_dirs_removed() {
-            tracing::warn!(disk = %volume.path().display(), "chunk directories were removed; requesting a full chunk report");
+            tracing::warn!(disk = %volume.path().display(), "chunk directories or segments were removed; requesting a full chunk report");
             node.changes().request_full_report();
             report_missing(&node, node.changes().recent_chunks());
         }

@@ -7,6 +7,7 @@
 //! DIR/LOCK       locked while a process uses the directory
 //! DIR/PROBE      rewritten periodically to test that writes succeed
 //! DIR/chunks, DIR/tmp   see engine::file_per_chunk
+//! DIR/segments   see engine::segment
 //! ```
 //!
 //! The node uuid is written before the first registration. A node that crashes after registering

@@ -49,7 +49,7 @@ pub enum ProbeError {
     /// The directory of an offline volume is empty.
     #[error("it is empty: restart the node to use it as a new disk")]
     Empty,
-    /// The `chunks` directory is not the one that was opened.
+    /// The `chunks` directory is not the one that was opened, or `segments` is missing.
     #[error("its chunk directory was removed or replaced")]
     ChunkDirReplaced,
     /// The chunks cannot be listed.

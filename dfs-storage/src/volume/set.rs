@@ -1,7 +1,7 @@
 //! All volumes of a node as one chunk store.
 //!
 //! A new chunk is written to the volume with the highest fraction of free space. There is no index
-//! from chunks to volumes: a lookup costs one system call per volume.
+//! from chunks to volumes: a lookup costs at most one system call per volume.
 //!
 //! All operations, including listings, cover only the volumes that are online.
 
@@ -15,8 +15,8 @@ use dfs_common::{ChunkId, FileId};
 use super::Volume;
 use crate::{
     engine::{
-        ChunkEngine, ChunkEntry, ChunkInfo, ChunkPage, ChunkWriter, EngineError, SpaceUsage,
-        StoredChunk, file_per_chunk::FileEngine,
+        ChunkEngine, ChunkEntry, ChunkInfo, ChunkPage, ChunkWriter, EngineError, PackOutcome,
+        SpaceUsage, StoredChunk, VolumeEngine, WholeChunk,
     },
     io_pool::IoSlot,
 };
@@ -118,7 +118,7 @@ impl VolumeSet {
     /// blocked on a hung disk receives an error as soon as that volume goes offline.
     fn run_on_all<T: Send>(
         &self,
-        operation: impl Fn(&FileEngine) -> Result<T, EngineError> + Sync,
+        operation: impl Fn(&VolumeEngine) -> Result<T, EngineError> + Sync,
     ) -> Result<Vec<T>, EngineError> {
         let volumes: Vec<&Arc<Volume>> = self.online().collect();
         if let [volume] = volumes[..] {
@@ -196,7 +196,37 @@ impl VolumeSet {
         })
     }
 
-    /// Starts writing a chunk, on the same volume as other writes that share `placement`.
+    /// Stores small chunks with one group commit on the volume with the most free space, and
+    /// returns an outcome for each. Falls back to the other volumes on failure.
+    ///
+    /// # Errors
+    /// See [`VolumeEngine::pack`].
+    pub fn pack(&self, chunks: &[WholeChunk]) -> Result<Vec<PackOutcome>, EngineError> {
+        if let [volume] = self.online().collect::<Vec<_>>()[..] {
+            return volume.pack(&chunks.iter().collect::<Vec<_>>());
+        }
+        let mut outcomes = vec![PackOutcome::NeedsFile; chunks.len()];
+        let mut new = Vec::with_capacity(chunks.len());
+        for (position, chunk) in chunks.iter().enumerate() {
+            // Reuse the volume that already has the chunk, to avoid a duplicate replica.
+            match self.locate(chunk.info().id) {
+                Ok(Some(volume)) => outcomes[position] = volume.pack(&[chunk])?[0],
+                Ok(None) => new.push(position),
+                Err(error) => {
+                    tracing::debug!(chunk = %chunk.info().id, %error, "cannot check whether a disk has the chunk");
+                    new.push(position);
+                }
+            }
+        }
+        let batch: Vec<&WholeChunk> = new.iter().map(|position| &chunks[*position]).collect();
+        let packed = self.on_best(&SharedPlacement::default(), |volume| volume.pack(&batch))?;
+        for (position, outcome) in new.into_iter().zip(packed) {
+            outcomes[position] = outcome;
+        }
+        Ok(outcomes)
+    }
+
+    /// Starts writing a chunk file, on the same volume as other writes that share `placement`.
     ///
     /// # Errors
     /// See [`ChunkEngine::begin`].
@@ -208,21 +238,21 @@ impl VolumeSet {
         // Reuse the volume that already has the chunk, to avoid a duplicate replica.
         match self.locate(info.id) {
             Ok(Some(volume)) => volume.begin(info),
-            Ok(None) => self.begin_on_best(placement, &info),
+            Ok(None) => self.on_best(placement, |volume| volume.begin(info.clone())),
             Err(error) => {
                 tracing::debug!(chunk = %info.id, %error, "cannot check whether a disk has the chunk");
-                self.begin_on_best(placement, &info)
+                self.on_best(placement, |volume| volume.begin(info.clone()))
             }
         }
     }
 
-    /// Starts writing on the shared volume, selecting the one with the most free space if none is
+    /// Runs `write` on the shared volume, selecting the one with the most free space if none is
     /// selected yet. Falls back to the other volumes on failure.
-    fn begin_on_best(
+    fn on_best<T>(
         &self,
         placement: &SharedPlacement,
-        info: &ChunkInfo,
-    ) -> Result<Box<dyn ChunkWriter>, EngineError> {
+        write: impl Fn(&Arc<Volume>) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
         let mut ranked: Vec<(u64, &Arc<Volume>)> = Vec::with_capacity(self.volumes.len());
         let mut failure = None;
         for volume in self.online() {
@@ -237,8 +267,8 @@ impl VolumeSet {
             ranked.sort_by_key(|(_, volume)| !Arc::ptr_eq(volume, placement));
         }
         for (_, volume) in ranked {
-            match volume.begin(info.clone()) {
-                Ok(writer) => return Ok(writer),
+            match write(volume) {
+                Ok(written) => return Ok(written),
                 // Report the error of the preferred volume.
                 Err(error) => failure = failure.or(Some(error)),
             }
@@ -287,7 +317,7 @@ impl ChunkEngine for VolumeSet {
     fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
         // If all volumes are offline, return an empty list, so that the leader learns of the loss.
         let limit_per_volume = self.page_share(limit);
-        Ok(merge(
+        Ok(ChunkPage::merge(
             self.run_on_all(|engine| engine.list(after, limit_per_volume))?,
             limit,
         ))
@@ -305,35 +335,6 @@ impl ChunkEngine for VolumeSet {
                 })
             })
     }
-}
-
-/// Merges pages of the same id range from several volumes. The result ends where the first
-/// incomplete page ends.
-fn merge(pages: Vec<ChunkPage>, limit: usize) -> ChunkPage {
-    let end = pages
-        .iter()
-        .filter(|page| !page.last)
-        .filter_map(|page| page.chunks.last())
-        .map(|entry| entry.id)
-        .min();
-    let mut merged = ChunkPage {
-        last: pages.iter().all(|page| page.last),
-        ..ChunkPage::default()
-    };
-    for page in pages {
-        merged.chunks.extend(page.chunks);
-        page.damaged.into_iter().for_each(|id| merged.damaged(id));
-    }
-    merged.chunks.sort_unstable_by_key(|entry| entry.id);
-    merged.chunks.dedup_by_key(|entry| entry.id);
-    if let Some(end) = end {
-        merged.chunks.retain(|entry| entry.id <= end);
-    }
-    if merged.chunks.len() > limit {
-        merged.chunks.truncate(limit);
-        merged.last = false;
-    }
-    merged
 }
 
 #[cfg(test)]
@@ -375,7 +376,7 @@ mod tests {
     let mut seen = Vec::new();
                 for round in 0.. {
                     prop_assert!(round < 200, "ends");
-                    let merged = merge(volumes.iter().map(|ids| page(ids, after, limit)).collect(), limit);
+                    let merged = ChunkPage::merge(volumes.iter().map(|ids| page(ids, after, limit)).collect(), limit);
                     prop_assert!(merged.last || !merged.chunks.is_empty());
                     seen.extend(merged.chunks.iter().map(|entry| entry.id.0[0]));
                     after = merged.chunks.last().map(|entry| entry.id.0[0]).or(after);

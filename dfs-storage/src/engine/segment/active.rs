@@ -1,0 +1,196 @@
+//! Appends records to the active segment.
+
+use std::{
+    ffi::CString,
+    fs::{self, File},
+    io,
+    os::unix::{ffi::OsStrExt as _, fs::FileExt as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use dfs_daemon::{
+    atomic_file,
+    failpoint::{self, Failpoint},
+};
+
+use super::{
+    format::{self, SEGMENT_BYTES, SegmentName},
+    read::{RecordContent, SegmentContents, SegmentState},
+};
+use crate::engine::{
+    EngineError, IoCounters, PAGE_BYTES,
+    space::{Reservation, SpaceTracker},
+};
+
+/// Maximum bytes of zeros that are written ahead of the records.
+const PREALLOCATION_MAX: u64 = 256 << 10;
+/// Largest batch that preallocates. For larger batches, writing every byte twice costs more than
+/// the journal commit that preallocation saves.
+const PREALLOCATING_BATCH_MAX: u64 = 64 << 10;
+
+/// Which space an append may use.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SpacePolicy {
+    /// Only the available space, for new chunks.
+    Available,
+    /// Also the reserve, for copies that free more space than they take.
+    IncludeReserve,
+}
+
+/// The segment that receives new records.
+#[derive(Debug)]
+pub(super) struct ActiveSegment {
+    name: SegmentName,
+    path: PathBuf,
+    file: File,
+    /// End of the durable records.
+    end: u32,
+    file_bytes: u64,
+}
+
+impl ActiveSegment {
+    /// Durably creates an empty segment in `dir`.
+    pub(super) fn create(
+        dir: &Path,
+        number: u32,
+        counters: &IoCounters,
+    ) -> Result<Self, EngineError> {
+        // The low bit keeps the first byte of a record distinct from the preallocated zeros.
+        let salt = rand::random::<u64>() | 1;
+        let name = SegmentName { number, salt };
+        let path = name.path(dir);
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .open(&path)
+            .map_err(|error| EngineError::io("create", &path, error))?;
+        let segment = Self {
+            name,
+            path,
+            file,
+            end: 0,
+            file_bytes: 0,
+        };
+        failpoint::hit(Failpoint::SegmentCreated);
+        counters.record_metadata_sync();
+        match atomic_file::sync_dir(dir) {
+            Ok(()) => Ok(segment),
+            Err(error) => {
+                segment.discard_unsynced();
+                Err(EngineError::io("sync", dir, error))
+            }
+        }
+    }
+
+    pub(super) fn name(&self) -> SegmentName {
+        self.name
+    }
+
+    /// Returns whether `bytes` of records fit.
+    pub(super) fn has_room(&self, bytes: u32) -> bool {
+        self.end + bytes <= SEGMENT_BYTES
+    }
+
+    /// Returns the size of the file after an append of `bytes`, and reserves the growth.
+    ///
+    /// The file grows in steps that are filled with zeros. An `fdatasync` within those zeros
+    /// changes no file system metadata, unlike one within space from `fallocate`.
+    pub(super) fn reserve(
+        active: Option<&Self>,
+        bytes: u32,
+        space: &Arc<SpaceTracker>,
+        policy: SpacePolicy,
+    ) -> Result<(u64, Option<Reservation>), EngineError> {
+        let file_bytes = active.map_or(0, |active| active.file_bytes);
+        let end = u64::from(active.map_or(0, |active| active.end) + bytes);
+        if end <= file_bytes || matches!(policy, SpacePolicy::IncludeReserve) {
+            return Ok((end.max(file_bytes), None));
+        }
+        if u64::from(bytes) <= PREALLOCATING_BATCH_MAX {
+            let preallocated = (end + (end / 4).min(PREALLOCATION_MAX))
+                .next_multiple_of(PAGE_BYTES)
+                .min(SEGMENT_BYTES.into());
+            match space.reserve(preallocated - file_bytes) {
+                Ok(reservation) => return Ok((preallocated, Some(reservation))),
+                Err(EngineError::NoSpace { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok((end, Some(space.reserve(end - file_bytes)?)))
+    }
+
+    /// Appends `records` with one write and one `fdatasync`, and extends the file to `file_bytes`.
+    ///
+    /// After an error, the state of the file's tail is unknown. The caller must then call
+    /// [`Self::discard_unsynced`].
+    pub(super) fn append(
+        &mut self,
+        records: &[RecordContent],
+        file_bytes: u64,
+        counters: &IoCounters,
+    ) -> Result<SegmentContents, EngineError> {
+        let offset = u64::from(self.end);
+        let mut batch = Vec::new();
+        let entries = records
+            .iter()
+            .map(|record| {
+                format::encode_record(
+                    &mut batch,
+                    self.name.salt,
+                    self.end,
+                    record.chunk.info(),
+                    record.stored_ns,
+                    record.chunk.data(),
+                )
+            })
+            .collect();
+        let end = self.end + batch.len() as u32;
+        if file_bytes > self.file_bytes {
+            batch.resize((file_bytes - offset) as usize, 0);
+        }
+        counters.record_write(offset, batch.len() as u64);
+        self.file
+            .write_all_at(&batch, offset)
+            .map_err(|error| EngineError::io("write", &self.path, error))?;
+        failpoint::hit(Failpoint::SegmentWritten);
+        counters.record_data_sync();
+        self.file
+            .sync_data()
+            .map_err(|error| EngineError::io("sync", &self.path, error))?;
+        // Writes through the descriptor also succeed after the file was removed externally.
+        check_exists(&self.path).map_err(|error| EngineError::io("find", &self.path, error))?;
+        self.end = end;
+        self.file_bytes = file_bytes;
+        Ok(SegmentContents {
+            records: entries,
+            state: SegmentState::Active,
+            file_bytes,
+        })
+    }
+
+    /// Cuts off everything after the durable records, and removes the file if there are none.
+    ///
+    /// If that fails too, unacknowledged records may be found at the next start. They are verified
+    /// then, and are ordinary replicas if they are intact.
+    pub(super) fn discard_unsynced(self) {
+        let discarded = match self.end {
+            0 => fs::remove_file(&self.path),
+            end => self.file.set_len(end.into()),
+        };
+        if let Err(error) = discarded {
+            tracing::warn!(path = %self.path.display(), %error, "cannot discard a failed write to a segment");
+        }
+    }
+}
+
+/// Checks that `path` exists. Unlike `stat`, `access` does not read the timestamps, which would
+/// make recent kernels update the inode at every write.
+fn check_exists(path: &Path) -> io::Result<()> {
+    let path = CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)?;
+    // SAFETY: `path` is NUL-terminated and outlives the call.
+    match unsafe { libc::access(path.as_ptr(), libc::F_OK) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}

@@ -1,0 +1,344 @@
+//! The chunks of one volume: small ones in segments, and the others in chunk files.
+//!
+//! A chunk is normally in only one of the two stores. Concurrent writes while the index is nearly
+//! full can put it into both, so lookups try the segments first and deletions cover both.
+
+use std::{
+    io,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use dfs_common::ChunkId;
+
+use super::{
+    ChunkEngine, ChunkInfo, ChunkPage, ChunkWriter, EngineError, IoCounters, OnUnreadable,
+    SpaceUsage, StoredChunk, VerifyOutcome, WholeChunk, WriteOutcome,
+    file_per_chunk::FileEngine,
+    quarantine::QuarantinedFile,
+    segment::{SEGMENTS_DIR, SegmentStore, SegmentTask, format},
+};
+
+/// Space and memory limits of a volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct VolumeLimits {
+    /// Maximum bytes of chunks; `None` for the size of the file system.
+    pub capacity: Option<u64>,
+    /// Bytes to leave free on the file system; `None` for the smaller of 1 GiB and 1 % of the
+    /// capacity.
+    pub reserve: Option<u64>,
+    /// Number of this node's volumes on the same file system, which share its free space.
+    pub share: u64,
+    /// Number of records in the segment index above which small chunks become chunk files.
+    pub packed_records: usize,
+}
+
+/// The result of [`VolumeEngine::pack`] for one chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PackOutcome {
+    /// The chunk is durable in a segment.
+    Packed(WriteOutcome),
+    /// The chunk must be written as a chunk file: it is too large, the index is full, or the file
+    /// exists already.
+    NeedsFile,
+    /// Different content is stored under the chunk's id.
+    Conflict,
+}
+
+/// The chunk store of one volume.
+#[derive(Debug)]
+pub struct VolumeEngine {
+    files: FileEngine,
+    segments: SegmentStore,
+    packed_records_max: usize,
+    /// Whether segments were found removed externally.
+    segments_removed: AtomicBool,
+}
+
+impl VolumeEngine {
+    /// Opens the store in `dir`: creates missing directories, counts the chunk files and loads the
+    /// segment index.
+    ///
+    /// # Errors
+    /// A directory cannot be created or read.
+    pub fn open(
+        dir: &Path,
+        limits: VolumeLimits,
+        counters: Arc<IoCounters>,
+    ) -> Result<Self, EngineError> {
+        // This also syncs the file system, which the segment store requires.
+        let files = FileEngine::open(dir, limits, counters.clone())?;
+        let segments = SegmentStore::open(
+            dir.join(SEGMENTS_DIR),
+            files.space().clone(),
+            files.quarantine().clone(),
+            counters,
+        )?;
+        Ok(Self {
+            files,
+            segments,
+            packed_records_max: limits.packed_records,
+            segments_removed: AtomicBool::new(false),
+        })
+    }
+
+    /// Stores `chunks` in a segment with one group commit, and returns an outcome for each. A
+    /// corrupt record of one of the chunks is quarantined and replaced.
+    ///
+    /// # Errors
+    /// [`EngineError::NoSpace`] or an I/O error. None of the chunks may be acknowledged then.
+    pub fn pack(&self, chunks: &[&WholeChunk]) -> Result<Vec<PackOutcome>, EngineError> {
+        let mut outcomes = vec![PackOutcome::NeedsFile; chunks.len()];
+        let mut undecided: Vec<usize> = (0..chunks.len()).collect();
+        // A second pass handles chunks that occur twice or that another thread has just appended.
+        while !undecided.is_empty() {
+            let room = self
+                .packed_records_max
+                .saturating_sub(self.segments.record_count());
+            let mut new = Vec::new();
+            for position in undecided.drain(..) {
+                let info = chunks[position].info();
+                if let Some(outcome) = self.compare_with_record(info)? {
+                    outcomes[position] = outcome;
+                } else if new.len() < room
+                    && format::is_valid_length(info.length)
+                    // An error must fail only this chunk, so it is left to the write of the file.
+                    && matches!(self.files.contains(info.id), Ok(false))
+                {
+                    new.push(position);
+                }
+            }
+            let batch: Vec<&WholeChunk> = new.iter().map(|position| chunks[*position]).collect();
+            for (position, is_appended) in new.into_iter().zip(self.segments.append_new(&batch)?) {
+                if is_appended {
+                    outcomes[position] = PackOutcome::Packed(WriteOutcome::Created);
+                } else {
+                    undecided.push(position);
+                }
+            }
+        }
+        Ok(outcomes)
+    }
+
+    /// Compares a chunk with its existing record. Returns `None` if there is no intact record, and
+    /// then leaves none in the index.
+    fn compare_with_record(&self, info: &ChunkInfo) -> Result<Option<PackOutcome>, EngineError> {
+        if self.segments.entry(info.id).is_none() {
+            return Ok(None);
+        }
+        match self
+            .segments
+            .verify_or_quarantine(info.id, OnUnreadable::Quarantine)?
+        {
+            VerifyOutcome::Intact(existing) if existing == *info => {
+                return Ok(Some(PackOutcome::Packed(WriteOutcome::AlreadyExists)));
+            }
+            VerifyOutcome::Intact(_) => return Ok(Some(PackOutcome::Conflict)),
+            VerifyOutcome::Quarantined { reason } => {
+                tracing::warn!(chunk = %info.id, reason, "quarantined a corrupt replica to store a new one");
+            }
+            VerifyOutcome::QuarantineFailed { reason } => {
+                tracing::warn!(chunk = %info.id, reason, "deleting a corrupt replica to store a new one");
+                self.segments.delete(info.id);
+            }
+            // The segment was removed externally, or the chunk has just been deleted.
+            VerifyOutcome::Missing => self.segments.delete_if_file_missing(info.id),
+        }
+        Ok(None)
+    }
+
+    /// Starts a round of segment maintenance and returns its tasks, without I/O. The policy assumes
+    /// about one round per second.
+    #[must_use]
+    pub fn plan_maintenance(&self) -> Vec<SegmentTask> {
+        self.segments.plan_maintenance()
+    }
+
+    /// Runs a task from [`Self::plan_maintenance`]. Returns the chunks that could not be copied,
+    /// which must be verified; their segment stays until they are quarantined.
+    ///
+    /// # Errors
+    /// An I/O error or a full disk. A later round plans the task again.
+    pub fn maintain(&self, task: SegmentTask) -> Result<Vec<ChunkId>, EngineError> {
+        self.segments.maintain(task)
+    }
+
+    /// Seals all segments, so that the next start scans none of them.
+    ///
+    /// # Errors
+    /// An I/O error or a full disk.
+    pub fn seal_segments(&self) -> Result<(), EngineError> {
+        self.segments.seal_all()
+    }
+
+    /// Returns whether the chunk and segment directories are still in place. Also scans for removed
+    /// subdirectories and segments; see [`Self::take_dirs_removed`].
+    ///
+    /// # Errors
+    /// A directory cannot be read.
+    pub fn is_root_unchanged(&self) -> io::Result<bool> {
+        if !self.files.is_root_unchanged()? {
+            return Ok(false);
+        }
+        match self.segments.drop_removed() {
+            Ok(any_removed) => {
+                self.segments_removed
+                    .fetch_or(any_removed, Ordering::Relaxed);
+                Ok(true)
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns whether chunk directories or segments were found externally removed since the last
+    /// call.
+    pub fn take_dirs_removed(&self) -> bool {
+        self.files.take_dirs_removed() | self.segments_removed.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns the number of chunks and the bytes that they occupy, without I/O.
+    #[must_use]
+    pub fn counts(&self) -> (u64, u64) {
+        self.files.space().counts()
+    }
+
+    /// Returns the number of chunks in segments, without I/O.
+    #[must_use]
+    pub fn packed_chunks(&self) -> u64 {
+        self.segments.chunk_count()
+    }
+
+    /// Returns at most `limit` chunk ids above `after`, in order. Opens no chunk.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn ids(&self, after: Option<ChunkId>, limit: usize) -> Result<Vec<ChunkId>, EngineError> {
+        let mut ids = self.files.ids(after, limit)?;
+        ids.extend(self.segments.ids(after, limit));
+        ids.sort_unstable();
+        ids.dedup();
+        ids.truncate(limit);
+        Ok(ids)
+    }
+
+    /// See [`FileEngine::unreadable`].
+    pub fn unreadable(&self) -> Option<&str> {
+        self.files.unreadable()
+    }
+
+    /// Returns the number of quarantined replicas and their total bytes.
+    #[must_use]
+    pub fn quarantine_size(&self) -> (u64, u64) {
+        self.files.quarantine_size()
+    }
+
+    /// Lists the quarantined replicas, oldest first.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn quarantined(&self) -> Result<Vec<QuarantinedFile>, EngineError> {
+        self.files.quarantined()
+    }
+
+    /// Deletes a quarantined replica.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn remove_quarantined(&self, replica: &QuarantinedFile) -> Result<(), EngineError> {
+        self.files.remove_quarantined(replica)
+    }
+
+    /// Verifies a quarantined replica again, and restores it if it is intact. Returns `None` if the
+    /// replica is still corrupt or the volume already stores the chunk.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn restore(&self, replica: &QuarantinedFile) -> Result<Option<ChunkInfo>, EngineError> {
+        if self.contains(replica.id)? {
+            return Ok(None);
+        }
+        match replica.record() {
+            Some(address) => self.segments.restore(replica, address),
+            None => self.files.restore(replica),
+        }
+    }
+
+    /// Returns whether the volume has a replica of this chunk, intact or not.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn contains(&self, id: ChunkId) -> Result<bool, EngineError> {
+        Ok(self.segments.entry(id).is_some() || self.files.contains(id)?)
+    }
+
+    /// Returns when the chunk was stored, in nanoseconds since the Unix epoch by the local clock,
+    /// or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn stored_ns(&self, id: ChunkId) -> Result<Option<i64>, EngineError> {
+        match self.segments.entry(id) {
+            Some(entry) => Ok(Some(entry.stored_ns)),
+            None => self.files.stored_ns(id),
+        }
+    }
+
+    /// Verifies a chunk like [`ChunkEngine::verify`] and quarantines it if two reads find it
+    /// corrupt. `on_unreadable` decides what happens to a replica that cannot be read.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn verify_or_quarantine(
+        &self,
+        id: ChunkId,
+        on_unreadable: OnUnreadable,
+    ) -> Result<VerifyOutcome, EngineError> {
+        match self.segments.verify_or_quarantine(id, on_unreadable)? {
+            VerifyOutcome::Missing => self.files.verify_or_quarantine(id, on_unreadable),
+            outcome => Ok(outcome),
+        }
+    }
+}
+
+impl ChunkEngine for VolumeEngine {
+    /// Starts writing a chunk file, whatever the length. Small chunks should go through
+    /// [`VolumeEngine::pack`] first.
+    fn begin(&self, info: ChunkInfo) -> Result<Box<dyn ChunkWriter>, EngineError> {
+        if self.compare_with_record(&info)? == Some(PackOutcome::Conflict) {
+            return Err(EngineError::Conflict(info.id));
+        }
+        self.files.begin(info)
+    }
+
+    fn open(&self, id: ChunkId) -> Result<Arc<dyn StoredChunk>, EngineError> {
+        self.segments
+            .open_chunk(id)
+            .unwrap_or_else(|| self.files.open(id))
+    }
+
+    fn verify(&self, id: ChunkId) -> Result<ChunkInfo, EngineError> {
+        self.segments
+            .verify(id)
+            .unwrap_or_else(|| self.files.verify(id))
+    }
+
+    fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
+        Ok(self.segments.delete(id) | self.files.delete(id)?)
+    }
+
+    fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
+        let pages = vec![
+            self.files.list(after, limit)?,
+            self.segments.list(after, limit),
+        ];
+        Ok(ChunkPage::merge(pages, limit))
+    }
+
+    fn usage(&self) -> Result<SpaceUsage, EngineError> {
+        self.files.usage()
+    }
+}

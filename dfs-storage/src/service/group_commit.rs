@@ -1,0 +1,141 @@
+//! Group commit of small chunks.
+//!
+//! Writers add their chunks to one queue. A single task takes everything that is queued, stores it
+//! with one I/O job, and repeats until the queue is empty. A lone writer therefore never waits for
+//! others, and the writers that arrive during a sync share the next one. No I/O thread waits for
+//! another job.
+//!
+//! The memory permits of the queued chunks bound the queue.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use dfs_common::ErrorCode;
+use dfs_proto::status::RpcError;
+use dfs_rpc::memory_budget::MemoryPermit;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::{
+    engine::{EngineError, PackOutcome, WholeChunk, WriteOutcome},
+    node::StorageNode,
+    service::{inflight_writes::WriteGuard, ingest},
+};
+
+/// Bytes of chunks after which a batch is complete.
+const BATCH_BYTES: u64 = 1 << 20;
+
+#[derive(Debug)]
+struct QueuedWrite {
+    chunk: WholeChunk,
+    guard: Arc<WriteGuard>,
+    /// Stays outside the I/O job, which never drops its captures if the disk hangs.
+    _memory: Arc<MemoryPermit>,
+    result: oneshot::Sender<Result<(), RpcError>>,
+}
+
+impl QueuedWrite {
+    fn complete(self, node: &StorageNode, result: Result<WriteOutcome, RpcError>) {
+        let entry = self.chunk.info().entry();
+        let result = result.map(|outcome| ingest::record_stored(node, entry, &self.guard, outcome));
+        // The replica is reported even if the writer is no longer waiting.
+        let _ = self.result.send(result);
+    }
+}
+
+/// The small chunks that are waiting to be stored on this node.
+#[derive(Debug, Default)]
+pub struct CommitQueue {
+    /// `None` while no commit task is running.
+    writes: Mutex<Option<VecDeque<QueuedWrite>>>,
+}
+
+impl CommitQueue {
+    /// Takes the next batch. If there is none, the calling commit task must end.
+    fn next_batch(&self) -> Option<Vec<QueuedWrite>> {
+        let mut writes = self.writes.lock();
+        writes.take_if(|writes| writes.is_empty());
+        let writes = writes.as_mut()?;
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        while bytes < BATCH_BYTES
+            && let Some(write) = writes.pop_front()
+        {
+            bytes += u64::from(write.chunk.info().length);
+            batch.push(write);
+        }
+        Some(batch)
+    }
+}
+
+/// Stores a small chunk on this node and records it for the next chunk report. The returned future
+/// resolves when the chunk is durable, or with the error of the engine.
+///
+/// The write starts with the call, and completes even if the future is dropped.
+pub fn store(
+    node: &Arc<StorageNode>,
+    chunk: WholeChunk,
+    guard: Arc<WriteGuard>,
+    memory: Arc<MemoryPermit>,
+) -> impl Future<Output = Result<(), RpcError>> + use<> {
+    let (result, receiver) = oneshot::channel();
+    let mut writes = node.commit_queue().writes.lock();
+    let is_idle = writes.is_none();
+    writes.get_or_insert_default().push_back(QueuedWrite {
+        chunk,
+        guard,
+        _memory: memory,
+        result,
+    });
+    drop(writes);
+    if is_idle {
+        node.tasks().spawn(commit_until_idle(node.clone()));
+    }
+    async move {
+        receiver.await.unwrap_or_else(|_| {
+            Err(RpcError::new(
+                ErrorCode::Unavailable,
+                "the storage node is shutting down",
+            ))
+        })
+    }
+}
+
+async fn commit_until_idle(node: Arc<StorageNode>) {
+    while let Some(batch) = node.commit_queue().next_batch() {
+        let chunks: Vec<WholeChunk> = batch.iter().map(|write| write.chunk.clone()).collect();
+        let volumes = node.volumes().clone();
+        let outcomes = match node.with_engine(move |_| volumes.pack(&chunks)).await {
+            Ok(outcomes) => outcomes,
+            Err(error) => {
+                for write in batch {
+                    write.complete(&node, Err(error.clone()));
+                }
+                continue;
+            }
+        };
+        for (write, outcome) in batch.into_iter().zip(outcomes) {
+            match outcome {
+                PackOutcome::Packed(outcome) => write.complete(&node, Ok(outcome)),
+                PackOutcome::Conflict => {
+                    let error = node.to_rpc_error(EngineError::Conflict(write.chunk.info().id));
+                    write.complete(&node, Err(error));
+                }
+                // Each file needs its own syncs, which must not delay the next batch.
+                PackOutcome::NeedsFile => node.tasks().spawn(write_file(node.clone(), write)),
+            }
+        }
+    }
+}
+
+async fn write_file(node: Arc<StorageNode>, write: QueuedWrite) {
+    let volumes = node.volumes().clone();
+    let placement = write.guard.placement().clone();
+    let chunk = write.chunk.clone();
+    let written = node.with_engine(move |_| {
+        let mut writer = volumes.begin_on(&placement, chunk.info().clone())?;
+        writer.append(std::slice::from_ref(chunk.data()))?;
+        writer.finish()
+    });
+    let result = written.await;
+    write.complete(&node, result);
+}

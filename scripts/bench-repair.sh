@@ -83,7 +83,7 @@ import ctypes, mmap, pathlib, signal, sys
 libc = ctypes.CDLL(None, use_errno=True)
 libc.mmap.restype = ctypes.c_ssize_t
 libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
-for path in pathlib.Path(sys.argv[1]).rglob(sys.argv[2]):
+for path in (path for pattern in sys.argv[2].split() for path in pathlib.Path(sys.argv[1]).rglob(pattern)):
     # Not with the module mmap, which keeps a descriptor for each file.
     with open(path, "rb") as file:
         size = path.stat().st_size
@@ -128,7 +128,7 @@ dfs() {
     . "$base/fs/dfs/env"
     fill "$base/fs/mnt"
     "$ctl" wait healthy --quiet --timeout 5m >/dev/null
-    settle '*.chunk'
+    settle '*.chunk *.seg'
     local killed=$EPOCHREALTIME
     if [ $signal = KILL ]; then
         "$ctl" dev kill storage-1 --dir "$base/fs/dfs" >/dev/null

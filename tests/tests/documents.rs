@@ -36,8 +36,13 @@ fn files_below(dir: PathBuf, extension: &str) -> Result<Vec<PathBuf>> {
 /// All tests of the cluster suite as `module::function`. Tests in a sub-module count as tests of
 /// the top-level module.
 fn cluster_tests() -> Result<BTreeSet<String>> {
+    tests_below("tests/tests/cluster")
+}
+
+/// The synchronous tests below a directory of the repository, as `module::name`.
+fn tests_below(directory: &str) -> Result<BTreeSet<String>> {
     let mut tests = BTreeSet::new();
-    let root = bins::repository().join("tests/tests/cluster");
+    let root = bins::repository().join(directory);
     for path in files_below(root.clone(), "rs")? {
         let module = path.strip_prefix(&root)?.iter().next().context("a file")?;
         let module = module.to_string_lossy().trim_end_matches(".rs").to_owned();
@@ -309,7 +314,8 @@ fn the_crash_table_names_every_crash_point_and_a_test_for_each() -> Result<()> {
         .split_once("| crash point | test |\n")
         .context("the table")?;
     let (table, _) = rest.split_once("\n\n").context("the end of the table")?;
-    let tests = cluster_tests()?;
+    let mut tests = cluster_tests()?;
+    tests.extend(tests_below("dfs-storage/tests/it")?);
     let known: BTreeSet<&str> = Failpoint::ALL.iter().map(|point| point.name()).collect();
     let mut named = BTreeSet::new();
     for row in table.lines().skip(1) {

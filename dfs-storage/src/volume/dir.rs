@@ -540,7 +540,7 @@ mod tests {
                 "format 9",
             ),
             (
-                "kind = \"storage\"\nformat = 3\nnode_uuid = \"zz\"\nname = \"\"\n",
+                "kind = \"storage\"\nformat = 4\nnode_uuid = \"zz\"\nname = \"\"\n",
                 "damaged",
             ),
         ] {

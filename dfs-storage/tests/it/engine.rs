@@ -1,19 +1,28 @@
-//! The engine on a real directory: crash recovery, corruption, paging and a full disk.
+//! Chunk files on a real directory: crash recovery, corruption, paging and a full disk.
 
-use std::{fs, os::unix::fs::FileExt as _, path::Path, process::Command};
+use std::{fs, os::unix::fs::FileExt as _, path::Path, process::Command, sync::Arc};
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode};
 use dfs_storage::engine::{
-    ChunkEngine as _, EngineError, OnUnreadable, VerifyOutcome, WriteOutcome,
+    ChunkEngine as _, EngineError, OnUnreadable, VerifyOutcome, VolumeLimits, WriteOutcome,
     file_per_chunk::FileEngine,
 };
 use proptest::prelude::*;
 
 use crate::harness::{chunk_file, chunk_id, content, info};
 
+fn try_open(dir: &Path, capacity: Option<u64>) -> Result<FileEngine, EngineError> {
+    let limits = VolumeLimits {
+        capacity,
+        reserve: Some(0),
+        ..VolumeLimits::default()
+    };
+    FileEngine::open(dir, limits, Arc::default())
+}
+
 fn open(dir: &Path) -> FileEngine {
-    FileEngine::open(dir, None, Some(0), 1).expect("opens")
+    try_open(dir, None).expect("opens")
 }
 
 fn store(engine: &FileEngine, id: ChunkId, data: &Bytes) -> Result<WriteOutcome, EngineError> {
@@ -203,7 +212,7 @@ fn unremovable_temporary_file_is_tolerated() {
         return;
     }
     let removed = fs::remove_file(&left);
-    let opened = FileEngine::open(tmp.path(), None, Some(0), 1);
+    let opened = try_open(tmp.path(), None);
     assert!(
         Command::new("umount")
             .arg(&left)
@@ -273,7 +282,7 @@ fn pages_list_everything_once_in_order() {
 #[test]
 fn capacity_is_enforced_before_the_first_byte() {
     let tmp = tempfile::tempdir().expect("tmp");
-    let engine = FileEngine::open(tmp.path(), Some(300_000), Some(0), 1).expect("opens");
+    let engine = try_open(tmp.path(), Some(300_000)).expect("opens");
     store(&engine, chunk_id(1), &content(200_000, 1)).expect("fits");
     let error = store(&engine, chunk_id(2), &content(200_000, 2)).expect_err("full");
     assert_eq!(error.code(), ErrorCode::NoSpace);

@@ -24,7 +24,6 @@ pub(crate) struct MetaState {
     /// Uuids from startup pings.
     pub(crate) startup_pings: Vec<bytes::Bytes>,
     pub(crate) heartbeats: Vec<v1::HeartbeatRequest>,
-    pub(crate) acks: Vec<v1::ReplicaAck>,
     pub(crate) repairs: Vec<v1::RepairOutcome>,
     /// Referenced chunks that have no live replica.
     pub(crate) lost: Vec<bytes::Bytes>,
@@ -148,14 +147,6 @@ macro_rules! unused {
                 Ok(Response::new(Default::default()))
             }
 
-            async fn commit_chunk(
-                &self,
-                request: Request<v1::CommitChunkRequest>,
-            ) -> Result<Response<v1::CommitChunkResponse>, Status> {
-                self.as_leader()?.acks.extend(request.into_inner().acks);
-                Ok(Response::new(Default::default()))
-            }
-
             async fn report_repair_result(
                 &self,
                 request: Request<v1::ReportRepairResultRequest>,
@@ -191,7 +182,9 @@ unused! {
     stat_fs(StatFsRequest) -> StatFsResponse;
     watch(WatchRequest) -> WatchResponse;
     mutate(MutateRequest) -> MutateResponse;
-    get_file(GetFileRequest) -> GetFileResponse;
+    reserve_name(ReserveNameRequest) -> ReserveNameResponse;
+    abandon(AbandonRequest) -> AbandonResponse;
+    get_layout(GetLayoutRequest) -> GetLayoutResponse;
     allocate_chunks(AllocateChunksRequest) -> AllocateChunksResponse;
     report_corruption(ReportCorruptionRequest) -> ReportCorruptionResponse;
     list_files(ListFilesRequest) -> ListFilesResponse;

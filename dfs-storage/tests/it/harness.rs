@@ -2,6 +2,7 @@
 
 use std::{
     net::SocketAddr,
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
@@ -29,7 +30,10 @@ use dfs_rpc::{
 };
 use dfs_storage::{
     config::Config,
-    engine::ChunkInfo,
+    engine::{
+        ChunkInfo,
+        inspect::{self, ReplicaLocation},
+    },
     server::StorageServer,
     tasks::scrub::Scrubber,
     volume::dir::{NodeMembership, VolumeDir},
@@ -123,6 +127,18 @@ impl TestNode {
         }
     }
 
+    /// Returns whether the data directory has a replica of the chunk.
+    pub(crate) fn stores(&self, id: ChunkId) -> bool {
+        locate(self.dir.path(), id).is_some()
+    }
+
+    /// Flips a byte in the middle of the chunk's data.
+    pub(crate) fn corrupt(&self, id: ChunkId) {
+        let replica = locate(self.dir.path(), id).expect("the chunk is stored");
+        flip_byte(&replica.path, replica.offset + replica.length / 2);
+    }
+
+    /// Returns the path that the chunk has if it is too large for a segment.
     pub(crate) fn file(&self, id: ChunkId) -> PathBuf {
         chunk_file(self.dir.path(), id)
     }
@@ -204,6 +220,24 @@ impl TestNode {
         )
         .await
     }
+}
+
+/// Returns the place of a chunk in the data directory `dir`.
+pub(crate) fn locate(dir: &Path, id: ChunkId) -> Option<ReplicaLocation> {
+    let replicas = inspect::replicas(dir).expect("lists");
+    replicas.into_iter().find(|replica| replica.id == id)
+}
+
+/// Changes one byte of a file. A second call restores it.
+pub(crate) fn flip_byte(path: &Path, offset: u64) {
+    let file = std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open(path)
+        .expect("open");
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset).expect("read");
+    file.write_all_at(&[byte[0] ^ 0x20], offset).expect("write");
 }
 
 pub(crate) fn chunk_file(dir: &Path, id: ChunkId) -> PathBuf {

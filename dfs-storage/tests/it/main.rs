@@ -7,5 +7,6 @@ mod harness;
 mod meta;
 mod read;
 mod scrub;
+mod segments;
 mod upload;
 mod volumes;

@@ -25,7 +25,10 @@ use crate::{
 };
 
 /// Starts a node that registers with `meta` as node 1.
-pub(crate) async fn start_registered_node(meta: &FakeMeta, address: std::net::SocketAddr) -> TestNode {
+pub(crate) async fn start_registered_node(
+    meta: &FakeMeta,
+    address: std::net::SocketAddr,
+) -> TestNode {
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
     let server = StorageServer::start(&config(
@@ -264,7 +267,7 @@ async fn deletions_are_executed_and_confirmed() {
         },
     )
     .await;
-    assert!(!node.file(chunk_id(1)).exists());
+    assert!(!node.stores(chunk_id(1)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -297,7 +300,7 @@ async fn commands_of_deposed_leader_are_ignored() {
     })
     .await;
     tokio::time::sleep(Duration::from_millis(200)).await;
-    assert!(node.file(chunk_id(1)).exists());
+    assert!(node.stores(chunk_id(1)));
 }
 
 /// Requests a full-report page and waits for it.
@@ -350,7 +353,8 @@ async fn ids_are_listed_without_opening_files() {
     let (meta, address) = FakeMeta::start().await;
     let node = start_registered_node(&meta, address).await;
     for n in 0..3 {
-        node.put_local(n, &content(100, n)).await;
+        node.put_local(n, &content(n as usize * 300_000 + 100, n))
+            .await;
     }
     std::fs::write(node.file(chunk_id(1)), b"no footer").expect("write");
     let request = ChunkReportRequest {
@@ -364,18 +368,24 @@ async fn ids_are_listed_without_opening_files() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repairs_send_replicas_and_report_results() {
+async fn repairs_send_chunk_files_and_report_results() {
+    repairs_send_replicas_and_report_results(3_000_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repairs_send_packed_chunks_and_report_results() {
+    repairs_send_replicas_and_report_results(30_000).await;
+}
+
+async fn repairs_send_replicas_and_report_results(length: usize) {
     let (meta, address) = FakeMeta::start().await;
     let node = start_registered_node(&meta, address).await;
     let target = TestNode::start(2, &[]).await;
-    let data = content(3_000_000, 1);
+    let data = content(length, 1);
     for n in 1..=3 {
         node.put_local(n, &data).await;
     }
-    let corrupted = node.file(chunk_id(3));
-    let mut bytes = std::fs::read(&corrupted).expect("read");
-    bytes[2_000_000] ^= 1;
-    std::fs::write(&corrupted, bytes).expect("write");
+    node.corrupt(chunk_id(3));
     let mut unreachable = job(14, 1, &data, &target);
     unreachable.target = 77;
     unreachable.target_address = crate::harness::NOWHERE.into();
@@ -420,10 +430,7 @@ async fn repairs_send_replicas_and_report_results() {
         assert!(report.code == code as u32, "{report:?}");
     }
     assert!(target.get(chunk_id(1), 0, 0).await.expect("copied").1 == data);
-    assert!(
-        !target.file(chunk_id(3)).exists(),
-        "corruption is not propagated"
-    );
+    assert!(!target.stores(chunk_id(3)), "corruption is not propagated");
     eventually("corruption and unreachable peer reported", || {
         meta.with(|state| {
             state.has_quarantine_report(&chunk_id(3).0)
@@ -489,30 +496,29 @@ async fn only_intact_replicas_are_confirmed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_replicas_are_reported_by_the_primary() {
+async fn forwarded_replicas_are_reported_in_heartbeats() {
     let (meta, address) = FakeMeta::start().await;
-    let node = start_registered_node(&meta, address).await;
-    let replica = TestNode::start(2, &[]).await;
-    // With a quorum of 1, the other replica may complete after the response, depending on timing.
-    let mut late = 0;
-    for n in 0..20 {
-        let data = content(2 << 20, n);
-        let response = node
-            .put(chunk_id(n), &data, &[replica.forward()], 1)
+    let replica = start_registered_node(&meta, address).await;
+    let primary = TestNode::start(2, &[]).await;
+    // With a quorum of 1, the other replica may complete after the response.
+    for (n, length) in [(1, 100), (2, 2 << 20)] {
+        primary
+            .put(chunk_id(n), &content(length, n), &[replica.forward()], 1)
             .await
             .expect("stored");
-        late += response.pending.len();
+        eventually("the replica is reported", || {
+            meta.with(|state| {
+                let mut added = state
+                    .heartbeats
+                    .iter()
+                    .flat_map(|heartbeat| &heartbeat.added);
+                added.any(|entry| {
+                    entry.chunk_id == chunk_id(n).0[..] && entry.length == length as u32
+                })
+            })
+        })
+        .await;
     }
-    eventually("all late replicas are acknowledged", || {
-        meta.with(|state| state.acks.len() == late)
-    })
-    .await;
-    assert!(meta.with(|state| {
-        state
-            .acks
-            .iter()
-            .all(|r| r.replicas.len() == 1 && r.length == 2 << 20)
-    }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

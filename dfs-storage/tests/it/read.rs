@@ -1,24 +1,11 @@
 //! GetChunk.
 
-use std::{fs, os::unix::fs::FileExt as _};
-
 use bytes::Bytes;
 use dfs_common::{ErrorCode, checksum::BlockVerifier};
 use dfs_proto::{convert::id_bytes, v1::GetChunkRequest};
 use dfs_rpc::stream;
 
-use crate::harness::{CLUSTER, TestNode, chunk_id, content, eventually, get_raw};
-
-fn flip(node: &TestNode, id: dfs_common::ChunkId, at: u64) {
-    let file = fs::OpenOptions::new()
-        .read(true)
-        .write(true)
-        .open(node.file(id))
-        .expect("open");
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, at).expect("read");
-    file.write_all_at(&[byte[0] ^ 1], at).expect("write");
-}
+use crate::harness::{CLUSTER, TestNode, chunk_id, content, eventually, flip_byte, get_raw};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ranges_are_whole_blocks_that_verify() {
@@ -61,6 +48,17 @@ async fn ranges_are_whole_blocks_that_verify() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn aligned_4_kib_read_transfers_4_kib() {
+    let node = TestNode::start(1, &[]).await;
+    for (n, length) in [(1, 100_000), (2, 200_000), (3, 4 << 20)] {
+        let data = content(length, n);
+        node.put(chunk_id(n), &data, &[], 1).await.expect("stored");
+        let (header, read) = node.get(chunk_id(n), 8192, 4096).await.expect("reads");
+        assert!(header.block_crc32c.len() == 1 && read == data[8192..][..4096]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_and_corrupt_chunks_have_distinct_errors() {
     let node = TestNode::start(1, &[]).await;
     let error = node.get(chunk_id(9), 0, 0).await.expect_err("missing");
@@ -72,7 +70,7 @@ async fn missing_and_corrupt_chunks_have_distinct_errors() {
     let id = chunk_id(1);
     let data = content(1 << 20, 1);
     node.put(id, &data, &[], 1).await.expect("stored");
-    flip(&node, id, (1 << 20) + 5);
+    flip_byte(&node.file(id), (1 << 20) + 5);
     let error = node.get(id, 0, 0).await.expect_err("footer");
     assert_eq!(error.code, ErrorCode::Corrupt);
 }
@@ -84,7 +82,7 @@ async fn corruption_is_detected_by_client_or_with_verify_reads() {
         let id = chunk_id(1);
         let data = content(4 << 20, 1);
         node.put(id, &data, &[], 1).await.expect("stored");
-        flip(&node, id, 3 << 20);
+        flip_byte(&node.file(id), 3 << 20);
         for (offset, length) in [(0, 0), (3 << 20, 10)] {
             match node.get(id, offset, length).await {
                 Ok((header, read)) => {

@@ -1,17 +1,24 @@
 //! Scrub and quarantine on a complete node.
 
-use std::{collections::BTreeSet, fs, path::Path, time::Duration};
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use dfs_common::disk_report::{ScrubAction, ScrubState};
 use dfs_proto::{convert::id_bytes, v1};
-use dfs_storage::{server::StorageServer, tasks::scrub::checkpoint::ScrubCheckpoint};
+use dfs_storage::{
+    engine::inspect, server::StorageServer, tasks::scrub::checkpoint::ScrubCheckpoint,
+};
 
 use crate::{
     fake_meta::FakeMeta,
-    harness::{self, TestNode, chunk_id, config, content, eventually},
+    harness::{self, TestNode, chunk_id, config, content, eventually, flip_byte},
 };
 
 const CHUNKS: u64 = 40;
+
+/// Returns the content of chunk `n`. Every fourth chunk gets a file, and the others are packed.
+fn chunk_content(n: u64) -> bytes::Bytes {
+    content(if n.is_multiple_of(4) { 270_000 } else { 70_000 }, n)
+}
 
 /// Starts a node with chunks, registered with `meta`.
 async fn start_with_chunks(
@@ -30,21 +37,13 @@ async fn start_with_chunks(
     })
     .await;
     for n in 0..CHUNKS {
-        node.put_local(n, &content(70_000, n)).await;
+        node.put_local(n, &chunk_content(n)).await;
     }
     node
 }
 
 fn corrupt(node: &TestNode, n: u64) {
-    flip(&node.file(chunk_id(n)), n);
-}
-
-/// Flips one bit of a chunk file. A second call restores it.
-fn flip(path: &Path, n: u64) {
-    let mut bytes = fs::read(path).expect("read");
-    let at = (n as usize * 1000) % bytes.len();
-    bytes[at] ^= 0x20;
-    fs::write(path, bytes).expect("write");
+    node.corrupt(chunk_id(n));
 }
 
 fn send_command(meta: &FakeMeta, seq: u64, action: v1::ScrubAction) {
@@ -95,7 +94,7 @@ async fn requested_pass_reports_every_corrupt_replica() {
     let pass = meta.with(|state| passes(state)[0]);
     assert_eq!((pass.chunks, pass.corrupt), (CHUNKS - 9, 9));
     for n in bad.iter().chain([&0]) {
-        assert!(!node.file(chunk_id(*n)).exists());
+        assert!(!node.stores(chunk_id(*n)));
         eventually("reported", || {
             meta.with(|state| state.has_quarantine_report(&chunk_id(*n).0))
         })
@@ -126,7 +125,7 @@ async fn requested_pass_reports_every_corrupt_replica() {
     );
     // An intact replica can replace a corrupt replica immediately. No pass has verified the new
     // replica yet.
-    node.put_local(3, &content(70_000, 3)).await;
+    node.put_local(3, &chunk_content(3)).await;
     let ids = [1, 3, 8].map(|n| id_bytes(chunk_id(n).as_bytes())).to_vec();
     let stat = node
         .control()
@@ -249,10 +248,19 @@ async fn quarantine_retains_chunks_without_intact_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn last_replica_is_restored_when_readable_again() {
+async fn last_packed_replica_is_restored_when_readable_again() {
+    last_replica_is_restored_when_readable_again(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn last_chunk_file_is_restored_when_readable_again() {
+    last_replica_is_restored_when_readable_again(4).await;
+}
+
+async fn last_replica_is_restored_when_readable_again(n: u64) {
     let (meta, address) = FakeMeta::start().await;
     let node = start_with_chunks(&meta, address, &["--scrub-interval", "0"]).await;
-    let [lost, other] = [1, 2].map(|n| id_bytes(chunk_id(n).as_bytes()));
+    let [lost, other] = [n, 2].map(|n| id_bytes(chunk_id(n).as_bytes()));
     meta.with(|state| state.lost = vec![lost.clone()]);
     let confirm = |id| {
         let response = v1::HeartbeatResponse {
@@ -261,19 +269,15 @@ async fn last_replica_is_restored_when_readable_again() {
         };
         meta.with(|state| state.responses.push_back(response));
     };
-    corrupt(&node, 1);
+    corrupt(&node, n);
     confirm(lost.clone());
     eventually("the corrupt replica is reported", || {
         meta.with(|state| state.has_quarantine_report(&lost))
     })
     .await;
-    assert!(!node.file(chunk_id(1)).exists());
-    let quarantined_file = fs::read_dir(node.dir.path().join("quarantine"))
-        .expect("list")
-        .next()
-        .expect("there is one entry")
-        .expect("entry");
-    flip(&quarantined_file.path(), 1);
+    assert!(!node.stores(chunk_id(n)));
+    let replica = &inspect::quarantined(node.dir.path()).expect("lists")[0];
+    flip_byte(&replica.path, replica.offset + replica.length / 2);
     // Quarantining another replica triggers a maintenance round.
     corrupt(&node, 2);
     confirm(other);
@@ -291,7 +295,7 @@ async fn last_replica_is_restored_when_readable_again() {
         })
     })
     .await;
-    assert!(node.get(chunk_id(1), 0, 0).await.expect("reads").1 == content(70_000, 1));
+    assert!(node.get(chunk_id(n), 0, 0).await.expect("reads").1 == chunk_content(n));
     eventually("the other replica stays in quarantine", || {
         node.quarantined() == 1
     })

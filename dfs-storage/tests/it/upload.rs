@@ -40,9 +40,11 @@ async fn three_replicas_are_stored_and_verified() {
     let forward = [b.forward(), c.forward()];
     for (n, length) in [
         1,
-        65_535,
-        65_536,
-        65_537,
+        4095,
+        4096,
+        4097,
+        (256 << 10) - 1,
+        256 << 10,
         1 << 20,
         4 << 20,
         (4 << 20) + 1,
@@ -119,6 +121,93 @@ async fn quorum_tolerates_a_dead_replica() {
         !a.file(id).exists() && a.tmp_files() == 0
     })
     .await;
+}
+
+fn data_syncs(node: &TestNode) -> u64 {
+    let volumes = node.server.node().volumes();
+    volumes
+        .iter()
+        .map(|volume| volume.counters().data_syncs())
+        .sum()
+}
+
+#[tokio::test]
+async fn small_uploads_cost_one_sync_per_replica_and_concurrent_ones_share_it() {
+    let [a, b, c] = start_three_nodes().await;
+    let forward = [b.forward(), c.forward()];
+    for n in 0..10 {
+        let response = a.put(chunk_id(n), &content(4096, n), &forward, 3).await;
+        assert_eq!(response.expect("stored").stored.len(), 3);
+    }
+    assert_eq!([&a, &b, &c].map(data_syncs), [10; 3]);
+
+    let channel = a.channel();
+    let data = content(4096, 1);
+    let headers: Vec<_> = (10..110)
+        .map(|n| a.header(chunk_id(n), &data, &forward, 3))
+        .collect();
+    let uploads = headers
+        .iter()
+        .map(|header| put_raw(channel.clone(), header, data.clone()));
+    for response in futures::future::join_all(uploads).await {
+        assert_eq!(response.expect("stored").stored.len(), 3);
+    }
+    for node in [&a, &b, &c] {
+        assert!(data_syncs(node) < 10 + 50, "{} syncs", data_syncs(node));
+        assert_eq!(node.server.node().changes().next_report().added.len(), 110);
+    }
+}
+
+#[tokio::test]
+async fn failed_small_upload_leaves_no_replica_and_its_space_returns() {
+    let a = TestNode::start(1, &["--stall-timeout", "1s"]).await;
+    let b = TestNode::start(2, &[]).await;
+    let data = content(10_000, 1);
+    let mut header = a.header(chunk_id(1), &data, &[b.forward()], 2);
+    header.block_crc32c[1] ^= 1;
+    let error = put_raw(a.channel(), &header, data.clone())
+        .await
+        .expect_err("corrupt");
+    assert_eq!(error.code, ErrorCode::Corrupt);
+    assert_eq!([&a, &b].map(data_syncs), [0, 0]);
+
+    let (hung, task) = stuck_peer(3).await;
+    let response = a
+        .put(chunk_id(2), &data, &[hung], 2)
+        .await
+        .expect("a response");
+    assert_eq!(failed(&response), [3]);
+    eventually("the segment is removed", || {
+        let segments = std::fs::read_dir(a.dir.path().join("segments"));
+        data_syncs(&a) == 1 && segments.expect("lists").count() == 0
+    })
+    .await;
+    task.abort();
+}
+
+#[tokio::test]
+async fn small_upload_becomes_a_file_when_the_index_is_full() {
+    // This much memory allows 65,536 records.
+    let a = TestNode::start(1, &["--memory", "16M"]).await;
+    let data = content(1, 1);
+    let template = crate::harness::info(chunk_id(0), &data);
+    let chunks: Vec<_> = (1..=65_536_u32)
+        .map(|n| {
+            let mut info = template.clone();
+            info.id.0[..4].copy_from_slice(&n.to_be_bytes());
+            dfs_storage::engine::WholeChunk::new(info, data.clone()).expect("valid")
+        })
+        .collect();
+    a.server
+        .node()
+        .volumes()
+        .pack(&chunks[1..])
+        .expect("stored");
+    for n in [1, 2] {
+        a.put_local(n, &data).await;
+        assert_eq!(a.file(chunk_id(n)).exists(), n == 2);
+        assert!(a.get(chunk_id(n), 0, 0).await.expect("reads").1 == data);
+    }
 }
 
 /// Returns the nodes that failed to store a replica.
@@ -474,11 +563,20 @@ async fn misdirected_and_invalid_uploads_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn upload_is_idempotent_and_different_content_is_rejected() {
+async fn large_upload_is_idempotent_and_different_content_is_rejected() {
+    upload_is_idempotent_and_different_content_is_rejected(300_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_upload_is_idempotent_and_different_content_is_rejected() {
+    upload_is_idempotent_and_different_content_is_rejected(3000).await;
+}
+
+async fn upload_is_idempotent_and_different_content_is_rejected(length: usize) {
     let [a, b, c] = start_three_nodes().await;
     let forward = [b.forward(), c.forward()];
     let id = chunk_id(1);
-    let data = content(300_000, 1);
+    let data = content(length, 1);
     for _ in 0..2 {
         assert_eq!(
             a.put(id, &data, &forward, 3)
@@ -493,7 +591,7 @@ async fn upload_is_idempotent_and_different_content_is_rejected() {
     let both = tokio::join!(a.put(id, &data, &forward, 3), b.put(id, &data, &back, 2));
     assert!(both.0.is_ok() && both.1.is_ok(), "{both:?}");
     let error = a
-        .put(id, &content(300_000, 2), &forward, 2)
+        .put(id, &content(length, 2), &forward, 2)
         .await
         .expect_err("different content");
     assert_eq!(error.code, ErrorCode::AlreadyExists);

@@ -60,7 +60,7 @@ async fn start_with_two_volumes() -> (TestNode, Config, [PathBuf; 2]) {
     })
     .await;
     for n in 0..CHUNKS {
-        node.put_local(n, &content(70_000, n)).await;
+        node.put_local(n, &content(270_000, n)).await;
     }
     (node, config, [one, two])
 }
@@ -186,6 +186,38 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
         meta.with(|state| state.heartbeats.last().is_some_and(reports_both_volumes))
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn packed_chunks_go_offline_and_return_with_their_volume() {
+    let (meta, node, [one, two, away]) = start_with_fast_heartbeat().await;
+    let packed = 100..110;
+    // The second round must find each chunk on its volume.
+    for n in packed.clone().chain(packed.clone()) {
+        node.put_local(n, &content(100_000, n)).await;
+    }
+    let stored_on = |dir: &Path| -> Vec<u64> {
+        let is_stored = |n: &u64| crate::harness::locate(dir, chunk_id(*n)).is_some();
+        packed.clone().filter(is_stored).collect()
+    };
+    let lost = stored_on(&two);
+    assert_eq!((stored_on(&one).len(), lost.len()), (5, 5));
+    move_contents(&two, &away);
+    eventually("the volume is offline", || {
+        meta.with(|state| failures(state).iter().any(|failure| failure.replicas == 11))
+    })
+    .await;
+    let error = node.get(chunk_id(lost[0]), 0, 0).await.expect_err("lost");
+    assert_eq!(error.code, ErrorCode::ChunkMissing);
+    node.put_local(lost[0], &content(100_000, lost[0])).await;
+    move_contents(&away, &two);
+    eventually("the duplicate replica is deleted", || {
+        stored_on(&two) == lost[1..]
+    })
+    .await;
+    for n in packed {
+        assert!(node.get(chunk_id(n), 0, 0).await.expect("reads").1 == content(100_000, n));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -460,7 +492,7 @@ async fn intact_duplicate_is_reported_after_quarantine() {
         meta.with(|state| !state.heartbeats.is_empty())
     })
     .await;
-    node.put_local(1, &content(70_000, 1)).await;
+    node.put_local(1, &content(270_000, 1)).await;
     // Simulate a volume that came back after its chunks were repaired onto the other one.
     let [here, there] = [&one, &two].map(|disk| crate::harness::chunk_file(disk, chunk_id(1)));
     let (from, to) = if here.exists() {
@@ -558,7 +590,7 @@ async fn node_with_hung_disk_can_restart() {
             .await
             .expect("reads")
             .1
-            == content(70_000, readable_chunk)
+            == content(270_000, readable_chunk)
     );
 }
 

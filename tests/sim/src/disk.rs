@@ -282,6 +282,11 @@ impl Disks {
         Ok(())
     }
 
+    /// Records a new hard link. Unsynced data stays associated with the file's first name.
+    pub(crate) fn link_created(&mut self, path: &Path) {
+        self.record_change(DirChange::Created(path.to_owned()));
+    }
+
     pub(crate) fn dir_created(&mut self, path: &Path) {
         self.record_change(DirChange::MadeDir(path.to_owned()));
     }

@@ -26,7 +26,7 @@ use crate::world::World;
 
 /// Refers to all replaced functions, so that the linker includes them.
 pub(crate) fn installed() -> usize {
-    let functions: [*const (); 20] = [
+    let functions: [*const (); 21] = [
         clock_gettime as *const (),
         getrandom as *const (),
         getentropy as *const (),
@@ -42,6 +42,7 @@ pub(crate) fn installed() -> usize {
         fdatasync as *const (),
         syncfs as *const (),
         rename as *const (),
+        linkat as *const (),
         unlink as *const (),
         mkdir as *const (),
         rmdir as *const (),
@@ -379,6 +380,37 @@ extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
             ) as c_int
         },
     }
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn linkat(
+    from_dir: RawFd,
+    from: *const c_char,
+    to_dir: RawFd,
+    to: *const c_char,
+    flags: c_int,
+) -> c_int {
+    // SAFETY: the system call has the signature of this function.
+    let link =
+        || unsafe { libc::syscall(libc::SYS_linkat, from_dir, from, to_dir, to, flags) as c_int };
+    let linked = World::on_files(|world| {
+        let to = path_of(to);
+        if !world.disks().covers(&to) {
+            return link();
+        }
+        if !world.before_disk_operation(false) {
+            return fail(libc::EIO);
+        }
+        if let Some(errno) = world.disk_fault(&to, false) {
+            return fail(errno);
+        }
+        let result = link();
+        if result == 0 {
+            world.disks().link_created(&to);
+        }
+        result
+    });
+    linked.unwrap_or_else(link)
 }
 
 #[unsafe(no_mangle)]

@@ -1,8 +1,8 @@
 //! Raft log commands and their results.
 //!
-//! Commands are encoded with postcard, which identifies enum variants by position and writes fields
-//! without names or lengths. Variants may therefore only be appended, and fields never change: a
-//! new field needs a new variant.
+//! Commands are encoded as protobuf by [`codec`](crate::codec). Replies, settings and extents are
+//! also stored in snapshots, with postcard, which identifies variants and fields by position. Their
+//! variants may therefore only be appended, and their fields never change.
 //!
 //! All metadata nodes must derive the same state from the same log, also during a rolling upgrade.
 //! Behaviour therefore depends on the cluster's **feature version**,
@@ -12,7 +12,7 @@
 //!
 //! - the effects of commands, including their errors and events;
 //! - the limits that commands enforce, such as [`EVENTS_MAX`](crate::EVENTS_MAX);
-//! - the variants of anything in the log or in snapshots: [`Command`], [`FsOp`], [`EventKind`],
+//! - the variants and fields of anything in the log or in snapshots: [`Command`], [`FsOp`], [`EventKind`],
 //!   [`AdminAction`] and the records.
 //!
 //! The `recorded` test detects most accidental changes.
@@ -45,7 +45,7 @@ pub fn decode_exact<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> postcard::Result
 
 /// One Raft log entry: a batch of commands with the time needed to apply them
 /// deterministically.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CommandBatch {
     /// The leader's clock, nanoseconds since the Unix epoch.
     pub now_ns: i64,
@@ -131,7 +131,7 @@ impl Default for RepairLimits {
 }
 
 /// A state transition.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 pub enum Command {
     /// Sets the cluster id and the settings. Only the first one has an effect. Returns
@@ -322,7 +322,7 @@ pub struct FileExtent {
 }
 
 /// A file system operation. Names are raw bytes, as the application passed them.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 pub enum FsOp {
     /// Leases consecutive inode numbers to the session. Returns [`CommandReply::InodesLeased`].

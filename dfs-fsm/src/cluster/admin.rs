@@ -24,7 +24,6 @@ use dfs_common::{
     node::NodeLiveness,
     text::{pluralize, pluralize_with_verb},
 };
-use serde::{Deserialize, Serialize};
 
 use crate::{
     chunks::redundancy_stats::{ChunkTotals, NodeDependency},
@@ -41,7 +40,8 @@ pub(crate) const MAINTENANCE_HOURS_MAX: i64 = 24;
 const MAINTENANCE_MAX_NS: i64 = MAINTENANCE_HOURS_MAX * 3600 * 1_000_000_000;
 
 /// A transition of the administrative state of a storage node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 pub enum AdminAction {
     /// Start draining. Rejected if the node is dead or removed.
     Drain,

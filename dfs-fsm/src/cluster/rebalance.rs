@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use crate::{cluster::event::EventKind, command::CommandReply, state::MetaState};
 
 /// A change of the rebalance.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 pub enum RebalanceChange {
     /// Start one. Has no effect if one is running.
     Start,

@@ -28,12 +28,15 @@ use serde::{
     de::{Error as _, Visitor, value::Error},
     forward_to_deserialize_any,
 };
+use strum::VariantNames as _;
 
 use super::{fixture::*, nodes::register};
 use crate::{
     AdminAction, CLOCK_JUMP_MIN_NS, Command, CommandBatch, EventKind, FEATURE_VERSION_MAX, FsOp,
-    MetaState, RebalanceChange, RepairLimits, RestoreInfo, cluster::event::EVENTS_MAX,
-    decode_exact, snapshot::SnapshotRecord,
+    MetaState, RebalanceChange, RepairLimits, RestoreInfo,
+    cluster::event::EVENTS_MAX,
+    codec::{decode_batch, encode_batch},
+    snapshot::SnapshotRecord,
 };
 
 const HELP: &str = "If you changed the effect or the encoding of a command, nodes of two releases \
@@ -76,14 +79,24 @@ fn batches(text: &str) -> impl Iterator<Item = (&str, CommandBatch)> {
         let byte = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal");
         let bytes: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
         let batch: CommandBatch =
-            decode_exact(&bytes).unwrap_or_else(|error| panic!("{error}: {rest}\n{HELP}"));
+            decode_batch(&bytes).unwrap_or_else(|error| panic!("{error}: {rest}\n{HELP}"));
         assert_eq!(
-            postcard::to_allocvec(&batch),
-            Ok(bytes),
+            encode_batch(&batch),
+            bytes,
             "{batch:?} is encoded differently\n{HELP}"
         );
         (expected, batch)
     })
+}
+
+#[test]
+fn every_event_round_trips() {
+    let events = one_event_of_each_kind();
+    let batch = CommandBatch {
+        now_ns: 1,
+        commands: vec![Command::RecordEvents { events }],
+    };
+    assert_eq!(decode_batch(&encode_batch(&batch)).unwrap(), batch);
 }
 
 #[test]
@@ -114,7 +127,7 @@ fn record(script: &[CommandBatch]) -> String {
     let mut state = with_test_limits(MetaState::default());
     let mut last_ns = 0;
     let mut line = |batch: &CommandBatch| {
-        let bytes = postcard::to_allocvec(batch).expect("it can be encoded");
+        let bytes = encode_batch(batch);
         let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let what = batch
             .commands
@@ -147,11 +160,11 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
         _ => None,
     });
     let missing = [
-        missing::<Command>(commands.iter()),
-        missing::<FsOp>(ops),
-        missing::<AdminAction>(actions),
-        missing::<RebalanceChange>(rebalances),
-        missing::<EventKind>(recorded_events.flatten()),
+        missing(Command::VARIANTS, commands.iter()),
+        missing(FsOp::VARIANTS, ops),
+        missing(AdminAction::VARIANTS, actions),
+        missing(RebalanceChange::VARIANTS, rebalances),
+        missing(variants::<EventKind>(), recorded_events.flatten()),
         (0..)
             .zip(variants::<SnapshotRecord>())
             // Only a bug can halt garbage collection; `refcounts` tests that record.
@@ -167,11 +180,9 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
 }
 
 /// The variants of an enum that `seen` does not have.
-fn missing<'a, T: Deserialize<'a> + Debug + 'a>(
-    seen: impl Iterator<Item = &'a T>,
-) -> Vec<&'static str> {
-    let seen: BTreeSet<String> = seen.map(name).collect();
-    variants::<T>()
+fn missing(variants: &[&'static str], seen: impl Iterator<Item = impl Debug>) -> Vec<&'static str> {
+    let seen: BTreeSet<String> = seen.map(|value| name(&value)).collect();
+    variants
         .iter()
         .copied()
         .filter(|variant| !seen.contains(*variant))

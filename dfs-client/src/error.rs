@@ -316,12 +316,12 @@ pub enum TransferError {
         /// Path in the cluster.
         path: String,
     },
-    /// Other clients repeatedly removed or replaced the destination.
+    /// The source of a download changed during every attempt.
     #[error(
-        "cannot upload \"{path}\": other clients keep removing or replacing it; upload again with \
-         --resume to reuse the stored chunks"
+        "cannot download \"{path}\": it changed during the download; try again when it is no \
+         longer being written, or clone it and download the clone"
     )]
-    DestinationReplaced {
+    SourceChanged {
         /// Path in the cluster.
         path: String,
     },
@@ -355,7 +355,7 @@ impl TransferError {
             Self::ForeignManifest { .. } => ErrorCode::WrongCluster,
             Self::SessionExpired { .. } => ErrorCode::SessionExpired,
             Self::ChunksCollected { .. }
-            | Self::DestinationReplaced { .. }
+            | Self::SourceChanged { .. }
             | Self::SourceReplaced { .. }
             | Self::DirectoryReplaced { .. } => ErrorCode::Io,
         }

@@ -6,7 +6,12 @@
 //!
 //! Files, replicas and nodes change during a check, which may take days. Every discrepancy is
 //! therefore rechecked against fresh metadata, and skipped nodes are retried after a few minutes.
-//! Confirmed discrepancies are reported to the leader, which schedules repair.
+//! Confirmed discrepancies are reported to the leader, which schedules repair. A chunk that is
+//! deleted during the check, for example by an overwrite or by compaction, is not a discrepancy.
+
+mod layout_pager;
+
+pub use layout_pager::{LayoutPage, LayoutPager};
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -19,7 +24,7 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{
-    ChunkId, ChunkRef, ErrorCode, InodeId, Layout, NodeId,
+    ChunkId, ChunkRef, ErrorCode, InodeId, NodeId,
     checksum::{self, BLOCK_BYTES},
     node::NodeState,
 };
@@ -29,7 +34,7 @@ use dfs_rpc::{
     transport::{self, Channel},
     with_timeout,
 };
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, future, stream};
 use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng as _, seq::IndexedRandom as _};
 
@@ -37,7 +42,7 @@ use crate::{Client, Error, chunk};
 
 /// Number of chunks checked at a time.
 const WINDOW_CHUNKS: usize = 4096;
-/// Maximum number of chunks per `StatChunks` RPC.
+/// Maximum number of chunks per `StatChunks` or `GetChunkLocations` RPC.
 const STAT_BATCH_MAX: usize = 1024;
 /// Concurrent verifications per node. Two keep the disk busy while a response is in transit.
 const VERIFY_PARALLEL: usize = 2;
@@ -254,8 +259,8 @@ pub enum ChunkHealth {
 /// A chunk with a problem.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkFinding {
-    /// Index of the chunk in the file.
-    pub index: u64,
+    /// Offset in the file of the first byte that the chunk stores.
+    pub offset: u64,
     /// Id of the chunk.
     pub chunk: ChunkId,
     /// Replication health of the chunk.
@@ -274,13 +279,13 @@ pub struct ChunkFinding {
     pub unrecorded: Vec<NodeId>,
 }
 
-/// The problems of one file.
+/// A result of [`Fsck::check`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct FileFindings {
-    /// Path from the root without a leading slash.
-    pub path: Vec<u8>,
-    /// Chunks with a problem.
-    pub findings: Vec<ChunkFinding>,
+pub enum FsckEvent<'a> {
+    /// The work done since the previous such event.
+    Progress(FsckStats),
+    /// A chunk of this file has a problem.
+    Finding(&'a FsckTarget, ChunkFinding),
 }
 
 /// Progress counters of a check.
@@ -288,7 +293,7 @@ pub struct FileFindings {
 pub struct FsckStats {
     /// Number of files.
     pub files: u64,
-    /// Number of chunks, not counting holes.
+    /// Number of chunks. A chunk counts once for each [`LayoutPage`] that refers to it.
     pub chunks: u64,
     /// Number of good replicas.
     pub replicas: u64,
@@ -300,7 +305,7 @@ pub struct FsckStats {
 #[derive(Clone, Debug)]
 struct FileChunk {
     file: usize,
-    index: u64,
+    offset: u64,
     chunk: ChunkRef,
 }
 
@@ -393,15 +398,14 @@ impl Fsck {
             .collect()
     }
 
-    /// Measures how long each node takes to serve, or fail to serve, one random block of the file.
-    /// Dead and skipped nodes are omitted.
+    /// Measures how long each node takes to serve, or fail to serve, one random block of one of
+    /// `chunks`. Dead and skipped nodes are omitted.
     ///
     /// # Errors
     /// The leader does not respond before the deadline.
-    pub async fn read_latencies(&self, layout: &Layout) -> Result<Vec<(NodeId, Duration)>, Error> {
+    pub async fn read_latencies(&self, chunks: &[ChunkRef]) -> Result<Vec<(NodeId, Duration)>, Error> {
         let shared = &self.dfs.inner;
         let (cluster_id, _) = shared.cluster_info().await?;
-        let Layout::Replicated { chunks, .. } = layout;
         let list = self.list();
         let responsive_probes = list
             .nodes
@@ -434,7 +438,7 @@ impl Fsck {
             }
             Some((probe.id, latency))
         });
-        Ok(futures::future::join_all(times)
+        Ok(future::join_all(times)
             .await
             .into_iter()
             .flatten()
@@ -453,9 +457,8 @@ impl Fsck {
             .collect()
     }
 
-    /// Checks `files` and returns those with problems. Missing and corrupt replicas are reported to
-    /// the leader. Files deleted during the check are skipped. `progress` receives the work done
-    /// since its previous call.
+    /// Checks `files` and passes the results to `on_event`. Missing and corrupt replicas are
+    /// reported to the leader. Files deleted during the check are skipped.
     ///
     /// # Errors
     /// The leader does not respond before the deadline. An unresponsive storage node is a finding,
@@ -463,69 +466,46 @@ impl Fsck {
     pub async fn check(
         &self,
         files: &[FsckTarget],
-        mut progress: impl FnMut(FsckStats),
-    ) -> Result<Vec<FileFindings>, Error> {
-        let mut findings_by_file: BTreeMap<usize, Vec<ChunkFinding>> = BTreeMap::new();
+        mut on_event: impl FnMut(FsckEvent<'_>),
+    ) -> Result<(), Error> {
         let mut window: Vec<FileChunk> = Vec::new();
-        let mut layouts = stream::iter(files.iter().enumerate())
-            .map(async |(file, target)| (file, self.layout(target.ino).await))
-            .buffered(LAYOUTS_PARALLEL);
-        while let Some((file, layout)) = layouts.next().await {
-            let Some(Layout::Replicated { chunks, .. }) = layout? else {
-                continue;
-            };
-            progress(FsckStats {
-                files: 1,
-                ..FsckStats::default()
-            });
-            for (index, chunk) in (0..).zip(chunks).filter(|(_, chunk)| !chunk.is_hole()) {
-                window.push(FileChunk { file, index, chunk });
-                if window.len() == WINDOW_CHUNKS {
-                    self.check_window(
-                        files,
-                        std::mem::take(&mut window),
-                        &mut findings_by_file,
-                        &mut progress,
-                    )
-                    .await?;
+        let mut file = 0;
+        for group in files.chunks(LAYOUTS_PARALLEL) {
+            // No request may be in flight during `check_window`, which can outlast its deadline.
+            let first_pages = future::join_all(group.iter().map(async |target| {
+                let mut pager = LayoutPager::new(&self.dfs, target.ino);
+                let page = next_page(&mut pager).await;
+                (pager, page)
+            }));
+            for (mut pager, first_page) in first_pages.await {
+                let mut page = first_page?;
+                on_event(FsckEvent::Progress(FsckStats {
+                    files: page.is_some().into(),
+                    ..FsckStats::default()
+                }));
+                while let Some(current) = page {
+                    window.extend(current.chunks().map(|(offset, chunk)| FileChunk {
+                        file,
+                        offset,
+                        chunk: chunk.clone(),
+                    }));
+                    if window.len() >= WINDOW_CHUNKS {
+                        self.check_window(files, std::mem::take(&mut window), &mut on_event)
+                            .await?;
+                    }
+                    page = next_page(&mut pager).await?;
                 }
+                file += 1;
             }
         }
-        self.check_window(files, window, &mut findings_by_file, &mut progress)
-            .await?;
-        Ok(findings_by_file
-            .into_iter()
-            .map(
-                |(file, findings): (usize, Vec<ChunkFinding>)| FileFindings {
-                    path: files[file].path.clone(),
-                    findings,
-                },
-            )
-            .collect())
-    }
-
-    /// Returns the committed layout, or `None` if the file has none or has been deleted.
-    async fn layout(&self, ino: InodeId) -> Result<Option<Layout>, Error> {
-        match self.dfs.layout(ino).await {
-            Ok((_, layout, _)) => Ok(Some(layout)),
-            Err(error)
-                if matches!(
-                    error.code(),
-                    ErrorCode::NotFound | ErrorCode::VersionDeleted
-                ) =>
-            {
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
+        self.check_window(files, window, &mut on_event).await
     }
 
     async fn check_window(
         &self,
         files: &[FsckTarget],
         window: Vec<FileChunk>,
-        findings_by_file: &mut BTreeMap<usize, Vec<ChunkFinding>>,
-        progress: &mut impl FnMut(FsckStats),
+        on_event: &mut impl FnMut(FsckEvent<'_>),
     ) -> Result<(), Error> {
         if window.is_empty() {
             return Ok(());
@@ -553,17 +533,19 @@ impl Fsck {
         {
             tokio::time::sleep(REPLICA_ACK_GRACE).await;
         }
-        let suspicious_chunks: Vec<&FileChunk> = suspicious
+        let suspicious_chunks: Vec<FileChunk> = suspicious
             .iter()
-            .map(|(file_chunk, _)| *file_chunk)
+            .map(|(file_chunk, _)| (*file_chunk).clone())
             .collect();
-        let refreshed_chunks = self.refresh_chunks(files, &suspicious_chunks).await?;
+        let refreshed_chunks = self.refresh_chunks(suspicious_chunks).await?;
         let recheck_results = if refreshed_chunks.is_empty() {
             StatResults::default()
         } else {
             self.query_nodes(&*self.refresh_nodes().await?, &refreshed_chunks)
                 .await
         };
+        // A replica is missing only if it was recorded both before and after its node responded.
+        let refreshed_chunks = self.retain_recorded(refreshed_chunks).await?;
         let mut findings: Vec<(usize, ChunkFinding)> = settled
             .into_iter()
             .map(|(file_chunk, finding)| (file_chunk.file, finding))
@@ -580,11 +562,11 @@ impl Fsck {
         // Report a corrupt replica even if its node has since deleted or replaced it.
         let mut corrupt_in_first_pass: HashMap<(usize, u64), Vec<NodeId>> = suspicious
             .into_iter()
-            .map(|(file_chunk, finding)| ((file_chunk.file, file_chunk.index), finding.corrupt))
+            .map(|(file_chunk, finding)| ((file_chunk.file, file_chunk.offset), finding.corrupt))
             .collect();
         for (file, finding) in &mut findings {
             let previously_corrupt = corrupt_in_first_pass
-                .remove(&(*file, finding.index))
+                .remove(&(*file, finding.offset))
                 .unwrap_or_default();
             let removed_since: Vec<_> = previously_corrupt
                 .into_iter()
@@ -596,8 +578,8 @@ impl Fsck {
                 .retain(|node| !finding.corrupt.contains(node));
         }
         findings.retain(|(_, finding)| !finding.is_healthy());
-        findings.sort_by_key(|(file, finding)| (*file, finding.index));
-        progress(FsckStats {
+        findings.sort_by_key(|(file, finding)| (*file, finding.offset));
+        on_event(FsckEvent::Progress(FsckStats {
             files: 0,
             chunks: window.len() as u64,
             replicas: results
@@ -609,42 +591,59 @@ impl Fsck {
                 .iter()
                 .map(|file_chunk| u64::from(file_chunk.chunk.length))
                 .sum(),
-        });
-        findings
-            .into_iter()
-            .for_each(|(file, finding)| findings_by_file.entry(file).or_default().push(finding));
+        }));
+        for (file, finding) in findings {
+            on_event(FsckEvent::Finding(&files[file], finding));
+        }
         Ok(())
     }
 
-    /// Returns `file_chunks` with fresh metadata, omitting chunks that are no longer part of their
-    /// file.
-    async fn refresh_chunks(
-        &self,
-        files: &[FsckTarget],
-        file_chunks: &[&FileChunk],
-    ) -> Result<Vec<FileChunk>, Error> {
-        let mut refreshed_chunks = Vec::new();
-        for same_file_chunks in file_chunks.chunk_by(|a, b| a.file == b.file) {
-            let Some(file) = same_file_chunks.first().map(|file_chunk| file_chunk.file) else {
-                continue;
+    /// Returns `file_chunks` with their current replica lists, omitting deleted chunks.
+    async fn refresh_chunks(&self, mut file_chunks: Vec<FileChunk>) -> Result<Vec<FileChunk>, Error> {
+        let current = self.locate(&file_chunks).await?;
+        file_chunks.retain_mut(|file_chunk| {
+            let chunk = current.get(&file_chunk.chunk.id);
+            chunk.map(|chunk| file_chunk.chunk.clone_from(chunk)).is_some()
+        });
+        Ok(file_chunks)
+    }
+
+    /// Omits the chunks that have been deleted, or whose replicas have moved, since `file_chunks`
+    /// was fetched.
+    async fn retain_recorded(&self, mut file_chunks: Vec<FileChunk>) -> Result<Vec<FileChunk>, Error> {
+        let current = self.locate(&file_chunks).await?;
+        file_chunks.retain(|FileChunk { chunk, .. }| {
+            current.get(&chunk.id).is_some_and(|now| {
+                let has_lost = chunk.replicas.iter().any(|node| !now.replicas.contains(node));
+                let has_gained = now.replicas.iter().any(|node| !chunk.replicas.contains(node));
+                !(has_lost && has_gained)
+            })
+        });
+        Ok(file_chunks)
+    }
+
+    /// Returns the metadata of those `file_chunks` that still exist.
+    async fn locate(&self, file_chunks: &[FileChunk]) -> Result<HashMap<ChunkId, ChunkRef>, Error> {
+        let mut chunks = HashMap::new();
+        for batch in file_chunks.chunks(STAT_BATCH_MAX) {
+            let ids = batch.iter().map(|file_chunk| file_chunk.chunk.id);
+            let request = v1::GetChunkLocationsRequest {
+                chunk_ids: ids.map(|id| convert::id_bytes(id.as_bytes())).collect(),
             };
-            let Some(Layout::Replicated { chunks, .. }) = self.layout(files[file].ino).await?
-            else {
-                continue;
-            };
-            for file_chunk in same_file_chunks {
-                let current_chunk = usize::try_from(file_chunk.index)
-                    .ok()
-                    .and_then(|index| chunks.get(index));
-                if let Some(chunk) = current_chunk.filter(|chunk| chunk.id == file_chunk.chunk.id) {
-                    refreshed_chunks.push(FileChunk {
-                        chunk: chunk.clone(),
-                        ..(*file_chunk).clone()
-                    });
-                }
+            let response = self
+                .dfs
+                .inner
+                .meta
+                .call("locate chunks", request, |c, q| async move {
+                    metadata_service(c).get_chunk_locations(q).await
+                })
+                .await?;
+            for chunk in response.chunks {
+                let chunk = ChunkRef::try_from(chunk)?;
+                chunks.insert(chunk.id, chunk);
             }
         }
-        Ok(refreshed_chunks)
+        Ok(chunks)
     }
 
     async fn query_nodes(&self, list: &NodeList, window: &[FileChunk]) -> StatResults {
@@ -653,7 +652,7 @@ impl Fsck {
             .map(|file_chunk| (file_chunk.chunk.id, file_chunk.chunk.sha256))
             .collect();
         let responses =
-            futures::future::join_all(list.nodes.iter().map(|node| self.query_node(node, &chunks)))
+            future::join_all(list.nodes.iter().map(|node| self.query_node(node, &chunks)))
                 .await;
         // Replicas on replaced nodes are neither present nor missing: they stay recorded until the
         // node is removed, but were re-replicated long ago.
@@ -831,6 +830,14 @@ impl Fsck {
     }
 }
 
+/// Returns the next page, or `None` at the end or if the file has been deleted.
+async fn next_page(pager: &mut LayoutPager<'_>) -> Result<Option<LayoutPage>, Error> {
+    match pager.next().await {
+        Err(error) if error.code() == ErrorCode::NotFound => Ok(None),
+        page => page,
+    }
+}
+
 /// Evaluates the responses for one chunk.
 fn evaluate(
     file_chunk: &FileChunk,
@@ -876,11 +883,9 @@ fn evaluate(
         }
         _ => ChunkHealth::UnderReplicated,
     };
-    let index = file_chunk.index;
-    let chunk = chunk.id;
     ChunkFinding {
-        index,
-        chunk,
+        offset: file_chunk.offset,
+        chunk: chunk.id,
         health,
         good,
         missing,
@@ -914,11 +919,11 @@ enum VerifyOutcome {
 mod tests {
     use super::*;
 
-    fn slot(replicas: &[u32]) -> FileChunk {
+    fn file_chunk(replicas: &[u32]) -> FileChunk {
         let replicas = replicas.iter().copied().map(NodeId).collect();
         FileChunk {
             file: 0,
-            index: 0,
+            offset: 0,
             chunk: ChunkRef {
                 id: ChunkId([1; 32]),
                 length: 1,
@@ -945,7 +950,7 @@ mod tests {
             (&[], false, ChunkHealth::Unknown, 0),
             (&[], true, ChunkHealth::Full, 3),
         ] {
-            let finding = evaluate(&slot(recorded), &present(&[1, 2, 3]), 3, verified);
+            let finding = evaluate(&file_chunk(recorded), &present(&[1, 2, 3]), 3, verified);
             assert_eq!(
                 (finding.health, finding.good.len()),
                 (health, good),
@@ -955,7 +960,7 @@ mod tests {
             assert_eq!(finding.is_healthy(), recorded.len() == 3);
         }
         assert_eq!(
-            evaluate(&slot(&[1]), &present(&[]), 3, false).health,
+            evaluate(&file_chunk(&[1]), &present(&[]), 3, false).health,
             ChunkHealth::Lost
         );
     }
@@ -993,7 +998,7 @@ mod tests {
             let unresponsive = BTreeSet::from([NodeId(1), NodeId(2)]);
             let replaced = replaced.iter().copied().map(NodeId).collect();
             evaluate(
-                &slot(&[1, 2]),
+                &file_chunk(&[1, 2]),
                 &StatResults {
                     unresponsive,
                     replaced,
@@ -1020,7 +1025,7 @@ mod tests {
                 unresponsive.clone()
             };
             evaluate(
-                &slot(&[1, 2, 3]),
+                &file_chunk(&[1, 2, 3]),
                 &StatResults {
                     unresponsive,
                     not_dead,

@@ -31,9 +31,9 @@
 
 pub mod cancellation;
 pub mod config;
-// pub mod fsck;
+pub mod fsck;
 pub mod mount_control;
-// pub mod transfer;
+pub mod transfer;
 
 mod admin;
 mod budget;

@@ -498,6 +498,25 @@ impl MetaClient {
         self.session().await
     }
 
+    /// Waits until the leader has acknowledged `pins`, which the caller holds.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub(crate) async fn report_pins(&self, pins: &[Pin]) -> Result<(), Error> {
+        let mut renewals = self.sessions.renewals.subscribe();
+        let acknowledged = async {
+            while !pins.iter().all(|pin| self.sessions.pins.is_acknowledged(*pin)) {
+                self.sessions.renew_now.notify_one();
+                renewals.changed().await.ok()?;
+            }
+            Some(())
+        };
+        let outcome = tokio::time::timeout(self.options.deadline, acknowledged).await;
+        outcome.ok().flatten().ok_or_else(|| {
+            Error::rejected(ErrorCode::TimedOut, "report pins to the metadata leader")
+        })
+    }
+
     async fn renew(
         self: &Arc<Self>,
         renewal: &mut RenewalState,

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode};
 use tokio::time::Instant;
 
-pub(crate) use blocks::{BlockCache, fetch_whole};
+pub(crate) use blocks::BlockCache;
 pub(crate) use hedge::HedgePolicy;
 pub(crate) use locations::LocationCache;
 pub(crate) use read_ahead::ReadAhead;

@@ -1,29 +1,29 @@
-//! Uploads, downloads, and clones within the cluster.
-//!
-//! An upload keeps a manifest on the local disk that lists the stored chunks and their replicas.
-//! After a crash, the write lease expires with its session, but the chunks are kept for a grace
-//! period. A resumed upload acquires a new write lease and reuses the chunks that still exist.
+//! Uploads and downloads of files and trees, and clones within the cluster.
 
 mod clone;
 mod download;
 mod manifest;
+mod remote;
+mod source;
+mod tree;
 mod upload;
 
 pub use clone::{CloneStats, clone_tree};
 pub use download::{download, is_stdout};
 pub use manifest::{lists_chunks, path as manifest_path};
-pub use upload::{UploadSummary, upload};
+pub use tree::{TreeEvent, TreeStats, download_tree, upload_tree};
+pub use upload::{UploadMode, UploadSummary, upload};
 
 use std::{io, path::Path, sync::Arc};
 
 use crate::{Error, LocalFileError};
 
 /// The error of an operation on a local file.
-fn local_io_error(operation: &'static str, path: &Path, error: io::Error) -> Error {
+fn local_io_error(operation: &'static str, path: &Path, error: impl Into<io::Error>) -> Error {
     LocalFileError::Io {
         operation,
         path: path.to_owned(),
-        source: Arc::new(error),
+        source: Arc::new(error.into()),
     }
     .into()
 }

@@ -4,7 +4,7 @@ use std::{ffi::OsString, path::PathBuf, str::FromStr};
 
 use clap::{Args, Parser, Subcommand};
 use dfs_client::config::ClientArgs;
-use dfs_common::{ChunkId, FileId};
+use dfs_common::ChunkId;
 use dfs_daemon::logging::LogFormat;
 
 use crate::{
@@ -82,17 +82,31 @@ pub struct GlobalArgs {
 /// The top-level commands.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Upload a local file
+    /// Upload a local file or directory tree
     ///
-    /// The file becomes visible, complete, when the upload ends. An interrupted upload can be
-    /// continued with --resume.
+    /// A file becomes visible, complete, when its upload ends. An interrupted upload of a file can
+    /// be continued with --resume.
+    ///
+    /// With -r, NAME becomes a copy of the directory, with its symbolic links, modes and
+    /// modification times. Files whose size and modification time already match are skipped, so
+    /// repeating the command continues an interrupted upload.
     #[command(after_help = examples![
         "dfsctl upload --file model.bin --name /models/v2.bin",
         "dfsctl upload --file model.bin --name /models/v2.bin --resume",
+        "dfsctl upload -r --file ./images --name /datasets/images",
     ])]
     Upload(transfer::UploadArgs),
-    /// Download a file
-    #[command(after_help = examples!["dfsctl download --name /models/v2.bin --out model.bin"])]
+    /// Download a file or directory tree
+    ///
+    /// Each file is replaced atomically. If a file changes during its download, the download
+    /// restarts, and fails after a few attempts.
+    ///
+    /// With -r, --out becomes a copy of the directory, with its symbolic links, modes and
+    /// modification times. Files whose size and modification time already match are skipped.
+    #[command(after_help = examples![
+        "dfsctl download --name /models/v2.bin --out model.bin",
+        "dfsctl download -r --name /datasets/images --out ./images",
+    ])]
     Download(transfer::DownloadArgs),
     /// List files recursively by path prefix, with their ids
     #[command(after_help = examples!["dfsctl list --prefix /models/"])]
@@ -100,7 +114,7 @@ pub enum Command {
     /// Delete a file by name or id
     #[command(after_help = examples![
         "dfsctl delete --name /models/v1.bin",
-        "dfsctl delete --id 5f2b8c1e9a0d4c3b8e7f6a5d4c3b2a19",
+        "dfsctl delete --id 1027",
     ])]
     Delete(transfer::DeleteArgs),
     /// List a directory
@@ -125,11 +139,10 @@ pub enum Command {
     Mv(fs::MvArgs),
     /// List and restore removed or replaced files
     ///
-    /// The trash keeps removed files, and the old content of replaced or overwritten files, for 24
-    /// hours by default. If a file is written repeatedly while it is open, only its content from
-    /// before the open is kept. Content that existed for less than 10 seconds is kept only while
-    /// its path has fewer than 8 entries. Directories are not kept. When space runs low, the oldest
-    /// entries are evicted early.
+    /// The trash keeps files that were removed, renamed over or rewritten with O_TRUNC, for 24
+    /// hours by default. Bytes that were overwritten in place are not kept, nor are directories.
+    /// Content that existed for less than 10 seconds is kept only while its path has fewer than 8
+    /// entries. When space runs low, the oldest entries are evicted early.
     #[command(after_help = examples![
         "dfsctl trash list --since 2h",
         "dfsctl trash restore /reports/q3.pdf",
@@ -167,7 +180,7 @@ pub enum Command {
     Fsck(fsck::FsckArgs),
     /// Diagnose why a file is slow or unavailable
     ///
-    /// Shows the writers and readers of the file, its earlier versions in the trash, and the state
+    /// Shows the clients that have the file open, its former content in the trash, and the state
     /// and latency of the storage nodes that store it. Given a chunk id, shows the replicas of that
     /// chunk and a file that contains it.
     ///
@@ -257,7 +270,7 @@ impl Command {
         }
     }
 
-    /// The arguments that are cluster paths or path prefixes. Chunk ids and file ids are omitted.
+    /// The arguments that are cluster paths or path prefixes. Chunk ids and trash ids are omitted.
     pub(crate) fn paths_mut(&mut self) -> Vec<&mut OsString> {
         match self {
             Self::Upload(args) => vec![&mut args.name],
@@ -289,7 +302,7 @@ impl Command {
                     // A recursive restore takes no id, so a name that looks like one is a path.
                     let target = match args.recursive {
                         true => Some(&mut args.what),
-                        false => unless_id::<FileId>(&mut args.what),
+                        false => unless_id::<u64>(&mut args.what),
                     };
                     target.into_iter().chain(&mut args.to).collect()
                 }

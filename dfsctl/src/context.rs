@@ -86,8 +86,8 @@ impl Context {
     }
 
     /// Runs `work` with a connection to the cluster. SIGINT, SIGTERM and SIGHUP cancel `work` and
-    /// close the session, so that an unfinished download leaves no file and an unfinished upload
-    /// releases its name immediately.
+    /// close the session, so that an unfinished download leaves no temporary file and
+    /// reserved names are released immediately.
     ///
     /// # Errors
     /// No metadata address is known, `work` failed, or the user interrupted.
@@ -342,7 +342,7 @@ mod tests {
         assert!(
             CliError::from(error)
                 .hint
-                .is_some_and(|hint| hint.contains("cp -r"))
+                .is_some_and(|hint| hint.contains("download -r"))
         );
         assert_eq!(
             CliError::from(dfs_client::Error::from(

@@ -68,9 +68,6 @@ impl From<ErrorCode> for ExitStatus {
             | ErrorCode::ReadOnly
             | ErrorCode::NotSupported
             | ErrorCode::SessionExpired
-            | ErrorCode::VersionDeleted
-            | ErrorCode::VersionConflict
-            | ErrorCode::NoWriteLease
             | ErrorCode::AlreadyAcknowledged
             | ErrorCode::NodeStateConflict
             | ErrorCode::Corrupt
@@ -111,9 +108,6 @@ pub fn code_name(code: ErrorCode) -> &'static str {
         ErrorCode::Overloaded => "overloaded",
         ErrorCode::NotEnoughNodes => "not_enough_nodes",
         ErrorCode::SessionExpired => "session_expired",
-        ErrorCode::VersionDeleted => "version_deleted",
-        ErrorCode::VersionConflict => "version_conflict",
-        ErrorCode::NoWriteLease => "no_write_lease",
         ErrorCode::AlreadyAcknowledged => "already_acknowledged",
         ErrorCode::NodeStateConflict => "node_state_conflict",
         ErrorCode::Corrupt => "corrupt",
@@ -147,12 +141,9 @@ pub fn hint(code: ErrorCode) -> Option<&'static str> {
         }
         ErrorCode::NotEmpty => Some("use `dfsctl rm -r` to remove a directory and its contents"),
         ErrorCode::IsDirectory => {
-            Some("use `dfsctl ls` to list it, or `cp -r` on a mount to copy it")
+            Some("use `dfsctl ls` to list it, or `dfsctl download -r` to copy it")
         }
         ErrorCode::SessionExpired
-        | ErrorCode::VersionDeleted
-        | ErrorCode::VersionConflict
-        | ErrorCode::NoWriteLease
         | ErrorCode::AlreadyAcknowledged
         | ErrorCode::NodeStateConflict => Some("run the command again"),
         ErrorCode::Incompatible => Some(

@@ -4,6 +4,7 @@
 //! or end a line.
 
 use comfy_table::presets;
+use dfs_common::Timestamp;
 use jiff::{civil::DateTime, tz::TimeZone};
 
 pub(crate) use comfy_table::CellAlignment as Align;
@@ -57,6 +58,22 @@ pub(crate) fn percent(part: u64, whole: u64) -> u64 {
             .try_into()
             .unwrap_or(u64::MAX)
     }
+}
+
+/// Formats a file time like [`format_utc`]. A time outside the years -9999 to 9999 is shown as
+/// `@SECONDS` since the Unix epoch, the notation of date(1).
+#[must_use]
+pub(crate) fn format_file_time(time: Timestamp) -> String {
+    match jiff::Timestamp::from_second(time.seconds()) {
+        Ok(time) => time.strftime("%Y-%m-%d %H:%M:%S").to_string(),
+        Err(_) => format!("@{}", time.seconds()),
+    }
+}
+
+/// A file time in nanoseconds since the Unix epoch. Times after 2262 need more than 64 bits.
+#[must_use]
+pub(crate) fn file_time_ns(time: Timestamp) -> i128 {
+    i128::from(time.seconds()) * 1_000_000_000 + i128::from(time.nanos())
 }
 
 /// Parses a UTC date or time, such as `2026-01-31` or `2026-01-31T12:34[:56][Z]`, also with a space
@@ -154,6 +171,15 @@ mod tests {
         ] {
             assert_eq!(parse_utc(text), None, "{text}");
         }
+    }
+
+    #[test]
+    fn distant_file_times_are_exact() {
+        let time = |seconds| Timestamp::new(seconds, 5).expect("valid");
+        assert_eq!(format_file_time(time(-1)), "1969-12-31 23:59:59");
+        assert_eq!(format_file_time(time(32_503_680_000)), "3000-01-01 00:00:00");
+        assert_eq!(format_file_time(time(i64::MAX)), format!("@{}", i64::MAX));
+        assert_eq!(file_time_ns(time(32_503_680_000)), 32_503_680_000_000_000_005);
     }
 
     #[test]

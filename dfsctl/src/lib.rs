@@ -111,7 +111,7 @@ mod tests {
             &["list", "--prefix", "P"],
             &["download", "--name", "N", "--out", "F"],
             &["delete", "--name", "N"],
-            &["delete", "--id", "00112233445566778899aabbccddeeff"],
+            &["delete", "--id", "1027"],
         ] {
             assert!(parse(line).is_ok(), "{line:?}");
         }
@@ -122,7 +122,7 @@ mod tests {
                 "--name",
                 "N",
                 "--id",
-                "00112233445566778899aabbccddeeff"
+                "1027"
             ])
             .is_err()
         );
@@ -146,6 +146,9 @@ mod tests {
         for line in [
             "ls",
             "ls -l /a",
+            "upload -r --file D --name N",
+            "download -r --name N --out D",
+            "meta backup --force F",
             "stat /a",
             "cat /a",
             "mkdir -p /a/b",
@@ -199,6 +202,7 @@ mod tests {
         for line in [
             "wait",
             "nodes",
+            "upload -r --resume --file D --name N",
             "wait healthy --timeout 10",
             "dev up -s 0",
             "dev kill storage-0",

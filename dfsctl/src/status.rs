@@ -58,8 +58,8 @@ pub struct ClusterStatus {
     pub inodes: u64,
     /// Number of client sessions.
     pub sessions: u64,
-    /// Number of write leases, that is, files being written.
-    pub write_leases: u64,
+    /// Number of files with data that is stored but not committed yet.
+    pub files_being_written: u64,
     /// Settings of the cluster.
     pub settings: ClusterSettings,
 }
@@ -353,7 +353,7 @@ impl ClusterStatus {
             reclaimable: wire.reclaimable.unwrap_or_default().into(),
             inodes: wire.inodes,
             sessions: wire.sessions,
-            write_leases: wire.write_leases,
+            files_being_written: wire.write_leases,
             settings: wire.detector.unwrap_or_default().into(),
         };
         for check in health.checks {
@@ -627,10 +627,10 @@ impl ClusterStatus {
         details.push((
             "usage",
             format!(
-                "{}, {}, {} open for writing",
+                "{}, {}, {} being written",
                 pluralize(self.inodes, "inode"),
                 pluralize(self.sessions, "session"),
-                pluralize(self.write_leases, "file")
+                pluralize(self.files_being_written, "file")
             ),
         ));
         details.push(("resilience", self.describe_fault_tolerance()));

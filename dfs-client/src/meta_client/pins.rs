@@ -70,6 +70,11 @@ impl PinSet {
         PinDelta { full, pins, unpins }
     }
 
+    /// Whether the leader has acknowledged `pin`.
+    pub(crate) fn is_acknowledged(&self, pin: Pin) -> bool {
+        self.state.lock().acked.contains(&pin)
+    }
+
     /// Records that the leader has acknowledged `sent`.
     pub(crate) fn acknowledge(&self, sent: PinDelta) {
         let mut state = self.state.lock();

@@ -104,17 +104,3 @@ pub(super) async fn fetch_blocks(
     }
     Ok(out)
 }
-
-/// Returns a whole verified chunk.
-///
-/// # Errors
-/// Same as [`fetch_blocks`].
-pub(crate) async fn fetch_whole(
-    shared: &Arc<ClientInner>,
-    chunk: &ChunkRef,
-) -> Result<Vec<Bytes>, Error> {
-    let _memory = shared.budget.acquire_for_read(chunk.length.into());
-    Ok(fetch(shared, chunk, 0, chunk.length as usize)
-        .await?
-        .into_inner())
-}

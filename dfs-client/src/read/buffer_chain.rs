@@ -29,10 +29,6 @@ impl BufferChain {
         &self.pieces
     }
 
-    pub(crate) fn into_inner(self) -> Vec<Bytes> {
-        self.pieces
-    }
-
     /// Appends `len` bytes from `at` to `out`. The range must exist.
     pub(crate) fn slice(&self, mut at: usize, mut len: usize, out: &mut Vec<Bytes>) {
         let mut i = self.ends.partition_point(|end| *end <= at);

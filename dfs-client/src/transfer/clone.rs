@@ -5,11 +5,15 @@
 //! often save by renaming over a file, so a deleted inode is looked up again by name. Hard links
 //! become separate files. Nothing is overwritten.
 
-use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime};
+use dfs_common::{
+    Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime,
+    commit::{Edit, FileCommit},
+};
 use tokio::task::JoinSet;
 
+use super::remote::{self, lookup_optional};
 use crate::{
-    Client, DirEntry, DirPage, Error, FileReader, FileWriter, MknodOptions, NewFile, TransferError,
+    Client, DirEntry, DirPage, Error, MknodOptions, NewFile, TransferError, XattrMode,
 };
 
 /// Directory entries per RPC.
@@ -34,9 +38,6 @@ pub struct CloneStats {
     pub others: u64,
     /// Bytes that the clones share with their sources.
     pub shared_bytes: u64,
-    /// Bytes that had to be copied because the source file has a different chunk size than new
-    /// files.
-    pub copied_bytes: u64,
 }
 
 impl CloneStats {
@@ -45,7 +46,6 @@ impl CloneStats {
         self.directories += other.directories;
         self.others += other.others;
         self.shared_bytes += other.shared_bytes;
-        self.copied_bytes += other.copied_bytes;
     }
 }
 
@@ -53,8 +53,6 @@ impl CloneStats {
 /// retried if the entry is replaced.
 struct CloneSource {
     attr: Attr,
-    /// Content of a file; `None` if it has never been committed.
-    reader: Option<FileReader>,
     /// Target of a symbolic link.
     target: Vec<u8>,
     /// Names and values of the extended attributes.
@@ -195,7 +193,7 @@ impl PendingDirectory {
             let Some((parent, name)) = &self.location else {
                 return Err(not_found);
             };
-            match dfs.lookup_committed(*parent, name).await? {
+            match lookup_optional(dfs, *parent, name).await? {
                 Some(attr) if attr.kind == FileKind::Directory => self.attr = attr,
                 Some(_) => {
                     let name = name.escape_ascii().to_string();
@@ -223,7 +221,7 @@ impl CloneSource {
                 Err(error) if error.code() == ErrorCode::NotFound => {}
                 read => return read.map(Some),
             }
-            match dfs.lookup_committed(*parent, name).await? {
+            match lookup_optional(dfs, *parent, name).await? {
                 Some(new) => attr = new,
                 None => return Ok(None),
             }
@@ -231,19 +229,11 @@ impl CloneSource {
         Err(source_replaced_error(name))
     }
 
-    async fn read(dfs: &Client, mut attr: Attr) -> Result<Self, Error> {
-        let mut reader = None;
-        let mut target = Vec::new();
-        match attr.kind {
-            FileKind::File if attr.file_id.is_some() => {
-                let opened = dfs.open_reader(attr.ino).await?;
-                // The file may have been written since it was listed.
-                attr = opened.attr().clone();
-                reader = Some(opened);
-            }
-            FileKind::Symlink => target = dfs.readlink(attr.ino).await?,
-            _ => {}
-        }
+    async fn read(dfs: &Client, attr: Attr) -> Result<Self, Error> {
+        let target = match attr.kind {
+            FileKind::Symlink => dfs.readlink(attr.ino).await?,
+            _ => Vec::new(),
+        };
         let mut xattrs = Vec::new();
         for name in dfs
             .listxattr(attr.ino)
@@ -256,7 +246,6 @@ impl CloneSource {
         }
         Ok(Self {
             attr,
-            reader,
             target,
             xattrs,
         })
@@ -296,7 +285,10 @@ impl CloneSource {
                 .await?
             }
         };
-        self.copy_xattrs(dfs, created.ino).await?;
+        let created = created.attr;
+        for (name, value) in &self.xattrs {
+            dfs.setxattr(created.ino, name, value, XattrMode::Any).await?;
+        }
         if kind == FileKind::Directory {
             return Ok((
                 created.ino,
@@ -328,51 +320,33 @@ impl CloneSource {
             gid: self.attr.gid,
             exclusive: true,
         };
-        let created = dfs.create(parent, name, file).await?;
-        let writer = dfs.open_new_writer(&created).await?;
-        let mut cloned = CloneStats {
+        let session = dfs.inner.meta.session().await?;
+        let mut destination = remote::Destination::claim(dfs, parent, name, file).await?;
+        destination.set_xattrs(self.xattrs.clone());
+        let commit = FileCommit {
+            edits: vec![Edit::Copy {
+                source: self.attr.ino,
+                source_offset: 0,
+                offset: 0,
+                length: u64::MAX,
+            }],
+            attrs: times(&self.attr),
+            ..FileCommit::new(destination.ino())
+        };
+        let attr = destination.commit(dfs, &session, commit).await?;
+        let cloned = CloneStats {
             files: 1,
+            shared_bytes: attr.allocated_bytes,
             ..CloneStats::default()
         };
-        if let Some(reader) = &self.reader {
-            copy_content(reader, &writer, &mut cloned).await?;
-        }
-        self.copy_xattrs(dfs, writer.ino()).await?;
-        writer.commit_and_finish(times(&self.attr)).await?;
-        Ok((writer.ino(), cloned))
+        Ok((attr.ino, cloned))
     }
-
-    async fn copy_xattrs(&self, dfs: &Client, destination: InodeId) -> Result<(), Error> {
-        for (name, value) in &self.xattrs {
-            dfs.setxattr(destination, name, value, false, false).await?;
-        }
-        Ok(())
-    }
-}
-
-async fn copy_content(
-    reader: &FileReader,
-    writer: &FileWriter,
-    cloned: &mut CloneStats,
-) -> Result<(), Error> {
-    let size = reader.size();
-    cloned.shared_bytes = writer.share_from(reader, 0, 0, size).await?;
-    let mut at = cloned.shared_bytes;
-    while at < size {
-        let read_len = usize::try_from(writer.chunk_size()).expect("chunks are small");
-        for bytes in reader.read_at(at, read_len).await? {
-            writer.write_at(at, &bytes).await?;
-            at += bytes.len() as u64;
-            cloned.copied_bytes += bytes.len() as u64;
-        }
-    }
-    Ok(())
 }
 
 fn times(attr: &Attr) -> SetAttr {
     SetAttr {
-        atime: Some(SetTime::At(attr.atime_ns)),
-        mtime: Some(SetTime::At(attr.mtime_ns)),
+        atime: Some(SetTime::At(attr.atime)),
+        mtime: Some(SetTime::At(attr.mtime)),
         ..SetAttr::default()
     }
 }

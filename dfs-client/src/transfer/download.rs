@@ -1,9 +1,11 @@
 //! Atomic, verified download of a file to the local disk.
+//!
+//! Files are mutable, so a download compares the file's data version before and after it has read
+//! the content, and restarts if a commit came in between.
 
 use std::{
     fs::{self, File, Metadata, OpenOptions, Permissions},
     io::{self, Write as _},
-    ops::Range,
     os::{
         fd::AsFd as _,
         unix::ffi::OsStrExt as _,
@@ -20,14 +22,133 @@ use dfs_common::{Attr, ErrorCode, FileKind};
 use dfs_daemon::atomic_file;
 
 use super::{local_io_error, run_blocking};
-use crate::{Client, Error, FileReader, LocalFileError, Seek, TransferError};
+use crate::{Client, ClusterFile, Error, LocalFileError, Seek, TransferError};
 
 /// Bytes per read: one chunk of the default size, so that each read needs one fetch.
 const READ_BYTES: usize = 4 << 20;
 /// Permission bits that a download sets. Excludes setuid, setgid and the sticky bit.
-const MODE_BITS: u32 = 0o777;
+pub(super) const MODE_BITS: u32 = 0o777;
+/// Maximum attempts to download a file that keeps changing.
+const ATTEMPTS_MAX: u32 = 3;
 
-/// The file that receives the bytes.
+/// What a [`ContentSink`] writes to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum SinkKind {
+    /// A new regular file. Holes are skipped, and the download can restart.
+    File,
+    /// A pipe, a device or standard output. Holes are written as zeros.
+    Stream,
+}
+
+/// Receives the content of a file.
+#[derive(Debug)]
+pub(super) struct ContentSink {
+    file: Arc<File>,
+    /// Shown in errors.
+    path: PathBuf,
+    kind: SinkKind,
+}
+
+impl ContentSink {
+    pub(super) fn new(file: Arc<File>, path: PathBuf, kind: SinkKind) -> Self {
+        Self { file, path, kind }
+    }
+
+    /// Writes the content of `source` as of one commit, and returns its attributes. `remote` is
+    /// the path shown in errors. `progress(done, total)` counts bytes, including holes.
+    pub(super) async fn receive(
+        &self,
+        source: &ClusterFile,
+        remote: &[u8],
+        progress: impl Fn(u64, u64),
+    ) -> Result<Attr, Error> {
+        let attempts = match self.kind {
+            SinkKind::File => ATTEMPTS_MAX,
+            SinkKind::Stream => 1,
+        };
+        for attempt in 0..attempts {
+            if attempt > 0 {
+                self.set_len(0).await?;
+            }
+            let before = source.attr();
+            let end = self.copy(source, before.size, &progress).await?;
+            source.refresh().await?;
+            let after = source.attr();
+            if after.data_version != before.data_version {
+                continue;
+            }
+            if end < after.size {
+                // The file ends with a hole.
+                self.set_len(after.size).await?;
+            }
+            progress(after.size, after.size);
+            return Ok(after);
+        }
+        let path = remote.escape_ascii().to_string();
+        Err(TransferError::SourceChanged { path }.into())
+    }
+
+    /// Copies the first `size` bytes, or fewer if the file shrinks. Returns the end of the last
+    /// write.
+    async fn copy(
+        &self,
+        source: &ClusterFile,
+        size: u64,
+        progress: &impl Fn(u64, u64),
+    ) -> Result<u64, Error> {
+        let reader = source.reader();
+        let mut offset = 0;
+        progress(0, size);
+        while offset < size {
+            let mut end = size;
+            if self.kind == SinkKind::File {
+                match source.seek(offset, Seek::Data).await? {
+                    Some(start) if start < size => offset = start,
+                    _ => break,
+                }
+                let hole = source.seek(offset, Seek::Hole).await?;
+                end = hole.map_or(size, |hole| hole.min(size));
+            }
+            while offset < end {
+                let len = (end - offset).min(READ_BYTES as u64) as usize;
+                let pieces = reader.read_at(offset, len).await?;
+                if pieces.iter().all(Bytes::is_empty) {
+                    return Ok(offset);
+                }
+                offset = self.write(pieces, offset).await?;
+                progress(offset, size);
+            }
+        }
+        Ok(offset)
+    }
+
+    /// Writes `pieces` at `offset` and returns the end offset.
+    async fn write(&self, pieces: Vec<Bytes>, mut offset: u64) -> Result<u64, Error> {
+        let file = Arc::clone(&self.file);
+        let path = self.path.clone();
+        let kind = self.kind;
+        run_blocking(move || {
+            for piece in pieces {
+                let written = match kind {
+                    SinkKind::File => file.write_all_at(&piece, offset),
+                    SinkKind::Stream => (&*file).write_all(&piece),
+                };
+                written.map_err(|e| local_io_error("write", &path, e))?;
+                offset += piece.len() as u64;
+            }
+            Ok(offset)
+        })
+        .await
+    }
+
+    async fn set_len(&self, size: u64) -> Result<(), Error> {
+        let file = Arc::clone(&self.file);
+        let path = self.path.clone();
+        run_blocking(move || file.set_len(size).map_err(|e| local_io_error("write", &path, e))).await
+    }
+}
+
+/// The destination of the download of a single file.
 #[derive(Debug)]
 struct DownloadTarget {
     file: Arc<File>,
@@ -122,33 +243,17 @@ impl DownloadTarget {
         }
     }
 
-    /// Returns the next range to write at or after `done_bytes`. Holes are skipped for a file, but
-    /// not for a pipe.
-    fn next_data(&self, reader: &FileReader, done_bytes: u64) -> Range<u64> {
-        let size = reader.size();
-        if self.target.is_none() {
-            return done_bytes..size;
-        }
-        let start = reader.seek(done_bytes, Seek::Data).unwrap_or(size);
-        start..reader.seek(start, Seek::Hole).unwrap_or(size)
+    fn sink(&self) -> ContentSink {
+        let kind = match self.target {
+            Some(_) => SinkKind::File,
+            None => SinkKind::Stream,
+        };
+        ContentSink::new(Arc::clone(&self.file), self.path.clone(), kind)
     }
 
-    /// Writes `pieces` at offset `at` and returns the end offset.
-    fn write(file: &File, is_file: bool, pieces: &[Bytes], mut at: u64) -> io::Result<u64> {
-        for piece in pieces {
-            if is_file {
-                file.write_all_at(piece, at)?
-            } else {
-                (&*file).write_all(piece)?
-            }
-            at += piece.len() as u64;
-        }
-        Ok(at)
-    }
-
-    /// Returns a closure that finalizes the file at `size` bytes. The caller keeps `self`, so that
-    /// the temporary file is removed even if the download is interrupted during a long fsync.
-    fn completion(&self, size: u64) -> impl FnOnce() -> Result<(), Error> + Send + use<> {
+    /// Returns a closure that finalizes the file. The caller keeps `self`, so that the
+    /// temporary file is removed even if the download is interrupted during a long fsync.
+    fn completion(&self) -> impl FnOnce() -> Result<(), Error> + Send + use<> {
         let file = self.file.clone();
         let path = self.path.clone();
         let target = self.target.clone();
@@ -161,9 +266,6 @@ impl DownloadTarget {
                     synced => synced.map_err(|e| local_io_error("sync", &path, e)),
                 };
             };
-            // There may be a hole at the end.
-            file.set_len(size)
-                .map_err(|e| local_io_error("write", &path, e))?;
             if let Some(replaced) = &replaced {
                 copy_ownership_and_mode(&file, replaced)
                     .map_err(|e| local_io_error("set the permissions of", &path, e))?;
@@ -213,7 +315,8 @@ impl Drop for DownloadTarget {
 /// subject to the umask.
 ///
 /// # Errors
-/// The local file cannot be written, or any error of [`Client::resolve`] and
+/// The local file cannot be written; the file changed during each of three attempts, or during the
+/// only attempt that a pipe allows; or any error of [`Client::resolve`] and
 /// [`crate::FileReader::read_at`].
 pub async fn download(
     dfs: &Client,
@@ -230,33 +333,12 @@ pub async fn download(
             TransferError::NotRegularFile { path }.into()
         });
     }
-    let reader = dfs.open_reader(attr.ino).await?;
+    let source = dfs.open_file(attr.ino).await?;
     let out = out.to_owned();
     let mode = attr.mode;
     let mut destination = run_blocking(move || DownloadTarget::open(&out, mode)).await?;
-    let mut done_bytes = 0;
-    let total = reader.size();
-    progress(0, total);
-    let is_file = destination.target.is_some();
-    while done_bytes < total {
-        let data = destination.next_data(&reader, done_bytes);
-        done_bytes = data.start;
-        while done_bytes < data.end {
-            let len = usize::try_from(data.end - done_bytes)
-                .map_or(READ_BYTES, |remaining| remaining.min(READ_BYTES));
-            let pieces = reader.read_at(done_bytes, len).await?;
-            let file = destination.file.clone();
-            let path = destination.path.clone();
-            done_bytes = run_blocking(move || {
-                DownloadTarget::write(&file, is_file, &pieces, done_bytes)
-                    .map_err(|e| local_io_error("write", &path, e))
-            })
-            .await?;
-            progress(done_bytes, total);
-        }
-    }
-    progress(done_bytes, total);
-    run_blocking(destination.completion(total)).await?;
+    let attr = destination.sink().receive(&source, remote, progress).await?;
+    run_blocking(destination.completion()).await?;
     destination.target = None;
-    Ok(reader.attr().clone())
+    Ok(attr)
 }

@@ -9,48 +9,49 @@
 //! upload may be what frees a full disk.
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     fs::{self, File, OpenOptions},
     io::{self, BufRead as _, BufReader, Read as _, Write as _},
     path::{Path, PathBuf},
 };
 
-use dfs_common::{ChunkId, ChunkRef, FileId, NodeId, checksum};
+use dfs_common::{ChunkId, ChunkRef, FileId, NodeId, Timestamp, checksum};
 use serde::{Deserialize, Serialize};
 
-use super::local_io_error;
+use super::{UploadMode, local_io_error, source::{SourceFile, mtime}};
 use crate::{Error, TransferError};
 
 /// Version of the format. A manifest of another version is not resumed.
-const FORMAT_VERSION: u32 = 1;
-/// Maximum number of bytes read from a manifest: twice what the largest file needs. Chunks listed
+const FORMAT_VERSION: u32 = 2;
+/// Maximum number of bytes read from a manifest: about four million chunks. Chunks listed
 /// beyond it are uploaded again.
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
 
 /// Source and target of the upload.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ManifestHeader {
-    pub(super) version: u32,
+    version: u32,
     /// Path of the local file. It may contain any bytes, so the manifest stores an escaped copy.
     #[serde(skip)]
-    pub(super) local: PathBuf,
+    local: PathBuf,
     #[serde(rename = "local")]
     local_text: String,
-    pub(super) size: u64,
-    pub(super) mtime_ns: i64,
+    size: u64,
+    mtime: Timestamp,
     /// Inode number of the local file.
-    pub(super) inode: u64,
+    inode: u64,
     /// Path in the cluster, with non-ASCII bytes escaped.
-    pub(super) remote: String,
-    pub(super) cluster_id: String,
-    pub(super) chunk_size: u32,
+    remote: String,
+    cluster_id: String,
+    chunk_size: u32,
 }
 
 /// A stored chunk. Ids are hexadecimal for readability.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct ManifestEntry {
+    /// The chunk stores the data of this window of the file, without its holes.
     index: u64,
-    file_id: String,
+    upload_id: String,
     chunk_id: String,
     length: u32,
     sha256: String,
@@ -72,7 +73,7 @@ impl ManifestHeader {
         if self.size != current.size {
             changes.push(format!("size {} bytes, was {}", current.size, self.size));
         }
-        if self.mtime_ns != current.mtime_ns {
+        if self.mtime != current.mtime {
             changes.push("different modification time".to_owned());
         }
         if self.inode != current.inode {
@@ -81,40 +82,21 @@ impl ManifestHeader {
         changes
     }
 
-    /// Describes the upload of `local_path` to `remote`.
-    ///
-    /// # Errors
-    /// The local file's metadata cannot be read.
-    pub(super) fn new(
-        local_path: &Path,
-        remote: &[u8],
-        cluster_id: String,
-        chunk_size: u32,
-    ) -> Result<(Self, fs::Metadata), Error> {
+    /// Describes the upload of `source` to `remote`.
+    pub(super) fn new(source: &SourceFile, remote: &[u8], cluster_id: String, chunk_size: u32) -> Self {
         use std::os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _};
-        let canonical_path =
-            fs::canonicalize(local_path).map_err(|e| local_io_error("read", local_path, e))?;
-        let meta = fs::metadata(&canonical_path)
-            .map_err(|e| local_io_error("read", &canonical_path, e))?;
-        let header = Self {
+        let metadata = source.metadata();
+        Self {
             version: FORMAT_VERSION,
-            local_text: canonical_path
-                .as_os_str()
-                .as_bytes()
-                .escape_ascii()
-                .to_string(),
-            local: canonical_path,
-            size: meta.len(),
-            mtime_ns: meta
-                .mtime()
-                .saturating_mul(1_000_000_000)
-                .saturating_add(meta.mtime_nsec()),
-            inode: meta.ino(),
+            local: source.path().to_owned(),
+            local_text: source.path().as_os_str().as_bytes().escape_ascii().to_string(),
+            size: metadata.len(),
+            mtime: mtime(metadata),
+            inode: metadata.ino(),
             remote: remote.escape_ascii().to_string(),
             cluster_id,
             chunk_size,
-        };
-        Ok((header, meta))
+        }
     }
 }
 
@@ -142,8 +124,8 @@ pub fn lists_chunks(path: &Path) -> bool {
 }
 
 impl UploadManifest {
-    /// Opens the manifest at `path` for the upload that `header` describes. With `resume`, also
-    /// returns the chunks that a previous run stored.
+    /// Opens the manifest at `path` for the upload that `header` describes. When resuming, also
+    /// returns the chunks that previous runs stored.
     ///
     /// # Errors
     /// The previous manifest cannot be read, or it belongs to another cluster (`WrongCluster`), in
@@ -151,14 +133,12 @@ impl UploadManifest {
     pub(super) fn open(
         path: &Path,
         header: &ManifestHeader,
-        resume: bool,
+        mode: UploadMode,
     ) -> Result<(Self, ResumeState), Error> {
-        let previous = if resume {
-            read(path, header)?
-        } else {
-            ResumeState::default()
+        let previous = match mode {
+            UploadMode::Resume => read(path, header)?,
+            UploadMode::Restart => ResumeState::default(),
         };
-
         let file = rewrite(path, header, &previous)
             .map_err(|error| warn_unwritable(path, &error))
             .ok();
@@ -172,11 +152,11 @@ impl UploadManifest {
     }
 
     /// Adds a stored chunk durably, if the manifest can be written.
-    pub(super) fn add(&mut self, index: u64, file_id: FileId, chunk: &ChunkRef) {
+    pub(super) fn add(&mut self, index: u64, upload_id: FileId, chunk: &ChunkRef) {
         let Some(file) = &mut self.file else { return };
         let mut write = || {
             let mut text = Vec::new();
-            append(&mut text, index, file_id, chunk)?;
+            append(&mut text, index, upload_id, chunk)?;
             file.write_all(&text)?;
             file.sync_data()
         };
@@ -191,7 +171,7 @@ impl UploadManifest {
     ///
     /// # Errors
     /// The file cannot be removed.
-    pub(super) fn remove(self) -> Result<(), Error> {
+    pub(super) fn remove(&self) -> Result<(), Error> {
         match fs::remove_file(&self.path) {
             // A concurrent upload of the same file to the same name finished first.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -210,8 +190,8 @@ fn rewrite(path: &Path, header: &ManifestHeader, previous: &ResumeState) -> io::
     }
     let mut text = serde_json::to_vec(header)?;
     text.push(b'\n');
-    for (index, chunk) in &previous.stored {
-        append(&mut text, *index, previous.owners[&chunk.id], chunk)?;
+    for (index, (upload_id, chunk)) in &previous.stored {
+        append(&mut text, *index, *upload_id, chunk)?;
     }
     dfs_daemon::atomic_file::write_file(path, &text)?;
     OpenOptions::new().append(true).open(path)
@@ -223,10 +203,10 @@ fn warn_unwritable(path: &Path, error: &io::Error) {
      remaining chunks again");
 }
 
-fn append(text: &mut Vec<u8>, index: u64, file_id: FileId, chunk: &ChunkRef) -> io::Result<()> {
+fn append(text: &mut Vec<u8>, index: u64, upload_id: FileId, chunk: &ChunkRef) -> io::Result<()> {
     let line = ManifestEntry {
         index,
-        file_id: file_id.to_string(),
+        upload_id: upload_id.to_string(),
         chunk_id: chunk.id.to_string(),
         length: chunk.length,
         sha256: ChunkId(chunk.sha256).to_string(),
@@ -240,10 +220,9 @@ fn append(text: &mut Vec<u8>, index: u64, file_id: FileId, chunk: &ChunkRef) -> 
 /// State recovered from an interrupted upload.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct ResumeState {
-    /// Chunks by index. The caller must check that they still exist and still match the local file.
-    pub(super) stored: Vec<(u64, ChunkRef)>,
-    /// The write lease under which each chunk was stored. Its upload may still be running.
-    pub(super) owners: HashMap<ChunkId, FileId>,
+    /// Chunks by index, each with the id of the run that stored it. The caller must check that they
+    /// still exist and still match the local file.
+    pub(super) stored: BTreeMap<u64, (FileId, ChunkRef)>,
     /// A notice for the user about what could not be resumed.
     pub(super) notice: Option<String>,
 }
@@ -310,12 +289,7 @@ fn read(path: &Path, header: &ManifestHeader) -> Result<ResumeState, Error> {
             "the manifest {display_path} is for a different file or chunk size"
         ));
     }
-    let mut stored = Vec::new();
-    let mut owners = HashMap::new();
-    for (index, chunk, owner) in lines.map_while(|line| parse(&line.ok()?, header)) {
-        owners.insert(chunk.id, owner);
-        stored.push((index, chunk));
-    }
+    let stored = lines.map_while(|line| parse(&line.ok()?)).collect();
     let changes = saved_header.changes(header);
     let notice = (!changes.is_empty()).then(|| {
         let name = header.local.display();
@@ -327,25 +301,19 @@ fn read(path: &Path, header: &ManifestHeader) -> Result<ResumeState, Error> {
     });
     Ok(ResumeState {
         stored,
-        owners,
         notice,
     })
 }
 
-fn parse(line: &str, header: &ManifestHeader) -> Option<(u64, ChunkRef, FileId)> {
+fn parse(line: &str) -> Option<(u64, (FileId, ChunkRef))> {
     let line: ManifestEntry = serde_json::from_str(line).ok()?;
-    let start = line.index.checked_mul(header.chunk_size.into())?;
-    let expected = header
-        .size
-        .checked_sub(start)?
-        .min(header.chunk_size.into());
     let chunk = ChunkRef {
         id: line.chunk_id.parse().ok()?,
         length: line.length,
         sha256: line.sha256.parse::<ChunkId>().ok()?.0,
         replicas: line.replicas.into_iter().map(NodeId).collect(),
     };
-    (u64::from(line.length) == expected).then_some((line.index, chunk, line.file_id.parse().ok()?))
+    Some((line.index, (line.upload_id.parse().ok()?, chunk)))
 }
 
 #[cfg(test)]
@@ -361,12 +329,16 @@ mod tests {
         }
     }
 
+    fn stored(chunks: &[(u64, ChunkRef)]) -> BTreeMap<u64, (FileId, ChunkRef)> {
+        let entries = chunks.iter().cloned();
+        entries.map(|(index, chunk)| (index, (FileId([1; 16]), chunk))).collect()
+    }
+
     fn setup() -> (tempfile::TempDir, PathBuf, ManifestHeader) {
         let dir = tempfile::tempdir().expect("tmp");
         let source = dir.path().join("f");
         fs::write(&source, vec![0; 250]).expect("write");
-        let (header, _) =
-            ManifestHeader::new(&source, b"a b\xff", "c".into(), 100).expect("exists");
+        let header = ManifestHeader::new(&SourceFile::open(&source).expect("exists"), b"a b\xff", "c".into(), 100);
         let path = path(&dir.path().join("m"), &source, b"a b\xff");
         (dir, path, header)
     }
@@ -377,14 +349,14 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let source = dir.path().join(std::ffi::OsStr::from_bytes(b"caf\xe9"));
         fs::write(&source, vec![0; 250]).expect("write");
-        let (header, _) = ManifestHeader::new(&source, b"a", "c".into(), 100).expect("exists");
+        let header = ManifestHeader::new(&SourceFile::open(&source).expect("exists"), b"a", "c".into(), 100);
         let path = path(&dir.path().join("m"), &source, b"a");
-        let (mut manifest, _) = UploadManifest::open(&path, &header, false).expect("opens");
+        let (mut manifest, _) = UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
-        let (manifest, previous) = UploadManifest::open(&path, &header, true).expect("opens");
+        let (manifest, previous) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert_eq!(
             (previous.stored, previous.notice),
-            (vec![(0, chunk(1, 100))], None)
+            (stored(&[(0, chunk(1, 100))]), None)
         );
         fs::remove_file(&path).expect("another upload finishes first");
         manifest
@@ -395,7 +367,7 @@ mod tests {
     #[test]
     fn torn_line_loses_one_chunk() {
         let (_dir, path, header) = setup();
-        let (mut manifest, before) = UploadManifest::open(&path, &header, true).expect("opens");
+        let (mut manifest, before) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert!(!lists_chunks(&path));
         assert!(
             before.stored.is_empty()
@@ -409,21 +381,16 @@ mod tests {
         assert!(lists_chunks(&path));
         let text = fs::read(&path).expect("read");
         fs::write(&path, &text[..text.len() - 9]).expect("write");
-        let (manifest, previous) = UploadManifest::open(&path, &header, true).expect("opens");
+        let (manifest, previous) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert_eq!(
             (previous.stored, previous.notice),
-            (vec![(0, chunk(1, 100)), (2, chunk(2, 50))], None)
+            (stored(&[(0, chunk(1, 100)), (2, chunk(2, 50))]), None)
         );
-        let (_, previous) = UploadManifest::open(&path, &header, true).expect("opens");
+        let (_, previous) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert_eq!(
-            previous.stored.len(),
-            2,
-            "the rewritten manifest keeps both chunks"
-        );
-        assert_eq!(
-            previous.owners,
-            [1, 2].map(|n| (ChunkId([n; 32]), FileId([1; 16]))).into(),
-            "the rewritten manifest keeps the lease ids"
+            previous.stored,
+            stored(&[(0, chunk(1, 100)), (2, chunk(2, 50))]),
+            "the rewritten manifest keeps both chunks and their upload ids"
         );
         manifest.remove().expect("removes");
     }
@@ -431,7 +398,7 @@ mod tests {
     #[test]
     fn full_disk_only_disables_manifest() {
         let (_dir, path, header) = setup();
-        let (mut manifest, _) = UploadManifest::open(&path, &header, false).expect("opens");
+        let (mut manifest, _) = UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         let file = manifest.file.replace(
             OpenOptions::new()
@@ -442,27 +409,27 @@ mod tests {
         manifest.add(1, FileId([1; 16]), &chunk(2, 100));
         assert!(manifest.file.is_none() && file.is_some());
         manifest.add(2, FileId([1; 16]), &chunk(3, 50));
-        let (_, previous) = UploadManifest::open(&path, &header, true).expect("opens");
-        assert_eq!(previous.stored, [(0, chunk(1, 100))]);
+        let (_, previous) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
+        assert_eq!(previous.stored, stored(&[(0, chunk(1, 100))]));
     }
 
     #[test]
     fn changed_file_is_reported() {
         let (_dir, path, header) = setup();
-        let (mut manifest, _) = UploadManifest::open(&path, &header, false).expect("opens");
+        let (mut manifest, _) = UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
-        manifest.add(1, FileId([1; 16]), &chunk(1, 99));
+        manifest.add(0, FileId([1; 16]), &chunk(2, 99));
         let changed = ManifestHeader {
-            mtime_ns: header.mtime_ns + 1,
+            mtime: Timestamp::default(),
             inode: 7,
             size: 260,
             ..header.clone()
         };
-        let (_, previous) = UploadManifest::open(&path, &changed, true).expect("opens");
+        let (_, previous) = UploadManifest::open(&path, &changed, UploadMode::Resume).expect("opens");
         assert_eq!(
             previous.stored,
-            [(0, chunk(1, 100))],
-            "a chunk with an invalid length ends the list"
+            stored(&[(0, chunk(2, 99))]),
+            "a later line replaces an earlier one"
         );
         let notice = previous.notice.expect("has a notice");
         for word in [
@@ -477,13 +444,13 @@ mod tests {
     #[test]
     fn manifest_of_another_cluster_is_rejected_and_kept() {
         let (_dir, path, header) = setup();
-        let (mut manifest, _) = UploadManifest::open(&path, &header, false).expect("opens");
+        let (mut manifest, _) = UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         let elsewhere = ManifestHeader {
             cluster_id: "d".into(),
             ..header.clone()
         };
-        let error = UploadManifest::open(&path, &elsewhere, true)
+        let error = UploadManifest::open(&path, &elsewhere, UploadMode::Resume)
             .expect_err("the manifest belongs to another cluster");
         assert_eq!(error.code(), dfs_common::ErrorCode::WrongCluster);
         assert!(
@@ -493,7 +460,7 @@ mod tests {
             "{error}"
         );
         assert_eq!(
-            UploadManifest::open(&path, &header, true)
+            UploadManifest::open(&path, &header, UploadMode::Resume)
                 .expect("opens")
                 .1
                 .stored
@@ -513,7 +480,7 @@ mod tests {
         ] {
             fs::create_dir_all(path.parent().expect("a directory")).expect("made");
             fs::write(&path, text).expect("write");
-            let (_, previous) = UploadManifest::open(&path, &header, true).expect("opens");
+            let (_, previous) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
             assert!(previous.stored.is_empty());
             let notice = previous.notice.expect("has a notice");
             assert!(
@@ -528,11 +495,11 @@ mod tests {
                     version: 9,
                     ..header.clone()
                 },
-                false,
+                UploadMode::Restart,
             )
             .expect("opens"),
         );
-        let (_, previous) = UploadManifest::open(&path, &header, true).expect("opens");
+        let (_, previous) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert!(
             previous
                 .notice

@@ -1,6 +1,6 @@
 //! `clone`: copies files and trees inside the cluster without moving data.
 //!
-//! JSON: `{files, directories, others, shared_bytes, copied_bytes}`.
+//! JSON: `{files, directories, others, shared_bytes}`.
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt};
 
@@ -103,8 +103,5 @@ fn summary(stats: CloneStats) -> String {
         ));
     }
     text.push_str(&format!("; {} shared", bytes(stats.shared_bytes)));
-    if stats.copied_bytes > 0 {
-        text.push_str(&format!(", {} copied", bytes(stats.copied_bytes)));
-    }
     text
 }

@@ -1,12 +1,11 @@
 //! `explain`: diagnoses why a file is slow or unavailable, and suggests what to do.
 //!
-//! JSON: `{path, ino, kind, size, nlink, file_id, verdict, reasons, advice, chunks, holes, writers:
-//! [{client, session_id, opened_ns, commits, chunks}], readers: [{client, session_id}], earlier:
-//! [{file_id, size, reason, at_ns, expires_ns, readers}], nodes: [{node, state, last_seen_ms,
-//! replicas, response_ms, read_ms, verified_ns}], unreachable, findings: [{index, chunk, health,
-//! good, missing, corrupt, unreachable, unrecorded}], layout: [{index, chunk, length, nodes}]}`.
-//! `layout` is present only with `--chunks`. For a chunk id, the output is the same object as in
-//! `repair queue`.
+//! JSON: `{path, ino, kind, size, allocated_bytes, nlink, verdict, reasons, advice, extents, chunks,
+//! users: [{client, session_id, writing}], trash: [{id, size, reason, at_ns, expires_ns}], nodes:
+//! [{node, state, last_seen_ms, replicas, response_ms, read_ms, verified_ns}], unreachable,
+//! findings: [{offset, chunk, health, good, missing, corrupt, unreachable, unrecorded}], layout:
+//! [{offset, length, chunk, chunk_offset, nodes}]}`. `layout` is present only with `--chunks`. For
+//! a chunk id, the output is the same object as in `repair queue`.
 //!
 //! `verdict` is `good`, `slow`, `at-risk`, `unknown`, `unavailable` or `not-a-file`. `verified_ns`
 //! is the oldest last-scrub time of the file's replicas on the node, or `null` if the
@@ -17,10 +16,10 @@ use std::{collections::BTreeMap, ffi::OsString, time::Duration};
 use clap::Args;
 use dfs_client::{
     Client,
-    fsck::{ChunkFinding, ChunkHealth, Fsck, FsckTarget},
+    fsck::{ChunkFinding, ChunkHealth, Fsck, FsckTarget, LayoutPager},
 };
-use dfs_common::{Attr, ChunkId, ChunkRef, FileId, FileKind, Layout, NodeId};
-use dfs_proto::v1::{self, FileReader, FileWriter, TrashEntry};
+use dfs_common::{Attr, ChunkId, ChunkRef, FileKind, Layout, NodeId};
+use dfs_proto::v1::{self, FileUser, TrashEntry};
 use serde::Serialize;
 
 use super::{
@@ -31,7 +30,7 @@ use crate::{
     context::{Context, PathContext},
     error::CliError,
     format::format_duration_ms,
-    format::{Align, Table, bytes, escape, format_utc, hex, pluralize, pluralize_with_verb},
+    format::{Align, Table, bytes, escape, format_file_time, format_utc, pluralize, pluralize_with_verb},
     json::NameField,
     path::cluster_path,
     status::{ClusterStatus, StorageNodeStatus, state_name},
@@ -39,10 +38,12 @@ use crate::{
 
 /// A node is reported as slow if a replica stat or a block read takes longer than this.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(250);
-/// Maximum number of earlier versions to examine, newest first.
-const EARLIER_MAX: usize = 100;
-/// Maximum number of earlier versions to print as text.
-const EARLIER_SHOWN: usize = 10;
+/// Maximum number of trash entries to examine, newest first.
+const TRASH_ENTRIES_MAX: usize = 100;
+/// Maximum number of trash entries to print as text.
+const TRASH_ENTRIES_SHOWN: usize = 10;
+/// Number of chunks per node among which a block is chosen to measure the read latency.
+const SAMPLES_PER_NODE: u64 = 64;
 
 /// `dfsctl explain`.
 #[derive(Args, Debug)]
@@ -50,7 +51,7 @@ pub struct ExplainArgs {
     /// File path or chunk id
     #[arg(value_name = "PATH")]
     pub path: OsString,
-    /// Also list every chunk with its nodes
+    /// Also list every extent with its chunk and nodes
     #[arg(long)]
     pub chunks: bool,
     /// Make the storage nodes read and verify every byte
@@ -79,12 +80,13 @@ enum Verdict {
 struct FileDiagnosis {
     path: Vec<u8>,
     attr: Attr,
-    layout: Option<Layout>,
-    writers: Vec<FileWriter>,
-    /// Readers of the current and of earlier versions.
-    readers: Vec<FileReader>,
+    extents: u64,
+    /// Every extent of the file; only collected with `--chunks`.
+    layout: Option<Vec<ExtentRow>>,
+    /// The sessions that have the file open.
+    users: Vec<FileUser>,
     /// Trash entries that match the path or the inode, newest first.
-    earlier_versions: Vec<TrashEntry>,
+    trash_entries: Vec<TrashEntry>,
     nodes: Vec<ReplicaNode>,
     fsck_summary: FsckTotals,
     verdict: Verdict,
@@ -116,7 +118,7 @@ impl ReplicaNode {
             }
             (_, read_time) => {
                 let ms = read_time.unwrap_or_default().as_millis();
-                format!("{name} took {ms} ms to send one block of 64 KiB: its disk is slow or busy")
+                format!("{name} took {ms} ms to send one block: its disk is slow or busy")
             }
         }
     }
@@ -134,16 +136,11 @@ pub(super) fn run(context: &Context, args: &ExplainArgs) -> Result<(), CliError>
     context.with_client(async |dfs| {
         let attr = dfs.resolve(&path).await.context("cannot explain", &path)?;
         let fsck = Fsck::new(dfs, args.verify).await?;
-        let diagnosis = FileDiagnosis::gather(dfs, path.clone(), attr, &fsck).await?;
+        let diagnosis = FileDiagnosis::gather(dfs, path.clone(), attr, &fsck, args).await?;
         if context.out.json {
-            let mut json = diagnosis.json(&fsck);
-            json.layout = args.chunks.then(|| diagnosis.layout_json());
-            context.out.print_json(&json)?;
+            context.out.print_json(&diagnosis.json(&fsck))?;
         } else {
             context.out.lines(&diagnosis.lines(&fsck))?;
-            if args.chunks {
-                context.out.lines(&diagnosis.chunk_lines())?;
-            }
         }
         let problem = diagnosis
             .reasons
@@ -188,69 +185,20 @@ fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), CliError> {
 }
 
 impl FileDiagnosis {
-    /// The chunks in order, each with the index of its slot. Holes are skipped.
-    fn slots(&self) -> impl Iterator<Item = (usize, &ChunkRef)> {
-        let chunks = match &self.layout {
-            Some(Layout::Replicated { chunks, .. }) => &chunks[..],
-            None => &[],
-        };
-        chunks
-            .iter()
-            .enumerate()
-            .filter(|(_, chunk)| !chunk.is_hole())
-    }
-
-    fn name_of(&self, id: NodeId) -> String {
-        let replica_node = self.nodes.iter().find(|entry| entry.node.id == id.0);
-        replica_node.map_or_else(
-            || "a removed node".to_owned(),
-            |entry| escape(entry.node.name.as_bytes()),
-        )
-    }
-
-    fn chunk_lines(&self) -> Vec<String> {
-        let columns = [
-            ("INDEX", Align::Right),
-            ("CHUNK", Align::Left),
-            ("SIZE", Align::Right),
-            ("NODES", Align::Left),
-        ];
-        let mut table = Table::new(&columns);
-        for (index, chunk) in self.slots() {
-            let nodes: Vec<String> = chunk.replicas.iter().map(|id| self.name_of(*id)).collect();
-            table.row(vec![
-                index.to_string(),
-                chunk.id.to_string(),
-                bytes(chunk.length.into()),
-                nodes.join(", "),
-            ]);
-        }
-        [vec![String::new()], table.lines()].concat()
-    }
-
-    fn layout_json(&self) -> Vec<SlotJson> {
-        let slots = self.slots().map(|(index, chunk)| SlotJson {
-            index,
-            chunk: chunk.id.to_string(),
-            length: chunk.length,
-            nodes: chunk.replicas.iter().map(|id| self.name_of(*id)).collect(),
-        });
-        slots.collect()
-    }
-
     async fn gather(
         dfs: &Client,
         path: Vec<u8>,
         attr: Attr,
         fsck: &Fsck,
+        args: &ExplainArgs,
     ) -> Result<Self, CliError> {
         let status = ClusterStatus::new(dfs.admin().cluster_status().await?);
         let mut diagnosis = Self {
             path,
-            layout: None,
-            writers: vec![],
-            readers: vec![],
-            earlier_versions: vec![],
+            extents: 0,
+            layout: args.chunks.then(Vec::new),
+            users: vec![],
+            trash_entries: vec![],
             nodes: vec![],
             fsck_summary: FsckTotals::default(),
             verdict: Verdict::NotAFile,
@@ -265,25 +213,14 @@ impl FileDiagnosis {
             return Ok(diagnosis);
         }
         let absolute = [b"/", &diagnosis.path[..]].concat();
-        // Old versions of a hard-linked file may be in the trash under another path, so also search
-        // by inode.
+        // Former content of a hard-linked file may be in the trash under another path, so also
+        // search by inode.
         let hard_linked_ino = Some(diagnosis.attr.ino).filter(|_| diagnosis.attr.nlink > 1);
-        diagnosis.earlier_versions =
-            trash::earlier_versions(dfs, &absolute, hard_linked_ino, EARLIER_MAX).await?;
-        let earlier = diagnosis
-            .earlier_versions
-            .iter()
-            .filter_map(|entry| FileId::from_slice(&entry.file_id));
-        let versions: Vec<FileId> = diagnosis.attr.file_id.into_iter().chain(earlier).collect();
-        let users = dfs
-            .admin()
-            .list_open_clients(diagnosis.attr.ino, &versions)
-            .await?;
-        diagnosis.writers = users.writers;
-        diagnosis.readers = users.readers;
-        if diagnosis.attr.file_id.is_some() {
-            diagnosis.check_chunks(dfs, fsck, &status).await?;
-        }
+        diagnosis.trash_entries =
+            trash::former_content(dfs, &absolute, hard_linked_ino, TRASH_ENTRIES_MAX).await?;
+        let open_clients = dfs.admin().list_open_clients(diagnosis.attr.ino).await?;
+        diagnosis.users = open_clients.users;
+        diagnosis.check_chunks(dfs, fsck, &status).await?;
         diagnosis.verdict = diagnosis.verdict();
         diagnosis.reasons = diagnosis.reasons(fsck, &status);
         diagnosis.advice = diagnosis.advice(fsck);
@@ -297,30 +234,35 @@ impl FileDiagnosis {
         fsck: &Fsck,
         status: &ClusterStatus,
     ) -> Result<(), CliError> {
-        let (_, layout, _) = dfs
-            .layout(self.attr.ino)
-            .await
-            .context("cannot explain", &self.path)?;
         let mut replica_counts: BTreeMap<NodeId, u64> = BTreeMap::new();
-        let Layout::Replicated { chunks, .. } = &layout;
-        chunks
-            .iter()
-            .flat_map(|chunk| &chunk.replicas)
-            .for_each(|node| *replica_counts.entry(*node).or_default() += 1);
+        // For each node, chunks from which to read a block.
+        let mut samples: Vec<ChunkRef> = Vec::new();
+        let mut pager = LayoutPager::new(dfs, self.attr.ino);
+        while let Some(page) = pager.next().await.context("cannot explain", &self.path)? {
+            self.extents += page.layout.extents.len() as u64;
+            for chunk in &page.layout.chunks {
+                let mut is_sample = false;
+                for node in &chunk.replicas {
+                    let count = replica_counts.entry(*node).or_default();
+                    *count += 1;
+                    is_sample |= *count <= SAMPLES_PER_NODE;
+                }
+                samples.extend(is_sample.then(|| chunk.clone()));
+            }
+            if let Some(rows) = &mut self.layout {
+                rows.extend(ExtentRow::list(&page.layout, fsck));
+            }
+        }
         let target = FsckTarget {
             path: self.path.clone(),
             ino: self.attr.ino,
         };
         let total = &mut self.fsck_summary;
-        let found = fsck
-            .check(&[target], |stats| total.add_stats(stats))
-            .await?;
-        found.into_iter().for_each(|file| total.add_findings(file));
+        fsck.check(&[target], |event| total.record(event)).await?;
         let response_times: BTreeMap<NodeId, Duration> =
             fsck.stat_latencies().into_iter().collect();
         let read_times: BTreeMap<NodeId, Duration> =
-            fsck.read_latencies(&layout).await?.into_iter().collect();
-        self.layout = Some(layout);
+            fsck.read_latencies(&samples).await?.into_iter().collect();
         let verified: BTreeMap<NodeId, i64> =
             fsck.oldest_verification_times().into_iter().collect();
         for node in &status.nodes {
@@ -417,7 +359,7 @@ impl FileDiagnosis {
                 "the metadata leader cannot reach a majority of the metadata nodes".to_owned(),
             );
         }
-        if self.verdict() == Verdict::Good && self.attr.file_id.is_some() {
+        if self.verdict() == Verdict::Good {
             reasons.push(match self.fsck_summary.stats.chunks {
                 0 => "the file has no chunks".to_owned(),
                 n => format!(
@@ -442,11 +384,6 @@ impl FileDiagnosis {
             ..
         } = self.fsck_summary;
         let mut reasons = Vec::new();
-        if self.attr.file_id.is_none() {
-            reasons.push(
-                "the file has no committed content yet: its writer has not closed it".to_owned(),
-            );
-        }
         if lost > 0 {
             reasons.push(format!(
                 "{} lost (no good replica), so reads of that data fail with EIO",
@@ -539,12 +476,6 @@ impl FileDiagnosis {
         advice
     }
 
-    fn readers_of<'a>(&'a self, version: &'a [u8]) -> impl Iterator<Item = &'a FileReader> {
-        self.readers
-            .iter()
-            .filter(move |reader| reader.file_id == version)
-    }
-
     fn lines(&self, fsck: &Fsck) -> Vec<String> {
         let mut lines = vec![format!("/{}: {}", escape(&self.path), self.verdict)];
         lines.extend(
@@ -574,56 +505,31 @@ impl FileDiagnosis {
         );
         row(
             "modified",
-            format!("{} UTC", format_utc(self.attr.mtime_ns)),
+            format!("{} UTC", format_file_time(self.attr.mtime)),
         );
-        if let (
-            Some(id),
-            Some(Layout::Replicated {
-                chunk_size, chunks, ..
-            }),
-        ) = (self.attr.file_id, &self.layout)
-        {
+        if self.attr.kind == FileKind::File {
             row(
-                "version",
+                "content",
                 format!(
-                    "{id}, {} of {}",
-                    pluralize(chunks.len() as u64, "chunk"),
-                    bytes(u64::from(*chunk_size))
+                    "{} in {} and {}",
+                    bytes(self.attr.allocated_bytes),
+                    pluralize(self.extents, "extent"),
+                    pluralize(self.fsck_summary.stats.chunks, "chunk")
                 ),
             );
         }
-        for writer in &self.writers {
-            let client = escape(writer.client.as_bytes());
-            let since = format_utc(writer.opened_ns);
-            row(
-                "writer",
-                format!("{client} (session {}) since {since} UTC", writer.session_id),
-            );
+        for user in &self.users {
+            let client = escape(user.client.as_bytes());
+            let role = if user.writing { "writer" } else { "open in" };
+            row(role, format!("{client} (session {})", user.session_id));
         }
-        for reader in self.readers_of(self.attr.file_id.as_ref().map_or(&[], |id| id.as_bytes())) {
-            row(
-                "reader",
-                format!(
-                    "{} (session {})",
-                    escape(reader.client.as_bytes()),
-                    reader.session_id
-                ),
-            );
-        }
-        for entry in self.earlier_versions.iter().take(EARLIER_SHOWN) {
+        for entry in self.trash_entries.iter().take(TRASH_ENTRIES_SHOWN) {
             let size = bytes(entry.size);
             let reason = trash::reason(entry);
             let at = format_utc(entry.at_ns);
-            let open = match self.readers_of(&entry.file_id).count() {
-                0 => String::new(),
-                n => format!(", open in {}", pluralize(n as u64, "client")),
-            };
-            row(
-                "earlier",
-                format!("{}, {size}, {reason} {at} UTC{open}", hex(&entry.file_id)),
-            );
+            row("trash", format!("id {}, {size}, {reason} {at} UTC", entry.id));
         }
-        if let Some(more @ 1..) = self.earlier_versions.len().checked_sub(EARLIER_SHOWN) {
+        if let Some(more @ 1..) = self.trash_entries.len().checked_sub(TRASH_ENTRIES_SHOWN) {
             row(
                 "",
                 format!(
@@ -644,8 +550,8 @@ impl FileDiagnosis {
             .filter(|(_, f)| f.is_fault() || f.health != ChunkHealth::Full);
         for (_, finding) in listed_findings {
             lines.push(format!(
-                "chunk {} ({}): {}",
-                finding.index,
+                "offset {}, chunk {}: {}",
+                finding.offset,
                 finding.chunk,
                 describe_finding(fsck, finding)
             ));
@@ -656,6 +562,10 @@ impl FileDiagnosis {
                 escape(name.as_bytes()),
                 escape(error.as_bytes())
             ));
+        }
+        if let Some(rows) = &self.layout {
+            lines.push(String::new());
+            lines.extend(extent_lines(rows));
         }
         lines
     }
@@ -702,28 +612,13 @@ impl FileDiagnosis {
     }
 
     fn json(&self, fsck: &Fsck) -> DiagnosisJson<'_> {
-        let holes = match &self.layout {
-            Some(Layout::Replicated { chunks, .. }) => {
-                chunks.iter().filter(|chunk| chunk.is_hole()).count()
-            }
-            None => 0,
-        };
-        let current = self
-            .attr
-            .file_id
-            .as_ref()
-            .map_or(&[][..], |id| id.as_bytes());
-        let earlier = self
-            .earlier_versions
-            .iter()
-            .map(|entry| EarlierVersionJson {
-                file_id: hex(&entry.file_id),
-                size: entry.size,
-                reason: trash::reason(entry),
-                at_ns: entry.at_ns,
-                expires_ns: entry.expires_ns,
-                readers: self.readers_of(&entry.file_id).collect(),
-            });
+        let trash = self.trash_entries.iter().map(|entry| TrashEntryJson {
+            id: entry.id,
+            size: entry.size,
+            reason: trash::reason(entry),
+            at_ns: entry.at_ns,
+            expires_ns: entry.expires_ns,
+        });
         let nodes = self.nodes.iter().map(|entry| ReplicaNodeJson {
             node: &entry.node.name,
             state: state_name(entry.node.state).to_owned(),
@@ -739,21 +634,65 @@ impl FileDiagnosis {
             kind: super::namespace::kind_name(self.attr.kind),
             size: self.attr.size,
             nlink: self.attr.nlink,
-            file_id: self.attr.file_id.map(|id| id.to_string()),
+            allocated_bytes: self.attr.allocated_bytes,
             verdict: self.verdict,
             reasons: &self.reasons,
             advice: &self.advice,
             chunks: self.fsck_summary.stats.chunks,
-            holes,
-            writers: &self.writers,
-            readers: self.readers_of(current).collect(),
-            earlier: earlier.collect(),
+            extents: self.extents,
+            users: &self.users,
+            trash: trash.collect(),
             nodes: nodes.collect(),
             unreachable: UnreachableJson::list(fsck),
             findings: FindingJson::list(fsck, &self.fsck_summary),
-            layout: None,
+            layout: self.layout.as_deref(),
         }
     }
+}
+
+/// An extent in the output of `--chunks`.
+#[derive(Serialize)]
+struct ExtentRow {
+    offset: u64,
+    length: u32,
+    chunk: String,
+    chunk_offset: u32,
+    nodes: Vec<String>,
+}
+
+impl ExtentRow {
+    fn list(layout: &Layout, fsck: &Fsck) -> impl Iterator<Item = Self> {
+        layout.extents.iter().map(|extent| {
+            let chunk = &layout.chunks[extent.data.chunk as usize];
+            Self {
+                offset: extent.offset,
+                length: extent.data.length,
+                chunk: chunk.id.to_string(),
+                chunk_offset: extent.data.offset,
+                nodes: chunk.replicas.iter().map(|id| fsck.name(*id)).collect(),
+            }
+        })
+    }
+}
+
+fn extent_lines(rows: &[ExtentRow]) -> Vec<String> {
+    let mut table = Table::new(&[
+        ("OFFSET", Align::Right),
+        ("LENGTH", Align::Right),
+        ("CHUNK", Align::Left),
+        ("CHUNK OFFSET", Align::Right),
+        ("NODES", Align::Left),
+    ]);
+    for row in rows {
+        table.row(vec![
+            row.offset.to_string(),
+            row.length.to_string(),
+            row.chunk.clone(),
+            row.chunk_offset.to_string(),
+            escape(row.nodes.join(", ").as_bytes()),
+        ]);
+    }
+    table.lines()
 }
 
 /// Whether a chunk has bad replicas and a good one to replace them from.
@@ -775,30 +714,28 @@ struct DiagnosisJson<'a> {
     kind: &'static str,
     size: u64,
     nlink: u32,
-    file_id: Option<String>,
+    allocated_bytes: u64,
     verdict: Verdict,
     reasons: &'a [String],
     advice: &'a [String],
     chunks: u64,
-    holes: usize,
-    writers: &'a [FileWriter],
-    readers: Vec<&'a FileReader>,
-    earlier: Vec<EarlierVersionJson<'a>>,
+    extents: u64,
+    users: &'a [FileUser],
+    trash: Vec<TrashEntryJson>,
     nodes: Vec<ReplicaNodeJson<'a>>,
     unreachable: Vec<UnreachableJson>,
     findings: Vec<FindingJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    layout: Option<Vec<SlotJson>>,
+    layout: Option<&'a [ExtentRow]>,
 }
 
 #[derive(Serialize)]
-struct EarlierVersionJson<'a> {
-    file_id: String,
+struct TrashEntryJson {
+    id: u64,
     size: u64,
     reason: &'static str,
     at_ns: i64,
     expires_ns: i64,
-    readers: Vec<&'a FileReader>,
 }
 
 #[derive(Serialize)]
@@ -810,12 +747,4 @@ struct ReplicaNodeJson<'a> {
     response_ms: Option<f64>,
     read_ms: Option<f64>,
     verified_ns: Option<i64>,
-}
-
-#[derive(Serialize)]
-struct SlotJson {
-    index: usize,
-    chunk: String,
-    length: u32,
-    nodes: Vec<String>,
 }

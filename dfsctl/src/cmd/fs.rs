@@ -99,7 +99,7 @@ pub(super) async fn create_dir_all(
             Err(error) if error.code() == ErrorCode::AlreadyExists => {
                 dfs.lookup(parent_ino, name).await
             }
-            result => result,
+            result => result.map(|change| change.attr),
         };
         let found = found.context("cannot create", &path)?;
         if found.kind != FileKind::Directory {
@@ -128,7 +128,7 @@ pub(super) fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError> {
             let removed = match attr.kind {
                 FileKind::Directory if args.recursive => {
                     remove_contents(dfs, attr.ino).await?;
-                    dfs.rmdir(parent.ino, &name).await
+                    dfs.rmdir(parent.ino, &name).await.map(drop)
                 }
                 FileKind::Directory => {
                     let message = format!("cannot remove /{}: it is a directory", escape(&path));
@@ -201,7 +201,7 @@ async fn remove_contents(dfs: &Client, top: InodeId) -> Result<(), CliError> {
         } else {
             let done = stack.pop().expect("the stack is not empty");
             if let Some((parent, name)) = done.name {
-                ignore_not_found(dfs.rmdir(parent, &name).await)?;
+                ignore_not_found(dfs.rmdir(parent, &name).await.map(drop))?;
             }
         }
     }
@@ -289,7 +289,8 @@ pub(super) fn mv(context: &Context, args: &MvArgs) -> Result<(), CliError> {
         };
         let renamed = dfs
             .rename(from.ino, &from_name, new_parent.ino, &new_name, flags)
-            .await;
+            .await
+            .map(drop);
         let is_not_empty = renamed
             .as_ref()
             .is_err_and(|error| error.code() == ErrorCode::NotEmpty);

@@ -2,16 +2,17 @@
 //!
 //! JSON: `{path, verified, files, chunks, replicas, bytes, lost, unknown, unconfirmed,
 //! under_replicated, missing_replicas, corrupt_replicas, unrecorded_replicas, unreachable: [{node,
-//! state, error}], findings: [{path, index, chunk, health, good, missing, corrupt, unreachable,
+//! state, error}], findings: [{path, offset, chunk, health, good, missing, corrupt, unreachable,
 //! unrecorded}], findings_omitted}`. `health` is `full`, `unconfirmed`, `under-replicated`,
-//! `unknown` or `lost`; the lists contain node names.
+//! `unknown` or `lost`; the lists contain node names. `offset` is the first byte of the file that
+//! the chunk stores.
 
 use std::{ffi::OsString, time::Duration};
 
 use clap::Args;
 use dfs_client::{
     Client,
-    fsck::{ChunkFinding, ChunkHealth, FileFindings, Fsck, FsckStats, FsckTarget},
+    fsck::{ChunkFinding, ChunkHealth, Fsck, FsckEvent, FsckStats, FsckTarget},
 };
 use dfs_common::{FileKind, NodeId, node::NodeState};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -60,33 +61,36 @@ pub(super) struct FsckTotals {
 }
 
 impl FsckTotals {
-    pub(super) fn add_stats(&mut self, stats: FsckStats) {
-        self.stats.files += stats.files;
-        self.stats.chunks += stats.chunks;
-        self.stats.replicas += stats.replicas;
-        self.stats.bytes += stats.bytes;
+    pub(super) fn record(&mut self, event: FsckEvent<'_>) {
+        match event {
+            FsckEvent::Progress(stats) => {
+                self.stats.files += stats.files;
+                self.stats.chunks += stats.chunks;
+                self.stats.replicas += stats.replicas;
+                self.stats.bytes += stats.bytes;
+            }
+            FsckEvent::Finding(file, finding) => self.add_finding(&file.path, finding),
+        }
     }
 
-    pub(super) fn add_findings(&mut self, file: FileFindings) {
-        for finding in file.findings {
-            match finding.health {
-                ChunkHealth::Lost => self.lost += 1,
-                ChunkHealth::Unknown => self.unknown += 1,
-                ChunkHealth::Unconfirmed => self.unconfirmed += 1,
-                ChunkHealth::UnderReplicated => self.under_replicated += 1,
-                ChunkHealth::Full => {}
-            }
-            self.missing_replicas += finding.missing.len() as u64;
-            self.corrupt_replicas += finding.corrupt.len() as u64;
-            self.unrecorded_replicas += finding.unrecorded.len() as u64;
-            if finding.health == ChunkHealth::Unconfirmed && !finding.is_fault() {
-                continue; // Only counted: one unresponsive node may affect all its chunks.
-            }
-            if self.findings.len() < FINDINGS_MAX {
-                self.findings.push((file.path.clone(), finding));
-            } else {
-                self.omitted += 1;
-            }
+    fn add_finding(&mut self, path: &[u8], finding: ChunkFinding) {
+        match finding.health {
+            ChunkHealth::Lost => self.lost += 1,
+            ChunkHealth::Unknown => self.unknown += 1,
+            ChunkHealth::Unconfirmed => self.unconfirmed += 1,
+            ChunkHealth::UnderReplicated => self.under_replicated += 1,
+            ChunkHealth::Full => {}
+        }
+        self.missing_replicas += finding.missing.len() as u64;
+        self.corrupt_replicas += finding.corrupt.len() as u64;
+        self.unrecorded_replicas += finding.unrecorded.len() as u64;
+        if finding.health == ChunkHealth::Unconfirmed && !finding.is_fault() {
+            return; // Only counted: one unresponsive node may affect all its chunks.
+        }
+        if self.findings.len() < FINDINGS_MAX {
+            self.findings.push((path.to_vec(), finding));
+        } else {
+            self.omitted += 1;
         }
     }
 
@@ -231,14 +235,12 @@ async fn check_batch(
     total: &mut FsckTotals,
     bar: &FsckProgress,
 ) -> Result<(), CliError> {
-    let found = fsck
-        .check(targets, |stats| {
-            total.add_stats(stats);
-            bar.0.set_position(total.stats.chunks);
-            bar.0.set_message(pluralize(total.stats.files, "file"));
-        })
-        .await?;
-    found.into_iter().for_each(|file| total.add_findings(file));
+    fsck.check(targets, |event| {
+        total.record(event);
+        bar.0.set_position(total.stats.chunks);
+        bar.0.set_message(pluralize(total.stats.files, "file"));
+    })
+    .await?;
     Ok(())
 }
 
@@ -333,9 +335,9 @@ fn lines(fsck: &Fsck, total: &FsckTotals) -> Vec<String> {
     for (path, finding) in listed_findings {
         let description = describe_finding(fsck, finding);
         lines.push(format!(
-            "/{} chunk {} ({}): {description}",
+            "/{} at offset {}, chunk {}: {description}",
             escape(path),
-            finding.index,
+            finding.offset,
             finding.chunk
         ));
     }
@@ -380,7 +382,7 @@ fn lines(fsck: &Fsck, total: &FsckTotals) -> Vec<String> {
 pub(super) struct FindingJson {
     #[serde(flatten)]
     path: NameField,
-    index: u64,
+    offset: u64,
     chunk: String,
     health: &'static str,
     good: Vec<String>,
@@ -394,7 +396,7 @@ impl FindingJson {
     pub(super) fn list(fsck: &Fsck, total: &FsckTotals) -> Vec<Self> {
         let findings = total.findings.iter().map(|(path, finding)| Self {
             path: NameField::path(path),
-            index: finding.index,
+            offset: finding.offset,
             chunk: finding.chunk.to_string(),
             health: health_name(finding.health),
             good: names(fsck, &finding.good),

@@ -135,6 +135,9 @@ pub struct BackupArgs {
     /// Check an existing backup and print its details; needs no cluster
     #[arg(long)]
     pub verify: bool,
+    /// Replace FILE if it exists
+    #[arg(long, conflicts_with = "verify")]
+    pub force: bool,
 }
 
 /// `dfsctl meta restore`.
@@ -191,11 +194,8 @@ pub(super) fn run(context: &Context, args: &MetaArgs) -> Result<(), CliError> {
         MetaCommand::TransferLeader(TransferLeaderArgs { to }) => {
             membership::transfer_leader(context, to.as_deref())
         }
-        MetaCommand::Backup(BackupArgs { file, verify: true }) => backup::verify(context, file),
-        MetaCommand::Backup(BackupArgs {
-            file,
-            verify: false,
-        }) => backup::backup(context, file),
+        MetaCommand::Backup(args) if args.verify => backup::verify(context, &args.file),
+        MetaCommand::Backup(args) => backup::backup(context, args),
         MetaCommand::Restore(RestoreArgs { options }) => backup::restore(context.out, options),
         MetaCommand::RestoreFinish(RestoreFinishArgs { dry_run, yes }) => {
             backup::restore_finish(context, *dry_run, *yes)

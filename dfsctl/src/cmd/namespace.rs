@@ -1,9 +1,9 @@
 //! Commands that read the namespace: `ls`, `stat` and `cat`.
 //!
 //! JSON: `ls` prints an array with one entry per line: `{name, ino, kind, mode, mode_octal, uid,
-//! gid, size, nlink, atime_ns, mtime_ns, ctime_ns, file_id, generation, target}`. `stat` prints
-//! `path` instead of `name` and for files adds `layout: {chunk_size, chunks, holes, replicas: {"3":
-//! 17}, nodes: [..]}`.
+//! gid, size, allocated_bytes, nlink, atime_ns, mtime_ns, ctime_ns, btime_ns, generation, target}`.
+//! `stat` prints `path` instead of `name` and for files adds `layout: {extents, chunks, replicas:
+//! {"3": 17}, nodes: [..]}`. Times after the year 2262 do not fit into a signed 64-bit integer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,15 +12,15 @@ use std::{
 };
 
 use clap::Args;
-use dfs_client::{Client, DirEntry};
-use dfs_common::{Attr, FileKind, Layout, node::NodeState, units::format_utc};
+use dfs_client::{Client, DirEntry, fsck::LayoutPager};
+use dfs_common::{Attr, FileKind, Layout, node::NodeState};
 use dfs_proto::convert::NodeAddress;
 use serde::Serialize;
 
 use crate::{
     context::{Context, PathContext},
     error::CliError,
-    format::{Align, Table, bytes, escape, pluralize},
+    format::{Align, Table, bytes, escape, file_time_ns, format_file_time, pluralize},
     json::{ArrayWriter, NameField},
     output::Output,
     path::cluster_path,
@@ -37,8 +37,8 @@ pub struct LsArgs {
     /// Show kind, permissions, owner, size and time
     #[arg(short)]
     pub long: bool,
-    /// Directory or file
-    #[arg(value_name = "PATH", default_value = "/")]
+    /// Directory or file; outside a dfs mount, `.` is the root of the cluster
+    #[arg(value_name = "PATH", default_value = ".")]
     pub path: OsString,
 }
 
@@ -159,7 +159,7 @@ async fn long_lines(dfs: &Client, entries: &[DirEntry]) -> Result<Vec<String>, C
             attr.uid.to_string(),
             attr.gid.to_string(),
             attr.size.to_string(),
-            format_utc(attr.mtime_ns),
+            format_file_time(attr.mtime),
             name,
         ]);
     }
@@ -188,13 +188,12 @@ pub(super) fn stat(context: &Context, args: &StatArgs) -> Result<(), CliError> {
     context.with_client(async |dfs| {
         let attr = dfs.resolve(&path).await.context("cannot stat", &path)?;
         let target = link_target(dfs, &attr).await?;
-        let layout = match attr.file_id {
-            Some(_) => {
-                let (_, layout, nodes) =
-                    dfs.layout(attr.ino).await.context("cannot stat", &path)?;
-                Some(LayoutSummary::new(&layout, &nodes))
+        let layout = match attr.kind {
+            FileKind::File => {
+                let summary = LayoutSummary::fetch(dfs, &attr).await;
+                Some(summary.context("cannot stat", &path)?)
             }
-            None => None,
+            _ => None,
         };
         if context.out.json {
             return context.out.print_json(&StatJson {
@@ -223,93 +222,83 @@ fn stat_lines(
     row("path", format!("/{}", escape(path)));
     row("kind", kind_name(attr.kind).into());
     row("size", format!("{} ({})", attr.size, bytes(attr.size)));
+    if attr.kind == FileKind::File {
+        let allocated = attr.allocated_bytes;
+        row("allocated", format!("{allocated} ({})", bytes(allocated)));
+    }
     row("mode", format!("{} ({:04o})", mode_text(attr), attr.mode));
     row("owner", format!("{}:{}", attr.uid, attr.gid));
     row("links", attr.nlink.to_string());
     row("inode", attr.ino.to_string());
-    row("modified", format!("{} UTC", format_utc(attr.mtime_ns)));
-    row("changed", format!("{} UTC", format_utc(attr.ctime_ns)));
-    row("accessed", format!("{} UTC", format_utc(attr.atime_ns)));
+    row("modified", format!("{} UTC", format_file_time(attr.mtime)));
+    row("changed", format!("{} UTC", format_file_time(attr.ctime)));
+    row("accessed", format!("{} UTC", format_file_time(attr.atime)));
+    row("born", format!("{} UTC", format_file_time(attr.btime)));
     if let Some(target) = target {
         row("target", escape(target));
     }
-    if let Some(id) = attr.file_id {
-        row("file id", id.to_string());
-    }
     if let Some(layout) = layout {
+        row("extents", layout.extents.to_string());
         row("chunks", layout.describe());
     }
     table.lines()
 }
 
 /// How the chunks of a file are distributed.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct LayoutSummary {
-    chunk_size: u32,
+    extents: u64,
     chunks: u64,
-    holes: u64,
+    /// Number of chunks by their number of live replicas.
     replicas: BTreeMap<usize, u64>,
     nodes: BTreeSet<String>,
 }
 
 impl LayoutSummary {
-    fn new(layout: &Layout, nodes: &[NodeAddress]) -> Self {
-        let Layout::Replicated {
-            chunk_size, chunks, ..
-        } = layout;
+    async fn fetch(dfs: &Client, attr: &Attr) -> Result<Self, dfs_client::Error> {
+        let mut summary = Self::default();
+        let mut pager = LayoutPager::new(dfs, attr.ino);
+        while let Some(page) = pager.next().await? {
+            summary.add(&page.layout, &page.nodes);
+        }
+        Ok(summary)
+    }
+
+    fn add(&mut self, layout: &Layout, nodes: &[NodeAddress]) {
         // The replicas of a dead node stay recorded in case it returns, but are not live.
         let live_nodes: Vec<&NodeAddress> = nodes
             .iter()
             .filter(|node| node.state != NodeState::Dead)
             .collect();
-        let mut summary = Self {
-            chunk_size: *chunk_size,
-            chunks: 0,
-            holes: 0,
-            replicas: BTreeMap::new(),
-            nodes: live_nodes.iter().map(|node| node.name.clone()).collect(),
-        };
-        for chunk in chunks {
-            if chunk.is_hole() {
-                summary.holes += 1;
-            } else {
-                summary.chunks += 1;
-                let replicas = chunk
-                    .replicas
-                    .iter()
-                    .filter(|id| live_nodes.iter().any(|node| node.id == **id))
-                    .count();
-                *summary.replicas.entry(replicas).or_default() += 1;
-            }
+        self.nodes
+            .extend(live_nodes.iter().map(|node| node.name.clone()));
+        self.extents += layout.extents.len() as u64;
+        self.chunks += layout.chunks.len() as u64;
+        for chunk in &layout.chunks {
+            let replicas = chunk
+                .replicas
+                .iter()
+                .filter(|id| live_nodes.iter().any(|node| node.id == **id))
+                .count();
+            *self.replicas.entry(replicas).or_default() += 1;
         }
-        summary
     }
 
     fn describe(&self) -> String {
-        let replicas = self
+        let mut text = self.chunks.to_string();
+        let replicas: Vec<String> = self
             .replicas
             .iter()
-            .map(|(n, count)| format!("{count} with {}", pluralize(*n as u64, "replica")));
-        let mut parts: Vec<String> = replicas.collect();
-        if self.holes > 0 {
-            parts.push(pluralize(self.holes, "hole"));
+            .map(|(n, count)| format!("{count} with {}", pluralize(*n as u64, "replica")))
+            .collect();
+        if !replicas.is_empty() {
+            text += &format!(": {}", replicas.join(", "));
         }
-        let detail = if parts.is_empty() {
-            String::new()
-        } else {
-            format!(": {}", parts.join(", "))
-        };
-        let node_list: Vec<_> = self.nodes.iter().map(String::as_str).collect();
-        let node_list = if node_list.is_empty() {
-            String::new()
-        } else {
-            format!("; on {}", node_list.join(", "))
-        };
-        format!(
-            "{} of at most {}{detail}{node_list}",
-            self.chunks,
-            bytes(self.chunk_size.into())
-        )
+        let nodes: Vec<&str> = self.nodes.iter().map(String::as_str).collect();
+        if !nodes.is_empty() {
+            text += &format!("; on {}", nodes.join(", "));
+        }
+        text
     }
 }
 
@@ -331,12 +320,11 @@ pub(super) fn cat(context: &Context, args: &CatArgs) -> Result<(), CliError> {
                 ),
             ));
         }
-        let reader = dfs
-            .open_reader(attr.ino)
-            .await
-            .context("cannot read", &path)?;
+        let file = dfs.open_file(attr.ino).await.context("cannot read", &path)?;
+        let reader = file.reader();
+        let size = file.attr().size;
         let mut offset = 0;
-        while offset < reader.size() {
+        while offset < size {
             let pieces = reader
                 .read_at(offset, READ_BYTES)
                 .await
@@ -390,11 +378,12 @@ struct AttrJson {
     uid: u32,
     gid: u32,
     size: u64,
+    allocated_bytes: u64,
     nlink: u32,
-    atime_ns: i64,
-    mtime_ns: i64,
-    ctime_ns: i64,
-    file_id: Option<String>,
+    atime_ns: i128,
+    mtime_ns: i128,
+    ctime_ns: i128,
+    btime_ns: i128,
     generation: u64,
     #[serde(flatten)]
     target: Option<NameField>,
@@ -410,11 +399,12 @@ impl AttrJson {
             uid: attr.uid,
             gid: attr.gid,
             size: attr.size,
+            allocated_bytes: attr.allocated_bytes,
             nlink: attr.nlink,
-            atime_ns: attr.atime_ns,
-            mtime_ns: attr.mtime_ns,
-            ctime_ns: attr.ctime_ns,
-            file_id: attr.file_id.map(|id| id.to_string()),
+            atime_ns: file_time_ns(attr.atime),
+            mtime_ns: file_time_ns(attr.mtime),
+            ctime_ns: file_time_ns(attr.ctime),
+            btime_ns: file_time_ns(attr.btime),
             generation: attr.generation,
             target: target.map(|target| NameField::new("target", &target)),
         }
@@ -465,7 +455,7 @@ fn mode_text(attr: &Attr) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ChunkId, ChunkRef, FileId, InodeId, NodeId};
+    use dfs_common::{ChunkId, ChunkRef, ChunkSlice, Extent, InodeId, NodeId, Timestamp};
 
     use serde_json::json;
 
@@ -480,12 +470,14 @@ mod tests {
             gid: 2,
             size: 5,
             nlink: 1,
-            atime_ns: 0,
-            mtime_ns: 0,
-            ctime_ns: 0,
+            atime: Timestamp::default(),
+            mtime: Timestamp::default(),
+            ctime: Timestamp::default(),
             rdev: 0,
             generation: 1,
-            file_id: None,
+            btime: Timestamp::from_ns(9),
+            data_version: 1,
+            allocated_bytes: 3,
         }
     }
 
@@ -510,16 +502,19 @@ mod tests {
             sha256: [0; 32],
             replicas: replicas.iter().copied().map(NodeId).collect(),
         };
-        let layout = Layout::Replicated {
-            file_id: FileId([0; 16]),
-            size: 9,
-            chunk_size: 4 << 20,
-            chunks: vec![
-                chunk(&[1, 2, 3]),
-                ChunkRef::HOLE,
-                chunk(&[1, 2, 4]),
-                chunk(&[1, 2, 3, 4]),
-            ],
+        let extent = |chunk: u32| Extent {
+            offset: u64::from(chunk) * 2,
+            data: ChunkSlice {
+                chunk,
+                offset: 0,
+                length: 1,
+            },
+        };
+        let layout = Layout {
+            start: 0,
+            end: u64::MAX,
+            extents: (0..3).map(extent).collect(),
+            chunks: vec![chunk(&[1, 2, 3]), chunk(&[1, 2, 4]), chunk(&[1, 2, 3, 4])],
         };
         let node = |id, state| NodeAddress {
             id: NodeId(id),
@@ -533,11 +528,11 @@ mod tests {
             node(3, NodeState::Draining),
             node(4, NodeState::Dead),
         ];
-        let summary = LayoutSummary::new(&layout, &nodes);
+        let mut summary = LayoutSummary::default();
+        summary.add(&layout, &nodes);
         assert_eq!(
             summary.describe(),
-            "3 of at most 4.0 MiB: 1 with 2 replicas, 2 with 3 replicas, 1 hole; on n1, n2, \
-             n3"
+            "3: 1 with 2 replicas, 2 with 3 replicas; on n1, n2, n3"
         );
         assert_eq!(json!(summary)["replicas"]["3"], 2);
     }
@@ -547,6 +542,7 @@ mod tests {
         let object = json!(AttrJson::new(&attr(FileKind::File, 0o644), None));
         assert_eq!(object["kind"], "file");
         assert_eq!(object["mode_octal"], "0644");
-        assert!(object["file_id"].is_null());
+        assert_eq!(object["btime_ns"], 9);
+        assert_eq!(object["allocated_bytes"], 3);
     }
 }

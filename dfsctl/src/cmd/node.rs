@@ -309,6 +309,14 @@ fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> 
     } else if response.applied {
         lines.push(done_line(request.action(), &name, response.node.as_ref()));
     }
+    // Too few nodes and too little space have the same remedy.
+    if request.action() == NodeAction::Drain && !response.blockers.is_empty() {
+        lines.push(
+            "add a storage node so that the drain can finish, or lower the replication factor \
+             with `dfsctl replication set`"
+                .to_owned(),
+        );
+    }
     lines
 }
 
@@ -537,6 +545,18 @@ mod tests {
         assert!(text(v1::NodeState::Dead, 38).contains("not repaired yet  38 chunks"));
         assert!(!text(v1::NodeState::Dead, 0).contains("not repaired"));
         assert!(!text(v1::NodeState::Alive, 38).contains("not repaired"));
+    }
+
+    #[test]
+    fn blocked_drain_advises_adding_a_node() {
+        let request = v1::ChangeNodeRequest {
+            action: NodeAction::Drain.into(),
+            ..Default::default()
+        };
+        let mut response = v1::ChangeNodeResponse::default();
+        assert!(!lines(&request, &response).concat().contains("add a storage node"));
+        response.blockers.push("every chunk needs 3 replicas".into());
+        assert!(lines(&request, &response).concat().contains("add a storage node"));
     }
 
     #[test]

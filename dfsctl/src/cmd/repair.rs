@@ -15,8 +15,8 @@
 use std::{collections::BTreeMap, ffi::OsString};
 
 use clap::{Args, Subcommand};
-use dfs_client::Client;
-use dfs_common::{ChunkId, ErrorCode, Layout, units::ByteSize};
+use dfs_client::{Client, fsck::LayoutPager};
+use dfs_common::{ChunkId, ErrorCode, FileKind, units::ByteSize};
 use dfs_proto::v1::{self, RepairWait};
 use serde::Serialize;
 use serde_json::json;
@@ -364,23 +364,24 @@ async fn selected_chunks(dfs: &Client, target: &OsString) -> Result<Vec<ChunkId>
     }
     let path = cluster_path(target)?;
     let attr = dfs.resolve(&path).await.context("cannot repair", &path)?;
-    if attr.file_id.is_none() {
+    if attr.kind != FileKind::File {
         return Err(CliError::from_code(
             ErrorCode::NotFound,
             format!(
-                "cannot repair /{}: it is not a file with committed content",
+                "cannot repair /{}: it is not a regular file",
                 escape(&path)
             ),
         )
         .hint("specify a file, or run `dfsctl repair now` without a path to retry all repairs"));
     }
-    let (_, Layout::Replicated { chunks, .. }, _) =
-        dfs.layout(attr.ino).await.context("cannot repair", &path)?;
-    Ok(chunks
-        .into_iter()
-        .filter(|chunk| !chunk.is_hole())
-        .map(|chunk| chunk.id)
-        .collect())
+    let mut chunks = Vec::new();
+    let mut pager = LayoutPager::new(dfs, attr.ino);
+    while let Some(page) = pager.next().await.context("cannot repair", &path)? {
+        chunks.extend(page.layout.chunks.iter().map(|chunk| chunk.id));
+    }
+    chunks.sort_unstable();
+    chunks.dedup();
+    Ok(chunks)
 }
 
 fn limits(context: &Context, args: &LimitsArgs) -> Result<(), CliError> {

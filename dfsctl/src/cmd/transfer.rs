@@ -1,9 +1,12 @@
 //! Commands on whole files: `upload`, `download`, `list` and `delete`.
 //!
-//! JSON: `upload` and `download` print `{path, size, file_id, ino, mtime_ns}`; `upload` adds
-//! `{reused_chunks, reused_bytes, sent_chunks, sent_bytes, warnings}`. `list` prints an array of
-//! `{path, size, file_id, ino, mtime_ns}` with one element per line; `delete` prints `{deleted:
-//! [{path}]}`.
+//! JSON: `upload` and `download` print `{path, size, ino, mtime_ns}`; `upload` adds `{reused_chunks,
+//! reused_bytes, sent_chunks, sent_bytes, warnings}`. With `-r`, both print `{path, files, bytes,
+//! unchanged_files, directories, symlinks, failed, errors: [{path, code, message}]}`, where `errors`
+//! has at most 1000 elements. `list` prints an array of `{path, size, ino, mtime_ns}` with one
+//! element per line; `delete` prints `{deleted: [{path}]}`. The id of a file is `ino`.
+
+mod tree;
 
 use std::{
     ffi::{OsStr, OsString},
@@ -14,8 +17,8 @@ use std::{
 };
 
 use clap::{ArgGroup, Args};
-use dfs_client::{Client, ListedFile};
-use dfs_common::{Attr, FileId, FileKind, units::format_utc};
+use dfs_client::{Client, ListedFile, transfer::UploadMode};
+use dfs_common::{Attr, FileKind, InodeId};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 use serde_json::json;
@@ -24,7 +27,7 @@ use crate::{
     context::{Context, PathContext},
     error::CliError,
     exit::ExitStatus,
-    format::{bytes, escape},
+    format::{bytes, escape, file_time_ns, format_file_time},
     json::{ArrayWriter, NameField},
     output::Output,
     path::{cluster_path, from_root, parent_and_name},
@@ -36,7 +39,10 @@ const PAGE: u32 = 1000;
 /// `dfsctl upload`.
 #[derive(Args, Debug)]
 pub struct UploadArgs {
-    /// Local file to upload
+    /// Upload a directory and everything in it
+    #[arg(short, long, conflicts_with = "resume")]
+    pub recursive: bool,
+    /// Local file or, with -r, directory
     #[arg(long, value_name = "FILE")]
     pub file: PathBuf,
     /// Destination path; parents are created, an existing file is replaced
@@ -50,10 +56,13 @@ pub struct UploadArgs {
 /// `dfsctl download`.
 #[derive(Args, Debug)]
 pub struct DownloadArgs {
+    /// Download a directory and everything in it
+    #[arg(short, long)]
+    pub recursive: bool,
     /// Path in the cluster
     #[arg(long, value_name = "NAME")]
     pub name: OsString,
-    /// Local file, pipe or device [default: the same name in --output-dir]
+    /// Local file, pipe, device or, with -r, directory [default: the same name in --output-dir]
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
 }
@@ -73,14 +82,22 @@ pub struct DeleteArgs {
     /// Path in the cluster
     #[arg(long, value_name = "NAME")]
     pub name: Option<OsString>,
-    /// File id, as shown by `list` and `stat`
+    /// File id (the inode number), as shown by `list` and `stat`
     #[arg(long, value_name = "ID")]
-    pub id: Option<FileId>,
+    pub id: Option<u64>,
 }
 
 pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliError> {
     let remote = cluster_path(&args.name)?;
+    if args.recursive {
+        return tree::upload(context, &args.file, &remote);
+    }
     parent_and_name(&args.name)?;
+    let mode = if args.resume {
+        UploadMode::Resume
+    } else {
+        UploadMode::Restart
+    };
     let manifests = manifest_dir(context)?;
     let bar = TransferProgress::new(context.out, &args.name);
     let uploaded = context.with_client(async |dfs| {
@@ -90,7 +107,7 @@ pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliErro
             &args.file,
             &remote,
             &manifests,
-            args.resume,
+            mode,
             progress,
         )
         .await?)
@@ -152,12 +169,20 @@ fn with_resume_hint(error: CliError) -> CliError {
 
 pub(super) fn download(context: &Context, args: &DownloadArgs) -> Result<(), CliError> {
     let remote = cluster_path(&args.name)?;
-    let (_, name) = parent_and_name(&args.name)?;
-
-    let out = args
-        .out
-        .clone()
-        .unwrap_or_else(|| context.global.output_dir.join(OsStr::from_bytes(&name)));
+    let out = match &args.out {
+        Some(out) => out.clone(),
+        None if remote.is_empty() => {
+            return Err(CliError::usage("cannot download /: the root directory has no name")
+                .hint("use -r and --out DIR"));
+        }
+        None => {
+            let (_, name) = parent_and_name(&args.name)?;
+            context.global.output_dir.join(OsStr::from_bytes(&name))
+        }
+    };
+    if args.recursive {
+        return tree::download(context, &remote, &out);
+    }
     let bar = TransferProgress::new(context.out, &args.name);
     let attr = context.with_client(async |dfs| {
         let progress = |done, total| bar.set(done, total);
@@ -213,9 +238,8 @@ struct FileJson {
     #[serde(flatten)]
     path: NameField,
     size: u64,
-    file_id: Option<String>,
     ino: u64,
-    mtime_ns: i64,
+    mtime_ns: i128,
 }
 
 impl FileJson {
@@ -223,9 +247,8 @@ impl FileJson {
         Self {
             path: NameField::path(path),
             size: attr.size,
-            file_id: attr.file_id.map(|id| id.to_string()),
             ino: attr.ino.0,
-            mtime_ns: attr.mtime_ns,
+            mtime_ns: file_time_ns(attr.mtime),
         }
     }
 }
@@ -249,7 +272,7 @@ pub(super) fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
     context.with_client(async |dfs| {
         let mut array = out.json.then(|| ArrayWriter::new(out));
         for_each_page(dfs, prefix, |files| {
-            // Links and special files are skipped: they have no content and no file id.
+            // Links and special files are skipped: they have no content.
             let files = files.iter().filter(|file| file.attr.kind == FileKind::File);
             match &mut array {
                 Some(array) => {
@@ -265,14 +288,11 @@ pub(super) fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
 
 /// The columns have fixed widths, so that they line up across pages.
 fn file_line(file: &ListedFile) -> String {
-    let id = file
-        .attr
-        .file_id
-        .map_or_else(|| "-".repeat(32), |id| id.to_string());
     format!(
-        "{:>14}  {}  {id}  {}",
+        "{:>14}  {}  {:>12}  {}",
         file.attr.size,
-        format_utc(file.attr.mtime_ns),
+        format_file_time(file.attr.mtime),
+        file.attr.ino,
         escape(&from_root(&file.path))
     )
 }
@@ -298,7 +318,7 @@ pub(super) fn delete(context: &Context, args: &DeleteArgs) -> Result<(), CliErro
     let paths = context.with_client(async |dfs| {
         let paths = match (&args.name, args.id) {
             (Some(name), _) => vec![name.clone()],
-            (None, Some(id)) => names_of(dfs, id).await?,
+            (None, Some(id)) => names_of(dfs, InodeId(id)).await?,
             (None, None) => return Err(CliError::usage("--name or --id is required")),
         };
         for path in &paths {
@@ -309,8 +329,8 @@ pub(super) fn delete(context: &Context, args: &DeleteArgs) -> Result<(), CliErro
                     .lookup(parent.ino, &name)
                     .await
                     .context("cannot delete", &cluster_path(path)?)?
-                    .file_id
-                    != Some(id)
+                    .ino
+                    != InodeId(id)
             {
                 let path = escape(&from_root(path.as_bytes()));
                 return Err(CliError::not_found(format!(
@@ -339,12 +359,12 @@ pub(super) fn delete(context: &Context, args: &DeleteArgs) -> Result<(), CliErro
     })
 }
 
-/// All paths of the version `id`. The cluster has no index from versions to names, so this scans
+/// All paths of the file `id`. The cluster has no index from inodes to names, so this scans
 /// all files.
-async fn names_of(dfs: &Client, id: FileId) -> Result<Vec<OsString>, CliError> {
+async fn names_of(dfs: &Client, id: InodeId) -> Result<Vec<OsString>, CliError> {
     let mut found = vec![];
     for_each_page(dfs, b"", |files| {
-        let matching = files.iter().filter(|file| file.attr.file_id == Some(id));
+        let matching = files.iter().filter(|file| file.attr.ino == id);
         found.extend(matching.map(|file| OsStr::from_bytes(&file.path).to_owned()));
         Ok(())
     })
@@ -352,7 +372,7 @@ async fn names_of(dfs: &Client, id: FileId) -> Result<Vec<OsString>, CliError> {
     if found.is_empty() {
         return Err(
             CliError::not_found(format!("no file has the id {id}")).hint(
-                "a file gets a new id when it is replaced; `dfsctl list` shows the current ids",
+                "`dfsctl list` shows the ids"
             ),
         );
     }

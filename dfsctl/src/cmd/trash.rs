@@ -4,7 +4,7 @@
 //! JSON: `list` prints an array of `{id, path, path_hex?, reason, at_ns, expires_ns, size, mode,
 //! uid, gid, mtime_ns, ino}`, sorted by path and then oldest first. `restore` prints `{restored:
 //! [{id, path, path_hex?}], skipped: [{path, path_hex?, code, message}]}`. `empty` prints
-//! `{versions, bytes}`; `retention` prints `{retention_ms, versions, evicted: {versions, bytes}}`.
+//! `{files, bytes}`; `retention` prints `{retention_ms, files, evicted: {files, bytes}}`.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -18,7 +18,7 @@ use std::{
 use clap::{Args, Subcommand};
 use dfs_client::Client;
 use dfs_common::{
-    ErrorCode, FileId, FileKind, InodeId,
+    ErrorCode, FileKind, InodeId,
     units::{HumanDuration, format_utc},
 };
 use dfs_proto::{
@@ -35,7 +35,7 @@ use crate::{
     context::{Context, PathContext, apply_umask, owner},
     error::CliError,
     exit::ExitStatus,
-    format::{bytes, escape, hex, pluralize, pluralize_with_verb},
+    format::{bytes, escape, file_time_ns, pluralize, pluralize_with_verb},
     help::examples,
     json::{ArrayWriter, NameField},
     output::Output,
@@ -65,7 +65,7 @@ pub enum TrashCommand {
     /// Restore removed or replaced content; never overwrites a file
     #[command(after_help = examples![
         "dfsctl trash restore /reports/q3.pdf",
-        "dfsctl trash restore 5f2b8c1e9a0d4c3b8e7f6a5d4c3b2a19 --to /reports/q3-old.pdf",
+        "dfsctl trash restore 1027 --to /reports/q3-old.pdf",
         "dfsctl trash restore -r /reports",
     ])]
     Restore(RestoreArgs),
@@ -91,7 +91,7 @@ pub struct ListArgs {
 /// `dfsctl trash restore`.
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
-    /// Original path (restores its newest version), or an id from `trash list`
+    /// Original path (restores its newest entry), or an id from `trash list`; write ./7 for a file named 7
     #[arg(value_name = "WHAT")]
     pub what: OsString,
     /// Where to restore it [default: the original path]
@@ -100,7 +100,7 @@ pub struct RestoreArgs {
     /// Create missing parents
     #[arg(short, long)]
     pub parents: bool,
-    /// Restore the newest version of every missing file below the path
+    /// Restore the newest entry of every missing file below the path
     #[arg(short, long)]
     pub recursive: bool,
 }
@@ -173,7 +173,8 @@ fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
         if out.json {
             let mut array = ArrayWriter::new(out);
             for_each_page(dfs, filter, |entries| {
-                array.extend(entries.iter().map(EntryJson::new))
+                let elements: Result<Vec<_>, _> = entries.iter().map(EntryJson::new).collect();
+                array.extend(elements?)
             })
             .await?;
             return array.finish();
@@ -192,9 +193,9 @@ fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
 }
 
 /// Returns the newest `limit` trash entries, newest first, for `path` (with a leading slash) and
-/// for the inode `ino`. The inode is needed because overwritten content of a file with several hard
+/// for the inode `ino`. The inode is needed because replaced content of a file with several hard
 /// links is listed under only one of its paths.
-pub(super) async fn earlier_versions(
+pub(super) async fn former_content(
     dfs: &Client,
     path: &[u8],
     ino: Option<InodeId>,
@@ -216,7 +217,7 @@ pub(super) async fn earlier_versions(
                 .into_iter()
                 .filter(|entry| entry.path == path || ino == Some(InodeId(entry.ino)))
             {
-                found.insert((entry.at_ns, entry.file_id.clone()), entry);
+                found.insert((entry.at_ns, entry.id), entry);
                 if found.len() > limit {
                     found.pop_first();
                 }
@@ -229,15 +230,15 @@ pub(super) async fn earlier_versions(
 }
 
 const HEADING: &str =
-    "TIME (UTC)           REASON            SIZE  ID                                PATH";
+    "TIME (UTC)           REASON            SIZE            ID  PATH";
 
 /// The columns have fixed widths, so that they line up across pages.
 fn entry_line(entry: &TrashEntry) -> String {
     let at = format_utc(entry.at_ns);
-    let id = hex(&entry.file_id);
+    let id = entry.id;
     let path = escape(&entry.path);
     format!(
-        "{at}  {:<8}  {:>12}  {id}  {path}",
+        "{at}  {:<8}  {:>12}  {id:>12}  {path}",
         reason(entry),
         entry.size
     )
@@ -254,29 +255,30 @@ pub(super) fn reason(entry: &TrashEntry) -> &'static str {
 /// An element of the output of `trash list --json`.
 #[derive(Serialize)]
 struct EntryJson<'a> {
-    id: String,
     #[serde(flatten)]
     path: NameField,
     reason: &'static str,
+    mtime_ns: i128,
     #[serde(flatten)]
     details: &'a TrashEntry,
 }
 
 impl<'a> EntryJson<'a> {
-    fn new(entry: &'a TrashEntry) -> Self {
-        Self {
-            id: hex(&entry.file_id),
+    fn new(entry: &'a TrashEntry) -> Result<Self, CliError> {
+        let mtime = convert::timestamp(entry.mtime).map_err(dfs_client::Error::from)?;
+        Ok(Self {
             path: NameField::new("path", &entry.path),
             reason: reason(entry),
+            mtime_ns: file_time_ns(mtime),
             details: entry,
-        }
+        })
     }
 }
 
 /// A restored file in the output of `trash restore --json`.
 #[derive(Serialize)]
 struct RestoredJson {
-    id: String,
+    id: u64,
     #[serde(flatten)]
     path: NameField,
 }
@@ -353,7 +355,7 @@ fn report_restored(
 ) -> Result<(), CliError> {
     if context.out.json {
         let restored = restored_files.iter().map(|(entry, to)| RestoredJson {
-            id: hex(&entry.file_id),
+            id: entry.id,
             path: NameField::path(to.as_bytes()),
         });
         let skipped = skipped.iter().map(|(path, error)| SkippedJson {
@@ -401,35 +403,29 @@ async fn find(dfs: &Client, path_or_id: &OsStr) -> Result<TrashEntry, CliError> 
             escape(path_or_id.as_bytes())
         ))
     };
-    if let Some(id) = path_or_id
-        .to_str()
-        .filter(|text| !text.starts_with('/'))
-        .and_then(|text| text.parse::<FileId>().ok())
-    {
+    if let Some(id) = path_or_id.to_str().and_then(|text| text.parse::<u64>().ok()) {
         let filter = TrashFilter {
-            file_id: id.as_bytes().to_vec().into(),
+            id,
             ..TrashFilter::default()
         };
-        return dfs
-            .admin()
-            .list_trash(filter, None, 1)
-            .await?
-            .entries
-            .pop()
-            .ok_or_else(|| {
-                not_found_error()
-                    .hint("see `dfsctl trash list`; a file gets a new id each time it is written")
-            });
+        let page = dfs.admin().list_trash(filter, None, 1).await?;
+        // A filter with id 0 matches every entry.
+        let entry = page.entries.into_iter().find(|entry| entry.id == id);
+        return entry.ok_or_else(|| {
+            not_found_error().hint(format!(
+                "`dfsctl trash list` shows the ids; for a file named {id}, write ./{id}"
+            ))
+        });
     }
     let path = cluster_path(path_or_id)?;
     let absolute = [b"/", &path[..]].concat();
     let file = match dfs.resolve(&path).await {
-        // Old versions of a hard-linked file may be in the trash under another path.
+        // Former content of a hard-linked file may be in the trash under another path.
         Ok(attr) => Some(attr.ino).filter(|_| attr.kind == FileKind::File && attr.nlink > 1),
         // A path that does not exist is the usual case.
         Err(_) => None,
     };
-    if let Some(entry) = earlier_versions(dfs, &absolute, file, 1).await?.pop() {
+    if let Some(entry) = former_content(dfs, &absolute, file, 1).await?.pop() {
         return Ok(TrashEntry {
             path: absolute.into(),
             ..entry
@@ -447,11 +443,7 @@ async fn find(dfs: &Client, path_or_id: &OsStr) -> Result<TrashEntry, CliError> 
     })
     .await?;
     Err(not_found_error().hint(match descendant_count {
-        0 => {
-            "see `dfsctl trash list`; a file that is still open for writing enters the trash when \
-              it is closed"
-                .to_owned()
-        }
+        0 => "see `dfsctl trash list`".to_owned(),
         n => format!(
             "run `dfsctl trash restore --recursive {1}` to restore {0} below it",
             pluralize(n, "file"),
@@ -552,8 +544,7 @@ async fn restore_one(
         }
         found => found.context("cannot find", &parent)?,
     };
-    let id =
-        convert::file_id(&entry.file_id).map_err(|error| CliError::from_code(error.code, error))?;
+    let id = InodeId(entry.id);
     match dfs.admin().restore_from_trash(id, dir.ino, &name).await {
         Err(error) if error.code() == ErrorCode::AlreadyExists => Err(CliError::from_code(
             ErrorCode::AlreadyExists,
@@ -582,7 +573,7 @@ fn has_descendants(entry: &TrashEntry, sorted_entries: &[TrashEntry]) -> bool {
         .is_some_and(|other| other.path.starts_with(&below))
 }
 
-/// Restores the newest version of every path below a directory. A file is skipped and reported if
+/// Restores the newest entry of every path below a directory. A file is skipped and reported if
 /// its path is in use, or if it cannot be restored, for example because one of its parent
 /// directories is now a file.
 async fn restore_below(
@@ -596,7 +587,7 @@ async fn restore_below(
         subtree: true,
         ..TrashFilter::default()
     };
-    // The newest version of a path comes last, possibly on the next page.
+    // The newest entry of a path comes last, possibly on the next page.
     let mut newest: Vec<TrashEntry> = Vec::new();
     for_each_page(dfs, filter, |entries| {
         for entry in entries {
@@ -689,40 +680,40 @@ fn empty(context: &Context, args: &EmptyArgs) -> Result<(), CliError> {
         .transpose()?
         .unwrap_or_default();
     let out = context.out;
-    let (versions, size) = context.with_client(async |dfs| {
+    let (files, size) = context.with_client(async |dfs| {
         let now_ns = dfs.admin().cluster_status().await?.now_ns;
         let filter = TrashFilter {
             path: path.into(),
             ..removed_before(now_ns, args.older_than)
         };
         if !args.yes {
-            let (versions, size) = purge(dfs, &filter, true).await?;
-            if versions == 0 {
+            let (files, size) = purge(dfs, &filter, true).await?;
+            if files == 0 {
                 return Ok((0, 0));
             }
-            confirm(out, &describe_versions(versions, size)).await?;
+            confirm(out, &describe_files(files, size)).await?;
         }
         purge(dfs, &filter, false).await
     })?;
     if out.json {
-        return out.print_json(&json!({ "versions": versions, "bytes": size }));
+        return out.print_json(&json!({ "files": files, "bytes": size }));
     }
     if out.quiet {
         return Ok(());
     }
-    match versions {
+    match files {
         0 => out.line("there is nothing to delete"),
         _ => out.line(format!(
             "deleted {} ({})",
-            pluralize(versions, "version"),
+            pluralize(files, "file"),
             bytes(size)
         )),
     }
 }
 
-/// Drops all matching versions from the trash. With `dry_run`, only counts them.
+/// Drops all matching entries from the trash. With `dry_run`, only counts them.
 async fn purge(dfs: &Client, filter: &TrashFilter, dry_run: bool) -> Result<(u64, u64), CliError> {
-    let mut versions = 0;
+    let mut files = 0;
     let mut size = 0_u64;
     let mut after = None;
     loop {
@@ -730,17 +721,17 @@ async fn purge(dfs: &Client, filter: &TrashFilter, dry_run: bool) -> Result<(u64
             .admin()
             .empty_trash(filter.clone(), after, dry_run)
             .await?;
-        versions += page.versions;
+        files += page.files;
         size = size.saturating_add(page.bytes);
         match page.next {
             Some(next) => after = Some(next),
-            None => return Ok((versions, size)),
+            None => return Ok((files, size)),
         }
     }
 }
 
-fn describe_versions(versions: u64, size: u64) -> String {
-    format!("{} ({})", pluralize(versions, "version"), bytes(size))
+fn describe_files(files: u64, size: u64) -> String {
+    format!("{} ({})", pluralize(files, "file"), bytes(size))
 }
 
 /// Asks the user to confirm the deletion of `what`.
@@ -777,13 +768,13 @@ pub(super) async fn confirm(out: Output, what: &str) -> Result<(), CliError> {
 }
 
 fn retention(context: &Context, args: &RetentionArgs) -> Result<(), CliError> {
-    let (expiring, (retention, versions)) = context.with_client(async |dfs| {
+    let (expiring, (retention, files)) = context.with_client(async |dfs| {
         let mut expiring = (0, 0);
         if let Some(time) = args.time {
             let filter = removed_before(dfs.admin().cluster_status().await?.now_ns, Some(time));
             expiring = purge(dfs, &filter, true).await?;
             if expiring.0 > 0 && !args.yes {
-                confirm(context.out, &describe_versions(expiring.0, expiring.1)).await?;
+                confirm(context.out, &describe_files(expiring.0, expiring.1)).await?;
             }
         }
         Ok((
@@ -795,20 +786,20 @@ fn retention(context: &Context, args: &RetentionArgs) -> Result<(), CliError> {
     })?;
     if context.out.json {
         let ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-        let evicted = json!({ "versions": expiring.0, "bytes": expiring.1 });
+        let evicted = json!({ "files": expiring.0, "bytes": expiring.1 });
         return context
             .out
-            .print_json(&json!({ "retention_ms": ms, "versions": versions, "evicted": evicted }));
+            .print_json(&json!({ "retention_ms": ms, "files": files, "evicted": evicted }));
     }
     if expiring.0 > 0 {
         context.out.line(format!(
             "deleting {} ({})",
-            pluralize(expiring.0, "version"),
+            pluralize(expiring.0, "file"),
             bytes(expiring.1)
         ))?;
     }
-    // The leader's count still includes the versions that it is about to drop.
-    let kept = pluralize(versions.saturating_sub(expiring.0), "version");
+    // The leader's count still includes the entries that it is about to drop.
+    let kept = pluralize(files.saturating_sub(expiring.0), "file");
     match retention {
         Duration::ZERO => context
             .out

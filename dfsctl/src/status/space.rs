@@ -16,15 +16,15 @@ pub struct ReclaimableSpace {
     pub trash: SpaceUsage,
     /// How long the trash keeps content, in milliseconds.
     pub trash_retention_ms: u64,
-    /// Versions that the current leader evicted from the trash early to free space.
+    /// Files that the current leader evicted from the trash early to free space.
     pub trash_evicted: u64,
     /// Under-replicated or missing chunks in the trash.
     pub trash_under_replicated: u64,
-    /// Chunks of removed and replaced content that wait for the grace period to end or for readers
-    /// to close.
+    /// Chunks of removed and replaced content that wait for the grace period to end or for clients
+    /// to close it.
     pub garbage: SpaceUsage,
     /// Garbage that is past its grace period but still open in clients.
-    pub pinned: PinnedVersions,
+    pub pinned: PinnedFiles,
     /// Replicas that storage nodes have yet to delete.
     pub pending_deletes: Vec<PendingDeletes>,
     /// Replicas of orphan chunks. They are rechecked until their grace period ends.
@@ -37,8 +37,8 @@ pub struct ReclaimableSpace {
 /// Space usage of one category.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct SpaceUsage {
-    /// Number of versions.
-    pub versions: u64,
+    /// Number of files.
+    pub files: u64,
     /// Chunks that nothing else references.
     pub chunks: u64,
     /// Logical size of these chunks in bytes.
@@ -49,16 +49,16 @@ pub struct SpaceUsage {
     pub replica_bytes: u64,
 }
 
-/// Versions kept because clients have them open.
+/// Unlinked files kept because clients have them open.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct PinnedVersions {
-    /// Number of versions.
-    pub versions: u64,
-    /// Bytes of these versions.
+pub struct PinnedFiles {
+    /// Number of files.
+    pub files: u64,
+    /// Bytes of these files.
     pub bytes: u64,
     /// When the oldest of them was removed or replaced, in nanoseconds since the Unix epoch.
     pub oldest_ns: i64,
-    /// A session that has the oldest version open; 0 if there is none.
+    /// A session that has the oldest file open; 0 if there is none.
     pub session: u64,
     /// How that client identified itself: host, process, mount point.
     pub client: String,
@@ -80,14 +80,14 @@ pub struct PendingDeletes {
 impl From<v1::SpaceUsage> for SpaceUsage {
     fn from(wire: v1::SpaceUsage) -> Self {
         let v1::SpaceUsage {
-            versions,
+            files,
             chunks,
             bytes,
             replicas,
             replica_bytes,
         } = wire;
         Self {
-            versions,
+            files,
             chunks,
             bytes,
             replicas,
@@ -116,8 +116,8 @@ impl From<v1::ReclaimableSpace> for ReclaimableSpace {
             trash_evicted: wire.trash_evicted,
             trash_under_replicated: trash_chunks.under_replicated + trash_chunks.missing,
             garbage: wire.garbage.unwrap_or_default().into(),
-            pinned: PinnedVersions {
-                versions: pinned.versions,
+            pinned: PinnedFiles {
+                files: pinned.files,
                 bytes: pinned.bytes,
                 oldest_ns: pinned.oldest_ns,
                 session: pinned.session_id,
@@ -147,7 +147,7 @@ impl ReclaimableSpace {
         let mut description = format!(
             "{} in {}",
             bytes(self.trash.bytes),
-            pluralize(self.trash.versions, "version")
+            pluralize(self.trash.files, "file")
         );
         if self.trash_under_replicated > 0 {
             description += &format!(

@@ -10,7 +10,7 @@ use std::{
 };
 
 use dfs_client::transfer::is_stdout;
-use dfs_common::units::format_utc;
+use dfs_common::{ErrorCode, units::format_utc};
 use dfs_daemon::{
     atomic_file,
     backup::{self, BackupHeader},
@@ -18,6 +18,7 @@ use dfs_daemon::{
 };
 use serde_json::json;
 
+use super::BackupArgs;
 use crate::{
     cmd::{dev::find_program, trash::confirm},
     context::Context,
@@ -28,7 +29,8 @@ use crate::{
 
 const BUFFER_BYTES: usize = 1 << 20;
 
-pub(super) fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
+pub(super) fn backup(context: &Context, args: &BackupArgs) -> Result<(), CliError> {
+    let file = args.file.as_path();
     let write_error =
         |error: io::Error| CliError::io(format!("cannot write {}", file.display()), &error);
     if file.as_os_str() == "-" || is_stdout(file) {
@@ -49,6 +51,11 @@ pub(super) fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
                     .map_err(write_error)?,
                 write_error,
             );
+        }
+        Ok(_) if !args.force => {
+            let message = format!("cannot write {}: it already exists", file.display());
+            return Err(CliError::from_code(ErrorCode::AlreadyExists, message)
+                .hint("choose another name, or add --force to replace it"));
         }
         // Keep a symbolic link and replace its target.
         Ok(_) => &fs::canonicalize(file).map_err(write_error)?,
@@ -160,7 +167,7 @@ fn print(out: Output, file: &Path, header: &BackupHeader, length: u64) -> Result
     if header.pending > 0 {
         row(
             "excluded",
-            format!("{} open for writing", pluralize(header.pending, "file")),
+            format!("{} being written", pluralize(header.pending, "file")),
         );
     }
     out.lines(&details.lines())

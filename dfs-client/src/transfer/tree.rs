@@ -1,0 +1,175 @@
+//! Transfers of whole directory trees.
+//!
+//! The unit of work is a directory: its files and links are transferred, its subdirectories are
+//! created, and then its own attributes are set, because each new entry changes its modification
+//! time. Several directories are in progress at once. Memory grows only with the number of
+//! directories that have been found but not started, which a depth-first order keeps small.
+//!
+//! An entry that fails is reported and skipped. Errors that every other entry would also hit end
+//! the transfer.
+
+mod download;
+mod local_dir;
+mod upload;
+
+pub use download::download_tree;
+pub use upload::upload_tree;
+
+use dfs_common::ErrorCode;
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::Error;
+
+/// Number of directories in progress at a time.
+const DIRECTORIES_PARALLEL: usize = 16;
+/// Total size of the transfers in progress, in MiB.
+const IN_FLIGHT_MIB: usize = 64;
+/// The most that one transfer counts towards [`IN_FLIGHT_MIB`]. A larger file is streamed through
+/// the client's memory budget.
+const TRANSFER_MIB_MAX: u64 = 16;
+
+/// Result of a tree transfer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
+pub struct TreeStats {
+    /// Number of regular files that were transferred.
+    pub files: u64,
+    /// Total size of these files in bytes, including holes.
+    pub bytes: u64,
+    /// Number of regular files that were skipped because their size and modification time matched.
+    pub unchanged_files: u64,
+    /// Number of directories, including the root of the tree.
+    pub directories: u64,
+    /// Number of symbolic links.
+    pub symlinks: u64,
+    /// Number of entries that failed. A directory that failed counts once.
+    pub failed: u64,
+}
+
+/// A notification during a tree transfer.
+#[derive(Clone, Copy, Debug)]
+pub enum TreeEvent<'a> {
+    /// The work done since the previous such event, including unchanged files and holes.
+    Progress {
+        /// Number of regular files.
+        files: u64,
+        /// Bytes of regular files.
+        bytes: u64,
+    },
+    /// An entry cannot be transferred. The transfer continues.
+    Failed {
+        /// Path relative to the root of the tree; empty for the root.
+        path: &'a [u8],
+        /// The cause.
+        error: &'a Error,
+    },
+}
+
+/// The statistics and limits that all parts of one transfer share.
+struct TransferLedger<'a> {
+    on_event: &'a (dyn Fn(TreeEvent<'_>) + Sync),
+    stats: Mutex<TreeStats>,
+    /// One permit per MiB.
+    in_flight: Semaphore,
+}
+
+impl<'a> TransferLedger<'a> {
+    fn new(on_event: &'a (dyn Fn(TreeEvent<'_>) + Sync)) -> Self {
+        Self {
+            on_event,
+            stats: Mutex::default(),
+            in_flight: Semaphore::new(IN_FLIGHT_MIB),
+        }
+    }
+
+    /// Waits until a transfer of `bytes` may start. Each counts as at least 1 MiB, which also
+    /// limits the number of small transfers.
+    async fn admit(&self, bytes: u64) -> SemaphorePermit<'_> {
+        let mib = (bytes >> 20).clamp(1, TRANSFER_MIB_MAX) as u32;
+        let permit = self.in_flight.acquire_many(mib).await;
+        permit.expect("the semaphore is never closed")
+    }
+
+    fn record_bytes(&self, bytes: u64) {
+        (self.on_event)(TreeEvent::Progress { files: 0, bytes });
+    }
+
+    /// Counts a transferred file, whose bytes have been passed to [`Self::record_bytes`].
+    fn record_file(&self, size: u64) {
+        let mut stats = self.stats.lock();
+        stats.files += 1;
+        stats.bytes = stats.bytes.saturating_add(size);
+        drop(stats);
+        (self.on_event)(TreeEvent::Progress { files: 1, bytes: 0 });
+    }
+
+    fn record_unchanged_file(&self, bytes: u64) {
+        self.stats.lock().unchanged_files += 1;
+        (self.on_event)(TreeEvent::Progress { files: 1, bytes });
+    }
+
+    fn record_directory(&self) {
+        self.stats.lock().directories += 1;
+    }
+
+    fn record_symlink(&self) {
+        self.stats.lock().symlinks += 1;
+    }
+
+    /// Reports the error of the entry at `path` and returns `None`, unless the error is fatal.
+    fn recover<T>(&self, path: &[u8], result: Result<T, Error>) -> Result<Option<T>, Error> {
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(error) if is_fatal(&error) => Err(error),
+            Err(error) => {
+                self.stats.lock().failed += 1;
+                (self.on_event)(TreeEvent::Failed { path, error: &error });
+                Ok(None)
+            }
+        }
+    }
+
+    fn stats(&self) -> TreeStats {
+        *self.stats.lock()
+    }
+}
+
+/// Whether the remaining entries would fail with the same error, each after its own deadline.
+fn is_fatal(error: &Error) -> bool {
+    match error.code() {
+        // Other files may be on nodes that are reachable.
+        _ if matches!(error, Error::ChunkUnavailable { .. }) => false,
+        ErrorCode::NoSpace | ErrorCode::SessionExpired => true,
+        code => code.is_retryable(),
+    }
+}
+
+/// Calls `visit` for `root` and for every directory that a call returns. Stops at the first error.
+async fn walk<D, F>(root: D, visit: impl Fn(D) -> F) -> Result<(), Error>
+where
+    F: Future<Output = Result<Vec<D>, Error>>,
+{
+    let mut pending = vec![root];
+    let mut running = FuturesUnordered::new();
+    loop {
+        while running.len() < DIRECTORIES_PARALLEL
+            && let Some(directory) = pending.pop()
+        {
+            running.push(visit(directory));
+        }
+        match running.next().await {
+            Some(subdirectories) => pending.extend(subdirectories?),
+            None => return Ok(()),
+        }
+    }
+}
+
+/// The path of `name` in the directory with the relative path `directory`.
+fn child_path(directory: &[u8], name: &[u8]) -> Vec<u8> {
+    if directory.is_empty() {
+        name.to_vec()
+    } else {
+        [directory, b"/", name].concat()
+    }
+}

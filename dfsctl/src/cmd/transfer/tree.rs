@@ -1,0 +1,217 @@
+//! `upload -r` and `download -r`: progress, per-file errors and the summary.
+
+use std::{
+    fs,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use dfs_client::transfer::{TreeEvent, TreeStats, download_tree, upload_tree};
+use dfs_common::FileKind;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use serde::Serialize;
+
+use super::for_each_page;
+use crate::{
+    context::Context,
+    error::CliError,
+    exit,
+    format::{bytes, escape, pluralize},
+    json::NameField,
+    output::{Output, print_stderr},
+    path::join_path,
+};
+
+/// Maximum number of errors in the JSON output. Further ones are only counted.
+const JSON_ERRORS_MAX: usize = 1000;
+
+pub(super) fn upload(context: &Context, local: &Path, remote: &[u8]) -> Result<(), CliError> {
+    let reporter = Arc::new(TreeReporter::new(context.out, "upload", local.as_os_str().as_bytes()));
+    let stats = context.with_client(async |dfs| {
+        if context.out.shows_progress() {
+            let reporter = Arc::clone(&reporter);
+            let local = local.to_owned();
+            tokio::task::spawn_blocking(move || measure_local_tree(local, &reporter));
+        }
+        Ok(upload_tree(dfs, local, remote, |event| reporter.record(event)).await?)
+    });
+    reporter.finish(remote, stats)
+}
+
+pub(super) fn download(context: &Context, remote: &[u8], local: &Path) -> Result<(), CliError> {
+    let reporter = TreeReporter::new(context.out, "download", &[b"/", remote].concat());
+    let stats = context.with_client(async |dfs| {
+        let prefix = join_path(remote, b"");
+        let measure = async {
+            let listed = for_each_page(dfs, &prefix, |files| {
+                for file in files.iter().filter(|file| file.attr.kind == FileKind::File) {
+                    reporter.expect_file(file.attr.size);
+                }
+                Ok(())
+            });
+            // The totals only scale the progress bar. The download reports its own errors.
+            drop(listed.await);
+            std::future::pending().await
+        };
+        tokio::select! {
+            stats = download_tree(dfs, remote, local, |event| reporter.record(event)) => Ok(stats?),
+            result = measure, if context.out.shows_progress() => result,
+        }
+    });
+    reporter.finish(remote, stats)
+}
+
+/// Adds the regular files below `root` to the totals of the progress bar. Errors are skipped,
+/// because the upload reports them.
+fn measure_local_tree(root: PathBuf, reporter: &TreeReporter) {
+    let mut directories = vec![root];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            match entry.metadata() {
+                Ok(metadata) if metadata.is_dir() => directories.push(entry.path()),
+                Ok(metadata) if metadata.is_file() => reporter.expect_file(metadata.len()),
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Shows the progress, the errors and the result of a tree transfer.
+struct TreeReporter {
+    out: Output,
+    /// `upload` or `download`.
+    verb: &'static str,
+    /// The source directory, without a trailing slash. Errors name paths below it.
+    source: Vec<u8>,
+    started: Instant,
+    bar: ProgressBar,
+    files_done: AtomicU64,
+    files_total: AtomicU64,
+    /// Collected only for `--json`.
+    errors: Mutex<Vec<ErrorJson>>,
+}
+
+impl TreeReporter {
+    fn new(out: Output, verb: &'static str, source: &[u8]) -> Self {
+        let bar = ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::hidden());
+        if out.shows_progress() {
+            let template = "{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec} ETA {eta}";
+            bar.set_style(
+                ProgressStyle::with_template(template)
+                    .unwrap_or_else(|_| ProgressStyle::default_bar()),
+            );
+            bar.set_draw_target(ProgressDrawTarget::stderr_with_hz(10));
+            bar.enable_steady_tick(Duration::from_millis(100));
+        }
+        Self {
+            out,
+            verb,
+            source: source.strip_suffix(b"/").unwrap_or(source).to_vec(),
+            started: Instant::now(),
+            bar,
+            files_done: AtomicU64::new(0),
+            files_total: AtomicU64::new(0),
+            errors: Mutex::default(),
+        }
+    }
+
+    /// Adds a file to the totals, which are counted while the transfer is already running.
+    fn expect_file(&self, size: u64) {
+        self.files_total.fetch_add(1, Ordering::Relaxed);
+        self.bar.inc_length(size);
+    }
+
+    fn record(&self, event: TreeEvent<'_>) {
+        match event {
+            TreeEvent::Progress { files, bytes } => {
+                let done = self.files_done.fetch_add(files, Ordering::Relaxed) + files;
+                let total = self.files_total.load(Ordering::Relaxed).max(done);
+                self.bar.set_message(format!("{done}/{total} files"));
+                self.bar.inc(bytes);
+            }
+            TreeEvent::Failed { path, error } => {
+                let path = [&self.source[..], b"/", path].concat();
+                if !self.out.json {
+                    let line = format!("dfsctl: {}: {}", escape(&path), printable(error));
+                    self.bar.suspend(|| print_stderr(line));
+                    return;
+                }
+                let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+                if errors.len() < JSON_ERRORS_MAX {
+                    errors.push(ErrorJson {
+                        path: NameField::new("path", &path),
+                        code: exit::code_name(error.code()),
+                        message: error.to_string(),
+                    });
+                }
+            }
+        }
+    }
+
+    /// Prints the summary. Fails if any entry has failed.
+    fn finish(&self, remote: &[u8], stats: Result<TreeStats, CliError>) -> Result<(), CliError> {
+        self.bar.finish_and_clear();
+        let stats = stats?;
+        if self.out.json {
+            let errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+            self.out.print_json(&TreeJson {
+                path: NameField::path(remote),
+                stats,
+                errors: &errors,
+            })?;
+        } else if !self.out.quiet {
+            self.out.line(summary(self.verb, stats, self.started.elapsed()))?;
+        }
+        if stats.failed == 0 {
+            return Ok(());
+        }
+        let message = format!("cannot {} {}", self.verb, pluralize(stats.failed, "path"));
+        Err(CliError::local(message)
+            .hint("fix the causes and repeat the command; it skips the files that are up to date"))
+    }
+}
+
+/// The message of `error`, which may contain file names, without control characters.
+fn printable(error: &dfs_client::Error) -> String {
+    let message = error.to_string();
+    message.replace(|c: char| c.is_control() && c != '\n', "?")
+}
+
+fn summary(verb: &str, stats: TreeStats, elapsed: Duration) -> String {
+    let mut text = format!(
+        "{verb}ed {} ({}), {} and {} in {:.1} s",
+        pluralize(stats.files, "file"),
+        bytes(stats.bytes),
+        pluralize(stats.directories, "directory"),
+        pluralize(stats.symlinks, "symbolic link"),
+        elapsed.as_secs_f64()
+    );
+    if stats.unchanged_files > 0 {
+        text += &format!("; skipped {}", pluralize(stats.unchanged_files, "unchanged file"));
+    }
+    text
+}
+
+/// The output of `upload -r --json` and `download -r --json`.
+#[derive(Serialize)]
+struct TreeJson<'a> {
+    #[serde(flatten)]
+    path: NameField,
+    #[serde(flatten)]
+    stats: TreeStats,
+    errors: &'a [ErrorJson],
+}
+
+#[derive(Serialize)]
+struct ErrorJson {
+    /// The source path.
+    #[serde(flatten)]
+    path: NameField,
+    code: &'static str,
+    message: String,
+}

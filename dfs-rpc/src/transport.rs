@@ -6,7 +6,7 @@ use std::{
     net::SocketAddr,
     num::NonZeroUsize,
     pin::Pin,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -179,11 +179,7 @@ fn lazy_channel(
                 let stream = connecting.await?.into_inner();
                 SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
                 let stream = Stream::Tcp(stream);
-                Ok::<_, ConnectError>(TokioIo::new(Connection {
-                    stream,
-                    traffic,
-                    preface: None,
-                }))
+                Ok::<_, ConnectError>(TokioIo::new(Connection::connected(stream, traffic)))
             }
         }));
     };
@@ -193,11 +189,7 @@ fn lazy_channel(
         let traffic = traffic.clone();
         async move {
             let stream = Stream::Simulated(connecting.await?);
-            Ok::<_, io::Error>(TokioIo::new(Connection {
-                stream,
-                traffic,
-                preface: None,
-            }))
+            Ok::<_, io::Error>(TokioIo::new(Connection::connected(stream, traffic)))
         }
     }))
 }
@@ -424,6 +416,20 @@ pub struct Connection {
     traffic: TrafficCounter,
     /// Set until an accepted connection has received the HTTP/2 preface.
     preface: Option<Preface>,
+    next_write: NextWrite,
+}
+
+/// Whether a small write first yields to other tasks.
+///
+/// The task that sends a request body runs only after the connection has opened the stream, and by
+/// then the connection is already flushing the headers. Yielding once lets the body join that write,
+/// which saves a system call on both sides and a wake-up of the server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NextWrite {
+    /// An accepted connection: a response is complete when its headers are flushed.
+    NeverYields,
+    Yields,
+    HasYielded,
 }
 
 struct Preface {
@@ -459,11 +465,37 @@ impl Connection {
             stream,
             traffic: TrafficCounter::default(),
             preface,
+            next_write: NextWrite::NeverYields,
+        }
+    }
+
+    /// Wraps an outgoing connection.
+    fn connected(stream: Stream, traffic: TrafficCounter) -> Self {
+        Self {
+            stream,
+            traffic,
+            preface: None,
+            next_write: NextWrite::Yields,
+        }
+    }
+
+    /// Returns whether a write of `bytes` may proceed; see [`NextWrite`].
+    fn poll_write_turn(&mut self, cx: &Context<'_>, bytes: usize) -> Poll<()> {
+        match self.next_write {
+            NextWrite::Yields if bytes <= REQUEST_BYTES_MAX => {
+                self.next_write = NextWrite::HasYielded;
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            }
+            NextWrite::NeverYields | NextWrite::Yields | NextWrite::HasYielded => Poll::Ready(()),
         }
     }
 
     /// Counts only large writes: sending a ping or a request does not prove that the peer is alive.
-    fn count_written(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn count_written(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if written.is_ready() && self.next_write == NextWrite::HasYielded {
+            self.next_write = NextWrite::Yields;
+        }
         if let Poll::Ready(Ok(bytes)) = written
             && bytes > REQUEST_BYTES_MAX
         {
@@ -504,6 +536,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_write_turn(cx, buf.len()));
         let written = match &mut self.stream {
             Stream::Tcp(stream) => Pin::new(stream).poll_write(cx, buf),
             Stream::Simulated(link) => Pin::new(link).poll_write(cx, buf),
@@ -516,6 +549,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_write_turn(cx, bufs.iter().map(|buf| buf.len()).sum()));
         let written = match &mut self.stream {
             Stream::Tcp(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
             Stream::Simulated(link) => Pin::new(link).poll_write_vectored(cx, bufs),

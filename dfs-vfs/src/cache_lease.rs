@@ -19,7 +19,7 @@
 //! the reply, and ignores invalidations of unknown inodes. So each invalidation is repeated shortly
 //! afterwards.
 //!
-//! After every change in a directory the kernel requests the directory's attributes again. The
+//! After every change the kernel requests the attributes of the inode and its directory again. The
 //! response to the change already contains them, so they are cached here with the same TTL.
 //! Responses can be reordered, but the one with the highest generation includes all changes.
 
@@ -30,7 +30,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{Attr, InodeId};
+use dfs_common::{Attr, FileKind, InodeId};
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -45,8 +45,6 @@ const LEASE_MIN: Duration = Duration::from_millis(400);
 /// Delay before an invalidation is repeated: the time the kernel may take to create an inode from a
 /// reply.
 const REINVALIDATE_DELAY: Duration = Duration::from_millis(500);
-/// How long an operation waits for the invalidation of pages that may be under read.
-const INVALIDATE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Number of inodes whose last change is tracked. After an eviction, older replies are treated as
 /// stale.
 const RECENT_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
@@ -100,10 +98,10 @@ pub enum LeaseState {
 /// directory.
 struct LastChange {
     seq: u64,
-    /// Sequence number of the last change whose response lacked the directory's attributes.
+    /// Sequence number of the last change whose response lacked the attributes.
     seq_without_attrs: u64,
-    /// Directory attributes that include all known changes, and when they arrived.
-    dir: Option<Box<(Attr, Instant)>>,
+    /// Attributes that include all known changes, and when they arrived.
+    attr: Option<Box<(Attr, Instant)>>,
 }
 
 struct ChangeTracker {
@@ -113,8 +111,6 @@ struct ChangeTracker {
     /// The highest sequence number evicted from `recent`. Any inode may have changed up to this
     /// number.
     evicted_seq: u64,
-    /// Sequence number of the last local operation that may have moved or removed some directory.
-    dir_moved: u64,
     leased_until: Option<Instant>,
     lost_since: Option<Instant>,
     watch_own_until: Option<Instant>,
@@ -149,7 +145,6 @@ impl CacheLease {
             seq: 0,
             recent: LruCache::new(RECENT_MAX),
             evicted_seq: 0,
-            dir_moved: 0,
             leased_until: None,
             lost_since: None,
             watch_own_until: None,
@@ -173,6 +168,11 @@ impl CacheLease {
     /// Connects the kernel's caches. Only the first call has an effect.
     pub fn connect(&self, kernel: Box<dyn KernelCache>) {
         let _ = self.kernel.set(Arc::from(kernel));
+    }
+
+    /// Whether there is a kernel whose caches must be invalidated.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.kernel.get().is_some()
     }
 
     /// Maximum time for which remote changes may go unnoticed.
@@ -243,35 +243,51 @@ impl CacheLease {
         self.state.lock().changed(ino);
     }
 
-    /// Records a local change in directory `ino`, with the attributes `attr` from its response.
-    /// `requested_at` is the sequence number before the RPC; without it, `attr` is used only if it
-    /// supersedes cached attributes.
-    pub(crate) fn record_local_dir_change(
-        &self,
-        ino: InodeId,
-        requested_at: Option<ChangeSeq>,
-        attr: Option<Attr>,
-    ) {
+    /// Records a local change with the attributes `attr` from its response. `requested_at` is the
+    /// sequence number before the RPC.
+    pub(crate) fn record_local_attr(&self, requested_at: ChangeSeq, attr: Attr) {
+        self.state.lock().changed_to(requested_at, attr);
+    }
+
+    /// Records that an uncommitted name has appeared in `dir` or left it, which does not change the
+    /// directory's attributes.
+    pub(crate) fn record_listing_change(&self, dir: InodeId) {
         let mut state = self.state.lock();
-        match attr.filter(|attr| attr.ino == ino) {
-            Some(attr) => state.dir_changed(requested_at, attr),
-            None => state.changed(ino),
+        state.seq += 1;
+        let last = LastChange {
+            seq: state.seq,
+            ..state.take_last_change(dir)
+        };
+        state.insert(dir, last);
+    }
+
+    /// Caches the attributes of a directory that were requested at `seq`. The kernel requests them
+    /// again after each create, which has no response that contains them.
+    pub(crate) fn cache_dir_attr(&self, seq: ChangeSeq, attr: &Attr) {
+        let mut state = self.state.lock();
+        if attr.kind == FileKind::Directory && !state.has_changed(seq, &[attr.ino]) {
+            let last = LastChange {
+                attr: Some(Box::new((attr.clone(), Instant::now()))),
+                ..state.take_last_change(attr.ino)
+            };
+            state.insert(attr.ino, last);
         }
     }
 
-    /// Records a local rmdir, or a rename that may have moved a directory.
-    pub(crate) fn record_local_dir_move(&self) {
+    /// Evicts cached attributes that are older than `attr`, before the change feed reports the
+    /// change.
+    pub(crate) fn evict_older_attr(&self, attr: &Attr) {
         let mut state = self.state.lock();
-        state.seq += 1;
-        state.dir_moved = state.seq;
+        if let Some(last) = state.recent.peek_mut(&attr.ino) {
+            last.attr
+                .take_if(|cached| cached.0.generation < attr.generation);
+        }
     }
 
-    /// Cached attributes of a directory after local changes, unless something else has changed it
-    /// since.
-    pub(crate) fn cached_dir_attr(&self, ino: InodeId) -> Option<AttrReply> {
+    /// Cached attributes of an inode, unless something else has changed it since.
+    pub(crate) fn cached_attr(&self, ino: InodeId) -> Option<AttrReply> {
         let state = self.state.lock();
-        let last = state.recent.peek(&ino)?;
-        let (attr, arrived) = last.dir.as_deref().filter(|_| last.seq > state.dir_moved)?;
+        let (attr, arrived) = state.recent.peek(&ino)?.attr.as_deref()?;
         let ttl = self
             .ttl_in(&state)
             .checked_sub(arrived.elapsed())
@@ -296,7 +312,7 @@ impl CacheLease {
 
     /// Records a local attribute change that the kernel does not know, and invalidates the
     /// attributes.
-    pub fn record_and_invalidate_attr(&self, ino: InodeId) {
+    pub(crate) fn record_and_invalidate_attr(&self, ino: InodeId) {
         self.record_local_change(ino);
         self.invalidate_attrs(&[ino]);
     }
@@ -319,24 +335,28 @@ impl CacheLease {
         self.invalidate_attrs(&[ino]);
     }
 
-    /// Invalidates cached data from `offset` on. If the file has grown, `longer` holds its new size
-    /// and last byte. Waits only briefly for reads in progress, because one may be stuck on an
-    /// unresponsive storage node.
-    pub(crate) async fn invalidate_data(
-        &self,
-        ino: InodeId,
-        offset: u64,
-        longer: Option<(u64, u8)>,
-    ) {
-        if let Some(kernel) = self.kernel.get().cloned() {
-            // The task does not panic, and it logs its own errors.
-            let invalidation = tokio::task::spawn_blocking(move || {
-                kernel.invalidate_data(ino, offset);
-                if let Some((size, last)) = longer {
-                    kernel.extend_size(ino, size, last);
-                }
-            });
-            let _ = tokio::time::timeout(INVALIDATE_TIMEOUT, invalidation).await;
+    /// Invalidates the attributes of a file and its cached data from `offset` on. Waits for reads
+    /// and write-back of those pages.
+    pub(crate) async fn invalidate_data(&self, ino: InodeId, offset: u64) {
+        self.notify_blocking(move |kernel| kernel.invalidate_data(ino, offset))
+            .await;
+    }
+
+    /// Extends the cached size of a file to `size` bytes; `last` is its last byte.
+    pub(crate) async fn extend_size(&self, ino: InodeId, size: u64, last: u8) {
+        self.notify_blocking(move |kernel| {
+            kernel.extend_size(ino, size, last);
+            // A concurrent write may have changed that byte.
+            kernel.invalidate_data(ino, size - 1);
+        })
+        .await;
+    }
+
+    async fn notify_blocking(&self, notify: impl FnOnce(&dyn KernelCache) + Send + 'static) {
+        if let Some(kernel) = self.kernel.get().cloned()
+            && let Err(error) = dfs_rpc::sim_hooks::spawn_blocking(move || notify(&*kernel)).await
+        {
+            tracing::error!(%error, "cannot invalidate the kernel's page cache");
         }
     }
 
@@ -554,27 +574,17 @@ impl ChangeTracker {
             LastChange {
                 seq: self.seq,
                 seq_without_attrs: self.seq,
-                dir: None,
+                attr: None,
             },
         );
     }
 
-    fn dir_changed(&mut self, requested_at: Option<ChangeSeq>, attr: Attr) {
+    fn changed_to(&mut self, requested_at: ChangeSeq, attr: Attr) {
         let ino = attr.ino;
-        let (number, seq_without_attrs, known) = match self.recent.pop(&ino) {
-            Some(LastChange {
-                seq: number,
-                seq_without_attrs,
-                dir,
-            }) => (number, seq_without_attrs, dir),
-            None => (0, self.evicted_seq, None),
-        };
-        let seq_without_attrs = seq_without_attrs.max(self.dir_moved);
-        let dir = match known.filter(|_| number > self.dir_moved) {
+        let last = self.take_last_change(ino);
+        let cached = match last.attr {
             Some(known) if known.0.generation > attr.generation => known,
-            None if requested_at.is_none_or(|requested_at| seq_without_attrs > requested_at.0) => {
-                return self.changed(ino);
-            }
+            None if last.seq_without_attrs > requested_at.0 => return self.changed(ino),
             Some(_) | None => Box::new((attr, Instant::now())),
         };
         self.seq += 1;
@@ -582,10 +592,18 @@ impl ChangeTracker {
             ino,
             LastChange {
                 seq: self.seq,
-                seq_without_attrs,
-                dir: Some(dir),
+                seq_without_attrs: last.seq_without_attrs,
+                attr: Some(cached),
             },
         );
+    }
+
+    fn take_last_change(&mut self, ino: InodeId) -> LastChange {
+        self.recent.pop(&ino).unwrap_or(LastChange {
+            seq: self.evicted_seq,
+            seq_without_attrs: self.evicted_seq,
+            attr: None,
+        })
     }
 
     fn insert(&mut self, ino: InodeId, last: LastChange) {
@@ -598,7 +616,7 @@ impl ChangeTracker {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
 
     const BOUND: Duration = Duration::from_secs(1);
@@ -606,7 +624,7 @@ pub(super) mod tests {
     const B: InodeId = InodeId(11);
 
     #[derive(Default, Clone)]
-    pub(crate) struct FakeKernel(pub(crate) Arc<Mutex<Vec<String>>>);
+    struct FakeKernel(Arc<Mutex<Vec<String>>>);
 
     impl KernelCache for FakeKernel {
         fn invalidate_attr(&self, ino: InodeId) {

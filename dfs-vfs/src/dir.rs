@@ -11,18 +11,20 @@ mod name_index;
 use std::{sync::Arc, time::Duration};
 
 use dfs_client::{DirEntry, DirPage};
-use dfs_common::{Attr, FileKind, InodeId};
+use dfs_common::{Attr, FileKind, InodeId, Timestamp};
 use dfs_rpc::request_id;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
-pub(crate) use name_index::{CachedListings, NameIndex};
+use name_index::CachedListings;
+pub(crate) use name_index::NameIndex;
 
 use super::{
-    AttrReply, FileSystem,
-    backend::Backend,
+    AttrReply,
     cache_lease::ChangeSeq,
+    context::MountContext,
     error::Error,
+    handles::HandleTable,
     readdir_cache::ReaddirCache,
     takeover::{CheckpointEntry, CheckpointRecord, NAMES_BYTES},
 };
@@ -63,7 +65,7 @@ pub enum ListingCacheMode {
 }
 
 /// An open directory.
-pub(crate) struct DirStream {
+struct DirStream {
     ino: InodeId,
     handle: u64,
     /// Whether the kernel caches this handle's entries.
@@ -73,7 +75,7 @@ pub(crate) struct DirStream {
 }
 
 impl DirStream {
-    pub(crate) fn ino(&self) -> InodeId {
+    fn ino(&self) -> InodeId {
         self.ino
     }
 }
@@ -106,6 +108,8 @@ struct PagePrefetch {
     after: Vec<u8>,
     with_attrs: bool,
     seq: ChangeSeq,
+    /// This mount's uncommitted files before the request.
+    uncommitted: Vec<DirEntry>,
     task: AbortOnDropHandle<Result<DirPage, dfs_client::Error>>,
 }
 
@@ -124,26 +128,59 @@ impl CursorPage {
     }
 }
 
-impl<B: Backend> FileSystem<B> {
+/// The open directories of one mount.
+pub(crate) struct OpenDirs {
+    mount: Arc<MountContext>,
+    dirs: HandleTable<DirStream>,
+    cached_listings: parking_lot::Mutex<CachedListings>,
+}
+
+impl OpenDirs {
+    pub(crate) fn new(mount: Arc<MountContext>) -> Self {
+        Self {
+            mount,
+            dirs: HandleTable::new(),
+            cached_listings: parking_lot::Mutex::new(CachedListings::new()),
+        }
+    }
+
+    /// Allocates new handles from `first` on.
+    pub(crate) fn continue_at(&self, first: u64) {
+        self.dirs.continue_at(first);
+    }
+
+    /// The inode of each handle.
+    pub(crate) fn inodes(&self) -> Vec<InodeId> {
+        self.dirs.map(DirStream::ino)
+    }
+
+    pub(crate) fn contains(&self, ino: InodeId) -> bool {
+        self.inodes().contains(&ino)
+    }
+
     /// Opens a directory and decides how the kernel may cache its listing. The kernel shares one
     /// cached listing among all handles, so only one handle may fill it, and it must be invalidated
     /// after a change. Listings with uncommitted files are not cached, because those can disappear
     /// without a change notification.
-    pub fn opendir(&self, ino: InodeId) -> Result<(u64, ListingCacheMode), Error> {
-        let seq = self.cache.change_seq();
+    pub(crate) fn open(&self, ino: InodeId) -> Result<(u64, ListingCacheMode), Error> {
+        let seq = self.mount.cache.change_seq();
         let handle = self.dirs.allocate();
         let _recorded = self
+            .mount
             .checkpoint_log
             .add(CheckpointRecord::Directory { handle, ino })?;
         // Held to the end, so that only one of two concurrent calls finds the directory unused.
         let mut listed = self.cached_listings.lock();
-        let is_alone = !self.dirs.map(DirStream::ino).contains(&ino);
-        let may_keep =
-            is_alone && self.cache.is_leased() && !self.uncommitted_names.lock().contains_dir(ino);
+        let is_alone = !self.contains(ino);
+        let may_keep = is_alone
+            && self.mount.cache.is_leased()
+            && !self.mount.uncommitted_names.lock().contains_dir(ino);
         let known = listed.get(ino);
         let listing = match &known {
             _ if !may_keep => ListingCacheMode::Bypass,
-            Some((since, _)) if !self.cache.has_changed(*since, &[ino]) => ListingCacheMode::Keep,
+            Some((since, _)) if !self.mount.cache.has_changed(*since, &[ino]) => {
+                ListingCacheMode::Keep
+            }
             Some(_) | None => {
                 listed.put(ino, seq, Arc::default());
                 ListingCacheMode::Fresh
@@ -170,7 +207,7 @@ impl<B: Backend> FileSystem<B> {
     }
 
     /// Closes a directory handle.
-    pub fn releasedir(&self, handle: u64) {
+    pub(crate) fn release(&self, handle: u64) {
         // Held to the end, because the next opendir needs the index of the listing that the kernel
         // has cached.
         let mut listed = self.cached_listings.lock();
@@ -182,9 +219,10 @@ impl<B: Backend> FileSystem<B> {
     }
 
     /// Restores a directory handle of the previous server, with its name index.
-    pub(super) fn inherit_dir(
+    pub(crate) fn inherit(
         &self,
-        (ino, handle): (InodeId, u64),
+        handle: u64,
+        ino: InodeId,
         order: NameIndex,
         _recorded: CheckpointEntry,
     ) {
@@ -207,7 +245,7 @@ impl<B: Backend> FileSystem<B> {
 
     /// Checkpoints the name indexes of all open directories for as long as the returned entries
     /// live. No operation may be in progress.
-    pub async fn checkpoint_listings(&self) -> Result<Vec<CheckpointEntry>, Error> {
+    pub(crate) async fn checkpoint_listings(&self) -> Result<Vec<CheckpointEntry>, Error> {
         let mut recorded = Vec::new();
         for stream in self.dirs.all() {
             let handle = stream.handle;
@@ -215,7 +253,7 @@ impl<B: Backend> FileSystem<B> {
             for (part, names) in (0..).zip(order.text().chunks(NAMES_BYTES)) {
                 let mut text = [0; NAMES_BYTES];
                 text[..names.len()].copy_from_slice(names);
-                recorded.push(self.checkpoint_log.add(CheckpointRecord::Names {
+                recorded.push(self.mount.checkpoint_log.add(CheckpointRecord::Names {
                     handle,
                     first: order.first(),
                     part,
@@ -228,7 +266,7 @@ impl<B: Backend> FileSystem<B> {
 
     /// Passes the entries of the open directory `handle` to `sink`, starting at `offset`. `sink`
     /// returns `true` if it is full and did not take the entry.
-    pub async fn readdir(
+    pub(crate) async fn read(
         &self,
         handle: u64,
         offset: u64,
@@ -254,11 +292,11 @@ impl<B: Backend> FileSystem<B> {
         // The parent of the mount's root is not visible.
         let parent = cursor
             .parent
-            .filter(|_| stream.ino != self.options.root)
+            .filter(|_| stream.ino != self.mount.options.root)
             .unwrap_or(stream.ino);
         for (at, name, ino) in [(0, &b"."[..], stream.ino), (1, b"..", parent)] {
             let attr = with_attrs.then(|| AttrReply {
-                attr: directory(ino),
+                attr: placeholder_attr(ino),
                 ttl: Duration::ZERO,
             });
             if offset <= at
@@ -286,9 +324,6 @@ impl<B: Backend> FileSystem<B> {
             for entry in &page.entries[at..] {
                 index += 1;
                 let attr = with_attrs.then(|| entry.attr.clone()).flatten();
-                if let Some(attr) = &attr {
-                    self.sync_kernel_size(attr).await;
-                }
                 let attr = attr.map(|attr| self.entry_reply(page.seq, stream.ino, attr));
                 let next = if page.is_last && index == page.end() {
                     END
@@ -313,8 +348,9 @@ impl<B: Backend> FileSystem<B> {
                     .iter()
                     .filter_map(|entry| Some((entry.name.as_slice(), entry.attr.as_ref()?)));
                 let cacheable = returned.filter(|(_, attr)| self.is_cacheable(attr));
-                self.readdir_cache
-                    .insert(&self.cache, stream.ino, page.seq, cacheable);
+                self.mount
+                    .readdir_cache
+                    .insert(&self.mount.cache, stream.ino, page.seq, cacheable);
             }
             if is_full {
                 return Ok(());
@@ -325,21 +361,15 @@ impl<B: Backend> FileSystem<B> {
     /// Whether the attributes of a listed inode may serve a later lookup.
     fn is_cacheable(&self, attr: &Attr) -> bool {
         // A file that is open here may be visible only on this mount.
-        self.inodes.get(attr.ino).is_none()
-            && (attr.kind == FileKind::Directory || attr.nlink == 1 && !self.is_failed_create(attr))
+        self.mount.open_inode(attr.ino).is_none()
+            && (attr.kind == FileKind::Directory || attr.nlink == 1)
     }
 
     /// Builds the reply for one entry. Its name and attributes share a TTL, so changes of the
     /// directory count too.
     fn entry_reply(&self, seq: ChangeSeq, dir: InodeId, attr: Attr) -> AttrReply {
-        // A file left by a failed create may disappear, so it is not cached.
-        let may_vanish = self.is_failed_create(&attr);
-        let mut found = self.attr_reply(seq, attr);
-        found.ttl = if may_vanish {
-            Duration::ZERO
-        } else {
-            found.ttl.min(self.cache.ttl(seq, &[dir]))
-        };
+        let mut found = self.mount.attr_reply(seq, attr);
+        found.ttl = found.ttl.min(self.mount.cache.ttl(seq, &[dir]));
         found
     }
 
@@ -403,50 +433,56 @@ impl<B: Backend> FileSystem<B> {
             .prefetch
             .take()
             .filter(|prefetch| prefetch.after == after && (prefetch.with_attrs || !with_attrs));
-        let with_attrs = with_attrs || ReaddirCache::has_room_for(first) && self.cache.is_leased();
-        let (page, with_attrs, seq) = match prefetch {
+        let with_attrs =
+            with_attrs || ReaddirCache::has_room_for(first) && self.mount.cache.is_leased();
+        let (page, with_attrs, seq, mut uncommitted) = match prefetch {
             Some(PagePrefetch {
                 task,
                 with_attrs,
                 seq,
+                uncommitted,
                 ..
             }) => {
                 let page = task
                     .await
                     .map_err(|error| Error::Prefetch(Arc::new(error)))?;
-                (page?, with_attrs, seq)
+                (page?, with_attrs, seq, uncommitted)
             }
             None => {
-                let seq = self.cache.change_seq();
-                (
-                    self.backend
-                        .readdir(ino, &after, PAGE_ENTRIES, with_attrs)
-                        .await?,
-                    with_attrs,
-                    seq,
-                )
+                let seq = self.mount.cache.change_seq();
+                let uncommitted = self.uncommitted_entries(ino, &after);
+                let page = self
+                    .mount
+                    .client
+                    .readdir(ino, &after, PAGE_ENTRIES, with_attrs)
+                    .await?;
+                (page, with_attrs, seq, uncommitted)
             }
         };
         cursor.parent = Some(page.parent);
         let last = page.entries.last().map(|entry| entry.name.clone());
         if let (false, Some(after)) = (page.end, last.clone()) {
-            let backend = Arc::clone(&self.backend);
+            let client = self.mount.client.clone();
+            let uncommitted = self.uncommitted_entries(ino, &after);
             let name = after.clone();
-            let seq = self.cache.change_seq();
+            let seq = self.mount.cache.change_seq();
             let task = tokio::spawn(request_id::propagate(async move {
-                backend.readdir(ino, &name, PAGE_ENTRIES, with_attrs).await
+                client.readdir(ino, &name, PAGE_ENTRIES, with_attrs).await
             }));
             cursor.prefetch = Some(PagePrefetch {
                 after,
                 with_attrs,
                 seq,
+                uncommitted,
                 task: AbortOnDropHandle::new(task),
             });
         }
         // Treat an empty page as the last, or the listing would never end.
         let is_last = page.end || page.entries.is_empty();
         let upto = if is_last { None } else { last };
-        let entries = self.with_uncommitted_names(ino, &after, upto.as_deref(), page.entries);
+        // Taken before the request, so that a file that is committed meanwhile is not missed.
+        uncommitted.retain(|entry| upto.as_ref().is_none_or(|upto| entry.name <= *upto));
+        let entries = merge_entries(page.entries, uncommitted);
         Arc::make_mut(&mut cursor.index).replace_from(first, &after, &entries);
         let before = cursor.page.replace(CursorPage {
             first,
@@ -460,34 +496,42 @@ impl<B: Backend> FileSystem<B> {
         Ok(())
     }
 
-    /// Merges this mount's uncommitted files into a page.
-    fn with_uncommitted_names(
-        &self,
-        ino: InodeId,
-        after: &[u8],
-        upto: Option<&[u8]>,
-        mut entries: Vec<DirEntry>,
-    ) -> Vec<DirEntry> {
-        for (name, ino) in self.uncommitted_names.lock().between(ino, after, upto) {
-            if let Err(at) = entries.binary_search_by(|entry| entry.name.as_slice().cmp(&name)) {
-                let attr = self.inodes.get(ino).and_then(|inode| inode.last_attr());
-                entries.insert(
-                    at,
-                    DirEntry {
-                        name,
-                        ino,
-                        kind: FileKind::File,
-                        attr,
-                    },
-                );
+    /// This mount's uncommitted files in `dir` whose names sort after `after`.
+    fn uncommitted_entries(&self, dir: InodeId, after: &[u8]) -> Vec<DirEntry> {
+        let names: Vec<(Vec<u8>, InodeId)> = {
+            let names = self.mount.uncommitted_names.lock();
+            names
+                .list(dir, after)
+                .map(|(name, ino)| (name.to_vec(), ino))
+                .collect()
+        };
+        let mut entries = Vec::new();
+        for (name, ino) in names {
+            if let Some(inode) = self.mount.open_inode(ino).filter(|inode| inode.is_new()) {
+                entries.push(DirEntry {
+                    name,
+                    ino,
+                    kind: FileKind::File,
+                    attr: inode.known_attr(),
+                });
             }
         }
         entries
     }
 }
 
-/// Attributes of `.` and `..`. The kernel uses only the inode number and type.
-fn directory(ino: InodeId) -> Attr {
+/// Merges uncommitted files into a page. If both have a name, the cluster's entry wins.
+fn merge_entries(mut entries: Vec<DirEntry>, uncommitted: Vec<DirEntry>) -> Vec<DirEntry> {
+    if !uncommitted.is_empty() {
+        entries.extend(uncommitted);
+        entries.sort_by(|left, right| left.name.cmp(&right.name));
+        entries.dedup_by(|later, earlier| later.name == earlier.name);
+    }
+    entries
+}
+
+/// Attributes of a directory of which only the inode number is known.
+pub(crate) fn placeholder_attr(ino: InodeId) -> Attr {
     Attr {
         ino,
         kind: FileKind::Directory,
@@ -496,11 +540,13 @@ fn directory(ino: InodeId) -> Attr {
         gid: 0,
         size: 0,
         nlink: 2,
-        atime_ns: 0,
-        mtime_ns: 0,
-        ctime_ns: 0,
+        atime: Timestamp::default(),
+        mtime: Timestamp::default(),
+        ctime: Timestamp::default(),
+        btime: Timestamp::default(),
         rdev: 0,
         generation: 0,
-        file_id: None,
+        data_version: 0,
+        allocated_bytes: 0,
     }
 }

@@ -43,8 +43,17 @@ pub enum Error {
     /// EACCES: the file has no execute bit.
     #[error("the file has no execute permission")]
     NotExecutable,
-    /// EPERM: a `write_once` mount does not modify committed files.
-    #[error("the file is committed and the mount is write_once")]
+    /// EACCES: the mode of a file that another mount is creating denies the access.
+    #[error("another mount is creating this file with a mode that denies the access")]
+    AccessDenied,
+    /// EEXIST: this mount is creating a file with the same name.
+    #[error("the name exists")]
+    AlreadyExists,
+    /// ESTALE: the kernel must look the name up again.
+    #[error("inode {0} is not the file that the path names now")]
+    Stale(InodeId),
+    /// EPERM: a `write_once` mount does not modify existing files.
+    #[error("the file exists and the mount is write_once")]
     WriteOnce,
     /// EFBIG: the end of a range overflows.
     #[error("the range exceeds the maximum file size")]
@@ -65,33 +74,7 @@ pub enum Error {
     /// EAGAIN: a new leader grants no locks until clients have reclaimed theirs.
     #[error("the new leader is in its lock grace period: try again")]
     LockGracePeriod,
-    /// ESTALE: another mount created or removed the same name at the same time.
-    #[error("another mount created or removed this name concurrently: open it again")]
-    CreateRace,
-    /// ESTALE: an in-place write would mix two versions of the file.
-    #[error(
-        "another mount committed the file since this process read it: reopen, lock or sync it, and \
-         read it again"
-    )]
-    WriteConflict,
-    /// ESTALE: data that was read under a lock is outdated, because the lock was lost.
-    #[error(
-        "another mount committed the file after this process lost its lock: unlock it, and read it \
-         again"
-    )]
-    LockLost,
 
-    /// EIO: the version that a handle reads no longer exists.
-    #[error("the open version has been deleted")]
-    VersionDeleted,
-    /// EIO: the chunks of a file hold fewer bytes than its size.
-    #[error("the file ends after {read} bytes, but its layout has {size}")]
-    ShortFile {
-        /// Bytes that could be read.
-        read: u64,
-        /// The size according to the layout, bytes.
-        size: u64,
-    },
     /// EIO: a listing cannot resume, because the name at the offset is no longer known.
     #[error("the directory offset is no longer valid; list the directory again")]
     DirOffsetLost,
@@ -102,8 +85,8 @@ pub enum Error {
     /// ENOMEM: the checkpoint file cannot grow.
     #[error("cannot add a checkpoint record: {0}")]
     Checkpoint(#[source] Arc<io::Error>),
-    /// EIO: the previous server died with uncommitted data of this handle.
-    #[error("uncommitted data was lost when the FUSE server died")]
+    /// EIO: dirty data of the file was discarded after a failure, or lost with the previous server.
+    #[error("uncommitted data of the file was lost")]
     DataLost,
     /// EIO: the previous server may or may not have executed a request that is not idempotent.
     #[error("the previous FUSE server died during this request; the outcome is unknown")]
@@ -111,12 +94,6 @@ pub enum Error {
     /// EBUSY: an upgrade would lose the data of an unlinked file.
     #[error("an unlinked file is open for writing (inode {0}), and its data would be lost")]
     UnlinkedFileOpen(InodeId),
-    /// EBUSY: an upgrade would lose a new file whose name another mount has taken.
-    #[error(
-        "a process has an empty new file open for writing (inode {0}) whose name now belongs to a \
-         file of another mount: stop or restart that process"
-    )]
-    SupersededFileOpen(InodeId),
 }
 
 impl Error {
@@ -129,19 +106,18 @@ impl Error {
             Self::InvalidArgument(_) => libc::EINVAL,
             Self::Unsupported(_) => libc::EOPNOTSUPP,
             Self::BadHandle(_) | Self::NotWritable => libc::EBADF,
-            Self::NotExecutable => libc::EACCES,
+            Self::NotExecutable | Self::AccessDenied => libc::EACCES,
+            Self::AlreadyExists => libc::EEXIST,
             Self::WriteOnce | Self::ReadOnlyXattr => libc::EPERM,
             Self::FileTooLarge => libc::EFBIG,
             Self::SeekOutOfRange => libc::ENXIO,
             Self::NoXattr => libc::ENODATA,
             Self::LockConflict | Self::LockGracePeriod => libc::EAGAIN,
-            Self::CreateRace | Self::WriteConflict | Self::LockLost => libc::ESTALE,
+            Self::Stale(_) => libc::ESTALE,
             Self::Checkpoint(_) => libc::ENOMEM,
-            Self::UnlinkedFileOpen(_) | Self::SupersededFileOpen(_) => libc::EBUSY,
+            Self::UnlinkedFileOpen(_) => libc::EBUSY,
             Self::TimedOut(_)
             | Self::Aborted
-            | Self::VersionDeleted
-            | Self::ShortFile { .. }
             | Self::DirOffsetLost
             | Self::Prefetch(_)
             | Self::DataLost
@@ -152,17 +128,11 @@ impl Error {
     /// Whether the error indicates a fault and deserves a warning. A missing name does not; a lost
     /// replica or a full disk does.
     pub fn is_unexpected(&self) -> bool {
-        matches!(self.errno(), libc::EIO | libc::ENOSPC | libc::ESTALE)
+        matches!(self.errno(), libc::EIO | libc::ENOSPC)
     }
 
     /// Whether the inode or name does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
-        let Self::Cluster(error) = self else {
-            return false;
-        };
-        matches!(
-            error.code(),
-            ErrorCode::NotFound | ErrorCode::VersionDeleted
-        )
+        matches!(self, Self::Cluster(error) if error.code() == ErrorCode::NotFound)
     }
 }

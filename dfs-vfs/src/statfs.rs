@@ -4,12 +4,12 @@
 
 use std::time::{Duration, Instant};
 
-use dfs_client::StatFs;
+use dfs_client::{Client, StatFs};
 use dfs_common::{Attr, InodeId};
 use parking_lot::Mutex;
 
 use crate::{
-    backend::{Backend, ClientResult},
+    error::Error,
     takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord, LastAttr},
 };
 
@@ -48,8 +48,8 @@ impl StatfsCache {
     }
 
     /// Returns space and inode usage; the last known values if the RPC fails or times out.
-    pub(crate) async fn statfs(&self, backend: &impl Backend) -> StatFs {
-        match self.with_timeout(backend.statfs()).await {
+    pub(crate) async fn statfs(&self, client: &Client) -> StatFs {
+        match self.with_timeout(client.statfs()).await {
             Some(Ok(space)) => {
                 let (known, entry) = &mut *self.space.lock();
                 if *known != space {
@@ -68,15 +68,11 @@ impl StatfsCache {
     }
 
     /// Returns the attributes of `root`. If none are cached, waits for the full RPC deadline.
-    pub(crate) async fn getattr(
-        &self,
-        backend: &impl Backend,
-        root: InodeId,
-    ) -> ClientResult<RootAttr> {
+    pub(crate) async fn getattr(&self, client: &Client, root: InodeId) -> Result<RootAttr, Error> {
         let cached = self.root.lock().0.clone();
         let attr = match cached {
-            None => backend.getattr(root).await?,
-            Some(cached) => match self.with_timeout(backend.getattr(root)).await {
+            None => client.getattr(root).await?,
+            Some(cached) => match self.with_timeout(client.getattr(root)).await {
                 Some(response) => response?,
                 None => return Ok(RootAttr::Cached(cached)),
             },

@@ -1,10 +1,9 @@
 //! Checkpoints of open files and directories for mount takeover.
 //!
 //! When the FUSE server dies, the kernel keeps using its handle numbers. So every handle is
-//! checkpointed with its inode, version and lock owners, and every inode being written with its
-//! dirty state and last committed version. The next server restores the handles. Those that lost
-//! uncommitted data return EIO until closed. If only appended data was lost, appending handles
-//! continue after the last commit and report the loss once.
+//! checkpointed with its inode, access mode, sticky error and lock owners, and every inode that has
+//! had a writer with whether it is dirty. The next server restores the handles, and treats the loss
+//! of dirty data like a failed commit (F6).
 //!
 //! Directory name indexes are too expensive to checkpoint continuously, so they are recorded only
 //! on a clean shutdown.
@@ -16,39 +15,29 @@
 //! | checkpointing a commit                       | treats committed data as lost: a spurious EIO  |
 //! | replying to a RELEASE whose record is gone   | replies to the RELEASE with nothing left to do |
 //! | checkpointing a failed write                 | receives that write again from the kernel      |
-//! | a failed handle syncs its truncated file     | still fails the handle: EIO until closed       |
 //! | checkpointing that close(2) reported a loss  | reports the loss again                         |
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    io,
-    sync::{Arc, OnceLock, atomic::AtomicBool},
-};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use dfs_client::StatFs;
-use dfs_common::{Attr, FileId, FileKind, InodeId, lock::LockClass};
+use dfs_common::{Attr, InodeId, Timestamp, lock::LockClass};
 use dfs_daemon::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
 
-use super::{
-    FileSystem,
-    backend::Backend,
-    dir::NameIndex,
-    dirty_owners::HandleWriters,
+use crate::{
+    descriptor::Access,
+    dir::{NameIndex, placeholder_attr},
     error::Error,
-    file::{FileHandleState, InheritedVersion, WriteOffset},
-    inode::AccessMode,
+    locks::LockOwnerKey,
 };
 
-// Kinds of ledger records; those below belong to `dfs-client`.
-const READ_KIND: u8 = dfs_client::RESERVED_RECORD_KINDS;
-const WRITE_KIND: u8 = READ_KIND + 1;
-const CHANGES_KIND: u8 = READ_KIND + 2;
-const LOST_KIND: u8 = READ_KIND + 3;
-const LOCK_KIND: u8 = READ_KIND + 4;
-const DIRECTORY_KIND: u8 = READ_KIND + 5;
-const NAMES_KIND: u8 = READ_KIND + 6;
-const ROOT_KIND: u8 = READ_KIND + 7;
-const SPACE_KIND: u8 = READ_KIND + 8;
+// Record kinds. Lower numbers belong to `dfs-client`.
+const HANDLE_KIND: u8 = dfs_client::RESERVED_RECORD_KINDS;
+const INODE_KIND: u8 = HANDLE_KIND + 1;
+const LOCK_KIND: u8 = HANDLE_KIND + 2;
+const DIRECTORY_KIND: u8 = HANDLE_KIND + 3;
+const NAMES_KIND: u8 = HANDLE_KIND + 4;
+const ROOT_KIND: u8 = HANDLE_KIND + 5;
+const SPACE_KIND: u8 = HANDLE_KIND + 6;
 
 /// Bytes of names in one record.
 pub(super) const NAMES_BYTES: usize = RECORD_BYTES - 24;
@@ -56,49 +45,22 @@ pub(super) const NAMES_BYTES: usize = RECORD_BYTES - 24;
 /// One record for the next process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CheckpointRecord {
-    /// A handle for reading.
-    Read {
+    /// An open file.
+    Handle {
         handle: u64,
         ino: InodeId,
-        /// The version that is open; `None` if the handle reads unpublished content through the
-        /// writer.
-        version: Option<FileId>,
-        is_cached: bool,
-        last: LastAttr,
+        access: Access,
+        /// The system calls that have yet to report a sticky error, as bits.
+        unreported: u8,
     },
-    /// A handle for writing, with the version that it reads, if it has read any. That does not
-    /// count while there are [`Self::Changes`].
-    Write {
-        handle: u64,
-        ino: InodeId,
-        /// Whether it was opened with `O_APPEND`.
-        appends: bool,
-        /// Whether something that was appended is missing, and the program does not know it yet.
-        misses_append: bool,
-        version: Option<FileId>,
-        last: LastAttr,
-    },
-    /// An inode that is being written, with the version that was published last.
-    Changes {
-        ino: InodeId,
-        is_uncommitted: bool,
-        is_changed: bool,
-        /// Whether everything unpublished was appended with `O_APPEND`.
-        is_only_appended: bool,
-        version: Option<FileId>,
-        last: LastAttr,
-    },
-    /// A handle whose written bytes were lost with a previous process.
-    Lost { handle: u64, ino: InodeId },
-    /// The handle through which an owner has locked a file last.
-    Lock {
-        handle: u64,
-        owner: (InodeId, LockClass, u64),
-    },
+    /// An inode that has or had a writer.
+    Inode { ino: InodeId, is_dirty: bool },
+    /// The handle through which an owner last locked a file.
+    Lock { handle: u64, owner: LockOwnerKey },
     /// An open directory.
     Directory { handle: u64, ino: InodeId },
     /// A part of the names that an open directory has listed ([`NameIndex`]). The last part is
-    /// filled up with zeros.
+    /// padded with zeros.
     Names {
         handle: u64,
         first: u64,
@@ -111,27 +73,7 @@ pub(crate) enum CheckpointRecord {
     Space(StatFs),
 }
 
-/// An inode that the previous process was writing.
-struct InheritedWrite {
-    loss: DataLoss,
-    /// Whether something was written, published or not.
-    is_changed: bool,
-    /// The version that was published last, and the attributes.
-    version: Option<FileId>,
-    last: LastAttr,
-}
-
-/// What was lost of a file with the previous process.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum DataLoss {
-    None,
-    /// Only what was appended to a published version.
-    Appended,
-    Content,
-}
-
-/// The last known attributes of an open file or of the root. Once a file has lost its name, nobody
-/// else knows them.
+/// The last known attributes of the root.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct LastAttr {
     mode: u32,
@@ -146,231 +88,170 @@ impl LastAttr {
             mode: attr.mode,
             uid: attr.uid,
             gid: attr.gid,
-            mtime_ns: attr.mtime_ns,
+            mtime_ns: attr.mtime.saturating_ns(),
         }
     }
 
-    /// Attributes of an inode without a name. The size is unknown and set to 0.
-    fn attr(self, ino: InodeId, version: FileId) -> Attr {
-        let Self {
-            mode,
-            uid,
-            gid,
-            mtime_ns,
-        } = self;
+    /// Attributes of a directory. A link count of 1 means that the number of its subdirectories is
+    /// unknown.
+    pub(crate) fn directory(self, ino: InodeId) -> Attr {
+        let mtime = Timestamp::from_ns(self.mtime_ns);
         Attr {
-            ino,
-            kind: FileKind::File,
-            mode,
-            uid,
-            gid,
-            size: 0,
-            nlink: 0,
-            atime_ns: mtime_ns,
-            mtime_ns,
-            ctime_ns: mtime_ns,
-            rdev: 0,
-            generation: 0,
-            file_id: Some(version),
-        }
-    }
-
-    /// Attributes of a directory. One name means that the number of its subdirectories is unknown.
-    fn directory(self, ino: InodeId) -> Attr {
-        Attr {
-            kind: FileKind::Directory,
+            mode: self.mode,
+            uid: self.uid,
+            gid: self.gid,
             nlink: 1,
-            file_id: None,
-            ..self.attr(ino, FileId([0; 16]))
+            atime: mtime,
+            mtime,
+            ctime: mtime,
+            ..placeholder_attr(ino)
         }
     }
+}
+
+/// Builds a record from its kind and up to seven 64-bit fields.
+fn pack(kind: u8, fields: &[u64]) -> Record {
+    let mut record = [0; RECORD_BYTES];
+    record[0] = kind;
+    for (slot, field) in record[8..].chunks_exact_mut(8).zip(fields) {
+        slot.copy_from_slice(&field.to_le_bytes());
+    }
+    record
 }
 
 impl CheckpointRecord {
     fn encode(self) -> Record {
-        let none = None;
-        let unknown = LastAttr::default();
-        let (kind, handle, ino, flag, version, last) = match self {
-            Self::Read {
-                handle,
-                ino,
-                version,
-                is_cached,
-                last,
-            } => (READ_KIND, handle, ino, is_cached, version, last),
-            Self::Write {
-                handle,
-                ino,
-                appends,
-                version,
-                last,
-                ..
-            } => (WRITE_KIND, handle, ino, appends, version, last),
-            Self::Changes {
-                ino,
-                is_uncommitted,
-                is_changed,
-                version,
-                last,
-                ..
-            } => (
-                CHANGES_KIND,
-                u64::from(is_changed),
-                ino,
-                is_uncommitted,
-                version,
-                last,
-            ),
-            Self::Lost { handle, ino } => (LOST_KIND, handle, ino, false, none, unknown),
-            Self::Lock {
-                handle,
-                owner: (ino, class, _),
-            } => (
-                LOCK_KIND,
-                handle,
-                ino,
-                class == LockClass::Record,
-                none,
-                unknown,
-            ),
-            Self::Directory { handle, ino } => (DIRECTORY_KIND, handle, ino, false, none, unknown),
-            Self::Names { handle, first, .. } => {
-                (NAMES_KIND, handle, InodeId(first), false, none, unknown)
-            }
-            Self::Root { ino, last } => (ROOT_KIND, 0, ino, false, none, last),
-            Self::Space(space) => (
-                SPACE_KIND,
-                space.capacity_bytes,
-                InodeId(space.used_bytes),
-                false,
-                none,
-                unknown,
-            ),
-        };
-        let mut record = [0; RECORD_BYTES];
-        record[..3].copy_from_slice(&[kind, u8::from(flag), u8::from(version.is_some())]);
-        record[8..16].copy_from_slice(&handle.to_le_bytes());
-        record[16..24].copy_from_slice(&ino.0.to_le_bytes());
-        record[24..40].copy_from_slice(version.unwrap_or(FileId([0; 16])).as_bytes());
-        record[40..44].copy_from_slice(&last.mode.to_le_bytes());
-        record[44..48].copy_from_slice(&last.uid.to_le_bytes());
-        record[48..52].copy_from_slice(&last.gid.to_le_bytes());
-        record[52..60].copy_from_slice(&last.mtime_ns.to_le_bytes());
         match self {
-            Self::Write {
-                misses_append: more,
-                ..
-            }
-            | Self::Changes {
-                is_only_appended: more,
-                ..
-            } => {
-                record[3] = u8::from(more);
-            }
+            Self::Handle {
+                handle,
+                ino,
+                access,
+                unreported,
+            } => pack(
+                HANDLE_KIND,
+                &[handle, ino.0, access as u64, unreported.into()],
+            ),
+            Self::Inode { ino, is_dirty } => pack(INODE_KIND, &[ino.0, is_dirty.into()]),
             Self::Lock {
-                owner: (_, _, number),
-                ..
-            } => record[24..32].copy_from_slice(&number.to_le_bytes()),
-            Self::Names { part, text, .. } => {
+                handle,
+                owner: (ino, class, owner),
+            } => {
+                let is_record = class == LockClass::Record;
+                pack(LOCK_KIND, &[handle, ino.0, is_record.into(), owner])
+            }
+            Self::Directory { handle, ino } => pack(DIRECTORY_KIND, &[handle, ino.0]),
+            Self::Names {
+                handle,
+                first,
+                part,
+                text,
+            } => {
+                let mut record = pack(NAMES_KIND, &[handle, first]);
                 record[4..8].copy_from_slice(&part.to_le_bytes());
                 record[24..].copy_from_slice(&text);
+                record
             }
-            Self::Space(space) => {
-                record[24..32].copy_from_slice(&space.available_bytes.to_le_bytes());
-                record[32..40].copy_from_slice(&space.inodes.to_le_bytes());
-                record[40..44].copy_from_slice(&space.replication.to_le_bytes());
-            }
-            _ => {}
+            Self::Root { ino, last } => pack(
+                ROOT_KIND,
+                &[
+                    ino.0,
+                    last.mode.into(),
+                    last.uid.into(),
+                    last.gid.into(),
+                    last.mtime_ns.cast_unsigned(),
+                ],
+            ),
+            Self::Space(space) => pack(
+                SPACE_KIND,
+                &[
+                    space.capacity_bytes,
+                    space.used_bytes,
+                    space.available_bytes,
+                    space.inodes,
+                    space.replication.into(),
+                ],
+            ),
         }
-        record
     }
 
-    /// `None` for a record of an unknown kind.
+    /// `None` for a record that this version does not write.
     fn decode(record: &Record) -> Option<Self> {
-        let number =
-            |at: usize| u64::from_le_bytes(record[at..at + 8].try_into().expect("8 bytes"));
-        let short = |at: usize| u32::from_le_bytes(record[at..at + 4].try_into().expect("4 bytes"));
-        let flag = record[1] != 0;
-        let more = record[3] != 0;
-        let handle = number(8);
-        let ino = InodeId(number(16));
-        let version =
-            (record[2] != 0).then(|| FileId(record[24..40].try_into().expect("16 bytes")));
-        let last = LastAttr {
-            mode: short(40),
-            uid: short(44),
-            gid: short(48),
-            mtime_ns: number(52).cast_signed(),
-        };
-        match record[0] {
-            READ_KIND => Some(Self::Read {
+        let words = record[8..].as_chunks::<8>().0;
+        let fields: [u64; 5] = std::array::from_fn(|index| u64::from_le_bytes(words[index]));
+        Some(match (record[0], fields) {
+            (HANDLE_KIND, [handle, ino, access, unreported, _]) => Self::Handle {
                 handle,
-                ino,
-                version,
-                is_cached: flag,
-                last,
-            }),
-            WRITE_KIND => Some(Self::Write {
-                handle,
-                ino,
-                appends: flag,
-                misses_append: more,
-                version,
-                last,
-            }),
-            CHANGES_KIND => {
-                let is_uncommitted = flag;
-                let is_changed = handle != 0;
-                let is_only_appended = more;
-                Some(Self::Changes {
-                    ino,
-                    is_uncommitted,
-                    is_changed,
-                    is_only_appended,
-                    version,
-                    last,
-                })
-            }
-            LOST_KIND => Some(Self::Lost { handle, ino }),
-            LOCK_KIND => {
-                let class = if flag {
-                    LockClass::Record
-                } else {
+                ino: InodeId(ino),
+                access: [Access::Read, Access::Write, Access::Append]
+                    .into_iter()
+                    .find(|candidate| *candidate as u64 == access)?,
+                unreported: unreported.try_into().ok()?,
+            },
+            (INODE_KIND, [ino, is_dirty, ..]) => Self::Inode {
+                ino: InodeId(ino),
+                is_dirty: is_dirty != 0,
+            },
+            (LOCK_KIND, [handle, ino, is_record, owner, _]) => {
+                let class = if is_record == 0 {
                     LockClass::Flock
+                } else {
+                    LockClass::Record
                 };
-                Some(Self::Lock {
+                Self::Lock {
                     handle,
-                    owner: (ino, class, number(24)),
-                })
+                    owner: (InodeId(ino), class, owner),
+                }
             }
-            DIRECTORY_KIND => Some(Self::Directory { handle, ino }),
-            NAMES_KIND => {
-                let text = record[24..].try_into().expect("the rest of the record");
-                Some(Self::Names {
-                    handle,
-                    first: number(16),
-                    part: short(4),
-                    text,
-                })
-            }
-            ROOT_KIND => Some(Self::Root { ino, last }),
-            SPACE_KIND => Some(Self::Space(StatFs {
-                capacity_bytes: number(8),
-                used_bytes: number(16),
-                available_bytes: number(24),
-                inodes: number(32),
-                replication: short(40),
-            })),
-            _ => None,
-        }
+            (DIRECTORY_KIND, [handle, ino, ..]) => Self::Directory {
+                handle,
+                ino: InodeId(ino),
+            },
+            (NAMES_KIND, [handle, first, ..]) => Self::Names {
+                handle,
+                first,
+                part: u32::from_le_bytes(record[4..8].try_into().ok()?),
+                text: record[24..].try_into().ok()?,
+            },
+            (ROOT_KIND, [ino, mode, uid, gid, mtime_ns]) => Self::Root {
+                ino: InodeId(ino),
+                last: LastAttr {
+                    mode: mode.try_into().ok()?,
+                    uid: uid.try_into().ok()?,
+                    gid: gid.try_into().ok()?,
+                    mtime_ns: mtime_ns.cast_signed(),
+                },
+            },
+            (
+                SPACE_KIND,
+                [
+                    capacity_bytes,
+                    used_bytes,
+                    available_bytes,
+                    inodes,
+                    replication,
+                ],
+            ) => Self::Space(StatFs {
+                capacity_bytes,
+                used_bytes,
+                available_bytes,
+                inodes,
+                replication: replication.try_into().ok()?,
+            }),
+            _ => return None,
+        })
     }
 }
 
-/// Decodes the records that were found in the ledger.
-fn decode_all(found: InheritedRecords) -> Vec<(CheckpointRecord, RecordGuard)> {
+/// Decodes the records of the previous server.
+pub(crate) fn decode_all(found: InheritedRecords) -> Vec<(CheckpointRecord, CheckpointEntry)> {
     found
         .into_iter()
-        .filter_map(|(entry, record)| Some((CheckpointRecord::decode(&record)?, entry)))
+        .filter_map(|(guard, record)| {
+            Some((
+                CheckpointRecord::decode(&record)?,
+                CheckpointEntry(Some(guard)),
+            ))
+        })
         .collect()
 }
 
@@ -379,14 +260,9 @@ fn decode_all(found: InheritedRecords) -> Vec<(CheckpointRecord, RecordGuard)> {
 pub struct CheckpointEntry(Option<RecordGuard>);
 
 impl CheckpointEntry {
-    /// Continues a record of the previous process.
-    pub(crate) fn inherited(entry: RecordGuard) -> Self {
-        Self(Some(entry))
-    }
-
     /// Replaces the record.
     pub(crate) fn set(&self, record: CheckpointRecord) {
-        // Never fails in practice: the ledger already has the memory for this record.
+        // Never fails in practice: the file already has the memory for this record.
         if let Some(Err(error)) = self.0.as_ref().map(|entry| entry.set(&record.encode())) {
             tracing::error!(%error, ?record, "cannot update a checkpoint record; a takeover would restore stale state");
         }
@@ -428,233 +304,10 @@ impl CheckpointLog {
     }
 }
 
-impl<B: Backend> FileSystem<B> {
-    /// Restores the open files and directories of the previous server from its checkpoint records.
-    /// New handles are numbered from `first`. `clean_shutdown` says whether that server exited for
-    /// an upgrade instead of crashing.
-    pub fn inherit(&self, records: InheritedRecords, first: u64, clean_shutdown: bool) {
-        let records = decode_all(records);
-        self.handles.continue_at(first);
-        self.dirs.continue_at(first);
-        let written: HashMap<InodeId, InheritedWrite> = records
-            .iter()
-            .filter_map(|(record, _)| match *record {
-                CheckpointRecord::Changes {
-                    ino,
-                    is_uncommitted,
-                    is_changed,
-                    is_only_appended,
-                    version,
-                    last,
-                } => {
-                    let loss = match (is_uncommitted, is_only_appended && version.is_some()) {
-                        (false, _) => DataLoss::None,
-                        (true, true) => DataLoss::Appended,
-                        (true, false) => DataLoss::Content,
-                    };
-                    Some((
-                        ino,
-                        InheritedWrite {
-                            loss,
-                            is_changed,
-                            version,
-                            last,
-                        },
-                    ))
-                }
-                _ => None,
-            })
-            .collect();
-        let loss = |ino: InodeId| {
-            written
-                .get(&ino)
-                .map_or(DataLoss::None, |written| written.loss)
-        };
-        // A process that died may have recorded only some of the names.
-        let mut orders = if clean_shutdown {
-            name_indexes(&records)
-        } else {
-            BTreeMap::new()
-        };
-        let mut changes = Vec::new();
-        for (record, entry) in records {
-            match record {
-                CheckpointRecord::Names { .. } => {}
-                CheckpointRecord::Root { ino, last } => {
-                    self.statfs_cache
-                        .inherit_root(last.directory(ino), CheckpointEntry::inherited(entry));
-                }
-                CheckpointRecord::Space(space) => {
-                    self.statfs_cache
-                        .inherit_space(space, CheckpointEntry::inherited(entry));
-                }
-                CheckpointRecord::Directory { handle, ino } => {
-                    let order = orders.remove(&handle).unwrap_or_default();
-                    self.inherit_dir((ino, handle), order, CheckpointEntry::inherited(entry));
-                }
-                CheckpointRecord::Lock { handle, owner } => {
-                    self.lock_owners.lock().inherit(
-                        handle,
-                        owner,
-                        CheckpointEntry::inherited(entry),
-                    );
-                }
-                CheckpointRecord::Changes { .. } => changes.push(entry),
-                CheckpointRecord::Read {
-                    handle,
-                    ino,
-                    version: None,
-                    ..
-                } if loss(ino) != DataLoss::None => {
-                    self.inherit_lost(handle, ino, entry);
-                }
-                CheckpointRecord::Write {
-                    handle,
-                    ino,
-                    appends,
-                    ..
-                } if loss(ino) == DataLoss::Content
-                    || loss(ino) == DataLoss::Appended && !appends =>
-                {
-                    self.inherit_lost(handle, ino, entry);
-                }
-                CheckpointRecord::Lost { handle, ino } => self.inherit_lost(handle, ino, entry),
-                CheckpointRecord::Read {
-                    handle,
-                    ino,
-                    version,
-                    is_cached,
-                    last,
-                } => {
-                    let inherited =
-                        version.map(|version| self.inherit_version(ino, version, last, is_cached));
-                    self.inherit_reader(handle, ino, inherited, entry);
-                }
-                CheckpointRecord::Write {
-                    handle,
-                    ino,
-                    appends,
-                    misses_append,
-                    version,
-                    last,
-                } => {
-                    // Who has read a version goes on with it, unless somebody on this mount has
-                    // written since.
-                    let latest = written
-                        .get(&ino)
-                        .filter(|written| written.is_changed || version.is_none());
-                    let (version, last) =
-                        latest.map_or((version, last), |latest| (latest.version, latest.last));
-                    let inode = self.inodes.acquire(ino, AccessMode::Write);
-                    self.pages.lock().mark_stale(ino);
-                    let recorded = CheckpointEntry::inherited(entry);
-                    let misses_append = misses_append || loss(ino) == DataLoss::Appended;
-                    recorded.set(CheckpointRecord::Write {
-                        handle,
-                        ino,
-                        appends,
-                        misses_append,
-                        version,
-                        last,
-                    });
-                    if misses_append {
-                        tracing::warn!(
-                            ino = ino.0,
-                            handle,
-                            "uncommitted data was lost: the next fsync or close returns EIO, \
-                             and later appends succeed"
-                        );
-                        inode.set_failed(handle, WriteOffset::End, &Error::DataLost);
-                    }
-                    if let Some(version) = version {
-                        inode
-                            .pin_inherited(handle, self.inherit_version(ino, version, last, false));
-                    }
-                    let changers = HandleWriters::default();
-                    self.handles.insert(
-                        handle,
-                        FileHandleState::Write {
-                            inode,
-                            writers: changers,
-                            number: handle,
-                            appends,
-                            recorded,
-                        },
-                    );
-                }
-            }
-        }
-        // Removed last: by now every lost handle has a record of its own, for the process after
-        // this one.
-        drop(changes);
-    }
-
-    fn inherit_version(
-        &self,
-        ino: InodeId,
-        version: FileId,
-        last: LastAttr,
-        is_cached: bool,
-    ) -> InheritedVersion<B> {
-        InheritedVersion {
-            last: last.attr(ino, version),
-            version,
-            is_cached,
-            _pin: self.backend.pin(version),
-        }
-    }
-
-    fn inherit_reader(
-        &self,
-        handle: u64,
-        ino: InodeId,
-        inherited: Option<InheritedVersion<B>>,
-        entry: RecordGuard,
-    ) {
-        let inode = self.inodes.acquire(ino, AccessMode::Read);
-        if let Some(inherited) = inherited.as_ref().filter(|inherited| inherited.is_cached) {
-            // The kernel has cached pages of this version, and will cache more.
-            self.pages.lock().open(ino, inherited.version);
-        }
-        let recorded = CheckpointEntry::inherited(entry);
-        let is_unconfirmed = AtomicBool::new(false);
-        let version = OnceLock::new();
-        self.handles.insert(
-            handle,
-            FileHandleState::Read {
-                inode,
-                version,
-                is_unconfirmed,
-                inherited,
-                number: handle,
-                recorded,
-            },
-        );
-    }
-
-    fn inherit_lost(&self, handle: u64, ino: InodeId, entry: RecordGuard) {
-        // Also for a write handle: it cannot write any more, and closing it must not publish
-        // anything.
-        let inode = self.inodes.acquire(ino, AccessMode::Read);
-        let recorded = CheckpointEntry::inherited(entry);
-        recorded.set(CheckpointRecord::Lost { handle, ino });
-        tracing::warn!(
-            ino = ino.0,
-            handle,
-            "uncommitted data was lost: the handle returns EIO until it is closed"
-        );
-        self.handles.insert(
-            handle,
-            FileHandleState::Lost {
-                inode,
-                _recorded: recorded,
-            },
-        );
-    }
-}
-
 /// The names that the open directories have listed, by handle.
-fn name_indexes(records: &[(CheckpointRecord, RecordGuard)]) -> BTreeMap<u64, NameIndex> {
+pub(crate) fn name_indexes(
+    records: &[(CheckpointRecord, CheckpointEntry)],
+) -> BTreeMap<u64, NameIndex> {
     let mut parts = BTreeMap::new();
     for (record, _) in records {
         if let CheckpointRecord::Names {
@@ -703,55 +356,25 @@ mod tests {
             mtime_ns: -5,
         };
         for record in [
-            CheckpointRecord::Read {
-                handle: 5,
-                ino,
-                version: Some(FileId([3; 16])),
-                is_cached: true,
-                last,
-            },
-            CheckpointRecord::Read {
-                handle: 5,
-                ino,
-                version: None,
-                is_cached: false,
-                last: LastAttr::default(),
-            },
-            CheckpointRecord::Write {
+            CheckpointRecord::Handle {
                 handle: u64::MAX,
                 ino,
-                appends: true,
-                misses_append: false,
-                version: Some(FileId([3; 16])),
-                last,
+                access: Access::Append,
+                unreported: 5,
             },
-            CheckpointRecord::Write {
+            CheckpointRecord::Handle {
                 handle: 5,
                 ino,
-                appends: false,
-                misses_append: true,
-                version: None,
-                last,
+                access: Access::Read,
+                unreported: 0,
             },
-            CheckpointRecord::Changes {
+            CheckpointRecord::Inode {
                 ino,
-                is_uncommitted: true,
-                is_changed: true,
-                is_only_appended: false,
-                version: Some(FileId([4; 16])),
-                last,
+                is_dirty: true,
             },
-            CheckpointRecord::Changes {
+            CheckpointRecord::Inode {
                 ino,
-                is_uncommitted: true,
-                is_changed: false,
-                is_only_appended: true,
-                version: None,
-                last,
-            },
-            CheckpointRecord::Lost {
-                handle: 1 << 40,
-                ino,
+                is_dirty: false,
             },
             CheckpointRecord::Lock {
                 handle: 6,

@@ -5,16 +5,12 @@
 
 use std::{fmt::Write as _, num::NonZeroUsize, sync::Arc};
 
-use bytes::Bytes;
-use dfs_common::{FileId, InodeId, Layout, checksum::Sha256};
+use dfs_client::{Client, XattrMode};
+use dfs_common::{InodeId, checksum::Sha256};
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use super::{
-    backend::{Backend, VersionReader as _},
-    error::Error,
-    inode::open_committed,
-};
+use crate::error::Error;
 
 /// Prefix of the virtual attributes.
 pub(crate) const VIRTUAL_PREFIX: &[u8] = b"user.dfs.";
@@ -23,6 +19,8 @@ const VALUE_MAX: usize = 64 << 10;
 /// Number of file versions whose partial or complete SHA-256 is cached. Each takes a few hundred
 /// bytes.
 const SHA256S_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
+/// Number of extents that are fetched for `user.dfs.replicas`; about as many as fit into its value.
+const EXTENTS_MAX: u32 = 4096;
 /// Bytes read at a time for a checksum.
 const HASH_STEP: usize = 1 << 20;
 
@@ -55,6 +53,19 @@ pub struct XattrSetMode {
     pub replace: bool,
 }
 
+impl TryFrom<XattrSetMode> for XattrMode {
+    type Error = Error;
+
+    fn try_from(mode: XattrSetMode) -> Result<Self, Error> {
+        match (mode.create, mode.replace) {
+            (false, false) => Ok(Self::Any),
+            (true, false) => Ok(Self::Create),
+            (false, true) => Ok(Self::Replace),
+            (true, true) => Err(Error::InvalidArgument("XATTR_CREATE with XATTR_REPLACE")),
+        }
+    }
+}
+
 /// Fails unless applications may set and remove the attribute `name`.
 pub(crate) fn check_writable(name: &[u8]) -> Result<(), Error> {
     if name.starts_with(VIRTUAL_PREFIX) {
@@ -75,95 +86,92 @@ pub fn is_stored_xattr(name: &[u8]) -> bool {
         && !KERNEL_NAMES.contains(&name)
 }
 
-/// Computes `user.dfs.sha256`, caching the hash state of each version.
-pub(crate) struct Sha256Cache(Mutex<LruCache<FileId, Arc<tokio::sync::Mutex<PartialHash>>>>);
+/// An inode and a data version.
+type FileVersion = (InodeId, u64);
+
+/// Computes `user.dfs.sha256`, caching the hash state of each data version.
+pub(crate) struct Sha256Cache(Mutex<LruCache<FileVersion, Arc<tokio::sync::Mutex<PartialHash>>>>);
 
 impl Sha256Cache {
     pub(crate) fn new() -> Self {
         Self(Mutex::new(LruCache::new(SHA256S_MAX)))
     }
 
-    /// SHA-256 of the committed content, in hex. A single-chunk file has it in its layout. Other
-    /// files are read, once per version.
+    /// SHA-256 of the committed content, in hex. A file that is exactly one chunk has it in its
+    /// layout. Other files are read, once per data version.
     ///
-    /// Hashing a large file outlasts the request timeout, which drops this future, so the hash
-    /// state is kept for the next call.
-    pub(crate) async fn get(&self, backend: &impl Backend, ino: InodeId) -> Result<Vec<u8>, Error> {
-        let reader = open_committed(backend, ino)
+    /// Hashing a large file outlasts the request timeout, so the hash state is kept for the next
+    /// call.
+    pub(crate) async fn get(&self, client: &Client, ino: InodeId) -> Result<Vec<u8>, Error> {
+        let (attr, layout, _) = client
+            .layout(ino, 0, 1)
             .await
             .map_err(enodata_unless_file)?;
-        let Some(reader) = reader else {
-            return Err(Error::NoXattr);
-        };
-        let Layout::Replicated {
-            file_id,
-            size,
-            chunks,
-            ..
-        } = reader.layout();
-        let file_id = *file_id;
-        let size = *size;
-        if let [chunk] = chunks.as_slice()
-            && u64::from(chunk.length) == size
+        if let ([extent], [chunk]) = (layout.extents.as_slice(), layout.chunks.as_slice())
+            && extent.data.length == chunk.length
+            && u64::from(chunk.length) == attr.size
         {
             return Ok(hex::encode(chunk.sha256).into_bytes());
         }
-        let hashed = Arc::clone(self.0.lock().get_or_insert(file_id, Arc::default));
-        // Concurrent requests for the same version wait here.
-        let mut hashed = hashed.lock().await;
-        while hashed.bytes < size {
-            let pieces = reader.read_at(hashed.bytes, HASH_STEP).await?;
-            if pieces.iter().all(Bytes::is_empty) {
-                return Err(Error::ShortFile {
-                    read: hashed.bytes,
-                    size,
-                });
+        let file = client.open_file(ino).await.map_err(enodata_unless_file)?;
+        let reader = file.reader();
+        'version: loop {
+            let attr = file.attr();
+            let key = (ino, attr.data_version);
+            let hashed = Arc::clone(self.0.lock().get_or_insert(key, Arc::default));
+            // Concurrent requests for the same version wait here.
+            let mut hashed = hashed.lock().await;
+            while hashed.bytes < attr.size {
+                crate::cancellation::check()?;
+                let pieces = reader.read_at(hashed.bytes, HASH_STEP).await?;
+                if file.attr().data_version != attr.data_version {
+                    continue 'version;
+                }
+                for piece in pieces {
+                    hashed.bytes += piece.len() as u64;
+                    hashed.hash.update(&piece);
+                }
             }
-            for piece in pieces {
-                hashed.bytes += piece.len() as u64;
-                hashed.hash.update(&piece);
-            }
+            return Ok(hex::encode(hashed.hash.clone().finish()).into_bytes());
         }
-        Ok(hex::encode(hashed.hash.clone().finish()).into_bytes())
     }
 }
 
-/// Lists the replicas, one line per chunk: its index, then the node names. Truncated to the
-/// maximum value size.
-pub(crate) async fn replicas(backend: &impl Backend, ino: InodeId) -> Result<Vec<u8>, Error> {
-    let (_, layout, nodes) = backend
-        .layout(ino)
+/// Lists the replicas, one line per extent: its index, then the names of the nodes that hold its
+/// chunk. Truncated to the maximum value size.
+pub(crate) async fn replicas(client: &Client, ino: InodeId) -> Result<Vec<u8>, Error> {
+    let (_, layout, nodes) = client
+        .layout(ino, 0, EXTENTS_MAX)
         .await
-        .map_err(|error| enodata_unless_file(error.into()))?;
-    let Layout::Replicated { chunks, .. } = layout;
+        .map_err(enodata_unless_file)?;
     let mut text = String::new();
-    for (index, chunk) in chunks.iter().enumerate() {
+    let mut is_complete = layout.end == u64::MAX;
+    for (index, extent) in layout.extents.iter().enumerate() {
         let mut line = format!("{index}:");
-        for id in &chunk.replicas {
+        for id in &layout.chunks[extent.data.chunk as usize].replicas {
             match nodes.iter().find(|node| node.id == *id) {
                 Some(node) => write!(line, " {}", node.name),
                 None => write!(line, " node {id}"),
             }
             .expect("writing to a String cannot fail");
         }
-        if chunk.is_hole() {
-            line.push_str(" hole");
-        }
         if text.len() + line.len() + 64 > VALUE_MAX {
-            writeln!(text, "... {} more chunks", chunks.len() - index)
-                .expect("writing to a String cannot fail");
+            is_complete = false;
             break;
         }
         text.push_str(&line);
         text.push('\n');
     }
+    if !is_complete {
+        text.push_str("... more extents\n");
+    }
     Ok(text.into_bytes())
 }
 
 /// Maps errors that mean "not a committed file" to ENODATA.
-fn enodata_unless_file(error: Error) -> Error {
+fn enodata_unless_file(error: dfs_client::Error) -> Error {
     match error.errno() {
         libc::EISDIR | libc::EINVAL | libc::ENOENT | libc::ESTALE => Error::NoXattr,
-        _ => error,
+        _ => error.into(),
     }
 }

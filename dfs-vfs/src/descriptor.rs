@@ -1,0 +1,111 @@
+//! What an inode knows about each of its handles: the access mode and the sticky error (F6).
+
+use crate::{error::Error, types::OpenMode};
+
+/// What a handle may do to its file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Access {
+    Read,
+    Write,
+    Append,
+}
+
+impl Access {
+    /// The access of a handle. One that creates or truncates its file is a writer even with
+    /// `O_RDONLY`, because closing it must commit that change.
+    pub(crate) fn of(mode: OpenMode, origin: Origin) -> Self {
+        if mode.writes() && mode.appends() {
+            Self::Append
+        } else if mode.writes() || origin == Origin::Emptied {
+            Self::Write
+        } else {
+            Self::Read
+        }
+    }
+}
+
+/// What opening a handle did to its file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Origin {
+    Unchanged,
+    /// The file was created or truncated.
+    Emptied,
+}
+
+/// A system call that reports sticky errors. The values are bits of a checkpoint record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Syscall {
+    Write = 1,
+    Fsync = 2,
+    Close = 4,
+    Read = 8,
+}
+
+/// The access mode and the sticky error of one handle.
+///
+/// A handle that writes at offsets fails until it is released, because continuing would commit a
+/// file with a gap. An appending handle reports the error once to each of write, fsync and close,
+/// so that a log outlives an outage. A reader reports it once, to fsync.
+#[derive(Debug)]
+pub(crate) struct Descriptor {
+    access: Access,
+    error: Option<Error>,
+    /// The [`Syscall`]s that report `error`.
+    unreported: u8,
+}
+
+impl Descriptor {
+    pub(crate) fn new(access: Access) -> Self {
+        Self::inherited(access, 0)
+    }
+
+    /// Restores a handle of the previous server. Its error is not checkpointed, and becomes EIO.
+    pub(crate) fn inherited(access: Access, unreported: u8) -> Self {
+        Self {
+            access,
+            error: (unreported != 0).then_some(Error::DataLost),
+            unreported,
+        }
+    }
+
+    pub(crate) fn access(&self) -> Access {
+        self.access
+    }
+
+    pub(crate) fn is_writer(&self) -> bool {
+        self.access != Access::Read
+    }
+
+    pub(crate) fn unreported(&self) -> u8 {
+        self.unreported
+    }
+
+    /// Whether the handle fails until it is released.
+    pub(crate) fn is_broken(&self) -> bool {
+        self.access == Access::Write && self.unreported != 0
+    }
+
+    /// Records that dirty data of the file was lost.
+    pub(crate) fn fail(&mut self, error: &Error) {
+        if self.is_broken() {
+            return;
+        }
+        self.error = Some(error.clone());
+        self.unreported = match self.access {
+            Access::Read => Syscall::Fsync as u8,
+            Access::Append => Syscall::Write as u8 | Syscall::Fsync as u8 | Syscall::Close as u8,
+            Access::Write => u8::MAX,
+        };
+    }
+
+    /// Returns the error that `call` must report, if any.
+    pub(crate) fn report(&mut self, call: Syscall) -> Option<Error> {
+        if self.unreported & call as u8 == 0 {
+            return None;
+        }
+        if !self.is_broken() {
+            self.unreported &= !(call as u8);
+        }
+        self.error.clone()
+    }
+}

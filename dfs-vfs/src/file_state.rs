@@ -1,0 +1,239 @@
+//! The state machine of an open file: when its dirty data is committed.
+//!
+//! [`FileState::next`] is pure. `OpenInode` feeds it events, checkpoints the new state and executes
+//! the action. `docs/architecture.md` has the diagram.
+
+use crate::types::{CloseMode, Visibility};
+
+/// The state of an open inode, shared by all its handles on this mount.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FileState {
+    /// Everything is committed.
+    Clean,
+    /// Created or truncated by open(2), and invisible to other mounts until it is committed (F3).
+    Private,
+    /// Dirty, and committed in the background.
+    Shared,
+    /// Dirty, and waiting in the close queue (F8).
+    Queued,
+    /// A commit is in progress. Writes continue.
+    Committing,
+    /// Private, and last closed by a killed process on a `write_once` mount (F7).
+    Abandoned,
+    /// Never committed and without a name. It is committed only if it is linked.
+    Unnamed,
+    /// The dirty data has been discarded. Changes that began before the failure are still running.
+    Failed,
+    /// The file failed before its first commit, so the cluster is not known to have the inode.
+    Lost,
+}
+
+/// Something that happens to an open file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FileEvent {
+    /// The content is about to change in place.
+    Write,
+    /// open(2) with `O_TRUNC` is about to empty the file. No commit is in progress.
+    Replace(Visibility),
+    /// A descriptor of a writer is closed.
+    Close(CloseMode),
+    /// A killed process closes a descriptor of a writer on a `write_once` mount.
+    Kill,
+    /// The last handle of a writer is released.
+    Release(CloseMode),
+    /// fsync(2), or another operation that needs the file to be committed.
+    Sync,
+    /// Like `Sync`, on behalf of a caller that must not publish a private file.
+    SyncShared,
+    /// The commit interval has elapsed.
+    Tick,
+    /// A commit has ended without failing the file.
+    CommitEnded(Remaining),
+    /// A file that was never committed loses its name.
+    Unlink,
+    /// An unnamed file gets a name.
+    Link,
+    /// An upload or a commit has failed.
+    Fail,
+    /// No change is running any more, and the inode exists in the cluster.
+    Recover,
+    /// No change is running any more, and the inode was never committed.
+    Vanish,
+}
+
+/// What is still uncommitted after a commit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Remaining {
+    Nothing,
+    /// Changes that a writer will commit when it closes the file.
+    Open,
+    /// Changes of a file that has no writer any more.
+    Closed,
+}
+
+/// What to do after a transition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FileAction {
+    None,
+    /// Commit the file.
+    Commit,
+    /// Commit the file to the trash.
+    Trash,
+    /// Add the file to the close queue.
+    Enqueue,
+    /// Drop the dirty data.
+    Discard,
+    /// Fail the operation that caused the event.
+    Reject,
+}
+
+impl FileState {
+    /// The state after `event`, and the action to take.
+    pub(crate) fn next(self, event: FileEvent) -> (Self, FileAction) {
+        use FileEvent as Event;
+        use FileState::{
+            Abandoned, Clean, Committing, Failed, Lost, Private, Queued, Shared, Unnamed,
+        };
+
+        let commit = (Committing, FileAction::Commit);
+        let enqueue = (Queued, FileAction::Enqueue);
+        let stay = (self, FileAction::None);
+        match (self, event) {
+            (Failed | Lost, Event::Write | Event::Replace(_)) => (self, FileAction::Reject),
+            (Failed, Event::Recover) => (Clean, FileAction::Discard),
+            (Failed, Event::Vanish) => (Lost, FileAction::Discard),
+            (Lost, Event::Recover) => (Clean, FileAction::None),
+            (Failed | Lost, _) | (_, Event::Recover | Event::Vanish) => stay,
+            (_, Event::Fail) => (Failed, FileAction::Discard),
+
+            (Unnamed, Event::Link) => (Private, FileAction::None),
+            (Unnamed, _) | (_, Event::Link) => stay,
+            (_, Event::Unlink) => (Unnamed, FileAction::None),
+
+            (Clean, Event::Write) => (Shared, FileAction::None),
+            (Abandoned, Event::Write) | (Private | Abandoned, Event::Replace(_)) => {
+                (Private, FileAction::None)
+            }
+            (_, Event::Write) => stay,
+            (_, Event::Replace(Visibility::Commit)) => (Private, FileAction::None),
+            (_, Event::Replace(Visibility::Live)) => (Shared, FileAction::None),
+            (Clean, _) => stay,
+
+            (Private | Abandoned, Event::Kill) => (Abandoned, FileAction::None),
+            (Abandoned, Event::Release(_)) => (Committing, FileAction::Trash),
+            (Private | Abandoned, Event::SyncShared) => stay,
+            (Queued, Event::Close(CloseMode::Async) | Event::Release(CloseMode::Async)) => stay,
+            (_, Event::Close(CloseMode::Async) | Event::Release(CloseMode::Async)) => enqueue,
+            (_, Event::Close(CloseMode::Sync) | Event::Release(CloseMode::Sync)) => commit,
+            (_, Event::Kill | Event::Sync | Event::SyncShared) | (Shared, Event::Tick) => commit,
+
+            // Commits can overlap, so the file may be shared already when the last one ends.
+            (Committing | Shared, Event::CommitEnded(remaining)) => match remaining {
+                Remaining::Nothing => (Clean, FileAction::None),
+                Remaining::Open => (Shared, FileAction::None),
+                Remaining::Closed => enqueue,
+            },
+            (_, Event::Tick | Event::CommitEnded(_)) => stay,
+        }
+    }
+
+    /// Whether a crash of this process loses changes in this state.
+    pub(crate) fn is_dirty(self) -> bool {
+        self != Self::Clean
+    }
+
+    /// Whether attribute changes wait for the commit that is due anyway.
+    pub(crate) fn defers_attrs(self) -> bool {
+        matches!(
+            self,
+            Self::Private | Self::Queued | Self::Abandoned | Self::Unnamed
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        CloseMode::{Async, Sync as Wait},
+        FileEvent::*,
+        FileState::*,
+        *,
+    };
+
+    const STATES: [FileState; 9] = [
+        Clean, Private, Shared, Queued, Committing, Abandoned, Unnamed, Failed, Lost,
+    ];
+
+    /// One column per state of [`STATES`]. A cell is the next state (`.` if unchanged; `K` is
+    /// `Committing`), followed by the action: commit, trash, enqueue, discard or reject.
+    #[rustfmt::skip]
+    const TABLE: [(FileEvent, &str); 19] = [
+        //                                 C  P  S  Q  K  A  U  F  L
+        (Write,                           "S  .  .  .  .  P  .  .r .r"),
+        (Replace(Visibility::Commit),     "P  .  P  P  P  P  .  .r .r"),
+        (Replace(Visibility::Live),       "S  .  .  S  S  P  .  .r .r"),
+        (Close(Wait),                     ".  Kc Kc Kc .c Kc .  .  . "),
+        (Close(Async),                    ".  Qe Qe .  Qe Qe .  .  . "),
+        (Kill,                            ".  A  Kc Kc .c .  .  .  . "),
+        (Release(Wait),                   ".  Kc Kc Kc .c Kt .  .  . "),
+        (Release(Async),                  ".  Qe Qe .  Qe Kt .  .  . "),
+        (Sync,                            ".  Kc Kc Kc .c Kc .  .  . "),
+        (SyncShared,                      ".  .  Kc Kc .c .  .  .  . "),
+        (Tick,                            ".  .  Kc .  .  .  .  .  . "),
+        (CommitEnded(Remaining::Nothing), ".  .  C  .  C  .  .  .  . "),
+        (CommitEnded(Remaining::Open),    ".  .  .  .  S  .  .  .  . "),
+        (CommitEnded(Remaining::Closed),  ".  .  Qe .  Qe .  .  .  . "),
+        (Unlink,                          "U  U  U  U  U  U  .  .  . "),
+        (Link,                            ".  .  .  .  .  .  P  .  . "),
+        (Fail,                            "Fd Fd Fd Fd Fd Fd Fd .  . "),
+        (Recover,                         ".  .  .  .  .  .  .  Cd C "),
+        (Vanish,                          ".  .  .  .  .  .  .  Ld . "),
+    ];
+
+    fn parse(cell: &str, current: FileState) -> (FileState, FileAction) {
+        let (state, action) = cell.split_at(1);
+        let state = "CPSQKAUFL".find(state).map_or(current, |at| STATES[at]);
+        let action = match action {
+            "" => FileAction::None,
+            "c" => FileAction::Commit,
+            "t" => FileAction::Trash,
+            "e" => FileAction::Enqueue,
+            "d" => FileAction::Discard,
+            "r" => FileAction::Reject,
+            other => panic!("unknown action {other}"),
+        };
+        (state, action)
+    }
+
+    #[test]
+    fn every_transition_matches_the_table() {
+        for (event, row) in TABLE {
+            let cells: Vec<&str> = row.split_whitespace().collect();
+            assert_eq!(cells.len(), STATES.len());
+            for (state, cell) in STATES.into_iter().zip(cells) {
+                assert_eq!(state.next(event), parse(cell, state), "{state:?} {event:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn dirty_data_ends_only_in_a_commit_or_a_failure() {
+        for (event, _) in TABLE {
+            for state in [Private, Shared, Queued, Committing, Abandoned, Unnamed] {
+                let (next, action) = state.next(event);
+                assert!(next != Clean || event == CommitEnded(Remaining::Nothing));
+                assert!(action != FileAction::Discard || event == Fail);
+            }
+        }
+    }
+
+    #[test]
+    fn last_release_leaves_no_named_file_behind() {
+        for state in STATES {
+            for mode in [Wait, Async] {
+                let (next, _) = state.next(Release(mode));
+                assert!(!matches!(next, Private | Shared | Abandoned), "{state:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,1502 @@
+//! [`FileSystem`]: the operations of one mount.
+//!
+//! This module resolves handles and names, enforces the mount options, and translates system calls
+//! into events of the open-file state machine. The components that it delegates to own the state.
+
+use std::{
+    collections::BTreeMap,
+    num::NonZeroUsize,
+    sync::{Arc, OnceLock, atomic::AtomicBool},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use dfs_client::{
+    AppendEnd, Client, ClusterFile, CreateOutcome, FileReader, LockRequest, MknodOptions,
+    NamespaceChange, NewFile, RenameFlags, Seek, StatFs,
+};
+use dfs_common::{
+    Attr, FileKind, InodeId, SetAttr,
+    layout::FILE_SIZE_MAX,
+    lock::{Lock, LockClass, LockMode},
+};
+use dfs_daemon::{
+    failpoint::{self, Failpoint},
+    record_file::InheritedRecords,
+};
+use futures::{FutureExt as _, StreamExt as _, stream};
+use lru::LruCache;
+use parking_lot::Mutex;
+
+use crate::{
+    cache_lease::{CacheLease, ChangeSeq, OpenInodeSet},
+    cancellation, change_feed,
+    context::MountContext,
+    descriptor::{Access, Descriptor, Origin, Syscall},
+    dir::{self, ListingCacheMode, OpenDirs, ReaddirEntry},
+    error::Error,
+    file_state::{FileEvent, FileState},
+    handles::HandleTable,
+    locks::{self, LockTable, LockWait},
+    open_inode::{ContentChange, OpenInode, StallPolicy},
+    permissions, procfs,
+    statfs::{RootAttr, StatfsCache},
+    takeover::{self, CheckpointEntry, CheckpointLog, CheckpointRecord},
+    types::{
+        AttrReply, Caller, CloseMode, CommitStats, FallocateMode, MountOptions, OpenMode,
+        OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset,
+    },
+    xattr::{self, Sha256Cache, XattrSetMode, is_stored_xattr},
+};
+
+/// Number of files remembered to avoid logging a rejected write repeatedly.
+const LOGGED_REJECTIONS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
+/// Number of threads whose open(2) can be between its first attempt and its retry.
+const RETRIED_OPENS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
+/// Maximum number of concurrent commits when all files are committed.
+const COMMITS_MAX: usize = 16;
+/// The smallest page size of Linux, bytes.
+const PAGE_BYTES: u64 = 4096;
+
+/// One mount of a cluster.
+///
+/// Methods are named after the system calls that they implement, and fail with an [`Error`] that
+/// carries the errno. Names are byte strings without `/`; offsets and sizes are in bytes. Like the
+/// kernel, the caller checks permissions and does not change one name in two concurrent calls.
+///
+/// # Cancel safety
+/// Dropping the future of an operation that opens, closes or locks a file can leak the handle or
+/// lock. Run such operations to completion, inside a [`cancellation::scope`].
+pub struct FileSystem {
+    mount: Arc<MountContext>,
+    files: HandleTable<FileHandle>,
+    dirs: Arc<OpenDirs>,
+    locks: LockTable,
+    statfs_cache: StatfsCache,
+    sha256s: Sha256Cache,
+    /// Files for which a write rejected by `write_once` has been logged.
+    logged_rejections: Mutex<LruCache<InodeId, ()>>,
+    /// Threads whose open(2) got ESTALE, each with the inode that its retry may open even if that
+    /// is unlinked.
+    retried_opens: Mutex<LruCache<u32, InodeId>>,
+}
+
+/// An open file description.
+struct FileHandle {
+    inode: Arc<OpenInode>,
+    access: Access,
+    origin: Origin,
+    /// Holds the read-ahead state. Created by the first read.
+    reader: OnceLock<FileReader>,
+    /// The inode's page epoch when it was opened. Any request with this handle proves that the
+    /// kernel has dropped older pages.
+    page_epoch: u64,
+}
+
+impl FileSystem {
+    /// Creates a file system on `client`. Open handles are recorded in `log`, so that another
+    /// process can take over with [`Self::inherit`].
+    pub fn new(client: Client, options: MountOptions, log: CheckpointLog) -> Arc<Self> {
+        let mount = Arc::new(MountContext::new(client, options, log.clone()));
+        Arc::new(Self {
+            files: HandleTable::new(),
+            dirs: Arc::new(OpenDirs::new(Arc::clone(&mount))),
+            locks: LockTable::new(Arc::clone(&mount)),
+            statfs_cache: StatfsCache::new(log),
+            sha256s: Sha256Cache::new(),
+            logged_rejections: Mutex::new(LruCache::sparse(LOGGED_REJECTIONS_MAX)),
+            retried_opens: Mutex::new(LruCache::sparse(RETRIED_OPENS_MAX)),
+            mount,
+        })
+    }
+
+    /// Starts the background tasks: the change feed, background commits and the close queue. Call
+    /// it once, after [`CacheLease::connect`] and [`Self::inherit`]. The tasks end when the file
+    /// system is dropped.
+    pub fn start(&self) {
+        let mount = Arc::clone(&self.mount);
+        self.mount
+            .spawn(change_feed::follow(mount, Arc::clone(&self.dirs)));
+        let mount = Arc::clone(&self.mount);
+        self.mount
+            .spawn(async move { mount.close_queue.run(&mount).await });
+        let options = self.mount.options;
+        if !options.write_once && !options.commit_interval.is_zero() {
+            self.mount
+                .spawn(commit_periodically(Arc::clone(&self.mount)));
+        }
+    }
+
+    /// Commits queued and shared files after an unmount, and stops the background tasks.
+    pub async fn shutdown(&self) -> Result<(), Error> {
+        let outcome = self.syncfs().await;
+        self.mount.stop();
+        outcome
+    }
+
+    /// Commit counters of this process.
+    pub fn commit_stats(&self) -> &CommitStats {
+        &self.mount.commit_stats
+    }
+
+    /// Maps a kernel inode number to a cluster inode. The kernel's inode 1 is the root of the
+    /// mount, which may be a subdirectory.
+    pub fn inode(&self, number: u64) -> InodeId {
+        if number == InodeId::ROOT.0 {
+            self.mount.options.root
+        } else {
+            InodeId(number)
+        }
+    }
+
+    /// The cache lease, which provides TTLs and sends invalidations.
+    pub fn cache(&self) -> &CacheLease {
+        &self.mount.cache
+    }
+
+    /// Invalidates the kernel's caches after an operation with an unknown outcome, which may still
+    /// take effect later.
+    pub fn invalidate_all(&self) {
+        self.cache().invalidate_all(&self.open_inode_set());
+    }
+
+    fn open_inode_set(&self) -> OpenInodeSet {
+        change_feed::open_inode_set(&self.mount, &self.dirs)
+    }
+
+    // Attributes
+
+    /// The fast path of [`Self::lookup`]: returns the attributes that a recent listing fetched for
+    /// `name`, at most once.
+    pub fn take_cached_entry(&self, parent: InodeId, name: &[u8]) -> Option<AttrReply> {
+        let (attr, seq) = self.mount.readdir_cache.take(self.cache(), parent, name)?;
+        Some(self.mount.attr_reply(seq, attr))
+    }
+
+    /// Looks up `name` in the directory `parent`. To resolve file handles, `name` may also be `..`,
+    /// or `.` with any kind of inode as `parent`.
+    pub async fn lookup(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        caller: Caller,
+    ) -> Result<AttrReply, Error> {
+        if name == b"." || name == b".." {
+            return match self.lookup_by_number(parent, name).await {
+                Err(error) if error.is_not_found() => Err(Error::Stale(parent)),
+                outcome => outcome,
+            };
+        }
+        let outcome = self.lookup_name(parent, name).await;
+        let mut retried_opens = self.retried_opens.lock();
+        match (&outcome, retried_opens.peek_mut(&caller.pid)) {
+            (Ok(found), Some(ino)) if found.attr.kind == FileKind::File => *ino = found.attr.ino,
+            (Err(_), Some(_)) => drop(retried_opens.pop(&caller.pid)),
+            _ => {}
+        }
+        outcome
+    }
+
+    async fn lookup_name(&self, parent: InodeId, name: &[u8]) -> Result<AttrReply, Error> {
+        if let Some(inode) = self.uncommitted_file(parent, name).await? {
+            return inode.getattr().await;
+        }
+        if let Some(found) = self.take_cached_entry(parent, name) {
+            return Ok(found);
+        }
+        let seq = self.cache().change_seq();
+        let attr = self.mount.client.lookup(parent, name).await?;
+        Ok(self.mount.attr_reply(seq, attr))
+    }
+
+    /// Returns the file that this mount has created under `name` and not committed yet.
+    async fn uncommitted_file(
+        &self,
+        dir: InodeId,
+        name: &[u8],
+    ) -> Result<Option<Arc<OpenInode>>, Error> {
+        let Some((ino, seq)) = self.mount.uncommitted_names.lock().get(dir, name) else {
+            return Ok(None);
+        };
+        let Some(inode) = self.mount.open_inode(ino).filter(|inode| inode.is_new()) else {
+            return Ok(None);
+        };
+        if !self.cache().has_name_changed(seq, dir, name) {
+            return Ok(Some(inode));
+        }
+        // Another mount may have committed the file, or renamed another file to its name.
+        match self
+            .mount
+            .client
+            .lookup(dir, name)
+            .await
+            .map_err(Error::from)
+        {
+            Ok(_) => {
+                self.mount.remove_uncommitted_name(ino);
+                Ok(None)
+            }
+            Err(error) if error.is_not_found() => Ok(Some(inode)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Looks up `.` or `..`. A directory outside a subtree mount is stale. A file has no parent
+    /// pointer, so its position cannot be checked.
+    async fn lookup_by_number(&self, ino: InodeId, name: &[u8]) -> Result<AttrReply, Error> {
+        let root = self.mount.options.root;
+        let target = if name == b".." && ino != root {
+            self.parent_of(ino).await?
+        } else {
+            ino
+        };
+        let mut found = self.getattr(target).await?;
+        if found.attr.kind == FileKind::Directory && root != InodeId::ROOT {
+            let mut ancestor = target;
+            while ancestor != root {
+                if ancestor == InodeId::ROOT {
+                    return Err(Error::Stale(ino));
+                }
+                ancestor = self.parent_of(ancestor).await?;
+            }
+        }
+        if target == root && root != InodeId::ROOT {
+            // The kernel knows the root as inode 1, and must not get a second inode for it.
+            found.attr.ino = InodeId::ROOT;
+            found.ttl = Duration::ZERO;
+        }
+        Ok(found)
+    }
+
+    async fn parent_of(&self, dir: InodeId) -> Result<InodeId, Error> {
+        Ok(self.mount.client.readdir(dir, b"", 1, false).await?.parent)
+    }
+
+    /// Returns the attributes of an inode.
+    ///
+    /// # Errors
+    /// ESTALE for an unlinked inode that is not open here, so that the kernel looks the name up
+    /// again.
+    pub async fn getattr(&self, ino: InodeId) -> Result<AttrReply, Error> {
+        if let Some(inode) = self.mount.open_inode(ino) {
+            let found = inode.getattr().await?;
+            self.check_reachable(&found.attr)?;
+            return Ok(found);
+        }
+        if let Some(found) = self.cache().cached_attr(ino) {
+            if ino == self.mount.options.root {
+                self.statfs_cache.set_root(&found.attr);
+            }
+            self.check_reachable(&found.attr)?;
+            return Ok(found);
+        }
+        if ino == self.mount.options.root {
+            return self.getattr_root().await;
+        }
+        let seq = self.cache().change_seq();
+        match self.mount.client.getattr(ino).await.map_err(Error::from) {
+            Ok(attr) => {
+                self.check_reachable(&attr)?;
+                self.cache().cache_dir_attr(seq, &attr);
+                Ok(self.mount.attr_reply(seq, attr))
+            }
+            Err(error) if error.is_not_found() && self.dirs.contains(ino) => Ok(AttrReply {
+                attr: Attr {
+                    nlink: 0,
+                    ..dir::placeholder_attr(ino)
+                },
+                ttl: Duration::ZERO,
+            }),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Fails for an unlinked file that no handle keeps alive on this mount.
+    fn check_reachable(&self, attr: &Attr) -> Result<(), Error> {
+        if attr.nlink > 0 || attr.kind == FileKind::Directory {
+            return Ok(());
+        }
+        match self.mount.open_inode(attr.ino) {
+            Some(inode) if inode.handle_count() > 0 => Ok(()),
+            _ => Err(Error::Stale(attr.ino)),
+        }
+    }
+
+    async fn getattr_root(&self) -> Result<AttrReply, Error> {
+        let seq = self.cache().change_seq();
+        let root = self.mount.options.root;
+        Ok(
+            match self.statfs_cache.getattr(&self.mount.client, root).await? {
+                RootAttr::Fresh(attr) => {
+                    self.cache().cache_dir_attr(seq, &attr);
+                    self.mount.attr_reply(seq, attr)
+                }
+                RootAttr::Cached(attr) => AttrReply {
+                    attr,
+                    ttl: Duration::ZERO,
+                },
+            },
+        )
+    }
+
+    /// Returns space and inode usage, or the last known values if the cluster does not respond
+    /// promptly.
+    pub async fn statfs(&self) -> StatFs {
+        self.statfs_cache.statfs(&self.mount.client).await
+    }
+
+    /// Primes the statfs cache. Call before a new mount is used, so that `df` works if the cluster
+    /// becomes unreachable.
+    pub async fn prime_statfs_cache(&self) {
+        let _ = tokio::join!(self.getattr_root(), self.statfs());
+    }
+
+    /// Whether attribute changes of a file are deferred to its commit and so need no RPC.
+    pub fn defers_attrs(&self, ino: InodeId) -> bool {
+        let inode = self.mount.open_inode(ino);
+        inode.is_some_and(|inode| inode.state().defers_attrs())
+    }
+
+    /// Changes attributes and size. `handle` is set for ftruncate(2).
+    pub async fn setattr(
+        &self,
+        ino: InodeId,
+        handle: Option<u64>,
+        size: Option<u64>,
+        mut change: SetAttr,
+        caller: Caller,
+    ) -> Result<AttrReply, Error> {
+        // Keeps a file that is truncated by path open, so that the reply needs no RPC.
+        let _truncated = match size {
+            Some(size) => Some(self.truncate(ino, handle, size, caller).await?),
+            None => None,
+        };
+        // chown(2) with both ids -1 arrives as an empty change. So does the kernel's notice before
+        // a write to a set-id file, so it cannot be refused, and only the owner's has an effect.
+        let is_empty = size.is_none() && change == SetAttr::default();
+        if change.mode.is_none() && (change.uid.is_some() || change.gid.is_some() || is_empty) {
+            let attr = self.getattr(ino).await?.attr;
+            if !is_empty || caller.uid == 0 || caller.uid == attr.uid {
+                change.mode = permissions::mode_without_set_id(&attr, caller);
+            }
+        }
+        if change == SetAttr::default() {
+            return self.getattr(ino).await;
+        }
+        self.change_attr(ino, change).await
+    }
+
+    async fn change_attr(&self, ino: InodeId, change: SetAttr) -> Result<AttrReply, Error> {
+        if let Some(inode) = self.mount.open_inode(ino)
+            && inode.set_attr_with_commit(change).await?
+        {
+            return Ok(inode.attr_reply(inode.file().await?));
+        }
+        // The commits of queued files would overwrite the modification time of their directory.
+        if change.mtime.is_some() && self.mount.uncommitted_names.lock().contains_dir(ino) {
+            self.drain_close_queue().await?;
+        }
+        let seq = self.cache().change_seq();
+        let attr = self.mount.client.setattr(ino, change).await?;
+        let reply = self.mount.attr_reply(seq, attr.clone());
+        self.mount.record_mutation(seq, &attr);
+        self.check_reachable(&attr)?;
+        Ok(reply)
+    }
+
+    /// Sets the size in place. Without a handle there will be no close, so it commits at once.
+    async fn truncate(
+        &self,
+        ino: InodeId,
+        handle: Option<u64>,
+        size: u64,
+        caller: Caller,
+    ) -> Result<Arc<OpenInode>, Error> {
+        let inode = match handle {
+            Some(handle) => Arc::clone(&self.writable(handle)?.inode),
+            None => {
+                self.check_write_once(ino)?;
+                let inode = self.fetch_inode(ino).await?;
+                self.check_reachable(&inode.file().await?.attr())?;
+                cancellation::check()?;
+                inode
+            }
+        };
+        let change = self
+            .begin_unprivileged_write(&inode, handle, caller)
+            .await?;
+        let outcome = change.file().truncate(size).await;
+        let outcome = change.finish(outcome);
+        if handle.is_none() {
+            inode
+                .commit(FileEvent::Sync, None, StallPolicy::Fail)
+                .await?;
+        }
+        outcome.map(|()| inode)
+    }
+
+    /// Begins a change for which the kernel does not say whether it clears set-id bits.
+    async fn begin_unprivileged_write<'a>(
+        &self,
+        inode: &'a Arc<OpenInode>,
+        handle: Option<u64>,
+        caller: Caller,
+    ) -> Result<ContentChange<'a>, Error> {
+        if caller.uid != 0 {
+            self.clear_set_id(inode.ino(), caller).await?;
+        }
+        inode.begin_write(handle).await
+    }
+
+    /// Whether the file of `handle` may have a set-user-id or set-group-id bit. Needs no RPC.
+    pub fn has_set_id(&self, handle: u64) -> bool {
+        let attr = self
+            .files
+            .get(handle)
+            .ok()
+            .and_then(|open| open.inode.known_attr());
+        attr.is_none_or(|attr| attr.mode & (libc::S_ISUID | libc::S_ISGID) != 0)
+    }
+
+    /// Clears the set-id bits of a file that the unprivileged `caller` is about to modify.
+    pub async fn clear_set_id(&self, ino: InodeId, caller: Caller) -> Result<(), Error> {
+        let attr = self.getattr(ino).await?.attr;
+        if let Some(mode) = permissions::mode_without_set_id(&attr, caller) {
+            let change = SetAttr {
+                mode: Some(mode),
+                ..SetAttr::default()
+            };
+            self.change_attr(ino, change).await?;
+            self.cache().invalidate_attr(ino);
+        }
+        Ok(())
+    }
+
+    /// Returns the target of a symbolic link.
+    pub async fn readlink(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
+        Ok(self.mount.client.readlink(ino).await?)
+    }
+
+    // Extended attributes
+
+    /// The content of a file that was never committed, which also holds its extended attributes.
+    async fn new_file(&self, ino: InodeId) -> Result<Option<ClusterFile>, Error> {
+        match self.mount.open_inode(ino).filter(|inode| inode.is_new()) {
+            Some(inode) => Ok(Some(inode.file().await?.clone())),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the value of a stored or virtual extended attribute.
+    pub async fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, Error> {
+        let client = &self.mount.client;
+        match name {
+            b"user.dfs.sha256" => {
+                self.drain_close_queue().await?;
+                Box::pin(self.sha256s.get(client, ino)).await
+            }
+            b"user.dfs.replicas" => {
+                self.drain_close_queue().await?;
+                Box::pin(xattr::replicas(client, ino)).await
+            }
+            _ if name.starts_with(xattr::VIRTUAL_PREFIX) => Err(Error::NoXattr),
+            _ if is_stored_xattr(name) => Ok(match self.new_file(ino).await? {
+                Some(file) => file.getxattr(name).await?,
+                None => client.getxattr(ino, name).await?,
+            }),
+            _ => Err(Error::Unsupported("this extended attribute")),
+        }
+    }
+
+    /// Returns the names of all stored attributes, each followed by a NUL byte. `trusted.` names
+    /// are listed only for root: the kernel protects their values but leaves the names to the file
+    /// system.
+    pub async fn listxattr(&self, ino: InodeId, caller: Caller) -> Result<Vec<u8>, Error> {
+        let mut names = match self.new_file(ino).await? {
+            Some(file) => file.listxattr().await?,
+            None => self.mount.client.listxattr(ino).await?,
+        };
+        names.retain(|name| caller.uid == 0 || !name.starts_with(b"trusted."));
+        Ok(names
+            .into_iter()
+            .flat_map(|name| name.into_iter().chain([0]))
+            .collect())
+    }
+
+    /// Sets an extended attribute.
+    pub async fn setxattr(
+        &self,
+        ino: InodeId,
+        name: &[u8],
+        value: &[u8],
+        mode: XattrSetMode,
+    ) -> Result<(), Error> {
+        xattr::check_writable(name)?;
+        let mode = mode.try_into()?;
+        if let Some(file) = self.new_file(ino).await? {
+            return Ok(file.setxattr(name, value, mode).await?);
+        }
+        let seq = self.cache().change_seq();
+        let attr = self.mount.client.setxattr(ino, name, value, mode).await?;
+        self.mount.record_mutation(seq, &attr);
+        self.check_reachable(&attr)
+    }
+
+    /// Removes an extended attribute.
+    pub async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Result<(), Error> {
+        xattr::check_writable(name)?;
+        if let Some(file) = self.new_file(ino).await? {
+            return Ok(file.removexattr(name).await?);
+        }
+        let seq = self.cache().change_seq();
+        let attr = self.mount.client.removexattr(ino, name).await?;
+        self.mount.record_mutation(seq, &attr);
+        self.check_reachable(&attr)
+    }
+
+    // Names
+
+    /// Records a change of the entries `dentries` that was sent at `seq`, and builds the reply.
+    fn record_namespace_change(
+        &self,
+        seq: ChangeSeq,
+        dentries: &[(InodeId, &[u8])],
+        change: &NamespaceChange,
+    ) -> AttrReply {
+        let reply = self.mount.attr_reply(seq, change.attr.clone());
+        for attr in change
+            .dirs
+            .iter()
+            .chain([&change.attr])
+            .chain(&change.replaced)
+        {
+            self.mount.record_mutation(seq, attr);
+        }
+        for (dir, name) in dentries {
+            if change.dirs.iter().all(|attr| attr.ino != *dir) {
+                self.cache().record_local_change(*dir);
+            }
+            self.mount.readdir_cache.evict(*dir, name);
+        }
+        reply
+    }
+
+    /// Waits for earlier closes, so that they keep their order with the next operation (F8).
+    async fn drain_close_queue(&self) -> Result<(), Error> {
+        self.mount.close_queue.drain(&self.mount).await
+    }
+
+    /// Creates a directory.
+    pub async fn mkdir(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        mode: u32,
+        caller: Caller,
+    ) -> Result<AttrReply, Error> {
+        let seq = self.cache().change_seq();
+        let client = &self.mount.client;
+        let change = client
+            .mkdir(parent, name, mode & 0o7777, caller.uid, caller.gid)
+            .await?;
+        Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
+    }
+
+    /// Creates a symbolic link to `target`.
+    pub async fn symlink(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        target: &[u8],
+        caller: Caller,
+    ) -> Result<AttrReply, Error> {
+        let seq = self.cache().change_seq();
+        let client = &self.mount.client;
+        let change = client
+            .symlink(parent, name, target, caller.uid, caller.gid)
+            .await?;
+        Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
+    }
+
+    /// Creates a pipe, socket, device or empty file.
+    pub async fn mknod(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        node: MknodOptions,
+    ) -> Result<AttrReply, Error> {
+        let seq = self.cache().change_seq();
+        let change = self.mount.client.mknod(parent, name, node).await?;
+        Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
+    }
+
+    /// Adds a hard link. A file that was never committed is committed first.
+    pub async fn link(
+        &self,
+        ino: InodeId,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<AttrReply, Error> {
+        self.drain_close_queue().await?;
+        if let Some(inode) = self.mount.open_inode(ino).filter(|inode| inode.is_new()) {
+            if inode.link_unnamed(parent, name).await? {
+                return inode.getattr().await;
+            }
+            inode
+                .commit(FileEvent::Sync, None, StallPolicy::Fail)
+                .await?;
+        }
+        let seq = self.cache().change_seq();
+        let change = self.mount.client.link(ino, parent, name).await?;
+        Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
+    }
+
+    /// Removes a name. The file stays usable through its open handles.
+    pub async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<(), Error> {
+        self.drain_close_queue().await?;
+        let uncommitted = self.uncommitted_file(parent, name).await?;
+        cancellation::check()?;
+        if let Some(inode) = uncommitted {
+            if inode.unlink_new().await? {
+                return Ok(());
+            }
+            cancellation::check()?;
+        }
+        let seq = self.cache().change_seq();
+        let change = self.mount.client.unlink(parent, name).await?;
+        self.record_namespace_change(seq, &[(parent, name)], &change);
+        Ok(())
+    }
+
+    /// Removes an empty directory.
+    pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<(), Error> {
+        self.drain_close_queue().await?;
+        cancellation::check()?;
+        let seq = self.cache().change_seq();
+        let change = self.mount.client.rmdir(parent, name).await?;
+        self.record_namespace_change(seq, &[(parent, name)], &change);
+        Ok(())
+    }
+
+    /// Renames atomically. `from` and `to` are `(directory, name)`. A file that was never committed
+    /// is committed before it moves.
+    pub async fn rename(
+        &self,
+        from: (InodeId, &[u8]),
+        to: (InodeId, &[u8]),
+        flags: RenameFlags,
+    ) -> Result<(), Error> {
+        self.drain_close_queue().await?;
+        let source = self.uncommitted_file(from.0, from.1).await?;
+        let mut target = self.uncommitted_file(to.0, to.1).await?;
+        for moved in [source, target.take_if(|_| flags.exchange)]
+            .into_iter()
+            .flatten()
+        {
+            moved
+                .commit(FileEvent::Sync, None, StallPolicy::Fail)
+                .await?;
+        }
+        cancellation::check()?;
+        let seq = self.cache().change_seq();
+        let change = self
+            .mount
+            .client
+            .rename(from.0, from.1, to.0, to.1, flags)
+            .await?;
+        self.record_namespace_change(seq, &[from, to], &change);
+        self.cache().record_local_rename(to.0, to.1);
+        if flags.exchange {
+            self.cache().record_local_rename(from.0, from.1);
+        }
+        if let Some(replaced) = target {
+            replaced.unlink_new().await?;
+        }
+        Ok(())
+    }
+
+    // Directories
+
+    /// Opens a directory. Returns its handle, and how the kernel may cache its listing.
+    pub fn opendir(&self, ino: InodeId) -> Result<(u64, ListingCacheMode), Error> {
+        self.dirs.open(ino)
+    }
+
+    /// Passes the entries of the open directory `handle` to `sink`, starting at `offset`. `sink`
+    /// returns `true` if it is full and did not take the entry.
+    pub async fn readdir(
+        &self,
+        handle: u64,
+        offset: u64,
+        with_attrs: bool,
+        sink: impl FnMut(ReaddirEntry<'_>) -> bool + Send,
+    ) -> Result<(), Error> {
+        self.dirs.read(handle, offset, with_attrs, sink).await
+    }
+
+    /// Waits for earlier closes and reports their errors. Other changes of a directory are durable
+    /// when they return.
+    pub async fn fsyncdir(&self) -> Result<(), Error> {
+        self.drain_close_queue().await?;
+        self.mount.close_queue.take_error()
+    }
+
+    /// Closes a directory handle.
+    pub fn releasedir(&self, handle: u64) {
+        self.dirs.release(handle);
+    }
+
+    // Opening files
+
+    /// Opens a regular file, with every commit that has finished on any mount (F5).
+    ///
+    /// # Errors
+    /// ESTALE at a thread's first attempt to open an unlinked file. The kernel then resolves the
+    /// path again, which leads to the file that has the name now, or through `/proc/self/fd` to the
+    /// same file.
+    pub async fn open(
+        &self,
+        ino: InodeId,
+        mode: OpenMode,
+        caller: Caller,
+    ) -> Result<OpenReply, Error> {
+        let is_retry = self.retried_opens.lock().pop(&caller.pid) == Some(ino);
+        if mode.modifies() {
+            self.check_write_once(ino)?;
+        }
+        let inode = self.fetch_inode(ino).await?;
+        if inode.state() == FileState::Lost {
+            return Err(Error::Stale(ino));
+        }
+        let file = inode.file().await?;
+        if file.attr().nlink == 0 && !is_retry {
+            self.retried_opens.lock().put(caller.pid, ino);
+            self.cache().record_local_change(ino);
+            return Err(Error::Stale(ino));
+        }
+        if !mode.truncates() {
+            inode.update_kernel_attr(file).await;
+        }
+        self.add_handle(&inode, mode, Origin::Unchanged, caller)
+            .await
+    }
+
+    /// Returns the open inode of a regular file, refreshed from the cluster.
+    async fn fetch_inode(&self, ino: InodeId) -> Result<Arc<OpenInode>, Error> {
+        let inode = match self.mount.open_inode(ino) {
+            Some(inode) => inode,
+            None => {
+                let seq = self.cache().change_seq();
+                let file = self.mount.client.open_file(ino).await?;
+                let inode = OpenInode::register(&self.mount, &file, FileState::Clean, seq);
+                // A concurrent call may have registered an older state first.
+                if inode.file().await?.update_attr(&file.attr()) {
+                    return Ok(inode);
+                }
+                inode
+            }
+        };
+        if inode.state() != FileState::Unnamed {
+            inode.refresh().await?;
+        }
+        Ok(inode)
+    }
+
+    /// Creates and opens a regular file, or opens the one that has the name.
+    ///
+    /// # Errors
+    /// The kernel checks no permissions after this call. If another mount has just created the file
+    /// and its mode may deny the access, the call fails with ESTALE, so that the kernel looks the
+    /// name up and decides, or with EACCES if that file is not committed yet.
+    pub async fn create(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        mode: u32,
+        open: OpenMode,
+        caller: Caller,
+    ) -> Result<(AttrReply, OpenReply), Error> {
+        if let Some(inode) = self.uncommitted_file(parent, name).await? {
+            if open.is_exclusive() {
+                return Err(Error::AlreadyExists);
+            }
+            return self
+                .open_existing(&inode.file().await?.attr(), open, caller)
+                .await;
+        }
+        let seq = self.cache().change_seq();
+        let new = NewFile {
+            mode: mode & 0o7777,
+            uid: caller.uid,
+            gid: caller.gid,
+            exclusive: open.is_exclusive(),
+        };
+        let file = match self.mount.client.create_file(parent, name, new).await? {
+            CreateOutcome::Created(file) => file,
+            CreateOutcome::Joined(file) => {
+                if !permissions::may_open(&file.attr(), open, caller) {
+                    return Err(Error::AccessDenied);
+                }
+                if open.modifies() {
+                    self.check_write_once(file.ino())?;
+                }
+                file
+            }
+            CreateOutcome::Exists(attr) => return self.open_existing(&attr, open, caller).await,
+        };
+        let state = match self.visibility(open) {
+            Visibility::Commit => FileState::Private,
+            Visibility::Live => FileState::Shared,
+        };
+        let inode = OpenInode::register(&self.mount, &file, state, seq);
+        self.mount
+            .uncommitted_names
+            .lock()
+            .insert(parent, name, file.ino(), seq);
+        self.cache().record_listing_change(parent);
+        let opened = self
+            .add_handle(&inode, open, Origin::Emptied, caller)
+            .await?;
+        Ok((inode.attr_reply(&file), opened))
+    }
+
+    /// Opens the inode that [`Self::create`] has found under its name.
+    async fn open_existing(
+        &self,
+        attr: &Attr,
+        mode: OpenMode,
+        caller: Caller,
+    ) -> Result<(AttrReply, OpenReply), Error> {
+        if attr.kind != FileKind::File || !permissions::may_open(attr, mode, caller) {
+            return Err(Error::Stale(attr.ino));
+        }
+        if mode.modifies() {
+            self.check_write_once(attr.ino)?;
+        }
+        let inode = self.fetch_inode(attr.ino).await?;
+        let file = inode.file().await?;
+        let opened = self
+            .add_handle(&inode, mode, Origin::Unchanged, caller)
+            .await?;
+        Ok((inode.attr_reply(file), opened))
+    }
+
+    /// Creates and opens a file without a name (`O_TMPFILE`). The reply shows one link, which the
+    /// kernel subtracts.
+    pub async fn tmpfile(
+        &self,
+        parent: InodeId,
+        mode: u32,
+        open: OpenMode,
+        caller: Caller,
+    ) -> Result<(AttrReply, OpenReply), Error> {
+        let dir = self.getattr(parent).await?.attr;
+        let new = NewFile {
+            mode: mode & 0o7777,
+            uid: caller.uid,
+            gid: if dir.mode & libc::S_ISGID == 0 {
+                caller.gid
+            } else {
+                dir.gid
+            },
+            exclusive: true,
+        };
+        let seq = self.cache().change_seq();
+        let file = self.mount.client.create_unnamed(new).await?;
+        // No other mount can append to this file, so its appends can be positional. That avoids
+        // implicit commits, after which it could not be linked.
+        file.replace_content().await?;
+        let inode = OpenInode::register(&self.mount, &file, FileState::Unnamed, seq);
+        let opened = self
+            .add_handle(&inode, open, Origin::Emptied, caller)
+            .await?;
+        let attr = Attr {
+            nlink: 1,
+            ..file.attr()
+        };
+        let ttl = Duration::ZERO;
+        Ok((AttrReply { attr, ttl }, opened))
+    }
+
+    /// Whether a file that is created or truncated with `mode` starts private or shared (F3).
+    fn visibility(&self, mode: OpenMode) -> Visibility {
+        let options = self.mount.options;
+        if options.write_once {
+            Visibility::Commit
+        } else if mode.appends() {
+            Visibility::Live
+        } else {
+            options.visibility
+        }
+    }
+
+    /// Adds a handle to `inode`, and applies `O_TRUNC`. `origin` says whether the file is new.
+    async fn add_handle(
+        &self,
+        inode: &Arc<OpenInode>,
+        mode: OpenMode,
+        mut origin: Origin,
+        caller: Caller,
+    ) -> Result<OpenReply, Error> {
+        if mode.truncates() {
+            if origin == Origin::Unchanged && caller.uid != 0 {
+                self.clear_set_id(inode.ino(), caller).await?;
+            }
+            origin = Origin::Emptied;
+        }
+        let handle = self.files.allocate();
+        let access = Access::of(mode, origin);
+        inode.add_handle(handle, access)?;
+        // A new file is replaced too, because another mount that shares it may commit first.
+        if mode.truncates()
+            && let Err(error) = inode.replace(self.visibility(mode)).await
+        {
+            inode.remove_handle(handle);
+            return Err(error);
+        }
+        let (caching, page_epoch) = inode.cache_mode();
+        let open = FileHandle {
+            inode: Arc::clone(inode),
+            access,
+            origin,
+            reader: OnceLock::new(),
+            page_epoch,
+        };
+        self.files.insert(handle, open);
+        failpoint::hit(Failpoint::HandleRecorded);
+        Ok(OpenReply {
+            handle,
+            caching,
+            needs_flush: access != Access::Read,
+        })
+    }
+
+    /// Rejects a modification of an existing file on a `write_once` mount (F7).
+    fn check_write_once(&self, ino: InodeId) -> Result<(), Error> {
+        if !self.mount.options.write_once {
+            return Ok(());
+        }
+        if self.logged_rejections.lock().put(ino, ()).is_none() {
+            tracing::warn!(
+                ino = ino.0,
+                "rejected a write to an existing file with EPERM because of -o write_once; \
+                 write a new file and rename it over the old one, or mount without write_once"
+            );
+        }
+        Err(Error::WriteOnce)
+    }
+
+    // Reading and writing
+
+    /// Resolves a handle that the kernel has sent.
+    fn handle(&self, handle: u64) -> Result<Arc<FileHandle>, Error> {
+        let open = self.files.get(handle)?;
+        open.inode.confirm_pages(open.page_epoch);
+        Ok(open)
+    }
+
+    fn writable(&self, handle: u64) -> Result<Arc<FileHandle>, Error> {
+        let open = self.handle(handle)?;
+        if open.access == Access::Read {
+            return Err(Error::NotWritable);
+        }
+        Ok(open)
+    }
+
+    /// The content of a handle's file, for reading.
+    async fn readable<'a>(
+        &self,
+        handle: u64,
+        open: &'a FileHandle,
+    ) -> Result<&'a ClusterFile, Error> {
+        let file = open.inode.file().await?;
+        open.inode.check_failure();
+        open.inode.report(handle, Syscall::Read)?;
+        match open.inode.state() {
+            FileState::Failed | FileState::Lost if !file.is_created() => Err(Error::DataLost),
+            _ => Ok(file),
+        }
+    }
+
+    /// Reads up to `len` bytes; fewer only at the end of the file.
+    pub async fn read(&self, handle: u64, offset: u64, len: usize) -> Result<Vec<Bytes>, Error> {
+        let open = self.handle(handle)?;
+        let file = self.readable(handle, &open).await?;
+        let reader = open.reader.get_or_init(|| file.reader());
+        let outcome = reader.read_at(offset, len).await;
+        // Fetching a layout may have revealed a commit of another mount.
+        open.inode.invalidate_stale_pages();
+        Ok(outcome?)
+    }
+
+    /// Finds the next data or hole at or after `offset`.
+    pub async fn seek(&self, handle: u64, offset: u64, target: Seek) -> Result<u64, Error> {
+        let open = self.handle(handle)?;
+        let file = self.readable(handle, &open).await?;
+        file.seek(offset, target)
+            .await?
+            .ok_or(Error::SeekOutOfRange)
+    }
+
+    /// Like [`Self::write`] if that needs no waiting. Otherwise returns `None` and writes nothing.
+    pub fn try_write(
+        &self,
+        handle: u64,
+        offset: WriteOffset,
+        data: &[u8],
+    ) -> Option<Result<(), Error>> {
+        // The client applies a write of this size entirely or not at all.
+        if data.len() > WRITE_BYTES_MAX as usize {
+            return None;
+        }
+        self.write(handle, offset, data).now_or_never()
+    }
+
+    /// Writes all of `data`.
+    pub async fn write(&self, handle: u64, offset: WriteOffset, data: &[u8]) -> Result<(), Error> {
+        let open = self.writable(handle)?;
+        let inode = &open.inode;
+        let on_behalf_of = match offset {
+            WriteOffset::Mapped(_) if inode.has_working_writer() => None,
+            _ => Some(handle),
+        };
+        let change = inode.begin_write(on_behalf_of).await?;
+        let file = change.file();
+        let outcome = match offset {
+            WriteOffset::At(offset) | WriteOffset::Mapped(offset) => {
+                file.write_at(offset, data).await
+            }
+            WriteOffset::End { expected } => {
+                let expected_end = expected.saturating_add(data.len() as u64);
+                // The kernel splits a write(2) at the request size limit and after a page that it
+                // has only partly filled.
+                let is_full = data.len() == WRITE_BYTES_MAX as usize;
+                let end = if is_full || expected_end.is_multiple_of(PAGE_BYTES) {
+                    AppendEnd::MayContinue
+                } else {
+                    AppendEnd::Complete
+                };
+                let outcome = file.append(data, end).await;
+                if file.size() != expected_end {
+                    inode.mark_pages_stale();
+                }
+                outcome
+            }
+        };
+        change.finish(outcome)
+    }
+
+    /// Records that a write through `handle` was rejected without reaching this file system, so
+    /// that fsync(2) and close(2) fail too.
+    pub fn fail_handle(&self, handle: u64, error: &Error) {
+        if let Ok(open) = self.files.get(handle) {
+            open.inode.fail_handle(handle, error);
+        }
+    }
+
+    /// Extends a file, or fills a range with zeros. No space is reserved.
+    pub async fn allocate(
+        &self,
+        handle: u64,
+        offset: u64,
+        len: u64,
+        mode: FallocateMode,
+        caller: Caller,
+    ) -> Result<(), Error> {
+        let open = self.writable(handle)?;
+        let end = offset.checked_add(len).filter(|end| *end <= FILE_SIZE_MAX);
+        let end = end.ok_or(Error::FileTooLarge)?;
+        let change = self
+            .begin_unprivileged_write(&open.inode, Some(handle), caller)
+            .await?;
+        let mut outcome = Ok(());
+        if matches!(mode, FallocateMode::Punch | FallocateMode::Zero) {
+            outcome = change.file().punch_hole(offset, len).await;
+        }
+        if outcome.is_ok() && matches!(mode, FallocateMode::Extend | FallocateMode::Zero) {
+            outcome = change.file().extend(end).await;
+        }
+        change.finish(outcome)
+    }
+
+    /// Clones a range from one open file to another; `from` and `to` are `(handle, offset)`.
+    /// Returns the number of bytes, which is less than `len` only at the end of the source.
+    ///
+    /// # Errors
+    /// EOPNOTSUPP if the source has uncommitted changes. The kernel then reads and writes the data.
+    pub async fn copy_range(
+        &self,
+        from: (u64, u64),
+        to: (u64, u64),
+        len: u64,
+        caller: Caller,
+    ) -> Result<u64, Error> {
+        const DIRTY_SOURCE: Error = Error::Unsupported("cloning uncommitted data");
+        let source = self.handle(from.0)?;
+        let target = self.writable(to.0)?;
+        let source = self.readable(from.0, &source).await?;
+        if source.is_dirty() {
+            return Err(DIRTY_SOURCE);
+        }
+        if len == 0 || from.1 >= source.size() {
+            return Ok(0);
+        }
+        let change = self
+            .begin_unprivileged_write(&target.inode, Some(to.0), caller)
+            .await?;
+        let outcome = change.file().copy_from(source, from.1, to.1, len).await;
+        change.finish(outcome)?.ok_or(DIRTY_SOURCE)
+    }
+
+    // Committing and closing
+
+    /// Applies `event` for a call through `handle`, and reports the handle's sticky error.
+    async fn commit_and_report(
+        &self,
+        handle: u64,
+        open: &FileHandle,
+        event: FileEvent,
+        call: Syscall,
+    ) -> Result<(), Error> {
+        let inode = &open.inode;
+        inode.check_failure();
+        let outcome = if inode.is_broken(handle) {
+            Ok(())
+        } else {
+            inode.commit(event, Some(handle), StallPolicy::Fail).await
+        };
+        inode.report(handle, call).and(outcome)
+    }
+
+    /// Handles the close of one descriptor: commits the file if `handle` is a writer (F2), then
+    /// releases the record locks of `lock_owner`.
+    pub async fn flush(&self, handle: u64, lock_owner: u64, caller: Caller) -> Result<(), Error> {
+        let open = self.handle(handle)?;
+        let ino = open.inode.ino();
+        let mut outcome = Ok(());
+        if open.access != Access::Read {
+            let options = self.mount.options;
+            let event = if options.write_once && procfs::is_killed(caller.pid) {
+                FileEvent::Kill
+            } else {
+                FileEvent::Close(options.close_mode)
+            };
+            outcome = self
+                .commit_and_report(handle, &open, event, Syscall::Close)
+                .await;
+            if options.close_mode == CloseMode::Async {
+                outcome = outcome.and(self.mount.close_queue.wait_for_room(&self.mount).await);
+            }
+        }
+        if self.locks.has_owner((ino, LockClass::Record, lock_owner)) {
+            let committed = self
+                .commit_for_unlock(handle, &open, FileEvent::SyncShared)
+                .await;
+            self.locks
+                .unlock(ino, locks::whole_file(LockClass::Record, lock_owner))
+                .await;
+            outcome = outcome.and(committed);
+        }
+        outcome
+    }
+
+    /// Commits all dirty data of the file, whichever handle wrote it, after all earlier closes.
+    pub async fn fsync(&self, handle: u64) -> Result<(), Error> {
+        let open = self.handle(handle)?;
+        self.drain_close_queue().await?;
+        let outcome = self
+            .commit_and_report(handle, &open, FileEvent::Sync, Syscall::Fsync)
+            .await;
+        outcome.and(self.mount.close_queue.take_error())
+    }
+
+    /// Commits all queued and shared files, and reports the errors of earlier closes.
+    pub async fn syncfs(&self) -> Result<(), Error> {
+        self.drain_close_queue().await?;
+        let outcome = self.commit_open_files(FileEvent::SyncShared).await;
+        outcome.and(self.mount.close_queue.take_error())
+    }
+
+    /// Applies `event` to every open file, and returns the first error.
+    async fn commit_open_files(&self, event: FileEvent) -> Result<(), Error> {
+        let mut commits = Vec::new();
+        for inode in self.mount.open_inodes() {
+            commits.push(async move { inode.commit(event, None, StallPolicy::Keep).await });
+        }
+        let outcomes: Vec<_> = stream::iter(commits).buffered(COMMITS_MAX).collect().await;
+        outcomes.into_iter().collect()
+    }
+
+    /// Closes a handle and releases its locks. The last writer commits what was written back from
+    /// shared mappings after its descriptors were closed.
+    pub async fn release(&self, handle: u64) {
+        match self.files.remove(handle) {
+            Some(open) => {
+                open.inode.confirm_pages(open.page_epoch);
+                self.close_handle(handle, &open).await;
+            }
+            // The previous server may have died between closing the handle and unlocking.
+            None => self.locks.release_handle(handle).await,
+        }
+    }
+
+    /// Closes a handle that no process received because its request was cancelled. If it created or
+    /// truncated the file, that is undone.
+    pub async fn release_orphan_handle(&self, handle: u64) {
+        let Some(open) = self.files.remove(handle) else {
+            return;
+        };
+        let inode = &open.inode;
+        let is_unused = matches!(inode.state(), FileState::Private | FileState::Shared)
+            && inode.handle_count() == 1;
+        if open.origin == Origin::Emptied && is_unused {
+            inode.discard();
+        }
+        self.close_handle(handle, &open).await;
+        inode.invalidate_stale_pages();
+    }
+
+    async fn close_handle(&self, handle: u64, open: &FileHandle) {
+        let inode = &open.inode;
+        let mut outcome = Ok(());
+        if inode.remove_handle(handle) {
+            let event = FileEvent::Release(self.mount.options.close_mode);
+            outcome = inode.commit(event, None, StallPolicy::Keep).await;
+        }
+        if self.locks.has_handle(handle) {
+            let drained = self.drain_close_queue().await;
+            let committed = inode
+                .commit(FileEvent::SyncShared, None, StallPolicy::Keep)
+                .await;
+            outcome = outcome.and(drained).and(committed);
+            self.locks.release_handle(handle).await;
+        }
+        if let Err(error) = outcome {
+            tracing::warn!(ino = inode.ino().0, %error, "cannot commit a file at its last close");
+        }
+    }
+
+    // Locks
+
+    /// Acquires a lock through `handle`. A blocking request ends when the lock is free or
+    /// `cancelled` is set. Afterwards the caller sees the names, attributes and data left by the
+    /// previous holder (F5).
+    pub async fn lock(
+        &self,
+        handle: u64,
+        ino: InodeId,
+        request: LockRequest,
+        wait: LockWait,
+        cancelled: &AtomicBool,
+    ) -> Result<(), Error> {
+        // Directories are locked by the kernel, so every handle here is a file's.
+        let open = self.handle(handle)?;
+        let client = &self.mount.client;
+        if request.kind == LockMode::Shared && client.locks().has_exclusive_lock(ino, request) {
+            self.commit_for_unlock(handle, &open, unlock_event(&open))
+                .await?;
+        }
+        self.locks
+            .lock(handle, ino, request, wait, cancelled)
+            .await?;
+        // On failure the lock stays until unlock or close, because the owner may have held part of
+        // the range before.
+        let inode = &open.inode;
+        if inode.state() == FileState::Unnamed {
+            self.cache().catch_up().await;
+            return Ok(());
+        }
+        let (refreshed, ()) = tokio::join!(inode.refresh(), self.cache().catch_up());
+        refreshed?;
+        inode.update_kernel_attr(inode.file().await?).await;
+        inode.invalidate_pages().await;
+        Ok(())
+    }
+
+    /// Returns a lock that conflicts with `request`.
+    pub async fn test_lock(
+        &self,
+        ino: InodeId,
+        request: LockRequest,
+    ) -> Result<Option<Lock>, Error> {
+        self.locks.test(ino, request).await
+    }
+
+    /// Commits the file, and releases the owner's locks in the range of `request` even if that
+    /// fails.
+    pub async fn unlock(
+        &self,
+        handle: u64,
+        ino: InodeId,
+        request: LockRequest,
+    ) -> Result<(), Error> {
+        let outcome = match self.handle(handle) {
+            Ok(open) => {
+                self.commit_for_unlock(handle, &open, unlock_event(&open))
+                    .await
+            }
+            Err(error) => Err(error),
+        };
+        self.locks.unlock(ino, request).await;
+        outcome
+    }
+
+    /// Commits what the next holder of a lock must see. Sticky errors are left for fsync(2) and
+    /// close(2), because few applications check the result of an unlock.
+    async fn commit_for_unlock(
+        &self,
+        handle: u64,
+        open: &FileHandle,
+        event: FileEvent,
+    ) -> Result<(), Error> {
+        self.drain_close_queue().await?;
+        let outcome = open
+            .inode
+            .commit(event, Some(handle), StallPolicy::Fail)
+            .await;
+        outcome.and(self.mount.close_queue.take_error())
+    }
+
+    // Takeover
+
+    /// Commits every dirty file before another process takes over the mount. No operation may be in
+    /// progress. If the cluster is unreachable, the files stay dirty.
+    ///
+    /// # Errors
+    /// EBUSY if a file without a name would be lost.
+    pub async fn commit_all(&self) -> Result<(), Error> {
+        for inode in self.mount.open_inodes() {
+            if inode.state() == FileState::Unnamed {
+                return Err(Error::UnlinkedFileOpen(inode.ino()));
+            }
+        }
+        self.drain_close_queue().await?;
+        self.commit_open_files(FileEvent::Sync).await?;
+        self.mount.close_queue.peek_error()
+    }
+
+    /// Checkpoints the name indexes of all open directories for as long as the returned entries
+    /// live. No operation may be in progress.
+    pub async fn checkpoint_listings(&self) -> Result<Vec<CheckpointEntry>, Error> {
+        self.dirs.checkpoint_listings().await
+    }
+
+    /// Restores the open files, directories and lock owners of the previous server from its
+    /// checkpoint records. New handles are numbered from `first`. `clean_shutdown` says whether
+    /// that server exited for an upgrade instead of crashing.
+    pub fn inherit(&self, records: InheritedRecords, first: u64, clean_shutdown: bool) {
+        let records = takeover::decode_all(records);
+        self.files.continue_at(first);
+        self.dirs.continue_at(first);
+        // A process that died may have recorded only some of the names.
+        let mut indexes = if clean_shutdown {
+            takeover::name_indexes(&records)
+        } else {
+            BTreeMap::new()
+        };
+        let mut inodes = BTreeMap::new();
+        let mut handles = Vec::new();
+        for (record, entry) in records {
+            match record {
+                CheckpointRecord::Inode { ino, is_dirty } => {
+                    drop(inodes.insert(ino, (is_dirty, entry)))
+                }
+                CheckpointRecord::Handle {
+                    handle,
+                    ino,
+                    access,
+                    unreported,
+                } => {
+                    handles.push((
+                        handle,
+                        ino,
+                        Descriptor::inherited(access, unreported),
+                        entry,
+                    ));
+                }
+                CheckpointRecord::Lock { handle, owner } => {
+                    self.locks.inherit(handle, owner, entry)
+                }
+                CheckpointRecord::Directory { handle, ino } => {
+                    let index = indexes.remove(&handle).unwrap_or_default();
+                    self.dirs.inherit(handle, ino, index, entry);
+                }
+                CheckpointRecord::Names { .. } => {}
+                CheckpointRecord::Root { ino, last } => {
+                    self.statfs_cache.inherit_root(last.directory(ino), entry);
+                }
+                CheckpointRecord::Space(space) => self.statfs_cache.inherit_space(space, entry),
+            }
+        }
+        for (handle, ino, mut descriptor, entry) in handles {
+            let mut state = FileState::Clean;
+            if inodes.get(&ino).is_some_and(|(is_dirty, _)| *is_dirty) {
+                descriptor.fail(&Error::DataLost);
+                state = FileState::Lost;
+            }
+            let open = FileHandle {
+                inode: OpenInode::inherit(&self.mount, ino, state),
+                access: descriptor.access(),
+                origin: Origin::Unchanged,
+                reader: OnceLock::new(),
+                page_epoch: 0,
+            };
+            open.inode.inherit_handle(handle, descriptor, entry);
+            self.files.insert(handle, open);
+        }
+        // Last, because until now these records were the only evidence of lost data.
+        for (ino, (is_dirty, entry)) in inodes {
+            let inode = self.mount.open_inode(ino);
+            if is_dirty {
+                tracing::warn!(
+                    ino = ino.0,
+                    "uncommitted data was lost with the previous server"
+                );
+                let is_closed = inode.as_ref().is_none_or(|inode| !inode.has_writer());
+                if is_closed && self.mount.options.close_mode == CloseMode::Async {
+                    self.mount.close_queue.record_error(&Error::DataLost);
+                }
+            }
+            if let Some(inode) = inode {
+                inode.inherit_checkpoint(entry);
+            }
+        }
+    }
+
+    /// Invalidates everything that the kernel cached under a previous server.
+    pub fn invalidate_after_takeover(&self) {
+        self.cache().take_over(&self.open_inode_set());
+        for inode in self.mount.open_inodes() {
+            inode.invalidate_stale_pages();
+        }
+    }
+}
+
+impl Drop for FileSystem {
+    fn drop(&mut self) {
+        self.mount.stop();
+    }
+}
+
+/// The event for an unlock through `open`. A reader never publishes a private file.
+fn unlock_event(open: &FileHandle) -> FileEvent {
+    match open.access {
+        Access::Read => FileEvent::SyncShared,
+        Access::Write | Access::Append => FileEvent::Sync,
+    }
+}
+
+/// Commits shared files every `commit_interval` (F3).
+async fn commit_periodically(mount: Arc<MountContext>) {
+    loop {
+        tokio::time::sleep(mount.options.commit_interval).await;
+        for inode in mount.open_inodes() {
+            if inode.state() == FileState::Shared {
+                mount.spawn(async move {
+                    // The inode logs a failure and reports it through its handles.
+                    let _ = inode.commit(FileEvent::Tick, None, StallPolicy::Keep).await;
+                });
+            }
+        }
+    }
+}

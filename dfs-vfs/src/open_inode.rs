@@ -1,0 +1,936 @@
+//! An inode that is open on this mount: one content, one state, and any number of handles (F1).
+//!
+//! [`OpenInode`] drives the state machine of `file_state` and keeps the kernel's page cache
+//! coherent with its [`ClusterFile`]. Invariants:
+//!
+//! - The state changes only in [`OpenInode::apply`], which also records the takeover checkpoint. A
+//!   file leaves `Clean` before its content changes, so a crash never loses data unnoticed.
+//! - No lock that a read or write needs is held while the kernel invalidates pages, because the
+//!   kernel waits for reads and writes of those pages.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use dfs_client::{ClusterFile, CommitMode, CommitOutcome, PinGuard};
+use dfs_common::{Attr, ErrorCode, InodeId, SetAttr};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::{
+    sync::{OnceCell, OwnedRwLockReadGuard, RwLock, watch},
+    time::{Instant, sleep, timeout, timeout_at},
+};
+
+use crate::{
+    cache_lease::{ChangeSeq, OpenInodeSet},
+    cancellation,
+    context::MountContext,
+    descriptor::{Access, Descriptor, Syscall},
+    error::Error,
+    file_state::{FileAction, FileEvent, FileState, Remaining},
+    takeover::{CheckpointEntry, CheckpointRecord},
+    types::{AttrReply, CacheMode, CloseMode, Visibility},
+};
+
+/// How long after the start of a refresh getattr stops waiting for it and uses the known
+/// attributes.
+const REFRESH_WAIT: Duration = Duration::from_secs(1);
+/// Delay before a failed background refresh is retried.
+const REFRESH_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long open(2) waits for the kernel to accept a larger size. That waits for reads in progress,
+/// and one may be stuck on an unresponsive storage node.
+const EXTEND_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What happens to dirty data if its commit does not finish within the deadline.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum StallPolicy {
+    /// The file fails (F6).
+    Fail,
+    /// The data is kept and committed when the cluster returns.
+    Keep,
+}
+
+/// A regular file that is open, queued or being committed.
+pub(crate) struct OpenInode {
+    ino: InodeId,
+    mount: Arc<MountContext>,
+    /// Empty until the first use of an inode that was inherited in a takeover.
+    file: OnceCell<ClusterFile>,
+    _inherited_pin: Option<PinGuard>,
+    inner: Mutex<InodeState>,
+    /// Shared by commits. `O_TRUNC` takes it exclusively, so that no earlier commit publishes the
+    /// emptied file.
+    commits: Arc<RwLock<()>>,
+    /// The value of `InodeState::notifications` before the last successful refresh.
+    refreshed: watch::Sender<u64>,
+    /// Held while the kernel invalidates the pages.
+    invalidating: tokio::sync::Mutex<()>,
+}
+
+struct InodeState {
+    state: FileState,
+    descriptors: BTreeMap<u64, (Descriptor, CheckpointEntry)>,
+    /// Records whether the state is dirty. Empty until the file has a writer.
+    checkpoint: Option<CheckpointEntry>,
+    /// Number of changes of the content that are in progress.
+    changes: usize,
+    /// Number of failures so far. An operation that began before one cannot fail the file again.
+    failures: u64,
+
+    /// Number of times that the file may have changed in the cluster.
+    notifications: u64,
+    refreshed_at: Instant,
+    /// When the running background refresh began.
+    refreshing_since: Option<Instant>,
+
+    /// Added to the file's content epoch to form the page epoch, which grows whenever cached pages
+    /// become stale.
+    page_epoch_offset: u64,
+    /// The kernel has no pages from before this page epoch.
+    valid_epoch: u64,
+    /// The latest page epoch for which an invalidation has been requested.
+    requested_epoch: u64,
+}
+
+impl InodeState {
+    fn has_writer(&self) -> bool {
+        self.descriptors
+            .values()
+            .any(|(descriptor, _)| descriptor.is_writer())
+    }
+}
+
+impl OpenInode {
+    /// Returns the open inode of `file`, which was fetched at `seq`. If the inode is open already,
+    /// `file` is dropped.
+    pub(crate) fn register(
+        mount: &Arc<MountContext>,
+        file: &ClusterFile,
+        state: FileState,
+        seq: ChangeSeq,
+    ) -> Arc<Self> {
+        let ino = file.ino();
+        let inode = mount.open_inode_or_insert(ino, || {
+            let inode = Self::new(mount, ino, Some(file.clone()), state);
+            let has_valid_pages = !file.is_created()
+                || mount.pages.take_version(ino) == Some(file.attr().data_version);
+            let mut inner = inode.inner.lock();
+            inner.valid_epoch = file.content_epoch();
+            // The reply to open(2) makes the kernel drop stale pages.
+            inner.page_epoch_offset = u64::from(!has_valid_pages);
+            inner.requested_epoch = inode.page_epoch_in(&inner);
+            drop(inner);
+            inode
+        });
+        if file.is_created() {
+            mount.cache.evict_older_attr(&file.attr());
+        }
+        // The change feed may have reported the inode before it was in the table.
+        if mount.cache.has_changed(seq, &[ino]) {
+            inode.mark_outdated();
+        }
+        inode
+    }
+
+    /// Returns the open inode for a handle of the previous server. It needs no RPC until it is
+    /// used.
+    pub(crate) fn inherit(mount: &Arc<MountContext>, ino: InodeId, state: FileState) -> Arc<Self> {
+        mount.open_inode_or_insert(ino, || {
+            let inode = Self::new(mount, ino, None, state);
+            inode.inner.lock().page_epoch_offset = 1;
+            inode
+        })
+    }
+
+    fn new(
+        mount: &Arc<MountContext>,
+        ino: InodeId,
+        file: Option<ClusterFile>,
+        state: FileState,
+    ) -> Self {
+        Self {
+            ino,
+            mount: Arc::clone(mount),
+            _inherited_pin: file.is_none().then(|| mount.client.pin_inode(ino)),
+            file: OnceCell::new_with(file),
+            inner: Mutex::new(InodeState {
+                state,
+                descriptors: BTreeMap::new(),
+                checkpoint: None,
+                changes: 0,
+                failures: 0,
+                notifications: 0,
+                refreshed_at: Instant::now(),
+                refreshing_since: None,
+                page_epoch_offset: 0,
+                valid_epoch: 0,
+                requested_epoch: 0,
+            }),
+            commits: Arc::default(),
+            refreshed: watch::Sender::new(0),
+            invalidating: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub(crate) fn ino(&self) -> InodeId {
+        self.ino
+    }
+
+    pub(crate) fn state(&self) -> FileState {
+        self.inner.lock().state
+    }
+
+    /// The attributes with all uncommitted changes, if they are known without an RPC.
+    pub(crate) fn known_attr(&self) -> Option<Attr> {
+        self.file.get().map(ClusterFile::attr)
+    }
+
+    /// Whether the file has never been committed.
+    pub(crate) fn is_new(&self) -> bool {
+        self.file.get().is_some_and(|file| !file.is_created())
+    }
+
+    /// The content. Needs an RPC only at the first use after a takeover.
+    pub(crate) async fn file(self: &Arc<Self>) -> Result<&ClusterFile, Error> {
+        if let Some(file) = self.file.get() {
+            return Ok(file);
+        }
+        let open = || Box::pin(self.mount.client.open_file(self.ino));
+        match self.file.get_or_try_init(open).await {
+            Ok(file) => {
+                self.recover(&mut self.inner.lock());
+                Ok(file)
+            }
+            Err(error) if error.code() == ErrorCode::NotFound => Err(Error::DataLost),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Performs one transition and checkpoints the new state. Executes the action unless it is a
+    /// commit, which the caller must run.
+    fn apply(self: &Arc<Self>, inner: &mut InodeState, event: FileEvent) -> FileAction {
+        let (next, action) = inner.state.next(event);
+        let previous = std::mem::replace(&mut inner.state, next);
+        if next != previous {
+            tracing::trace!(
+                ino = self.ino.0,
+                ?previous,
+                ?event,
+                ?next,
+                "file state changed"
+            );
+        }
+        if next.is_dirty() != previous.is_dirty()
+            && let Some(checkpoint) = &inner.checkpoint
+        {
+            checkpoint.set(self.inode_record(next));
+        }
+        match (action, self.file.get()) {
+            (FileAction::Enqueue, Some(file)) => {
+                self.mount.close_queue.push(Arc::clone(self), file.size());
+            }
+            (FileAction::Discard, Some(file)) => file.discard(),
+            _ => {}
+        }
+        action
+    }
+
+    fn inode_record(&self, state: FileState) -> CheckpointRecord {
+        CheckpointRecord::Inode {
+            ino: self.ino,
+            is_dirty: state.is_dirty(),
+        }
+    }
+
+    fn handle_record(&self, handle: u64, descriptor: &Descriptor) -> CheckpointRecord {
+        CheckpointRecord::Handle {
+            handle,
+            ino: self.ino,
+            access: descriptor.access(),
+            unreported: descriptor.unreported(),
+        }
+    }
+
+    /// Adds a handle.
+    ///
+    /// # Errors
+    /// ENOMEM if it cannot be checkpointed.
+    pub(crate) fn add_handle(self: &Arc<Self>, handle: u64, access: Access) -> Result<(), Error> {
+        // An earlier failure does not concern the new handle.
+        self.check_failure();
+        let log = &self.mount.checkpoint_log;
+        let descriptor = Descriptor::new(access);
+        let mut inner = self.inner.lock();
+        if descriptor.is_writer() && inner.checkpoint.is_none() {
+            inner.checkpoint = Some(log.add(self.inode_record(inner.state))?);
+        }
+        let entry = log.add(self.handle_record(handle, &descriptor))?;
+        inner.descriptors.insert(handle, (descriptor, entry));
+        Ok(())
+    }
+
+    /// Adds a handle of the previous server.
+    pub(crate) fn inherit_handle(
+        &self,
+        handle: u64,
+        descriptor: Descriptor,
+        entry: CheckpointEntry,
+    ) {
+        entry.set(self.handle_record(handle, &descriptor));
+        self.inner
+            .lock()
+            .descriptors
+            .insert(handle, (descriptor, entry));
+    }
+
+    /// Continues the previous server's record of this inode.
+    pub(crate) fn inherit_checkpoint(&self, entry: CheckpointEntry) {
+        self.inner.lock().checkpoint = Some(entry);
+    }
+
+    /// Removes a handle. Returns whether it was the last writer.
+    pub(crate) fn remove_handle(&self, handle: u64) -> bool {
+        let mut inner = self.inner.lock();
+        let removed = inner.descriptors.remove(&handle);
+        removed.is_some_and(|(descriptor, _)| descriptor.is_writer()) && !inner.has_writer()
+    }
+
+    pub(crate) fn handle_count(&self) -> usize {
+        self.inner.lock().descriptors.len()
+    }
+
+    pub(crate) fn has_writer(&self) -> bool {
+        self.inner.lock().has_writer()
+    }
+
+    /// Whether the file has a writer that has not failed permanently.
+    pub(crate) fn has_working_writer(&self) -> bool {
+        let inner = self.inner.lock();
+        let mut descriptors = inner.descriptors.values();
+        descriptors.any(|(descriptor, _)| descriptor.is_writer() && !descriptor.is_broken())
+    }
+
+    /// Whether a handle other than `handle` may be in the middle of an append.
+    pub(crate) fn has_appender_other_than(&self, handle: Option<u64>) -> bool {
+        let inner = self.inner.lock();
+        inner.descriptors.iter().any(|(number, (descriptor, _))| {
+            descriptor.access() == Access::Append && Some(*number) != handle
+        })
+    }
+
+    /// Whether `handle` fails until it is released.
+    pub(crate) fn is_broken(&self, handle: u64) -> bool {
+        let inner = self.inner.lock();
+        let found = inner.descriptors.get(&handle);
+        found.is_some_and(|(descriptor, _)| descriptor.is_broken())
+    }
+
+    /// Returns the sticky error that `call` must report through `handle` (F6).
+    pub(crate) fn report(&self, handle: u64, call: Syscall) -> Result<(), Error> {
+        self.report_in(&mut self.inner.lock(), handle, call)
+    }
+
+    fn report_in(&self, inner: &mut InodeState, handle: u64, call: Syscall) -> Result<(), Error> {
+        if let Some((descriptor, entry)) = inner.descriptors.get_mut(&handle)
+            && let Some(error) = descriptor.report(call)
+        {
+            entry.set(self.handle_record(handle, descriptor));
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    /// Gives one handle a sticky error.
+    pub(crate) fn fail_handle(&self, handle: u64, error: &Error) {
+        if let Some((descriptor, entry)) = self.inner.lock().descriptors.get_mut(&handle) {
+            descriptor.fail(error);
+            entry.set(self.handle_record(handle, descriptor));
+        }
+    }
+
+    /// Fails the file if an upload has failed in the background. Returns whether one has.
+    pub(crate) fn check_failure(self: &Arc<Self>) -> bool {
+        let failures = self.inner.lock().failures;
+        let Some(error) = self.file.get().and_then(ClusterFile::failure) else {
+            return false;
+        };
+        self.fail(failures, &error.into());
+        true
+    }
+
+    /// Discards the dirty data and gives every handle a sticky error, unless the file has failed
+    /// since `failures` was read.
+    fn fail(self: &Arc<Self>, failures: u64, error: &Error) {
+        let mut inner = self.inner.lock();
+        if inner.failures != failures {
+            return;
+        }
+        tracing::warn!(ino = self.ino.0, %error, "cannot commit a file; discarding its dirty data");
+        self.mount
+            .commit_stats
+            .failed
+            .fetch_add(1, Ordering::Relaxed);
+        if inner.state == FileState::Queued {
+            self.mount.close_queue.record_error(error);
+        }
+        for (handle, (descriptor, entry)) in &mut inner.descriptors {
+            descriptor.fail(error);
+            entry.set(self.handle_record(*handle, descriptor));
+        }
+        self.discard_locked(inner);
+    }
+
+    /// Drops the dirty data, and the name of a file that was never committed.
+    pub(crate) fn discard(self: &Arc<Self>) {
+        self.discard_locked(self.inner.lock());
+    }
+
+    fn discard_locked(self: &Arc<Self>, mut inner: MutexGuard<'_, InodeState>) {
+        inner.failures += 1;
+        self.apply(&mut inner, FileEvent::Fail);
+        self.recover(&mut inner);
+        drop(inner);
+        let dir = self.mount.remove_uncommitted_name(self.ino);
+        // A commit that was interrupted may still take effect.
+        self.mount.cache.invalidate_all(&OpenInodeSet {
+            files: vec![self.ino],
+            dirs: dir.into_iter().collect(),
+        });
+        self.mount.cache.invalidate_attr(self.ino);
+        self.mark_outdated();
+        self.invalidate_stale_pages();
+    }
+
+    /// Lets a failed file be used again once the changes from before the failure have ended.
+    fn recover(self: &Arc<Self>, inner: &mut InodeState) {
+        if inner.changes == 0 {
+            let event = match self.file.get() {
+                Some(file) if file.is_created() => FileEvent::Recover,
+                _ => FileEvent::Vanish,
+            };
+            self.apply(inner, event);
+        }
+    }
+
+    /// Begins to change the content on behalf of `handle`. `None` stands for a change that any
+    /// working writer may have made.
+    ///
+    /// # Errors
+    /// The sticky error of the handle, or EIO if the file is lost.
+    pub(crate) async fn begin_write(
+        self: &Arc<Self>,
+        handle: Option<u64>,
+    ) -> Result<ContentChange<'_>, Error> {
+        self.begin_change(handle, FileEvent::Write).await
+    }
+
+    async fn begin_change(
+        self: &Arc<Self>,
+        handle: Option<u64>,
+        event: FileEvent,
+    ) -> Result<ContentChange<'_>, Error> {
+        let file = self.file().await?;
+        let mut inner = self.inner.lock();
+        if let Some(handle) = handle {
+            self.report_in(&mut inner, handle, Syscall::Write)?;
+        }
+        if self.apply(&mut inner, event) == FileAction::Reject {
+            return Err(Error::DataLost);
+        }
+        inner.changes += 1;
+        Ok(ContentChange {
+            inode: self,
+            file,
+            handle,
+            failures: inner.failures,
+        })
+    }
+
+    /// Empties the file for `O_TRUNC`. The old content goes to the trash with the next commit.
+    pub(crate) async fn replace(self: &Arc<Self>, visibility: Visibility) -> Result<(), Error> {
+        if self.state() == FileState::Queued {
+            self.mount.close_queue.drain(&self.mount).await?;
+        }
+        let _no_commits = self.mount.with_deadline(self.commits.write()).await?;
+        cancellation::check()?;
+        let change = self
+            .begin_change(None, FileEvent::Replace(visibility))
+            .await?;
+        let outcome = change.file().replace_content().await;
+        change.finish(outcome)
+    }
+
+    /// Adds `change` to the next commit if the file is dirty, so that the commit cannot undo it.
+    /// Returns whether it did.
+    pub(crate) async fn set_attr_with_commit(
+        self: &Arc<Self>,
+        change: SetAttr,
+    ) -> Result<bool, Error> {
+        let is_due = {
+            let inner = self.inner.lock();
+            let file = match (inner.state, self.file.get()) {
+                (FileState::Clean | FileState::Failed | FileState::Lost, _) | (_, None) => {
+                    return Ok(false);
+                }
+                (_, Some(file)) => file,
+            };
+            file.set_attr(change)?;
+            // A file without writers returns to the close queue when its commit ends.
+            let is_closed = self.mount.options.close_mode == CloseMode::Async
+                && inner.state == FileState::Committing
+                && !inner.has_writer();
+            !inner.state.defers_attrs() && !is_closed
+        };
+        self.mount.cache.record_local_change(self.ino);
+        if is_due {
+            self.commit(FileEvent::SyncShared, None, StallPolicy::Fail)
+                .await?;
+        }
+        Ok(true)
+    }
+
+    /// Removes the name of a file that was never committed. Returns false if it has been committed
+    /// by now.
+    pub(crate) async fn unlink_new(self: &Arc<Self>) -> Result<bool, Error> {
+        let file = self.file().await?;
+        let was_new = file.drop_name().await?;
+        if was_new {
+            self.apply(&mut self.inner.lock(), FileEvent::Unlink);
+            self.mount.cache.record_local_change(self.ino);
+        }
+        self.mount.remove_uncommitted_name(self.ino);
+        Ok(was_new)
+    }
+
+    /// Names and commits an unnamed file. Returns false if the file is not unnamed.
+    pub(crate) async fn link_unnamed(
+        self: &Arc<Self>,
+        dir: InodeId,
+        name: &[u8],
+    ) -> Result<bool, Error> {
+        let seq = self.mount.cache.change_seq();
+        if self.state() != FileState::Unnamed || !self.file().await?.set_name(dir, name).await? {
+            return Ok(false);
+        }
+        self.mount
+            .uncommitted_names
+            .lock()
+            .insert(dir, name, self.ino, seq);
+        self.apply(&mut self.inner.lock(), FileEvent::Link);
+        self.commit(FileEvent::Sync, None, StallPolicy::Fail)
+            .await?;
+        Ok(true)
+    }
+
+    /// Applies `event`, caused through `handle`, and runs the commit that it calls for, if any.
+    pub(crate) async fn commit(
+        self: &Arc<Self>,
+        event: FileEvent,
+        handle: Option<u64>,
+        on_stall: StallPolicy,
+    ) -> Result<(), Error> {
+        let Some(commit) = self.begin_commit(event).await else {
+            return Ok(());
+        };
+        // Boxed, because most calls find nothing to commit.
+        let outcome = Box::pin(self.run_commit(&commit, event, handle)).await;
+        commit.finish(outcome, on_stall)
+    }
+
+    async fn run_commit(
+        &self,
+        commit: &RunningCommit,
+        event: FileEvent,
+        handle: Option<u64>,
+    ) -> Result<CommitOutcome, Error> {
+        let file = commit.file();
+        if commit.action == FileAction::Trash {
+            tracing::info!(
+                ino = self.ino.0,
+                "moving the file of a killed writer to the trash"
+            );
+            file.send_to_trash().await?;
+        }
+        // A periodic commit does not cut between the parts of an append that the kernel has split.
+        if event == FileEvent::Tick {
+            Ok(file.commit(CommitMode::Periodic).await?)
+        } else if self.has_appender_other_than(handle) {
+            Ok(self
+                .mount
+                .with_deadline(file.commit(CommitMode::Periodic))
+                .await??)
+        } else {
+            Ok(file.commit(CommitMode::Foreground).await?)
+        }
+    }
+
+    /// Applies `event`. If it calls for a commit, the caller must run that and pass the outcome to
+    /// [`RunningCommit::finish`].
+    pub(crate) async fn begin_commit(self: &Arc<Self>, event: FileEvent) -> Option<RunningCommit> {
+        let file = self.file.get()?;
+        let guard = Arc::clone(&self.commits).read_owned().await;
+        let mut inner = self.inner.lock();
+        let action = self.apply(&mut inner, event);
+        let failures = inner.failures;
+        drop(inner);
+        matches!(action, FileAction::Commit | FileAction::Trash).then(|| RunningCommit {
+            inode: Arc::clone(self),
+            file: file.clone(),
+            action,
+            failures,
+            seq: file.is_dirty().then(|| self.mount.cache.change_seq()),
+            _guard: guard,
+        })
+    }
+
+    /// Updates the caches after a commit that was sent at `seq`.
+    fn record_commit(self: &Arc<Self>, seq: ChangeSeq, outcome: CommitOutcome) {
+        let cache = &self.mount.cache;
+        self.mount
+            .commit_stats
+            .succeeded
+            .fetch_add(1, Ordering::Relaxed);
+        if self.is_outdated() {
+            cache.record_local_change(self.ino);
+        } else {
+            cache.record_local_attr(seq, outcome.attr.clone());
+        }
+        if !outcome.intervened {
+            // The kernel has followed the size through its own writes.
+            self.mount.pages.replace_attr(&outcome.attr);
+        }
+        cache.invalidate_attr(self.ino);
+        let named_in = self.mount.remove_uncommitted_name(self.ino);
+        match (outcome.parent, named_in) {
+            (Some(parent), _) => {
+                let dir = parent.ino;
+                cache.record_local_attr(seq, parent);
+                cache.invalidate_attr(dir);
+            }
+            (None, Some(dir)) => cache.record_and_invalidate_attr(dir),
+            (None, None) => {}
+        }
+        self.invalidate_stale_pages();
+    }
+
+    /// Whether the cluster may have changes that this inode lacks.
+    pub(crate) fn is_outdated(&self) -> bool {
+        let notifications = self.inner.lock().notifications;
+        *self.refreshed.borrow() < notifications
+    }
+
+    /// Refreshes the file in the background, because it may have changed in the cluster.
+    pub(crate) fn mark_outdated(self: &Arc<Self>) {
+        let mut inner = self.inner.lock();
+        if inner.state == FileState::Unnamed {
+            return;
+        }
+        inner.notifications += 1;
+        if inner.refreshing_since.is_some() {
+            return;
+        }
+        inner.refreshing_since = Some(Instant::now());
+        drop(inner);
+        let inode = Arc::downgrade(self);
+        self.mount.spawn(async move {
+            while let Some(inode) = inode.upgrade() {
+                let slot = inode.mount.refresh_slots.acquire().await;
+                let outcome = inode.refresh().await;
+                drop(slot);
+                match outcome {
+                    Ok(()) if inode.end_background_refresh() => return,
+                    Ok(()) => {}
+                    // The file was deleted while this client had no session to pin it.
+                    Err(error) if error.is_not_found() => {
+                        inode.inner.lock().refreshing_since = None;
+                        return;
+                    }
+                    Err(error) => {
+                        tracing::debug!(ino = inode.ino.0, %error, "cannot refresh an open file");
+                        drop(inode);
+                        sleep(REFRESH_RETRY_DELAY).await;
+                    }
+                }
+            }
+        });
+    }
+
+    /// Returns false if the file must be refreshed once more.
+    fn end_background_refresh(self: &Arc<Self>) -> bool {
+        let mut inner = self.inner.lock();
+        let is_current = *self.refreshed.borrow() >= inner.notifications;
+        inner.refreshing_since = (!is_current).then(Instant::now);
+        drop(inner);
+        self.invalidate_stale_pages();
+        is_current
+    }
+
+    /// Fetches the commits of other mounts (F5). The caller must see to the kernel's caches.
+    pub(crate) async fn refresh(self: &Arc<Self>) -> Result<(), Error> {
+        let notifications = self.inner.lock().notifications;
+        let started = Instant::now();
+        self.check_failure();
+        let was_loaded = self.file.initialized();
+        match self.file().await {
+            Ok(file) if was_loaded => {
+                file.refresh().await?;
+                if file.is_created() {
+                    self.mount.cache.evict_older_attr(&file.attr());
+                }
+            }
+            // An inherited file that was never committed stays lost.
+            Ok(_) | Err(Error::DataLost) => {}
+            Err(error) => return Err(error),
+        }
+        let mut inner = self.inner.lock();
+        inner.refreshed_at = inner.refreshed_at.max(started);
+        self.recover(&mut inner);
+        drop(inner);
+        self.refreshed
+            .send_modify(|refreshed| *refreshed = notifications.max(*refreshed));
+        Ok(())
+    }
+
+    /// Takes note of attributes from the cluster, and returns those that this mount shows.
+    pub(crate) fn merge_attr(self: &Arc<Self>, attr: Attr) -> Attr {
+        let Some(file) = self.file.get() else {
+            return attr;
+        };
+        if !file.update_attr(&attr) {
+            self.mark_outdated();
+        }
+        file.attr()
+    }
+
+    /// Returns the attributes. If they may be outdated and the cluster does not respond promptly,
+    /// returns the known ones, so that open files stay usable during an outage.
+    pub(crate) async fn getattr(self: &Arc<Self>) -> Result<AttrReply, Error> {
+        let file = self.file().await?;
+        let cache = &self.mount.cache;
+        let has_expired = {
+            let inner = self.inner.lock();
+            inner.refreshing_since.is_none() && inner.refreshed_at.elapsed() >= cache.attr_timeout()
+        };
+        if has_expired && file.is_created() && !cache.is_leased() {
+            self.mark_outdated();
+        }
+        let (notifications, refreshing_since) = {
+            let inner = self.inner.lock();
+            (inner.notifications, inner.refreshing_since)
+        };
+        if let Some(since) = refreshing_since {
+            let mut refreshed = self.refreshed.subscribe();
+            let done = refreshed.wait_for(|refreshed| *refreshed >= notifications);
+            // After a timeout the inode is still outdated, and the reply is not cached.
+            let _ = timeout_at(since + REFRESH_WAIT, done).await;
+        }
+        Ok(self.attr_reply(file))
+    }
+
+    /// Builds a reply from the known attributes of `file`, which is this inode's.
+    pub(crate) fn attr_reply(&self, file: &ClusterFile) -> AttrReply {
+        let cache = &self.mount.cache;
+        let seq = cache.change_seq();
+        let is_outdated = self.is_outdated();
+        let attr = file.attr();
+        self.mount.pages.replace_attr(&attr);
+        let ttl = if is_outdated {
+            Duration::ZERO
+        } else {
+            cache.ttl(seq, &[self.ino])
+        };
+        AttrReply { attr, ttl }
+    }
+
+    fn page_epoch_in(&self, inner: &InodeState) -> u64 {
+        inner.page_epoch_offset + self.file.get().map_or(0, ClusterFile::content_epoch)
+    }
+
+    /// What the kernel must do with its pages when it opens the file, and the page epoch to pass to
+    /// [`Self::confirm_pages`] once it has.
+    pub(crate) fn cache_mode(&self) -> (CacheMode, u64) {
+        let inner = self.inner.lock();
+        let epoch = self.page_epoch_in(&inner);
+        if inner.valid_epoch >= epoch {
+            (CacheMode::Keep, epoch)
+        } else {
+            (CacheMode::Drop, epoch)
+        }
+    }
+
+    /// Records that the kernel has dropped all pages from before `epoch`.
+    pub(crate) fn confirm_pages(&self, epoch: u64) {
+        let mut inner = self.inner.lock();
+        inner.valid_epoch = inner.valid_epoch.max(epoch);
+    }
+
+    /// Records that the kernel has cached data at the wrong offset.
+    pub(crate) fn mark_pages_stale(&self) {
+        self.inner.lock().page_epoch_offset += 1;
+    }
+
+    /// Invalidates the kernel's pages and attributes in the background if the pages are stale.
+    pub(crate) fn invalidate_stale_pages(self: &Arc<Self>) {
+        let mut inner = self.inner.lock();
+        let epoch = self.page_epoch_in(&inner);
+        if epoch <= inner.valid_epoch.max(inner.requested_epoch) {
+            return;
+        }
+        inner.requested_epoch = epoch;
+        drop(inner);
+        let inode = Arc::clone(self);
+        self.mount
+            .spawn(async move { inode.invalidate_pages().await });
+    }
+
+    /// Returns when the kernel has no stale pages, also in mappings.
+    pub(crate) async fn invalidate_pages(&self) {
+        let _invalidating = self.invalidating.lock().await;
+        if let (CacheMode::Drop, epoch) = self.cache_mode() {
+            self.mount.cache.invalidate_data(self.ino, 0).await;
+            self.confirm_pages(epoch);
+        }
+    }
+
+    /// Corrects the attributes that the kernel has cached, after a refresh for open(2) or a lock.
+    ///
+    /// read(2) and fstat(2) revalidate invalid attributes. But execve(2), sendfile(2) and
+    /// copy_file_range(2) stop at the cached size, so a size that is too small is also extended.
+    pub(crate) async fn update_kernel_attr(&self, file: &ClusterFile) {
+        let attr = file.attr();
+        let size = attr.size;
+        let Some(cached) = self.mount.pages.replace_attr(&attr) else {
+            return self.mount.cache.invalidate_attr(self.ino);
+        };
+        // The kernel follows this mount's own writes.
+        if cached.generation == attr.generation && (cached.size == size || file.is_dirty()) {
+            return;
+        }
+        self.mount.cache.record_and_invalidate_attr(self.ino);
+        if cached.size >= size || !self.mount.cache.is_connected() {
+            return;
+        }
+        let extend = async {
+            let pieces = file.reader().read_at(size - 1, 1).await?;
+            if let Some(last) = pieces.iter().find_map(|piece| piece.first()) {
+                self.invalidate_pages().await;
+                self.mount.cache.extend_size(self.ino, size, *last).await;
+            }
+            Ok::<(), Error>(())
+        };
+        let outcome = timeout(EXTEND_TIMEOUT, Box::pin(extend)).await;
+        if let Err(error) = outcome.unwrap_or(Err(Error::TimedOut(EXTEND_TIMEOUT))) {
+            tracing::debug!(ino = self.ino.0, %error, "cannot extend the size in the kernel");
+        }
+    }
+}
+
+impl Drop for OpenInode {
+    fn drop(&mut self) {
+        let is_valid = self.state() == FileState::Clean && self.cache_mode().0 == CacheMode::Keep;
+        let attr = self.known_attr().filter(|_| is_valid);
+        self.mount
+            .pages
+            .set_version(self.ino, attr.map(|attr| attr.data_version));
+        self.mount.remove_uncommitted_name(self.ino);
+        self.mount.forget_inode(self.ino);
+    }
+}
+
+/// A change of the content that is in progress. It keeps the file dirty.
+pub(crate) struct ContentChange<'a> {
+    inode: &'a Arc<OpenInode>,
+    file: &'a ClusterFile,
+    handle: Option<u64>,
+    failures: u64,
+}
+
+impl ContentChange<'_> {
+    pub(crate) fn file(&self) -> &ClusterFile {
+        self.file
+    }
+
+    /// Ends the change with the client's result. An error fails the file if data is missing from
+    /// it now, so that close(2) cannot commit a partial file.
+    pub(crate) fn finish<T>(self, outcome: Result<T, dfs_client::Error>) -> Result<T, Error> {
+        if let Err(error) = &outcome {
+            let has_stalled = matches!(error.code(), ErrorCode::TimedOut | ErrorCode::NoSpace);
+            if has_stalled || self.file.failure().is_some() {
+                self.inode.fail(self.failures, &error.clone().into());
+            }
+        }
+        // The file may also have failed in another operation, which discards this change too.
+        if let Some(handle) = self.handle {
+            self.inode.report(handle, Syscall::Write)?;
+        }
+        self.inode.mount.cache.record_local_change(self.inode.ino);
+        self.inode.invalidate_stale_pages();
+        Ok(outcome?)
+    }
+}
+
+impl Drop for ContentChange<'_> {
+    fn drop(&mut self) {
+        let mut inner = self.inode.inner.lock();
+        inner.changes -= 1;
+        self.inode.recover(&mut inner);
+    }
+}
+
+/// A commit that is in progress. Dropping it moves the file to its next state.
+pub(crate) struct RunningCommit {
+    inode: Arc<OpenInode>,
+    file: ClusterFile,
+    action: FileAction,
+    failures: u64,
+    /// The change sequence number at the start; `None` if there was nothing to commit.
+    seq: Option<ChangeSeq>,
+    _guard: OwnedRwLockReadGuard<()>,
+}
+
+impl RunningCommit {
+    pub(crate) fn file(&self) -> &ClusterFile {
+        &self.file
+    }
+
+    /// Ends the commit with the client's result.
+    pub(crate) fn finish(
+        self,
+        outcome: Result<CommitOutcome, Error>,
+        on_stall: StallPolicy,
+    ) -> Result<(), Error> {
+        match outcome {
+            Ok(outcome) => {
+                if let Some(seq) = self.seq {
+                    self.inode.record_commit(seq, outcome);
+                }
+                Ok(())
+            }
+            Err(error) => {
+                // What a process wrote is kept if it is killed while it waits (F2).
+                let keeps_data = on_stall == StallPolicy::Keep || cancellation::check().is_err();
+                if !keeps_data || self.file.failure().is_some() {
+                    self.inode.fail(self.failures, &error);
+                }
+                Err(error)
+            }
+        }
+    }
+}
+
+impl Drop for RunningCommit {
+    fn drop(&mut self) {
+        let mut inner = self.inode.inner.lock();
+        let remaining =
+            if inner.changes == 0 && !self.file.is_dirty() && self.file.failure().is_none() {
+                Remaining::Nothing
+            } else if inner.has_writer() {
+                Remaining::Open
+            } else {
+                Remaining::Closed
+            };
+        self.inode
+            .apply(&mut inner, FileEvent::CommitEnded(remaining));
+    }
+}

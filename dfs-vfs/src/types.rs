@@ -1,0 +1,183 @@
+//! Options, arguments and results of file system operations.
+
+use std::{sync::atomic::AtomicU64, time::Duration};
+
+use dfs_common::{Attr, InodeId};
+
+/// Maximum size of a write request, bytes. The kernel splits larger writes.
+pub const WRITE_BYTES_MAX: u32 = 1 << 20;
+
+/// Options of a mount.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MountOptions {
+    /// The inode that is the root of the mount.
+    pub root: InodeId,
+    /// Whether a file can be modified only through the handle that created it (F7).
+    pub write_once: bool,
+    /// Maximum staleness of cached names and attributes; zero disables caching.
+    pub attr_timeout: Duration,
+    /// Interval between background commits of shared files; zero disables them.
+    pub commit_interval: Duration,
+    /// When other mounts see a new or rewritten file.
+    pub visibility: Visibility,
+    /// Whether close(2) waits for its commit.
+    pub close_mode: CloseMode,
+}
+
+impl Default for MountOptions {
+    fn default() -> Self {
+        Self {
+            root: InodeId::ROOT,
+            write_once: false,
+            attr_timeout: Duration::from_secs(1),
+            commit_interval: Duration::from_secs(5),
+            visibility: Visibility::Commit,
+            close_mode: CloseMode::Sync,
+        }
+    }
+}
+
+/// When other mounts see a file that open(2) has created or truncated (F3).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Visibility {
+    /// After its first close, fsync or unlock.
+    Commit,
+    /// Also after the next background commit.
+    Live,
+}
+
+/// Whether close(2) waits for its commit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CloseMode {
+    /// The file is durable when close(2) returns.
+    Sync,
+    /// The commit is queued (F8).
+    Async,
+}
+
+/// The thread that makes a request. The default value is root in an unknown process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Caller {
+    /// File system user id.
+    pub uid: u32,
+    /// File system group id. Supplementary groups are not known.
+    pub gid: u32,
+    /// Thread id; 0 if it is in another pid namespace.
+    pub pid: u32,
+}
+
+/// The flags of open(2).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OpenMode(i32);
+
+impl OpenMode {
+    /// Wraps `O_*` flags. Those that do not concern the file system are ignored.
+    pub fn from_flags(flags: i32) -> Self {
+        Self(flags)
+    }
+
+    pub(crate) fn reads(self) -> bool {
+        self.0 & libc::O_ACCMODE != libc::O_WRONLY
+    }
+
+    pub(crate) fn writes(self) -> bool {
+        self.0 & libc::O_ACCMODE != libc::O_RDONLY
+    }
+
+    pub(crate) fn appends(self) -> bool {
+        self.0 & libc::O_APPEND != 0
+    }
+
+    pub(crate) fn truncates(self) -> bool {
+        self.0 & libc::O_TRUNC != 0
+    }
+
+    pub(crate) fn is_exclusive(self) -> bool {
+        self.0 & libc::O_EXCL != 0
+    }
+
+    pub(crate) fn modifies(self) -> bool {
+        self.writes() || self.truncates()
+    }
+}
+
+/// A new file handle.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OpenReply {
+    /// Identifies the open file in later calls.
+    pub handle: u64,
+    /// What the kernel must do with the pages that it has cached.
+    pub caching: CacheMode,
+    /// Whether closing a descriptor of this handle commits the file.
+    pub needs_flush: bool,
+}
+
+/// What happens to the cached pages of a file when it is opened.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CacheMode {
+    /// They are valid.
+    Keep,
+    /// They may be stale, and the kernel must drop them.
+    Drop,
+}
+
+/// Where a write goes. Offsets are in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WriteOffset {
+    /// At this offset.
+    At(u64),
+    /// At the end of the file (`O_APPEND`).
+    End {
+        /// The offset at which the kernel has put the data in its page cache.
+        expected: u64,
+    },
+    /// At this offset, as write-back of a shared mapping. The kernel picks any writable handle.
+    Mapped(u64),
+}
+
+/// The supported modes of fallocate(2).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FallocateMode {
+    /// Extends the file to the end of the range.
+    Extend,
+    /// Keeps the size, even if the range lies after the end. Nothing to do, since dfs does not
+    /// reserve space.
+    KeepSize,
+    /// Fills the range with zeros and keeps the size.
+    Punch,
+    /// Fills the range with zeros and extends the file to its end.
+    Zero,
+}
+
+impl FallocateMode {
+    /// Decodes the mode of fallocate(2); `None` if dfs does not support it.
+    pub fn from_mode(mode: i32) -> Option<Self> {
+        const ZERO_KEEP: i32 = libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE;
+        const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+        match mode {
+            0 => Some(Self::Extend),
+            libc::FALLOC_FL_KEEP_SIZE => Some(Self::KeepSize),
+            PUNCH | ZERO_KEEP => Some(Self::Punch),
+            libc::FALLOC_FL_ZERO_RANGE => Some(Self::Zero),
+            _ => None,
+        }
+    }
+}
+
+/// Attributes, and how long the kernel may cache them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AttrReply {
+    /// The attributes, including uncommitted changes made on this mount.
+    pub attr: Attr,
+    /// How long the attributes may be cached; zero if not at all.
+    pub ttl: Duration,
+}
+
+/// Commit counters of this process.
+#[derive(Debug, Default)]
+pub struct CommitStats {
+    /// Commits that succeeded.
+    pub succeeded: AtomicU64,
+    /// Failures after which dirty data was discarded.
+    pub failed: AtomicU64,
+}

@@ -1,0 +1,56 @@
+//! The names of new files that are not committed yet. The cluster does not show them, so this mount
+//! overlays them on its lookups and listings.
+
+use std::{collections::BTreeMap, ops::Bound};
+
+use dfs_common::InodeId;
+
+use crate::cache_lease::{ChangeSeq, Dentry};
+
+/// A one-to-one map between names and uncommitted files.
+#[derive(Default)]
+pub(crate) struct UncommittedNames {
+    /// The file, and the change sequence number before its name was reserved.
+    by_name: BTreeMap<Dentry, (InodeId, ChangeSeq)>,
+    by_inode: BTreeMap<InodeId, Dentry>,
+}
+
+impl UncommittedNames {
+    pub(crate) fn insert(&mut self, dir: InodeId, name: &[u8], ino: InodeId, seq: ChangeSeq) {
+        self.remove(ino);
+        if let Some((previous, _)) = self.by_name.insert((dir, name.to_vec()), (ino, seq)) {
+            self.by_inode.remove(&previous);
+        }
+        self.by_inode.insert(ino, (dir, name.to_vec()));
+    }
+
+    pub(crate) fn get(&self, dir: InodeId, name: &[u8]) -> Option<(InodeId, ChangeSeq)> {
+        if self.by_name.is_empty() {
+            return None;
+        }
+        self.by_name.get(&(dir, name.to_vec())).copied()
+    }
+
+    /// Removes the name of a file and returns it.
+    pub(crate) fn remove(&mut self, ino: InodeId) -> Option<Dentry> {
+        let dentry = self.by_inode.remove(&ino)?;
+        self.by_name.remove(&dentry);
+        Some(dentry)
+    }
+
+    /// The names in `dir` that sort after `after`, in order.
+    pub(crate) fn list(
+        &self,
+        dir: InodeId,
+        after: &[u8],
+    ) -> impl Iterator<Item = (&[u8], InodeId)> {
+        self.by_name
+            .range((Bound::Excluded((dir, after.to_vec())), Bound::Unbounded))
+            .take_while(move |((parent, _), _)| *parent == dir)
+            .map(|((_, name), (ino, _))| (name.as_slice(), *ino))
+    }
+
+    pub(crate) fn contains_dir(&self, dir: InodeId) -> bool {
+        self.list(dir, b"").next().is_some()
+    }
+}

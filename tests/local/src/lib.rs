@@ -120,9 +120,9 @@ impl LocalCluster {
     pub async fn start_meta(&mut self, index: usize) {
         let addresses = self.meta_addresses();
         let peers: Vec<String> = (addresses.iter().enumerate())
-            .map(|(index, address)| format!("meta-{index}={address}"))
+            .map(|(index, address)| format!("meta-{}={address}", index + 1))
             .collect();
-        let name = format!("meta-{index}");
+        let name = format!("meta-{}", index + 1);
         let data_dir = self.dir.path().join(&name);
         let defaults = [
             ("--name", name.as_str()),

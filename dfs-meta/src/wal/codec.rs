@@ -9,7 +9,7 @@ use dfs_fsm::decode_exact;
 use serde::{Serialize, de::DeserializeOwned};
 
 /// The current format.
-const FORMAT: u8 = 3;
+const FORMAT: u8 = 2;
 /// Bytes before the payload.
 const HEADER_BYTES: usize = 5;
 

@@ -285,6 +285,14 @@ impl CompactionPlanner {
         let Some(mut targets) = (round.place)(length) else {
             return false;
         };
+        // While a node is briefly away or full, a copy could have fewer replicas than its sources.
+        let chunks = sources.iter().map(|extent| extent.chunk);
+        let live = chunks
+            .filter_map(|id| Some(round.metadata.chunk(id)?.live()))
+            .max();
+        if (targets.len() as u32) < live.unwrap_or(0).min(round.metadata.settings().replication) {
+            return false;
+        }
         targets.sort_by_key(|node| self.job_count(*node));
         let runner = targets.first();
         if runner.is_none_or(|node| self.job_count(*node) >= self.settings.jobs_per_node) {

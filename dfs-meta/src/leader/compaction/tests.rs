@@ -369,6 +369,19 @@ fn rate_and_concurrency_are_limited() {
 }
 
 #[test]
+fn compaction_does_not_reduce_the_number_of_live_replicas() {
+    let mut cluster = Cluster::new(CompactionSettings::eager());
+    cluster.create_fragmented("file", 1, 2);
+    for _ in 0..4 {
+        cluster.now += TICK;
+        let two_nodes = &mut |_| Some(Replicas::from(&NODES[..2]));
+        cluster.planner.plan(&cluster.state, cluster.now, two_nodes);
+    }
+    assert!(cluster.planner.uploads().is_empty());
+    assert_eq!(cluster.plan().len(), 1);
+}
+
+#[test]
 fn result_is_accepted_once_and_only_from_the_running_job() {
     let mut cluster = cluster();
     cluster.create_fragmented("file", 1, 100);

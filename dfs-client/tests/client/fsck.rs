@@ -1,53 +1,26 @@
 //! Fsck while the cluster changes.
 
-use dfs_client::{
-    NewFile,
-    fsck::{Fsck, FsckTarget},
-};
-use dfs_common::{InodeId, SetAttr};
+use dfs_client::fsck::{Fsck, FsckEvent, FsckTarget};
 
-use crate::{CHUNK, Cluster, pattern};
+use crate::{CHUNK, Cluster, eventually, pattern, put};
 
 #[tokio::test]
 async fn fsck_finds_replicas_on_node_that_joins_during_check() {
-    let cluster = Cluster::start(1, 4).await;
+    let mut cluster = Cluster::start(1, 2).await;
     let dfs = cluster.connect().await;
-    let newcomer = cluster.meta.state.lock().nodes.pop().expect("four nodes");
     let check = Fsck::new(&dfs, false).await.expect("begins");
-    cluster.meta.state.lock().nodes.push(newcomer);
-    let created = dfs
-        .create(InodeId::ROOT, b"f", NewFile::default())
-        .await
-        .expect("created");
-    let writer = dfs.open_new_writer(&created).await.expect("opens");
-    writer
-        .write_at(0, &pattern(8 * CHUNK as usize, 1))
-        .await
-        .expect("written");
-    let ino = writer
-        .commit_and_finish(SetAttr::default())
-        .await
-        .expect("committed")
-        .ino;
-    assert!(
-        cluster
-            .meta
-            .chunks_of(ino.0)
-            .iter()
-            .any(|chunk| chunk.replicas.contains(&4))
-    );
-    let found = check
-        .check(
-            &[FsckTarget {
-                path: b"f".to_vec(),
-                ino,
-            }],
-            |_| (),
-        )
-        .await
-        .expect("checks");
-    assert!(
-        found.is_empty() && cluster.meta.state.lock().reports.is_empty(),
-        "{found:?}"
-    );
+    cluster.nodes.add_storage().await;
+    let ino = put(&dfs, "f", &pattern(8 * CHUNK, 1)).await.ino();
+    eventually("every node has every chunk", || {
+        let layout = cluster.state(|state| state.layout(ino, 0, 8)).expect("exists").layout;
+        layout.chunks.iter().all(|chunk| chunk.replicas.len() == 3)
+    })
+    .await;
+    let target = FsckTarget { path: b"f".to_vec(), ino };
+    let mut findings = 0;
+    let count = |event: FsckEvent<'_>| findings += usize::from(matches!(event, FsckEvent::Finding(..)));
+    check.check(&[target], count).await.expect("checks");
+    assert_eq!(findings, 0);
+    assert_eq!(cluster.meta().calls("ReportCorruption"), 0);
+    assert!(cluster.storage.iter().all(|node| node.calls("StatChunks") > 0));
 }

@@ -1,12 +1,11 @@
-//! Tests of the client against fake metadata and storage nodes, over real gRPC on loopback, with
-//! fault injection.
+//! Tests of the client against real metadata and storage nodes in this process. A proxy in front of
+//! each node counts requests and injects faults.
 
-mod cluster;
 mod fsck;
-mod meta;
 mod model;
+mod proxy;
 mod read;
-mod storage;
+mod session;
 mod transfer;
 mod write;
 
@@ -15,63 +14,150 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_client::{Client, Options};
+use dfs_client::{Client, ClusterFile, CommitMode, CommitOutcome, CreateOutcome, NewFile, Options};
+use dfs_common::{ChunkId, InodeId};
+use dfs_fsm::{Command, MetaState};
+use dfs_local_cluster::{ClusterOptions, LocalCluster};
+use dfs_proto::v1;
 
-use crate::{
-    meta::{Meta, MetaNode},
-    storage::Storage,
-};
+use crate::proxy::{Fault, Proxy};
 
-/// Chunk size of the fake cluster, bytes: small, so that files have many chunks.
-pub(crate) const CHUNK: u32 = 64 << 10;
+/// Default chunk size of the test cluster, in bytes: small, so that files have many chunks.
+pub(crate) const CHUNK: usize = dfs_local_cluster::CHUNK_SIZE;
+pub(crate) const ROOT: InodeId = InodeId::ROOT;
+/// The count of a fault that lasts until it is healed.
+pub(crate) const ALWAYS: usize = usize::MAX;
 
-/// A fake cluster.
 pub(crate) struct Cluster {
-    pub(crate) meta: Arc<Meta>,
-    pub(crate) metas: Vec<MetaNode>,
-    pub(crate) storage: Vec<Storage>,
+    pub(crate) nodes: LocalCluster,
+    pub(crate) metas: Vec<Arc<Proxy>>,
+    pub(crate) storage: Vec<Arc<Proxy>>,
 }
 
 impl Cluster {
-    pub(crate) async fn start(metas: usize, storage: u32) -> Self {
-        Self::with_chunk_size(metas, storage, CHUNK).await
+    pub(crate) async fn start(metas: usize, storages: usize) -> Self {
+        Self::with_flags(metas, storages, &[]).await
     }
 
-    pub(crate) async fn with_chunk_size(metas: usize, storage: u32, chunk_size: u32) -> Self {
-        let registry = storage::Registry::default();
-        let mut nodes = Vec::new();
-        for id in 1..=storage {
-            nodes.push(Storage::start(id, registry.clone()).await);
+    /// Starts a cluster with these `dfs-meta` flags. Compaction is off unless they enable it.
+    pub(crate) async fn with_flags(metas: usize, storages: usize, flags: &[(&'static str, &'static str)]) -> Self {
+        let mut meta_flags = flags.to_vec();
+        if !flags.iter().any(|(flag, _)| flag.starts_with("--compaction")) {
+            meta_flags.push(("--compaction-rate", "0"));
         }
-        let meta = Meta::new(
-            chunk_size,
-            nodes.iter().map(|node| node.address()).collect(),
-        );
-        let mut listening = Vec::new();
-        for number in 0..metas {
-            listening.push(MetaNode::start(number, meta.clone()).await);
-        }
+        let nodes = LocalCluster::start_with(ClusterOptions {
+            metas,
+            storages,
+            meta_flags,
+            advertise: Proxy::advertise,
+            ..ClusterOptions::default()
+        })
+        .await;
         Self {
-            meta,
-            metas: listening,
-            storage: nodes,
+            metas: nodes.meta_addresses().iter().map(|listen| Proxy::of(listen)).collect(),
+            storage: (0..storages).map(|index| Proxy::of(&nodes.storage_address(index))).collect(),
+            nodes,
         }
     }
 
     pub(crate) fn options(&self) -> Options {
-        Options {
-            deadline: Duration::from_secs(5),
-            rpc_timeout: Duration::from_secs(2),
-            connect_timeout: Duration::from_millis(500),
-            ..Options::new(self.metas.iter().map(|meta| meta.address.clone()).collect())
-        }
+        Options::new(self.metas.iter().map(|meta| meta.address.clone()).collect())
     }
 
     pub(crate) async fn connect(&self) -> Client {
         Client::connect(self.options()).await.expect("connects")
     }
+
+    /// Connects with a deadline that a test can wait for.
+    pub(crate) async fn connect_impatient(&self) -> Client {
+        Client::connect(Options { deadline: SHORT_DEADLINE, ..self.options() }).await.expect("connects")
+    }
+
+    /// The proxy of the first metadata node.
+    pub(crate) fn meta(&self) -> &Proxy {
+        &self.metas[0]
+    }
+
+    pub(crate) fn state<T>(&self, read: impl FnOnce(&MetaState) -> T) -> T {
+        self.nodes.raft(self.nodes.leader().expect("a leader")).read_local(read)
+    }
+
+    pub(crate) async fn expire_sessions(&self) {
+        let sessions = self.state(|state| state.sessions().map(|session| session.id).collect());
+        let expired = self.nodes.raft(0).propose(Command::ExpireSessions { sessions }).await;
+        expired.expect("proposed").expect("applied");
+    }
+
+    pub(crate) fn inject_storage(&self, method: &'static str, fault: Fault) {
+        for node in &self.storage {
+            node.inject(method, fault, ALWAYS);
+        }
+    }
+
+    pub(crate) fn heal(&self) {
+        for node in self.metas.iter().chain(&self.storage) {
+            node.heal();
+        }
+    }
+
+    pub(crate) fn puts(&self) -> usize {
+        self.storage.iter().map(|node| node.calls("PutChunk")).sum()
+    }
+
+    /// Returns the distinct ranges that were read, as chunk id, offset and length. Hedged requests
+    /// thus count once.
+    pub(crate) fn fetched_ranges(&self) -> Vec<(ChunkId, u32, u32)> {
+        let requests = self.storage.iter().flat_map(|node| node.requests("GetChunk"));
+        let mut ranges: Vec<_> = requests
+            .map(|get: v1::GetChunkRequest| {
+                (ChunkId::from_slice(&get.chunk_id).expect("an id"), get.offset, get.length)
+            })
+            .collect();
+        ranges.sort_unstable();
+        ranges.dedup();
+        ranges
+    }
+
+    /// Returns the number of replicas on all storage nodes.
+    pub(crate) fn replica_count(&self) -> usize {
+        (0..self.storage.len())
+            .map(|index| dfs_storage::engine::inspect::replicas(&self.nodes.storage_dir(index)))
+            // A listing can fail while the node deletes files.
+            .map(|replicas| replicas.map_or(1000, |replicas| replicas.len()))
+            .sum()
+    }
 }
 
+/// Creates a file in the root directory, without committing it.
+pub(crate) async fn create(dfs: &Client, name: &str) -> ClusterFile {
+    match dfs.create_file(ROOT, name.as_bytes(), NewFile::default()).await.expect("created") {
+        CreateOutcome::Created(file) => file,
+        other => panic!("{name} is taken: {other:?}"),
+    }
+}
+
+pub(crate) async fn commit(file: &ClusterFile) -> CommitOutcome {
+    file.commit(CommitMode::Foreground).await.expect("committed")
+}
+
+/// Creates and commits a file in the root directory.
+pub(crate) async fn put(dfs: &Client, name: &str, data: &[u8]) -> ClusterFile {
+    let file = create(dfs, name).await;
+    file.write_at(0, data).await.expect("written");
+    commit(&file).await;
+    file
+}
+
+pub(crate) async fn read_all(file: &ClusterFile) -> Vec<u8> {
+    file.reader().read_at(0, usize::MAX).await.expect("reads").concat()
+}
+
+/// Returns the committed content of a file.
+pub(crate) async fn content(dfs: &Client, ino: InodeId) -> Vec<u8> {
+    read_all(&dfs.open_file(ino).await.expect("opens")).await
+}
+
+pub(crate) const SHORT_DEADLINE: Duration = Duration::from_secs(2);
 /// Test timeout: far longer than any passing test takes, and far shorter than [`LONG_TIMEOUT`].
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// A client timeout that never expires during a test.

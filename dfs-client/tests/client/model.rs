@@ -1,185 +1,181 @@
-//! Model test: any sequence of writes, truncations, commits and reads behaves like a `Vec<u8>`.
+//! Two clients change one file at random, and are compared with a byte-level model.
 
-use proptest::prelude::*;
+use dfs_client::{AppendEnd, ClusterFile, FileReader, Seek};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use dfs_client::NewFile;
-use dfs_common::{InodeId, SetAttr};
+use crate::{CHUNK, Cluster, commit, pattern, put};
 
-use crate::{CHUNK, Cluster, pattern, write::content};
+/// The bytes of a file; `None` is part of a hole.
+type Content = Vec<Option<u8>>;
 
-#[derive(Clone, Debug)]
-enum Step {
-    Write {
-        at: u64,
-        len: usize,
-    },
-    Append {
-        len: usize,
-    },
-    Truncate {
-        size: u64,
-    },
-    Read {
-        at: u64,
-        len: usize,
-    },
-    /// Shares whole chunks of a committed file.
-    Share {
-        from: u64,
-        at: u64,
-        len: u64,
-    },
-    Zero {
-        at: u64,
-        len: u64,
-    },
-    Commit,
-    CommitAndFinish,
-    Reopen,
+enum Change {
+    Write(usize, Content),
+    Append(Content),
+    Truncate(usize),
+    Extend(usize),
+    Punch(usize, usize),
 }
 
-fn step() -> impl Strategy<Value = Step> {
-    let reach = 6 * u64::from(CHUNK);
-    prop_oneof![
-        4 => (0..reach, 1usize..100_000).prop_map(|(at, len)| Step::Write { at, len }),
-        4 => (1usize..40_000).prop_map(|len| Step::Append { len }),
-        2 => (0..6u64).prop_map(|n| Step::Write { at: n * u64::from(CHUNK), len: CHUNK as usize }),
-        2 => prop_oneof![(0..reach), (0..6u64).prop_map(|n| n * u64::from(CHUNK))].prop_map(|size| Step::Truncate { size }),
-        4 => (0..reach, 0usize..200_000).prop_map(|(at, len)| Step::Read { at, len }),
-        2 => (0..5u64, 0..6u64, 1..5 * u64::from(CHUNK)).prop_map(|(from, at, len)| Step::Share {
-            from: from * u64::from(CHUNK),
-            at: at * u64::from(CHUNK),
-            len,
-        }),
-        2 => (0..reach, 1..3 * u64::from(CHUNK)).prop_map(|(at, len)| Step::Zero { at, len }),
-        1 => Just(Step::Commit),
-        1 => Just(Step::CommitAndFinish),
-        1 => Just(Step::Reopen),
-    ]
-}
-
-async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
-    let cluster = Cluster::start(1, 3).await;
-    let dfs = cluster.connect().await;
-    let created = dfs
-        .create(InodeId::ROOT, b"f", NewFile::default())
-        .await
-        .expect("created");
-    let mut writer = dfs.open_new_writer(&created).await.expect("opens");
-    let mut model: Vec<u8> = Vec::new();
-    let source_data = pattern(4 * CHUNK as usize + 777, 4711);
-    let source = dfs
-        .create(InodeId::ROOT, b"lender", NewFile::default())
-        .await
-        .expect("created");
-    let source_writer = dfs.open_new_writer(&source).await.expect("opens");
-    source_writer
-        .write_at(0, &source_data)
-        .await
-        .expect("written");
-    source_writer
-        .commit_and_finish(SetAttr::default())
-        .await
-        .expect("committed");
-    let source = dfs.open_reader(source.attr.ino).await.expect("opens");
-    for (number, step) in steps.into_iter().enumerate() {
-        match step {
-            Step::Write { at, len } => {
-                let data = pattern(len, number as u64);
-                writer.write_at(at, &data).await.expect("written");
-                let at = usize::try_from(at).expect("small");
-                model.resize(model.len().max(at + len), 0);
-                model[at..at + len].copy_from_slice(&data);
+impl Change {
+    fn apply(&self, content: &mut Content) {
+        match self {
+            Self::Write(offset, data) => {
+                content.resize(content.len().max(offset + data.len()), None);
+                content[*offset..offset + data.len()].copy_from_slice(data);
             }
-            Step::Append { len } => {
-                let data = pattern(len, number as u64);
-                writer
-                    .write_at(model.len() as u64, &data)
-                    .await
-                    .expect("written");
-                model.extend_from_slice(&data);
-            }
-            Step::Truncate { size } => {
-                writer.truncate(size).await.expect("truncated");
-                model.resize(usize::try_from(size).expect("small"), 0);
-            }
-            Step::Read { at, len } => {
-                let got = writer.read_at(at, len).await.expect("reads").concat();
-                let start = usize::try_from(at).expect("small").min(model.len());
-                let end = (start + len).min(model.len());
-                prop_assert!(
-                    got == model[start..end],
-                    "read {len} at {at} in step {number}"
-                );
-            }
-            Step::Share { from, at, len } => {
-                let shared = writer
-                    .share_from(&source, from, at, len)
-                    .await
-                    .expect("shared");
-                let from = usize::try_from(from).expect("small");
-                let at = usize::try_from(at).expect("small");
-                let shared = usize::try_from(shared).expect("small");
-                let wanted = usize::try_from(len)
-                    .expect("small")
-                    .min(source_data.len().saturating_sub(from));
-                let is_whole =
-                    wanted == source_data.len().saturating_sub(from) && at + wanted >= model.len();
-                prop_assert_eq!(
-                    shared,
-                    if is_whole {
-                        wanted
-                    } else {
-                        wanted - wanted % CHUNK as usize
-                    }
-                );
-                if shared > 0 {
-                    model.resize(model.len().max(at + shared), 0);
-                    model[at..at + shared].copy_from_slice(&source_data[from..from + shared]);
-                }
-            }
-            Step::Zero { at, len } => {
-                writer.zero_range(at, len).await.expect("zeroed");
-                let start = usize::try_from(at).expect("small").min(model.len());
-                let end = usize::try_from(at + len).expect("small").min(model.len());
-                model[start..end].fill(0);
-            }
-            Step::Commit | Step::CommitAndFinish => {
-                let attr = match step {
-                    Step::Commit => writer.commit(SetAttr::default()).await,
-                    _ => writer.commit_and_finish(SetAttr::default()).await,
-                };
-                prop_assert_eq!(attr.expect("committed").size, model.len() as u64);
-                prop_assert!(
-                    content(&dfs, writer.ino()).await == model,
-                    "committed in step {number}"
-                );
-            }
-            Step::Reopen => {
-                writer.commit(SetAttr::default()).await.expect("committed");
-                writer = dfs
-                    .open_writer(created.attr.ino, false)
-                    .await
-                    .expect("opens");
+            Self::Append(data) => content.extend_from_slice(data),
+            Self::Truncate(size) => content.resize(*size, None),
+            Self::Extend(size) => content.resize(content.len().max(*size), None),
+            Self::Punch(start, end) => {
+                content.iter_mut().take(*end).skip(*start).for_each(|byte| *byte = None);
             }
         }
-        prop_assert_eq!(writer.size(), model.len() as u64);
     }
-    writer.commit(SetAttr::default()).await.expect("committed");
-    prop_assert!(
-        content(&dfs, writer.ino()).await == model,
-        "the final content differs from the model"
-    );
-    dfs.close().await;
-    Ok(())
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
+/// One client's view: the commits that it has seen, and its uncommitted changes.
+struct ModelClient {
+    file: ClusterFile,
+    reader: FileReader,
+    changes: Vec<Change>,
+    appended_bytes: usize,
+}
 
-    #[test]
-    fn writer_matches_vec_model(steps in proptest::collection::vec(step(), 1..30)) {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("runtime");
-        runtime.block_on(run(steps))?;
+impl ModelClient {
+    fn new(file: ClusterFile) -> Self {
+        Self { reader: file.reader(), file, changes: Vec::new(), appended_bytes: 0 }
+    }
+
+    /// Returns the content that the client should see, given the content of each data version.
+    fn view(&self, versions: &[Content]) -> Content {
+        self.apply_to(&versions[self.file.attr().data_version as usize])
+    }
+
+    /// Appends are applied last, because the other changes never reach them.
+    fn apply_to(&self, base: &Content) -> Content {
+        let mut content = base.clone();
+        let (appends, others): (Vec<_>, Vec<_>) =
+            self.changes.iter().partition(|change| matches!(change, Change::Append(_)));
+        others.iter().chain(&appends).for_each(|change| change.apply(&mut content));
+        content
+    }
+
+    async fn commit(&mut self, versions: &mut Vec<Content>) {
+        let is_stale = self.file.attr().data_version as usize + 1 != versions.len();
+        let outcome = commit(&self.file).await;
+        if self.changes.is_empty() {
+            return;
+        }
+        let content = self.apply_to(versions.last().expect("the file is created"));
+        assert_eq!(
+            (outcome.attr.size, outcome.attr.allocated_bytes, outcome.intervened),
+            (content.len() as u64, content.iter().flatten().count() as u64, is_stale)
+        );
+        versions.push(content);
+        self.changes.clear();
+        self.appended_bytes = 0;
+    }
+
+    async fn step(&mut self, rng: &mut StdRng, versions: &mut Vec<Content>) {
+        let offset = rng.random_range(0..3 * CHUNK);
+        let length = match rng.random_range(0..4) {
+            0 => rng.random_range(1..2 * CHUNK),
+            _ => rng.random_range(1..3000),
+        };
+        let data = pattern(length, rng.random());
+        let bytes = data.iter().copied().map(Some).collect();
+        let kind = rng.random_range(0..20);
+        let size = self.file.size() as usize;
+        let is_positional = kind >= 9;
+        let reaches_appends = kind == 9 || offset + length > size - self.appended_bytes;
+        if is_positional && self.appended_bytes > 0 && reaches_appends {
+            self.commit(versions).await;
+        }
+        let size = self.file.size() as usize;
+        let file = &self.file;
+        let change = match kind {
+            0..=3 => return self.commit(versions).await,
+            4 => {
+file.refresh().await.expect("refreshed");
+return;
+}
+            5 => {
+                file.discard();
+                self.appended_bytes = 0;
+                return self.changes.clear();
+            }
+            6..=8 => {
+                file.append(&data, AppendEnd::Complete).await.expect("appended");
+                self.appended_bytes += length;
+                Change::Append(bytes)
+            }
+            9 => {
+                file.truncate(offset as u64).await.expect("truncated");
+                Change::Truncate(offset)
+            }
+            10 if offset > size => {
+                file.extend(offset as u64).await.expect("extended");
+                Change::Extend(offset)
+            }
+            11 | 12 if offset < size => {
+                file.punch_hole(offset as u64, length as u64).await.expect("punched");
+                Change::Punch(offset, size.min(offset + length))
+            }
+            13..=15 if self.changes.is_empty() => {
+                let source = versions.last().expect("the file is created");
+                let start = rng.random_range(0..=source.len());
+                let expected = source[start..source.len().min(start + length)].to_vec();
+                let cloned = file.copy_from(file, start as u64, offset as u64, length as u64).await;
+                assert_eq!(cloned.expect("cloned"), Some(expected.len() as u64));
+                if expected.is_empty() {
+                    return;
+                }
+                Change::Write(offset, expected)
+            }
+            _ => {
+                file.write_at(offset as u64, &data).await.expect("written");
+                Change::Write(offset, bytes)
+            }
+        };
+        self.changes.push(change);
+    }
+
+    async fn check(&self, rng: &mut StdRng, versions: &[Content]) {
+        let at = rng.random_range(0..4 * CHUNK);
+        let length = rng.random_range(1..3 * CHUNK);
+        // A read or seek may move the file to a newer version, so the view is taken afterwards.
+        let found = self.reader.read_at(at as u64, length).await.expect("reads").concat();
+        let view = self.view(versions);
+        let expected = view.iter().skip(at).take(length).map(|byte| byte.unwrap_or(0));
+        assert!(found.into_iter().eq(expected), "{length} bytes at {at}");
+        assert_eq!(self.file.size(), view.len() as u64);
+
+        let whence = if rng.random() { Seek::Data } else { Seek::Hole };
+        let epoch = self.file.content_epoch();
+        let found = self.file.seek(at as u64, whence).await.expect("seeks");
+        if self.file.content_epoch() == epoch {
+            let next = (at..view.len()).find(|at| view[*at].is_some() == (whence == Seek::Data));
+            let end = (whence == Seek::Hole && at < view.len()).then_some(view.len());
+            assert_eq!(found, next.or(end).map(|at| at as u64), "{whence:?} from {at}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn two_clients_match_a_byte_model_during_compaction() {
+    let cluster = Cluster::with_flags(1, 3, &[("--compaction-eager", "")]).await;
+    let [one, two] = [cluster.connect().await, cluster.connect().await];
+    for seed in 0..4 {
+        println!("seed {seed}");
+        let mut rng = StdRng::seed_from_u64(seed);
+        let file = put(&one, &format!("f{seed}"), b"").await;
+        let other = two.open_file(file.ino()).await.expect("opens");
+        let mut clients = [ModelClient::new(file), ModelClient::new(other)];
+        let mut versions = vec![Content::new(); 2];
+        for _ in 0..120 {
+            let client = &mut clients[rng.random_range(0..2)];
+            client.step(&mut rng, &mut versions).await;
+            client.check(&mut rng, &versions).await;
+        }
     }
 }

@@ -1,435 +1,236 @@
 //! The read path: access patterns, replica failures, corruption and memory use.
 
-use std::{collections::HashSet, sync::atomic::Ordering, time::Duration};
 
-use dfs_client::{Client, NewFile, Options};
-use dfs_common::{ErrorCode, InodeId, SetAttr};
+
+use dfs_client::{Client, FileReader, Options};
+use dfs_common::ErrorCode;
+use dfs_proto::v1;
 use tokio::time::timeout;
 
-use crate::{CHUNK, Cluster, LONG_TIMEOUT, TEST_TIMEOUT, eventually, pattern};
+use crate::{
+    ALWAYS, CHUNK, Cluster, LONG_TIMEOUT, SHORT_DEADLINE, TEST_TIMEOUT, commit, content, eventually, pattern,
+    proxy::{ANY_METHOD, Fault},
+    put, read_all,
+};
 
-const BIG: u32 = 1 << 20;
+const BIG: usize = 1 << 20;
 
-async fn file(dfs: &Client, data: &[u8]) -> InodeId {
-    let created = dfs
-        .create(InodeId::ROOT, b"f", NewFile::default())
-        .await
-        .expect("created");
-    let writer = dfs.open_new_writer(&created).await.expect("opens");
-    writer.write_at(0, data).await.expect("written");
-    writer
-        .commit_and_finish(SetAttr::default())
-        .await
-        .expect("committed")
-        .ino
+async fn cluster_with_big_chunks() -> Cluster {
+    Cluster::with_flags(1, 3, &[("--chunk-size", "1M")]).await
 }
 
-fn gets(cluster: &Cluster) -> usize {
-    cluster
-        .storage
-        .iter()
-        .map(|node| node.disk.gets.lock().len())
-        .sum()
+async fn check(reader: &FileReader, data: &[u8], at: usize, len: usize) {
+    let found = reader.read_at(at as u64, len).await.expect("reads").concat();
+    assert!(found == data[at..data.len().min(at + len)], "{len} bytes at {at}");
 }
 
 #[tokio::test]
 async fn sequential_and_random_reads_return_written_data() {
-    let cluster = Cluster::with_chunk_size(1, 3, BIG).await;
+    let cluster = cluster_with_big_chunks().await;
     let dfs = cluster.connect().await;
-    let data = pattern(10 * BIG as usize + 12_345, 5);
-    let ino = file(&dfs, &data).await;
-    for step in [4096, 100_000, 128 << 10, 1 << 20, 3 << 20] {
-        let reader = dfs.open_reader(ino).await.expect("opens");
-        let mut at = 0;
-        while at < data.len() {
-            let got = reader
-                .read_at(at as u64, step)
-                .await
-                .expect("reads")
-                .concat();
-            assert!(
-                got == data[at..(at + step).min(data.len())],
-                "{step} bytes at {at}"
-            );
-            at += step;
+    let data = pattern(6 * BIG + 12_345, 5);
+    let file = put(&dfs, "f", &data).await;
+    for step in [4096, 100_000, BIG, 3 * BIG] {
+        let reader = file.reader();
+        for at in (0..data.len()).step_by(step).chain([data.len()]) {
+            check(&reader, &data, at, step).await;
         }
-        assert!(
-            reader
-                .read_at(data.len() as u64, 10)
-                .await
-                .expect("end")
-                .is_empty()
-        );
     }
-    let reader = dfs.open_reader(ino).await.expect("opens");
-    let mut at = 7_654_321;
-    for _ in 0..200 {
-        let got = reader
-            .read_at(at as u64, 70_000)
-            .await
-            .expect("reads")
-            .concat();
-        assert!(got == data[at..(at + 70_000).min(data.len())], "at {at}");
+    let reader = file.reader();
+    let mut at = 4_654_321;
+    for _ in 0..50 {
+        check(&reader, &data, at, 70_000).await;
         at = (at * 31 + 1_000_003) % data.len();
     }
 }
 
 #[tokio::test]
-async fn reordered_reads_hit_read_ahead_window() {
-    let cluster = Cluster::with_chunk_size(1, 3, BIG).await;
-    let dfs = cluster.connect().await;
-    let data = pattern(16 * BIG as usize, 6);
-    let ino = file(&dfs, &data).await;
-    let reader = dfs.open_reader(ino).await.expect("opens");
-    let reader = &reader;
-    let data = &data;
+async fn reordered_and_interleaved_reads_keep_their_read_ahead() {
+    let cluster = cluster_with_big_chunks().await;
+    let dfs = Client::connect(Options { read_ahead_max_bytes: 2 << 20, ..cluster.options() }).await.expect("connects");
+    let data = pattern(16 * BIG, 6);
+    let reader = put(&dfs, "f", &data).await.reader();
     let step = 128 << 10;
-    let count = data.len() / step;
-    for pair in 0..count / 2 {
-        let read = |n: usize| async move {
-            let got = reader
-                .read_at((n * step) as u64, step)
-                .await
-                .expect("reads")
-                .concat();
-            assert!(got == data[n * step..(n + 1) * step], "block {n}");
-        };
-        // The second read of each pair is issued first.
-        tokio::join!(read(2 * pair + 1), read(2 * pair));
-    }
-    // Allow for hedges on a busy machine: a credit of 16, plus one per ten fetches.
-    assert!(
-        gets(&cluster) <= 16 + 8 + 18,
-        "{} fetches for 16 chunks",
-        gets(&cluster)
-    );
-}
-
-#[tokio::test]
-async fn concurrent_streams_keep_their_read_ahead() {
-    const STREAMS: usize = 3;
-    const CHUNKS: usize = 48;
-    let cluster = Cluster::with_chunk_size(1, 3, BIG).await;
-    let options = Options {
-        read_ahead_max_bytes: 4 << 20,
-        ..cluster.options()
-    };
-    let dfs = Client::connect(options).await.expect("connects");
-    let data = pattern(CHUNKS * BIG as usize, 6);
-    let ino = file(&dfs, &data).await;
-    let reader = dfs.open_reader(ino).await.expect("opens");
-    let step = 128 << 10;
-    let part = data.len() / STREAMS;
-    for at in (0..part).step_by(step) {
-        for from in (0..STREAMS).map(|stream| stream * part + at) {
-            let got = reader
-                .read_at(from as u64, step)
-                .await
-                .expect("reads")
-                .concat();
-            assert!(got == data[from..from + step], "{step} bytes at {from}");
+    for at in (0..8 * BIG).step_by(2 * step) {
+        for at in [at, at + 8 * BIG] {
+            tokio::join!(check(&reader, &data, at + step, step), check(&reader, &data, at, step));
         }
     }
-    // Each stream starts with a few small fetches. Also allow for hedges: a credit of 16, plus one
-    // per ten fetches.
-    let fetches = gets(&cluster);
-    let expected = CHUNKS + 4 * STREAMS + 16 + CHUNKS / 10;
-    assert!(fetches <= expected, "{fetches} fetches for {CHUNKS} chunks");
+    // Each stream starts with a few small fetches.
+    let ranges = cluster.fetched_ranges();
+    assert!(ranges.len() <= 16 + 12, "{ranges:?}");
+    let whole = ranges.iter().filter(|(_, _, length)| *length as usize == BIG);
+    assert!(whole.count() >= 12, "{ranges:?}");
 }
 
 #[tokio::test]
-async fn first_read_fetches_one_small_range() {
-    let cluster = Cluster::with_chunk_size(1, 3, 4 << 20).await;
+async fn small_reads_transfer_little() {
+    let cluster = cluster_with_big_chunks().await;
     let dfs = cluster.connect().await;
-    let data = pattern(12 << 20, 6);
-    let ino = file(&dfs, &data).await;
-    let reader = dfs.open_reader(ino).await.expect("opens");
-    reader.read_at(0, 4096).await.expect("reads");
-    tokio::time::sleep(Duration::from_millis(50)).await;
-    // A busy machine may send a hedge for the same range.
-    let requests = cluster
-        .storage
-        .iter()
-        .flat_map(|node| node.disk.gets.lock().clone());
-    let ranges: HashSet<_> = requests
-        .map(|get| (get.chunk_id, get.offset, get.length))
-        .collect();
-    assert_eq!(ranges.len(), 1, "{ranges:?}");
-    assert!(dfs.memory_usage().0 <= 256 << 10);
+    let data = pattern(4 * BIG, 6);
+    let file = put(&dfs, "f", &data).await;
+    let lengths = || {
+        let mut lengths: Vec<_> = cluster.fetched_ranges().iter().map(|range| range.2).collect();
+        lengths.sort_unstable();
+        lengths
+    };
+    check(&file.reader(), &data, 3 * BIG + 8192, 4096).await;
+    assert_eq!(lengths(), [4096]);
+    check(&file.reader(), &data, 0, 4096).await;
+    assert_eq!(lengths(), [4096, 256 << 10]);
 }
 
 #[tokio::test]
-async fn read_skips_dead_replicas_and_fails_when_none_is_left() {
+async fn fragmented_file_is_read_ahead_in_few_requests() {
     let cluster = Cluster::start(1, 3).await;
-    let dfs = Client::connect(Options {
-        deadline: LONG_TIMEOUT,
-        ..cluster.options()
-    })
-    .await
-    .expect("connects");
-    let data = pattern(8 * CHUNK as usize, 7);
-    let ino = file(&dfs, &data).await;
-    for dead in 0..2 {
-        cluster.storage[dead].kill();
-        let reader = dfs.open_reader(ino).await.expect("opens");
-        assert!(reader.read_at(0, data.len()).await.expect("reads").concat() == data);
+    let dfs = cluster.connect().await;
+    let mut data = pattern(16 * CHUNK, 7);
+    let file = put(&dfs, "f", &data).await;
+    for offset in (0..data.len()).step_by(512) {
+        file.write_at(offset as u64, b"x").await.expect("written");
+        data[offset] = b'x';
     }
-    cluster.storage[2].kill();
-    let dfs = cluster.connect().await;
-    let reader = dfs.open_reader(ino).await.expect("opens");
-    let error = timeout(TEST_TIMEOUT, reader.read_at(0, data.len()))
-        .await
-        .expect("ends")
-        .expect_err("no replica is left");
-    assert_eq!(error.errno(), 5);
-    assert!(error.to_string().contains("(tried "), "{error}");
+    commit(&file).await;
+    let reader = dfs.open_file(file.ino()).await.expect("opens").reader();
+    for at in (0..data.len()).step_by(4096) {
+        check(&reader, &data, at, 4096).await;
+    }
+    assert!(cluster.meta().calls("GetLayout") >= 4, "the layout has several pages");
+    assert!(cluster.fetched_ranges().len() <= 48, "{}", cluster.fetched_ranges().len());
 }
 
 #[tokio::test]
-async fn corrupt_replica_is_reported_and_another_is_read() {
+async fn deleted_chunk_leads_to_a_layout_refetch() {
     let cluster = Cluster::start(1, 3).await;
-    let dfs = Client::connect(Options {
-        deadline: LONG_TIMEOUT,
-        ..cluster.options()
-    })
-    .await
-    .expect("connects");
-    let data = pattern(9 * CHUNK as usize + 5, 8);
-    let ino = file(&dfs, &data).await;
-    cluster.storage[0]
-        .disk
-        .corrupt
-        .store(true, Ordering::SeqCst);
-    cluster.storage[1]
-        .disk
-        .corrupt
-        .store(true, Ordering::SeqCst);
-    let reader = dfs.open_reader(ino).await.expect("opens");
-    assert!(reader.read_at(0, data.len()).await.expect("reads").concat() == data);
-    eventually("bad replicas are reported", || {
-        !cluster.meta.state.lock().reports.is_empty()
+    let dfs = cluster.connect().await;
+    let writer = put(&dfs, "f", &pattern(2 * CHUNK, 8)).await;
+    let other = cluster.connect().await;
+    let stale = other.open_file(writer.ino()).await.expect("opens");
+    eventually("all replicas are stored", || cluster.replica_count() == 6).await;
+    writer.truncate(0).await.expect("truncated");
+    commit(&writer).await;
+    eventually("the old chunks are deleted", || cluster.replica_count() == 0).await;
+    writer.write_at(0, b"new").await.expect("written");
+    commit(&writer).await;
+    assert_eq!(read_all(&stale).await, b"new");
+    assert_eq!((stale.content_epoch(), other.avoided_nodes()), (1, 0));
+    other.close().await;
+    assert_eq!(cluster.meta().calls("ReportCorruption"), 0);
+}
+
+#[tokio::test]
+async fn open_file_is_readable_without_metadata_nodes() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect_impatient().await;
+    let data = pattern(5 * CHUNK, 9);
+    let file = dfs.open_file(put(&dfs, "f", &data).await.ino()).await.expect("opens");
+    cluster.meta().inject(ANY_METHOD, Fault::Reject(ErrorCode::Unavailable), ALWAYS);
+    file.refresh().await.expect_err("no leader");
+    assert!(read_all(&file).await == data);
+}
+
+#[tokio::test]
+async fn read_skips_dead_replicas_and_only_a_hard_client_waits_for_the_last() {
+    let cluster = Cluster::start(1, 3).await;
+    let data = pattern(3 * CHUNK, 7);
+    let ino = put(&cluster.connect().await, "f", &data).await.ino();
+    let options = Options { deadline: SHORT_DEADLINE, ..cluster.options() };
+    let soft = Client::connect(options.clone()).await.expect("connects");
+    let hard = Client::connect(Options { hard: true, ..options }).await.expect("connects");
+    let down = Fault::Reject(ErrorCode::Unavailable);
+    cluster.storage[0].inject("GetChunk", down, ALWAYS);
+    assert!(content(&cluster.connect().await, ino).await == data);
+    cluster.inject_storage("GetChunk", down);
+    let outage = async {
+        let reader = soft.open_file(ino).await.expect("opens").reader();
+        let error = reader.read_at(0, data.len()).await.expect_err("no replica is reachable");
+        assert_eq!(error.errno(), 5);
+        assert!(error.to_string().contains("(tried "), "{error}");
+        tokio::time::sleep(SHORT_DEADLINE).await;
+        cluster.heal();
+    };
+    assert!(tokio::join!(content(&hard, ino), outage).0 == data);
+}
+
+#[tokio::test]
+async fn corrupt_or_missing_replicas_are_reported_and_never_returned() {
+    for fault in [Fault::CorruptResponse, Fault::Reject(ErrorCode::ChunkMissing)] {
+        let cluster = Cluster::start(1, 3).await;
+        // The leader must keep listing the replicas.
+        cluster.meta().inject("ReportCorruption", Fault::HoldRequest, ALWAYS);
+        let dfs = Client::connect(Options { deadline: LONG_TIMEOUT, ..cluster.options() }).await.expect("connects");
+        let data = pattern(2 * CHUNK, 8);
+        let ino = put(&dfs, "f", &data).await.ino();
+        eventually("the leader knows all replicas", || {
+            let layout = cluster.state(|state| state.layout(ino, 0, 2)).expect("exists").layout;
+            layout.chunks.iter().all(|chunk| chunk.replicas.len() == 3)
+        })
+        .await;
+        let file = dfs.open_file(ino).await.expect("opens");
+        cluster.inject_storage("GetChunk", fault);
+        // A whole chunk, and a range that only block checksums cover.
+        for (at, len) in [(0, CHUNK), (CHUNK + 5000, 100)] {
+            let reader = file.reader();
+            let read = timeout(TEST_TIMEOUT, reader.read_at(at as u64, len)).await;
+            assert_eq!(read.expect("ends early").expect_err("no good replica").code(), ErrorCode::Io);
+        }
+        eventually("the replicas are reported", || cluster.meta().calls("ReportCorruption") >= 6).await;
+        for report in cluster.meta().requests::<v1::ReportCorruptionRequest>("ReportCorruption") {
+            assert_eq!(report.missing, matches!(fault, Fault::Reject(_)));
+        }
+        cluster.storage[2].heal();
+        assert!(read_all(&file).await == data);
+    }
+}
+
+#[tokio::test]
+async fn replica_that_the_layout_lacks_is_found_through_the_leader() {
+    let mut cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    cluster.nodes.stop_storage(2).await;
+    let file = put(&dfs, "f", b"moved").await;
+    cluster.nodes.start_storage(2).await;
+    eventually("the chunk is repaired", || {
+        let layout = cluster.state(|state| state.layout(file.ino(), 0, 1)).expect("exists").layout;
+        layout.chunks[0].replicas.len() == 3
     })
     .await;
-    let reports = cluster.meta.state.lock().reports.clone();
-    assert!(
-        reports
-            .iter()
-            .all(|report| report.node_id < 3 && !report.missing)
-    );
-    // If all replicas are corrupt, the read fails without waiting for the deadline.
-    cluster.storage[2]
-        .disk
-        .corrupt
-        .store(true, Ordering::SeqCst);
-    let reader = dfs.open_reader(ino).await.expect("opens");
-    let read = timeout(TEST_TIMEOUT, reader.read_at(0, 10))
-        .await
-        .expect("ends before the deadline");
-    assert_eq!(read.expect_err("bad").code(), ErrorCode::Io);
-}
-
-#[tokio::test]
-async fn random_blocks_of_a_large_chunk_are_verified() {
-    let cluster = Cluster::with_chunk_size(1, 3, BIG).await;
-    let dfs = cluster.connect().await;
-    let data = pattern(4 * BIG as usize, 8);
-    let ino = file(&dfs, &data).await;
     for node in &cluster.storage[..2] {
-        node.disk.corrupt.store(true, Ordering::SeqCst);
+        node.inject("GetChunk", Fault::Reject(ErrorCode::Unavailable), ALWAYS);
     }
-    let reader = dfs.open_reader(ino).await.expect("opens");
-    for at in [3_000_000usize, 100, 2_222_222, 1_048_570] {
-        let got = reader
-            .read_at(at as u64, 5000)
-            .await
-            .expect("reads")
-            .concat();
-        assert!(got == data[at..at + 5000], "at {at}");
-    }
-}
-
-#[tokio::test]
-async fn missing_replica_is_reported_as_missing() {
-    let cluster = Cluster::start(1, 3).await;
-    let dfs = cluster.connect().await;
-    let ino = file(&dfs, b"hello").await;
-    for node in &cluster.storage[..2] {
-        node.disk.chunks.lock().clear();
-    }
-    let reader = dfs.open_reader(ino).await.expect("opens");
-    assert_eq!(reader.read_at(1, 3).await.expect("reads").concat(), b"ell");
-    cluster.storage[2].disk.chunks.lock().clear();
-    let reader = dfs.open_reader(ino).await.expect("opens");
-    assert_eq!(
-        reader.read_at(0, 5).await.expect_err("gone").code(),
-        ErrorCode::Io
-    );
-    eventually("missing replicas are reported", || {
-        !cluster.meta.state.lock().reports.is_empty()
-    })
-    .await;
-    assert!(
-        cluster
-            .meta
-            .state
-            .lock()
-            .reports
-            .iter()
-            .all(|report| report.missing)
-    );
+    assert_eq!(read_all(&file).await, b"moved");
 }
 
 #[tokio::test]
 async fn unresponsive_replica_is_hedged() {
     let cluster = Cluster::start(1, 3).await;
-    let options = Options {
-        deadline: LONG_TIMEOUT,
-        rpc_timeout: LONG_TIMEOUT,
-        ..cluster.options()
-    };
+    let options = Options { deadline: LONG_TIMEOUT, rpc_timeout: LONG_TIMEOUT, ..cluster.options() };
+    let data = pattern(12 * CHUNK, 9);
+    let ino = put(&cluster.connect().await, "f", &data).await.ino();
     let dfs = Client::connect(options).await.expect("connects");
-    let data = pattern(30 * CHUNK as usize, 9);
-    let ino = file(&dfs, &data).await;
-    cluster.storage[0]
-        .disk
-        .delay_ms
-        .store(LONG_TIMEOUT.as_millis() as u64, Ordering::SeqCst);
-    let reader = dfs.open_reader(ino).await.expect("opens");
-    for n in 0..30 {
-        let at = n * CHUNK as usize;
-        let read = timeout(TEST_TIMEOUT, reader.read_at(at as u64, CHUNK as usize))
-            .await
-            .expect("another replica responds in time");
-        let got = read.expect("reads").concat();
-        assert!(got == data[at..at + CHUNK as usize]);
-    }
-}
-
-#[tokio::test]
-async fn moved_chunks_are_found_again() {
-    let cluster = Cluster::start(1, 4).await;
-    let dfs = cluster.connect().await;
-    let ino = file(&dfs, b"moved").await;
-    let reader = dfs.open_reader(ino).await.expect("opens");
-    let another = dfs.open_reader(ino).await.expect("opens");
-    let chunk = cluster.meta.chunks_of(ino.0).remove(0);
-    let replica_nodes = chunk.replicas.clone();
-    let new_node = cluster
-        .storage
-        .iter()
-        .find(|node| !replica_nodes.contains(&node.id))
-        .expect("one of the four nodes has no replica");
-    for node in cluster
-        .storage
-        .iter()
-        .filter(|node| replica_nodes.contains(&node.id))
-    {
-        let bytes = node.disk.chunks.lock().remove(&chunk.chunk_id);
-        if let Some(bytes) = bytes {
-            new_node
-                .disk
-                .chunks
-                .lock()
-                .insert(chunk.chunk_id.clone(), bytes);
-        }
-    }
-    if let Some(known) = cluster.meta.state.lock().chunks.get_mut(&chunk.chunk_id) {
-        known.replicas = vec![new_node.id];
-    }
-    assert_eq!(
-        reader.read_at(0, 5).await.expect("reads").concat(),
-        b"moved"
-    );
-    // Readers with the same old layout need not search again.
-    let old_node_gets = || {
-        replica_nodes
-            .iter()
-            .map(|id| cluster.storage[*id as usize - 1].disk.gets.lock().len())
-            .sum::<usize>()
-    };
-    assert_eq!(old_node_gets(), 3);
-    assert_eq!(
-        another.read_at(0, 5).await.expect("reads").concat(),
-        b"moved"
-    );
-    assert_eq!((old_node_gets(), gets(&cluster)), (3, 5));
-    // Replicas missing from the old nodes trigger a lookup, but no corruption report.
-    eventually("the chunk locations are looked up", || {
-        cluster.meta.calls("get_chunk_locations") >= 4
-    })
-    .await;
-    dfs.close().await;
-    assert_eq!(cluster.meta.state.lock().reports, []);
+    cluster.storage[0].inject("GetChunk", Fault::HoldRequest, ALWAYS);
+    let found = timeout(TEST_TIMEOUT, content(&dfs, ino)).await;
+    assert!(found.expect("another replica responds") == data);
+    assert!(cluster.storage[0].calls("GetChunk") > 0);
 }
 
 #[tokio::test]
 async fn memory_does_not_grow_with_the_number_of_readers() {
-    const READERS: u64 = 48;
-    const LARGE: u32 = 4 << 20;
-    let cluster = Cluster::with_chunk_size(1, 3, LARGE).await;
-    let memory = 8 << 20;
-    // The readers request a lot at once, which is slow on a busy machine.
-    let options = Options {
-        memory_bytes: memory,
-        deadline: LONG_TIMEOUT,
-        rpc_timeout: LONG_TIMEOUT,
-        ..cluster.options()
-    };
-    let dfs = Client::connect(options).await.expect("connects");
-    let data = pattern(3 * LARGE as usize, 11);
-    let ino = file(&dfs, &data).await;
-    let mut readers = Vec::new();
-    for _ in 0..READERS {
-        readers.push(dfs.open_reader(ino).await.expect("opens"));
-    }
+    const READERS: u64 = 12;
+    let cluster = cluster_with_big_chunks().await;
+    let memory = 2 << 20;
+    let data = pattern(4 * BIG, 11);
+    let ino = put(&cluster.connect().await, "f", &data).await.ino();
+    let dfs = Client::connect(Options { memory_bytes: memory, ..cluster.options() }).await.expect("connects");
+    let file = dfs.open_file(ino).await.expect("opens");
+    let readers: Vec<_> = (0..READERS).map(|_| file.reader()).collect();
     // The readers advance in lockstep, so all are active at the same time.
-    for (n, piece) in data.chunks(256 << 10).enumerate() {
-        let reads = readers
-            .iter()
-            .map(|reader| reader.read_at((n * (256 << 10)) as u64, 256 << 10));
-        for got in futures::future::join_all(reads).await {
-            assert!(got.expect("reads").concat() == piece, "block {n}");
-        }
+    let step = 128 << 10;
+    for at in (0..data.len()).step_by(step) {
+        futures::future::join_all(readers.iter().map(|reader| check(reader, &data, at, step))).await;
     }
     let (_, peak) = dfs.memory_usage();
-    assert!(
-        peak <= 2 * memory + u64::from(LARGE) + READERS * (1 << 20),
-        "{peak}"
-    );
-}
-
-#[tokio::test]
-async fn read_ahead_stays_within_the_budget() {
-    let cluster = Cluster::with_chunk_size(1, 3, BIG).await;
-    let memory = 16 << 20;
-    let dfs = Client::connect(Options {
-        memory_bytes: memory,
-        ..cluster.options()
-    })
-    .await
-    .expect("connects");
-    let data = pattern(24 * BIG as usize, 10);
-    let ino = file(&dfs, &data).await;
-    let mut tasks = tokio::task::JoinSet::new();
-    for _ in 0..6 {
-        let dfs = dfs.clone();
-        let data = data.clone();
-        tasks.spawn(async move {
-            let reader = dfs.open_reader(ino).await.expect("opens");
-            for (n, piece) in data.chunks(128 << 10).enumerate() {
-                let got = reader
-                    .read_at((n * (128 << 10)) as u64, 128 << 10)
-                    .await
-                    .expect("reads")
-                    .concat();
-                assert!(got == piece, "block {n}");
-            }
-        });
-    }
-    while let Some(done) = tasks.join_next().await {
-        done.expect("no panic");
-    }
-    let (_, peak) = dfs.memory_usage();
-    assert!(peak <= memory + 6 * u64::from(BIG), "{peak}");
+    assert!(peak <= 2 * memory + BIG as u64 + READERS * (512 << 10), "{peak}");
+    drop(readers);
     eventually("all memory is released", || dfs.memory_usage().0 == 0).await;
 }

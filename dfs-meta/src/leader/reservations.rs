@@ -73,6 +73,11 @@ impl ReservationManager {
         }
     }
 
+    /// Ends the share of `session` in all reservations. A renewal can restore them.
+    pub(super) fn abandon_all(&self, session: SessionId) {
+        self.table.lock().abandon_all(session);
+    }
+
     /// Applies a client's mutation, unless it conflicts with a reservation.
     ///
     /// # Cancel safety

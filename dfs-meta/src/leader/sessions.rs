@@ -68,10 +68,13 @@ impl SessionManager {
         Ok(())
     }
 
-    /// Records that a new client process has resumed `session`.
+    /// Records that a new client process has resumed `session`. The uncommitted files of the
+    /// previous process are lost, so their reservations end.
     pub(crate) fn resumed(&self, session: SessionId) {
         let (mut state, now) = self.lock();
         state.table.resumed(session, now);
+        drop(state);
+        self.reservations.abandon_all(session);
     }
 
     /// Releases the pins, locks and reservations of a session that was removed from the metadata.

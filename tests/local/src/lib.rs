@@ -34,10 +34,13 @@ pub struct ClusterOptions {
     pub metas: usize,
     /// Number of storage nodes.
     pub storages: usize,
-    /// Flags of `dfs-meta` with their values. They replace the defaults of this crate.
+    /// Flags of `dfs-meta` with their values, empty for a switch. They replace
+    /// the defaults of this crate.
     pub meta_flags: Vec<(&'static str, &'static str)>,
     /// Flags of `dfs-storage` with their values. They replace the defaults of this crate.
     pub storage_flags: Vec<(&'static str, &'static str)>,
+    /// Maps the listen address of a node to the address that it advertises, such as that of a proxy.
+    pub advertise: fn(&str) -> String,
 }
 
 impl Default for ClusterOptions {
@@ -47,6 +50,7 @@ impl Default for ClusterOptions {
             storages: 3,
             meta_flags: Vec::new(),
             storage_flags: Vec::new(),
+            advertise: str::to_owned,
         }
     }
 }
@@ -111,6 +115,11 @@ impl LocalCluster {
         raft.clone()
     }
 
+    /// The listen address of a storage node.
+    pub fn storage_address(&self, index: usize) -> String {
+        format!("{}:{}", self.host, 4200 + index)
+    }
+
     /// The data directory of a storage node.
     pub fn storage_dir(&self, index: usize) -> std::path::PathBuf {
         self.dir.path().join(format!("storage-{index}"))
@@ -119,14 +128,16 @@ impl LocalCluster {
     /// Starts a stopped metadata node with its old data.
     pub async fn start_meta(&mut self, index: usize) {
         let addresses = self.meta_addresses();
+        let advertise = self.options.advertise;
         let peers: Vec<String> = (addresses.iter().enumerate())
-            .map(|(index, address)| format!("meta-{}={address}", index + 1))
+            .map(|(index, address)| format!("meta-{}={}", index + 1, advertise(address)))
             .collect();
         let name = format!("meta-{}", index + 1);
         let data_dir = self.dir.path().join(&name);
         let defaults = [
             ("--name", name.as_str()),
             ("--listen", &addresses[index]),
+            ("--advertise", &advertise(&addresses[index])),
             ("--peers", &peers.join(",")),
             ("--data-dir", &data_dir.to_string_lossy()),
             ("--chunk-size", &CHUNK_SIZE.to_string()),
@@ -151,9 +162,11 @@ impl LocalCluster {
     pub async fn start_storage(&mut self, index: usize) {
         let name = format!("storage-{index}");
         let data_dir = self.storage_dir(index);
+        let address = self.storage_address(index);
         let defaults = [
             ("--name", name.as_str()),
-            ("--listen", &format!("{}:{}", self.host, 4200 + index)),
+            ("--listen", &address),
+            ("--advertise", &(self.options.advertise)(&address)),
             ("--meta", &self.meta_addresses().join(",")),
             ("--data-dir", &data_dir.to_string_lossy()),
             ("--rack", &name),
@@ -178,6 +191,12 @@ impl LocalCluster {
         });
         registered.await.expect("the storage node starts");
         self.storages[index] = Some(node);
+    }
+
+    /// Starts one more storage node.
+    pub async fn add_storage(&mut self) {
+        self.storages.push(None);
+        self.start_storage(self.storages.len() - 1).await;
     }
 
     /// Shuts a metadata node down gracefully.
@@ -217,7 +236,10 @@ fn command_line(program: &str, defaults: &[(&str, &str)], flags: &[(&str, &str)]
     let mut args = vec![program.into()];
     args.extend(
         kept.chain(flags)
-            .map(|(flag, value)| format!("{flag}={value}").into()),
+            .map(|(flag, value)| match *value {
+ "" => flag.into(),
+ value => format!("{flag}={value}").into(),
+}),
     );
     args
 }

@@ -237,6 +237,14 @@ impl ReservationTable {
         self.ended.put((session, ino), ());
     }
 
+    /// Ends the share of `session` in all reservations. A renewal can restore them.
+    pub fn abandon_all(&mut self, session: SessionId) {
+        let holds = self.holds.get(&session).into_iter().flat_map(|holds| holds.keys());
+        for ino in holds.copied().collect::<Vec<_>>() {
+            self.remove_hold(session, ino);
+        }
+    }
+
     /// Checks a mutation against the reservations, and locks its names.
     ///
     /// A commit is never refused as a whole. Those of its new files whose names are reserved for

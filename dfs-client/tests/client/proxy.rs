@@ -1,0 +1,200 @@
+//! A gRPC proxy in front of each node, which records requests and injects network faults.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    convert::Infallible,
+    future::poll_fn,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use dfs_common::ErrorCode;
+use dfs_proto::status::RpcError;
+use dfs_rpc::transport::{self, Channel};
+use http_body::{Body as _, Frame};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tonic::{Status, body::Body};
+use tower::ServiceExt as _;
+
+/// Matches every method of the metadata and storage services.
+pub(crate) const ANY_METHOD: &str = "*";
+
+/// All proxies of the process, by the address of their node.
+static PROXIES: Mutex<BTreeMap<String, Arc<Proxy>>> = Mutex::new(BTreeMap::new());
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Fault {
+    /// Responds with an error instead of forwarding the request.
+    Reject(ErrorCode),
+    /// Forwards the request, and responds as if the connection had broken.
+    LoseResponse,
+    /// Delays the request until [`Proxy::heal`].
+    HoldRequest,
+    /// Forwards the request, and delays the response until [`Proxy::heal`].
+    HoldResponse,
+    /// Flips the last bit of the response.
+    CorruptResponse,
+}
+
+struct Rule {
+    method: &'static str,
+    fault: Fault,
+    remaining: usize,
+}
+
+pub(crate) struct Proxy {
+    pub(crate) address: String,
+    node: Channel,
+    rules: Mutex<Vec<Rule>>,
+    healed: watch::Sender<()>,
+    held_responses: Mutex<usize>,
+    /// The method and the first message of each request.
+    requests: Mutex<Vec<(String, Bytes)>>,
+}
+
+impl Proxy {
+    /// Returns the address of the proxy for the node at `listen`, starting it if necessary.
+    pub(crate) fn advertise(listen: &str) -> String {
+        let mut proxies = PROXIES.lock();
+        let proxy = proxies.entry(listen.to_owned()).or_insert_with(|| Self::start(listen));
+        proxy.address.clone()
+    }
+
+    pub(crate) fn of(listen: &str) -> Arc<Self> {
+        PROXIES.lock()[listen].clone()
+    }
+
+    fn start(listen: &str) -> Arc<Self> {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("loopback");
+        listener.set_nonblocking(true).expect("a socket can be non-blocking");
+        let proxy = Arc::new(Self {
+            address: listener.local_addr().expect("bound").to_string(),
+            node: transport::connect(listen, Duration::from_secs(5)).expect("a valid address"),
+            rules: Mutex::default(),
+            healed: watch::Sender::new(()),
+            held_responses: Mutex::default(),
+            requests: Mutex::default(),
+        });
+        let listener = tokio::net::TcpListener::from_std(listener).expect("a runtime exists");
+        let served = proxy.clone();
+        let service = tower::service_fn(move |request| {
+            let proxy = served.clone();
+            async move { Ok::<_, Infallible>(proxy.serve(request).await.unwrap_or_else(Status::into_http)) }
+        });
+        tokio::spawn(transport::server().serve_with_incoming(service, transport::incoming(listener)));
+        proxy
+    }
+
+    /// Applies `fault` to the next `count` requests of `method`.
+    pub(crate) fn inject(&self, method: &'static str, fault: Fault, count: usize) {
+        self.rules.lock().push(Rule { method, fault, remaining: count });
+    }
+
+    /// Removes all faults, and releases the held requests and responses.
+    pub(crate) fn heal(&self) {
+        self.rules.lock().clear();
+        self.healed.send_replace(());
+    }
+
+    /// Returns the number of responses that have been held so far.
+    pub(crate) fn held_responses(&self) -> usize {
+        *self.held_responses.lock()
+    }
+
+    pub(crate) fn calls(&self, method: &str) -> usize {
+        self.requests.lock().iter().filter(|(called, _)| called == method).count()
+    }
+
+    pub(crate) fn requests<M: prost::Message + Default>(&self, method: &str) -> Vec<M> {
+        let requests = self.requests.lock();
+        let matching = requests.iter().filter(|(called, _)| called == method);
+        matching.map(|(_, message)| M::decode(&message[..]).expect("a valid request")).collect()
+    }
+
+    fn take_fault(&self, method: &str) -> Option<Fault> {
+        let mut rules = self.rules.lock();
+        let rule = rules
+            .iter_mut()
+            .find(|rule| rule.remaining > 0 && [method, ANY_METHOD].contains(&rule.method))?;
+        rule.remaining -= 1;
+        Some(rule.fault)
+    }
+
+    async fn serve(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+        let path = request.uri().path();
+        let method = ["/dfs.v1.MetadataService/", "/dfs.v1.StorageService/"]
+            .iter()
+            .find_map(|service| path.strip_prefix(service));
+        let Some(method) = method.map(str::to_owned) else {
+            return self.forward(request).await;
+        };
+        let (head, body) = request.into_parts();
+        let (data, _) = collect(body).await?;
+        let length = u32::from_be_bytes(data[1..5].try_into().expect("a gRPC frame header"));
+        let mut healed = self.healed.subscribe();
+        let fault = self.take_fault(&method);
+        let message = Bytes::copy_from_slice(&data[5..5 + length as usize]);
+        self.requests.lock().push((method, message));
+        match fault {
+            Some(Fault::Reject(code)) => return Err(RpcError::from(code).into()),
+            Some(Fault::HoldRequest) => healed.changed().await.expect("the proxy exists"),
+            _ => {}
+        }
+        let response = self.forward(http::Request::from_parts(head, buffered(data, None))).await?;
+        match fault {
+            Some(Fault::LoseResponse) => return Err(Status::unknown("connection reset")),
+            Some(Fault::HoldResponse) => {
+                *self.held_responses.lock() += 1;
+                healed.changed().await.expect("the proxy exists");
+            }
+            Some(Fault::CorruptResponse) => {
+                let (head, body) = response.into_parts();
+                let (mut data, trailers) = collect(body).await?;
+                if let Some(last) = data.last_mut() {
+                    *last ^= 1;
+                }
+                return Ok(http::Response::from_parts(head, buffered(data, trailers)));
+            }
+            _ => {}
+        }
+        Ok(response)
+    }
+
+    async fn forward(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+        let response = self.node.clone().oneshot(request).await;
+        response.map_err(|error| Status::unavailable(error.to_string()))
+    }
+}
+
+async fn collect(mut body: Body) -> Result<(Vec<u8>, Option<http::HeaderMap>), Status> {
+    let mut data = Vec::new();
+    let mut trailers = None;
+    while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
+        match frame?.into_data() {
+            Ok(bytes) => data.extend_from_slice(&bytes),
+            Err(frame) => trailers = frame.into_trailers().ok(),
+        }
+    }
+    Ok((data, trailers))
+}
+
+fn buffered(data: Vec<u8>, trailers: Option<http::HeaderMap>) -> Body {
+    let mut frames = VecDeque::from([Frame::data(data.into())]);
+    frames.extend(trailers.map(Frame::trailers));
+    Body::new(BufferedBody(frames))
+}
+
+struct BufferedBody(VecDeque<Frame<Bytes>>);
+
+impl http_body::Body for BufferedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        Poll::Ready(self.0.pop_front().map(Ok))
+    }
+}

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use dfs_client::{AppendEnd, Client, CommitMode, CreateOutcome, Error, NewFile, Options, Seek, XattrMode};
+use dfs_client::{
+    AppendEnd, Client, CommitMode, CreateOutcome, Error, NewFile, Options, Seek, XattrMode,
+};
 use dfs_common::{ErrorCode, SetAttr};
 use dfs_proto::v1;
 use tokio::time::{sleep, timeout};
@@ -22,7 +24,14 @@ async fn small_file_costs_three_requests() {
         put(&dfs, &format!("f{number}"), &[7; 4096]).await;
     }
     let calls = |method| cluster.meta().calls(method);
-    assert_eq!((calls("ReserveName"), cluster.puts(), calls("Mutate") - mutations), (21, 20, 20));
+    assert_eq!(
+        (
+            calls("ReserveName"),
+            cluster.puts(),
+            calls("Mutate") - mutations
+        ),
+        (21, 20, 20)
+    );
     assert_eq!((calls("Abandon"), calls("GetLayout")), (0, 0));
     assert!(calls("AllocateChunks") <= 5);
     assert_eq!(dfs.memory_usage().1, 4096);
@@ -36,7 +45,9 @@ async fn own_commits_update_the_layout_without_a_request() {
     let file = put(&dfs, "f", &data).await;
     assert_eq!(cluster.puts(), 4);
     for offset in [2 * CHUNK, 10, CHUNK - 2] {
-        file.write_at(offset as u64, b"new!").await.expect("written");
+        file.write_at(offset as u64, b"new!")
+            .await
+            .expect("written");
         data[offset..offset + 4].copy_from_slice(b"new!");
     }
     assert!(!commit(&file).await.intervened);
@@ -53,16 +64,36 @@ async fn first_commit_keeps_the_observed_attributes() {
     let dfs = cluster.connect().await;
     let file = create(&dfs, "f").await;
     file.write_at(1 << 50, b"far").await.expect("written");
-    file.setxattr(b"user.a", b"1", XattrMode::Create).await.expect("set");
-    let seen = file.set_attr(SetAttr { mode: Some(0o640), ..SetAttr::default() }).expect("set");
-    assert_eq!(dfs.lookup(ROOT, b"f").await.expect_err("private").code(), ErrorCode::NotFound);
+    file.setxattr(b"user.a", b"1", XattrMode::Create)
+        .await
+        .expect("set");
+    let seen = file
+        .set_attr(SetAttr {
+            mode: Some(0o640),
+            ..SetAttr::default()
+        })
+        .expect("set");
+    assert_eq!(
+        dfs.lookup(ROOT, b"f").await.expect_err("private").code(),
+        ErrorCode::NotFound
+    );
     let outcome = commit(&file).await;
-    let expected = dfs_common::Attr { generation: outcome.attr.generation, data_version: 1, ..seen };
+    let expected = dfs_common::Attr {
+        generation: outcome.attr.generation,
+        data_version: 1,
+        ..seen
+    };
     assert_eq!(outcome.attr, expected);
     assert_eq!(outcome.parent.expect("a name was added").ino, ROOT);
     assert_eq!(file.getxattr(b"user.a").await.expect("committed"), b"1");
-    assert_eq!(file.seek(0, Seek::Data).await.expect("seeks"), Some(1 << 50));
-    let error = file.write_at(i64::MAX as u64, b"x").await.expect_err("too large");
+    assert_eq!(
+        file.seek(0, Seek::Data).await.expect("seeks"),
+        Some(1 << 50)
+    );
+    let error = file
+        .write_at(i64::MAX as u64, b"x")
+        .await
+        .expect_err("too large");
     assert_eq!(error.code(), ErrorCode::TooLarge);
 }
 
@@ -71,13 +102,30 @@ async fn concurrent_creators_share_an_inode_and_their_appends_merge() {
     let cluster = Cluster::start(1, 3).await;
     let [one, two] = [cluster.connect().await, cluster.connect().await];
     let first = create(&one, "log").await;
-    let exclusive = NewFile { exclusive: true, ..NewFile::default() };
-    let error = two.create_file(ROOT, b"log", exclusive).await.expect_err("reserved");
+    let exclusive = NewFile {
+        exclusive: true,
+        ..NewFile::default()
+    };
+    let error = two
+        .create_file(ROOT, b"log", exclusive)
+        .await
+        .expect_err("reserved");
     assert_eq!(error.code(), ErrorCode::AlreadyExists);
-    let outcome = two.create_file(ROOT, b"log", NewFile::default()).await.expect("joins");
-    let CreateOutcome::Joined(second) = outcome else { panic!("{outcome:?}") };
-    first.append(b"one\n", AppendEnd::Complete).await.expect("appended");
-    second.append(b"two\n", AppendEnd::Complete).await.expect("appended");
+    let outcome = two
+        .create_file(ROOT, b"log", NewFile::default())
+        .await
+        .expect("joins");
+    let CreateOutcome::Joined(second) = outcome else {
+        panic!("{outcome:?}")
+    };
+    first
+        .append(b"one\n", AppendEnd::Complete)
+        .await
+        .expect("appended");
+    second
+        .append(b"two\n", AppendEnd::Complete)
+        .await
+        .expect("appended");
     assert!(!commit(&second).await.intervened);
     assert!(commit(&first).await.intervened);
     assert_eq!(read_all(&first).await, b"two\none\n");
@@ -91,7 +139,9 @@ async fn periodic_commit_does_not_divide_a_continued_append() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let file = put(&dfs, "log", b"").await;
-    file.append(b"first ", AppendEnd::MayContinue).await.expect("appended");
+    file.append(b"first ", AppendEnd::MayContinue)
+        .await
+        .expect("appended");
     let (outcome, appended) = tokio::join!(
         biased;
         file.commit(CommitMode::Periodic),
@@ -99,8 +149,17 @@ async fn periodic_commit_does_not_divide_a_continued_append() {
     );
     appended.expect("appended");
     assert_eq!(outcome.expect("committed").attr.size, 10);
-    file.append(b"!", AppendEnd::MayContinue).await.expect("appended");
-    assert_eq!(file.commit(CommitMode::Periodic).await.expect("committed").attr.size, 11);
+    file.append(b"!", AppendEnd::MayContinue)
+        .await
+        .expect("appended");
+    assert_eq!(
+        file.commit(CommitMode::Periodic)
+            .await
+            .expect("committed")
+            .attr
+            .size,
+        11
+    );
 }
 
 #[tokio::test]
@@ -108,15 +167,23 @@ async fn reads_and_writes_continue_while_a_commit_is_unresolved() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let file = put(&dfs, "f", b"abc").await;
-    file.append(b"def", AppendEnd::Complete).await.expect("appended");
+    file.append(b"def", AppendEnd::Complete)
+        .await
+        .expect("appended");
     cluster.meta().inject("Mutate", Fault::HoldResponse, 1);
     let meanwhile = async {
         let size = || cluster.state(|state| state.getattr(file.ino()).expect("exists").size);
         eventually("the commit is applied", || size() == 6).await;
         file.write_at(0, b"A").await.expect("written");
-        file.append(b"g", AppendEnd::Complete).await.expect("appended");
+        file.append(b"g", AppendEnd::Complete)
+            .await
+            .expect("appended");
         // The response includes the commit, so it must not be installed below that commit.
-        assert!(timeout(Duration::from_millis(300), file.refresh()).await.is_err());
+        assert!(
+            timeout(Duration::from_millis(300), file.refresh())
+                .await
+                .is_err()
+        );
         assert_eq!(read_all(&file).await, b"Abcdefg");
         cluster.heal();
     };
@@ -142,7 +209,9 @@ async fn huge_commit_is_staged_and_applied_atomically() {
             file.write_at(offset as u64, b"x").await.expect("written");
             data[offset] = b'x';
         }
-        file.append(b"end", AppendEnd::Complete).await.expect("appended");
+        file.append(b"end", AppendEnd::Complete)
+            .await
+            .expect("appended");
         data.extend_from_slice(b"end");
         let mutations = cluster.meta().calls("Mutate");
         let version = file.attr().data_version;
@@ -156,21 +225,37 @@ async fn huge_commit_is_staged_and_applied_atomically() {
 async fn batch_is_one_request_and_files_fail_independently() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
-    let exclusive = NewFile { exclusive: true, ..NewFile::default() };
-    let outcome = dfs.create_file(ROOT, b"lost", exclusive).await.expect("created");
-    let CreateOutcome::Created(loser) = outcome else { panic!("{outcome:?}") };
+    let exclusive = NewFile {
+        exclusive: true,
+        ..NewFile::default()
+    };
+    let outcome = dfs
+        .create_file(ROOT, b"lost", exclusive)
+        .await
+        .expect("created");
+    let CreateOutcome::Created(loser) = outcome else {
+        panic!("{outcome:?}")
+    };
     put(&dfs, "winner", b"w").await;
-    dfs.rename(ROOT, b"winner", ROOT, b"lost", Default::default()).await.expect("renamed");
+    dfs.rename(ROOT, b"winner", ROOT, b"lost", Default::default())
+        .await
+        .expect("renamed");
     let mut files = vec![loser];
     for number in 0..100 {
         files.push(create(&dfs, &format!("f{number}")).await);
-        files[number + 1].write_at(0, &[number as u8]).await.expect("written");
+        files[number + 1]
+            .write_at(0, &[number as u8])
+            .await
+            .expect("written");
     }
     files.push(files[1].clone());
     let mutations = cluster.meta().calls("Mutate");
     let results = dfs.commit_files(&files, CommitMode::Foreground).await;
     assert_eq!(cluster.meta().calls("Mutate"), mutations + 1);
-    assert_eq!(results[0].as_ref().expect_err("lost").code(), ErrorCode::AlreadyExists);
+    assert_eq!(
+        results[0].as_ref().expect_err("lost").code(),
+        ErrorCode::AlreadyExists
+    );
     for (file, result) in files.iter().zip(results).skip(1) {
         assert_eq!(result.expect("committed").attr.ino, file.ino());
     }
@@ -180,15 +265,30 @@ async fn batch_is_one_request_and_files_fail_independently() {
 async fn dropped_file_releases_its_name_and_chunks() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
-    let dir = dfs.mkdir(ROOT, b"d", 0o755, 0, 0).await.expect("created").attr.ino;
-    drop(dfs.create_file(dir, b"f", NewFile::default()).await.expect("created"));
-    dfs.rmdir(ROOT, b"d").await.expect("the reservation has ended");
+    let dir = dfs
+        .mkdir(ROOT, b"d", 0o755, 0, 0)
+        .await
+        .expect("created")
+        .attr
+        .ino;
+    drop(
+        dfs.create_file(dir, b"f", NewFile::default())
+            .await
+            .expect("created"),
+    );
+    dfs.rmdir(ROOT, b"d")
+        .await
+        .expect("the reservation has ended");
 
     let file = create(&dfs, "f").await;
-    file.write_at(0, &pattern(2 * CHUNK, 3)).await.expect("written");
+    file.write_at(0, &pattern(2 * CHUNK, 3))
+        .await
+        .expect("written");
     eventually("the chunks are stored", || cluster.replica_count() == 6).await;
     drop(file);
-    dfs.mkdir(ROOT, b"f", 0o755, 0, 0).await.expect("the reservation has ended");
+    dfs.mkdir(ROOT, b"f", 0o755, 0, 0)
+        .await
+        .expect("the reservation has ended");
     eventually("the chunks are deleted", || cluster.replica_count() == 0).await;
 }
 
@@ -197,7 +297,10 @@ async fn uncreated_file_can_be_named_and_trashed() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     put(&dfs, "taken", b"").await;
-    let file = dfs.create_unnamed(NewFile::default()).await.expect("created");
+    let file = dfs
+        .create_unnamed(NewFile::default())
+        .await
+        .expect("created");
     file.write_at(0, b"data").await.expect("written");
     let error = file.set_name(ROOT, b"taken").await.expect_err("exists");
     assert_eq!(error.code(), ErrorCode::AlreadyExists);
@@ -211,7 +314,10 @@ async fn uncreated_file_can_be_named_and_trashed() {
     trashed.write_at(0, b"partial").await.expect("written");
     assert!(trashed.send_to_trash().await.expect("trashed"));
     assert_eq!(commit(&trashed).await.attr.nlink, 0);
-    let restored = dfs.admin().restore_from_trash(trashed.ino(), ROOT, b"a").await;
+    let restored = dfs
+        .admin()
+        .restore_from_trash(trashed.ino(), ROOT, b"a")
+        .await;
     assert_eq!(restored.expect("restored").size, 7);
 }
 
@@ -224,10 +330,18 @@ async fn failed_primary_is_retried_with_a_new_chunk_id() {
     let data = pattern(30 * CHUNK, 4);
     let file = put(&dfs, "f", &data).await;
     assert!(content(&dfs, file.ino()).await == data);
-    let requests = cluster.storage.iter().flat_map(|node| node.requests("PutChunk"));
-    let ids: std::collections::BTreeSet<_> =
-        requests.map(|put: v1::PutChunkRequest| put.header.expect("comes first").chunk_id).collect();
-    assert!(ids.len() > 30 && ids.len() == cluster.puts(), "{}", ids.len());
+    let requests = cluster
+        .storage
+        .iter()
+        .flat_map(|node| node.requests("PutChunk"));
+    let ids: std::collections::BTreeSet<_> = requests
+        .map(|put: v1::PutChunkRequest| put.header.expect("comes first").chunk_id)
+        .collect();
+    assert!(
+        ids.len() > 30 && ids.len() == cluster.puts(),
+        "{}",
+        ids.len()
+    );
 }
 
 #[tokio::test]
@@ -238,8 +352,13 @@ async fn commit_outlasts_an_outage_after_its_caller_has_timed_out() {
     for (method, data) in [("PutChunk", b"one"), ("Mutate", b"two")] {
         cluster.inject_storage(method, Fault::Reject(ErrorCode::Unavailable));
         cluster.meta().inject(method, Fault::LoseResponse, ALWAYS);
-        file.append(data, AppendEnd::Complete).await.expect("appended");
-        let error = file.commit(CommitMode::Foreground).await.expect_err("unavailable");
+        file.append(data, AppendEnd::Complete)
+            .await
+            .expect("appended");
+        let error = file
+            .commit(CommitMode::Foreground)
+            .await
+            .expect_err("unavailable");
         assert!(matches!(error, Error::Stalled { .. }), "{error}");
         sleep(SHORT_DEADLINE).await;
         assert!(file.failure().is_none() && file.is_dirty());
@@ -254,15 +373,23 @@ async fn discard_gives_up_a_stalled_commit() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let file = put(&dfs, "f", b"old").await;
-    cluster.meta().inject("Mutate", Fault::Reject(ErrorCode::Unavailable), ALWAYS);
+    cluster
+        .meta()
+        .inject("Mutate", Fault::Reject(ErrorCode::Unavailable), ALWAYS);
     let mutations = cluster.meta().calls("Mutate");
     file.write_at(0, b"new").await.expect("written");
     let discard = async {
-        eventually("the commit is sent", || cluster.meta().calls("Mutate") > mutations).await;
+        eventually("the commit is sent", || {
+            cluster.meta().calls("Mutate") > mutations
+        })
+        .await;
         file.discard();
     };
     let (result, ()) = tokio::join!(file.commit(CommitMode::Background), discard);
-    assert!(matches!(result, Err(Error::ChangesDiscarded { .. })), "{result:?}");
+    assert!(
+        matches!(result, Err(Error::ChangesDiscarded { .. })),
+        "{result:?}"
+    );
     assert_eq!(read_all(&file).await, b"old");
 }
 
@@ -270,13 +397,28 @@ async fn discard_gives_up_a_stalled_commit() {
 async fn full_cluster_fails_the_file_until_it_is_discarded() {
     let cluster = Cluster::start(1, 3).await;
     let ino = put(&cluster.connect().await, "f", b"old").await.ino();
-    let dfs = Client::connect(Options { hard: true, ..cluster.options() }).await.expect("connects");
+    let dfs = Client::connect(Options {
+        hard: true,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let file = dfs.open_file(ino).await.expect("opens");
-    cluster.meta().inject("AllocateChunks", Fault::Reject(ErrorCode::NoSpace), ALWAYS);
-    file.write_at(0, &pattern(CHUNK + 1, 5)).await.expect("buffered");
+    cluster
+        .meta()
+        .inject("AllocateChunks", Fault::Reject(ErrorCode::NoSpace), ALWAYS);
+    file.write_at(0, &pattern(CHUNK + 1, 5))
+        .await
+        .expect("buffered");
     eventually("the upload fails", || file.failure().is_some()).await;
-    let error = file.commit(CommitMode::Foreground).await.expect_err("failed");
-    assert_eq!((error.code(), file.size(), dfs.memory_usage().0), (ErrorCode::NoSpace, 3, 0));
+    let error = file
+        .commit(CommitMode::Foreground)
+        .await
+        .expect_err("failed");
+    assert_eq!(
+        (error.code(), file.size(), dfs.memory_usage().0),
+        (ErrorCode::NoSpace, 3, 0)
+    );
     assert!(file.write_at(0, b"x").await.is_err());
     cluster.heal();
     file.discard();
@@ -289,7 +431,12 @@ async fn full_cluster_fails_the_file_until_it_is_discarded() {
 async fn memory_does_not_grow_with_open_files() {
     let cluster = Cluster::start(1, 3).await;
     let memory = 1 << 20;
-    let dfs = Client::connect(Options { memory_bytes: memory, ..cluster.options() }).await.expect("connects");
+    let dfs = Client::connect(Options {
+        memory_bytes: memory,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let data = pattern(CHUNK / 2, 6);
     let mut files = Vec::new();
     for number in 0..100 {
@@ -299,11 +446,18 @@ async fn memory_does_not_grow_with_open_files() {
     cluster.inject_storage("PutChunk", Fault::HoldRequest);
     let writes = futures::future::try_join_all(files.iter().map(|file| file.write_at(0, &data)));
     let mut writes = std::pin::pin!(writes);
-    assert!(timeout(Duration::from_millis(300), &mut writes).await.is_err());
+    assert!(
+        timeout(Duration::from_millis(300), &mut writes)
+            .await
+            .is_err()
+    );
     cluster.heal();
     writes.await.expect("written");
     assert!(dfs.memory_usage().1 <= memory, "{:?}", dfs.memory_usage());
-    assert!(read_all(&files[0]).await == data, "uploaded data is readable before the commit");
+    assert!(
+        read_all(&files[0]).await == data,
+        "uploaded data is readable before the commit"
+    );
     for result in dfs.commit_files(&files, CommitMode::Foreground).await {
         assert_eq!(result.expect("committed").attr.size, data.len() as u64);
     }
@@ -314,10 +468,35 @@ async fn write_that_reaches_appended_data_commits_it_first() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let file = put(&dfs, "f", b"abc").await;
-    file.append(b"def", AppendEnd::Complete).await.expect("appended");
+    file.append(b"def", AppendEnd::Complete)
+        .await
+        .expect("appended");
     file.write_at(1, b"BC").await.expect("written");
     assert_eq!(content(&dfs, file.ino()).await, b"abc");
     file.write_at(3, b"D").await.expect("written");
     assert_eq!(content(&dfs, file.ino()).await, b"aBCdef");
     assert_eq!(read_all(&file).await, b"aBCDef");
+}
+
+#[tokio::test]
+async fn staged_clone_is_protected_until_its_client_ends() {
+    let cluster =
+        Cluster::with_flags(1, 3, &[("--gc-grace", "1s"), ("--session-lease", "6s")]).await;
+    let dfs = cluster.connect().await;
+    let source = put(&dfs, "source", b"shared").await;
+    let target = put(&dfs, "target", b"").await;
+    assert_eq!(
+        target.copy_from(&source, 1, 0, 100).await.expect("cloned"),
+        Some(5)
+    );
+    source.truncate(0).await.expect("truncated");
+    commit(&source).await;
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(read_all(&target).await, b"hared");
+    dfs.close().await;
+    eventually("the staging inode is released", || {
+        cluster.replica_count() == 0
+    })
+    .await;
+    assert_eq!(content(&cluster.connect().await, target.ino()).await, b"");
 }

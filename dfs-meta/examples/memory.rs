@@ -15,13 +15,13 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use dfs_common::{
-    ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid, checksum::sha256,
+    ChunkId, ChunkRef, ChunkSlice, ClusterId, FileId, InodeId, NodeId, SessionId, Timestamp, Uuid,
+    checksum::sha256,
+    commit::{Edit, FileCommit, NewInode, NewLink},
     node::NodeLiveness,
 };
 use dfs_daemon::backup;
-use dfs_fsm::{
-    ClusterSettings, Command, CommandBatch, CommandReply, CommittedChunk, FsOp, MetaState,
-};
+use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp, MetaState};
 
 const PER_DIRECTORY: u64 = 1000;
 /// Typical number of commands per log entry under load.
@@ -135,7 +135,6 @@ impl Driver {
         self.applied += commands.len() as u64;
         for outcome in self.state.apply(&CommandBatch {
             now_ns: self.now_ns,
-            entropy: 0,
             commands,
         }) {
             if let Err(error) = outcome {
@@ -145,66 +144,73 @@ impl Driver {
         Ok(())
     }
 
-    fn create_directory(&mut self, number: u64) -> Result<InodeId> {
+    /// Applies `op` in an entry of its own, and returns its reply.
+    fn mutate_now(&mut self, op: FsOp) -> Result<CommandReply> {
         self.flush()?;
         self.seq += 1;
-        let name = format!("directory-{number:06}").into_bytes();
-        let op = FsOp::Mkdir {
-            parent: InodeId::ROOT,
-            name,
-            mode: 0o755,
-            uid: 1000,
-            gid: 1000,
-        };
         let command = Command::Mutate {
             session: SESSION,
             seq: self.seq,
             acked: self.seq - 1,
             op,
         };
-        match self
-            .state
-            .apply(&CommandBatch {
-                now_ns: self.now_ns,
-                entropy: 0,
-                commands: vec![command],
-            })
-            .pop()
-        {
-            Some(Ok(CommandReply::Mutated {
-                attr: Some(attr), ..
-            })) => Ok(attr.ino),
+        let batch = CommandBatch {
+            now_ns: self.now_ns,
+            commands: vec![command],
+        };
+        Ok(self.state.apply(&batch).pop().context("no outcome")??)
+    }
+
+    /// Returns the new directory and the first of the inode numbers for its files.
+    fn create_directory(&mut self, number: u64) -> Result<(InodeId, InodeId)> {
+        let mkdir = FsOp::Mkdir {
+            parent: InodeId::ROOT,
+            name: format!("directory-{number:06}").into_bytes(),
+            mode: 0o755,
+            uid: 1000,
+            gid: 1000,
+        };
+        let lease = FsOp::LeaseInodes {
+            count: u32::try_from(PER_DIRECTORY)?,
+        };
+        match (self.mutate_now(mkdir)?, self.mutate_now(lease)?) {
+            (CommandReply::Mutated { attr, .. }, CommandReply::InodesLeased { first }) => {
+                Ok((attr.ino, first))
+            }
             other => bail!("{other:?}"),
         }
     }
 
-    fn create_file(&mut self, parent: InodeId, number: u64) -> Result<()> {
-        let hash = sha256(&number.to_be_bytes());
-        let file_id = FileId(std::array::from_fn(|i| hash[i]));
-        self.mutate(FsOp::Create {
+    fn create_file(&mut self, parent: InodeId, ino: InodeId, number: u64) -> Result<()> {
+        let create = NewInode {
+            link: NewLink::Exclusive,
             parent,
             name: name(number),
             mode: 0o644,
             uid: 1000,
             gid: 1000,
-            exclusive: true,
-            file_id,
-        })?;
-        let first = u32::try_from(number % u64::from(NODES))?;
-        let chunk = CommittedChunk {
-            chunk: ChunkId::derive(file_id, 0, 0),
-            length: 4096,
-            sha256: hash,
-            replicas: (0..3).map(|i| NodeId((first + i) % NODES + 1)).collect(),
-            hole_run: 1,
+            btime: Timestamp::from_ns(self.now_ns),
+            xattrs: Vec::new(),
         };
-        self.mutate(FsOp::CommitFile {
-            file_id,
-            size: 4096,
+        let first = u32::try_from(number % u64::from(NODES))?;
+        let chunk = ChunkRef {
+            id: ChunkId::derive(FileId::generate(ino), 0, 0),
+            length: 4096,
+            sha256: sha256(&number.to_be_bytes()),
+            replicas: (0..3).map(|i| NodeId((first + i) % NODES + 1)).collect(),
+        };
+        let data = ChunkSlice {
+            chunk: 0,
+            offset: 0,
+            length: chunk.length,
+        };
+        let file = FileCommit {
+            create: Some(create),
             chunks: vec![chunk],
-            attrs: SetAttr::default(),
-            release_lease: true,
-        })
+            edits: vec![Edit::Append(data)],
+            ..FileCommit::new(ino)
+        };
+        self.mutate(FsOp::Commit { files: vec![file] })
     }
 }
 
@@ -217,12 +223,15 @@ fn measure(files: u64, backup_path: Option<&Path>) -> Result<()> {
     let mut driver = Driver::new()?;
     let started = Instant::now();
     let mut parents = Vec::new();
+    let mut first_ino = 0;
     for number in 0..files {
         if number % PER_DIRECTORY == 0 {
-            parents.push(driver.create_directory(number / PER_DIRECTORY)?);
+            let (parent, first) = driver.create_directory(number / PER_DIRECTORY)?;
+            parents.push(parent);
+            first_ino = first.0;
         }
         let parent = *parents.last().context("a directory was created")?;
-        driver.create_file(parent, number)?;
+        driver.create_file(parent, InodeId(first_ino + number % PER_DIRECTORY), number)?;
     }
     driver.flush()?;
     let elapsed = started.elapsed();

@@ -19,5 +19,7 @@ pub mod raft;
 pub mod server;
 pub mod service;
 mod store;
+#[cfg(test)]
+mod test_support;
 
 mod wal;

@@ -62,8 +62,8 @@ impl Default for LostReplicaTable {
 }
 
 impl LostReplicaTable {
-    /// Records the loss of `chunks` on `node`, skipping committed and deleted chunks. Returns the
-    /// number of new entries.
+    /// Records the loss of `chunks` on `node`, skipping committed chunks. Returns the number of new
+    /// entries.
     fn insert(
         &mut self,
         state: &MetaState,
@@ -72,10 +72,7 @@ impl LostReplicaTable {
         relevant_until: Instant,
     ) -> usize {
         let mut added = 0;
-        for chunk in chunks
-            .iter()
-            .filter(|id| state.chunk(**id).is_none() && !state.is_pending_delete(node, **id))
-        {
+        for chunk in chunks.iter().filter(|id| state.chunk(**id).is_none()) {
             let LostChunk { nodes, .. } = self.chunks.get_or_insert_mut(*chunk, || LostChunk {
                 nodes: Vec::new(),
                 relevant_until,

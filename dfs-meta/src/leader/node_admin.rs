@@ -528,15 +528,15 @@ fn paths_of(
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ClusterId, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid};
+    use dfs_common::{ClusterId, InodeId, NodeId, SessionId, Uuid, commit::NewLink};
 
     use super::*;
-    use dfs_fsm::{ClusterSettings, CommandBatch, CommittedChunk, FsOp};
+    use crate::test_support::{append_chunks, new_file};
+    use dfs_fsm::{ClusterSettings, CommandBatch, FsOp};
 
     /// One file of one chunk on the nodes 1, 2 and 3 of 4.
     fn state() -> MetaState {
         let mut state = MetaState::default();
-        let file_id = FileId([7; 16]);
         let settings = ClusterSettings {
             chunk_size: 100,
             ..ClusterSettings::default()
@@ -557,38 +557,9 @@ mod tests {
             client_id: Uuid([1; 16]),
             description: String::new(),
         });
-        let parent = InodeId::ROOT;
-        let name = b"f\xfc".to_vec();
-        let mode = 0o644;
-        let uid = 0;
-        let gid = 0;
-        let exclusive = true;
-        let replicas = [1, 2, 3].map(NodeId).into_iter().collect();
-        let chunk = CommittedChunk {
-            chunk: ChunkId([9; 32]),
-            length: 100,
-            sha256: [9; 32],
-            replicas,
-            hole_run: 1,
-        };
-        let ops = [
-            FsOp::Create {
-                parent,
-                name,
-                mode,
-                uid,
-                gid,
-                exclusive,
-                file_id,
-            },
-            FsOp::CommitFile {
-                file_id,
-                size: 100,
-                chunks: vec![chunk],
-                attrs: SetAttr::default(),
-                release_lease: true,
-            },
-        ];
+        let file = new_file(InodeId(2), InodeId::ROOT, b"f\xfc", NewLink::Exclusive);
+        let files = vec![append_chunks(file, &[ChunkId([9; 32])], &[1, 2, 3])];
+        let ops = [FsOp::LeaseInodes { count: 1 }, FsOp::Commit { files }];
         let mutate = |(op, seq)| Command::Mutate {
             session: SessionId(1),
             seq,
@@ -603,7 +574,6 @@ mod tests {
     fn apply(state: &mut MetaState, commands: Vec<Command>) {
         let outcomes = state.apply(&CommandBatch {
             now_ns: 1,
-            entropy: 0,
             commands,
         });
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");

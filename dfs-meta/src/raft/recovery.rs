@@ -475,7 +475,7 @@ async fn bootstrap_single_node(
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{FileId, FileKind, InodeId, Uuid};
+    use dfs_common::{FileKind, InodeId, Uuid};
     use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp};
 
     use super::*;
@@ -493,11 +493,7 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId([1; 16]);
 
     fn apply(state: &mut MetaState, now_ns: i64, commands: Vec<Command>) -> CommandReply {
-        let outcomes = state.apply(&CommandBatch {
-            now_ns,
-            entropy: 0,
-            commands,
-        });
+        let outcomes = state.apply(&CommandBatch { now_ns, commands });
         outcomes
             .into_iter()
             .map(|outcome| outcome.expect("command succeeds"))
@@ -600,7 +596,6 @@ mod tests {
         let parent = InodeId::ROOT;
         let name = b"f".to_vec();
         let kind = FileKind::File;
-        let file_id = FileId([1; 16]);
         let make = FsOp::Mknod {
             parent,
             name: name.clone(),
@@ -609,7 +604,6 @@ mod tests {
             uid: 0,
             gid: 0,
             rdev: 0,
-            file_id,
         };
         let changes = (1..).zip([make, FsOp::Unlink { parent, name }]);
         let changes = changes.map(|(seq, op)| Command::Mutate {

@@ -8,5 +8,6 @@ mod locks;
 mod members;
 mod nodes;
 mod reclassify;
+mod reservations;
 mod sessions;
 mod trash;

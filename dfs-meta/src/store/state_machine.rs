@@ -523,10 +523,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 #[cfg(test)]
 mod tests {
     use crate::raft::types::{LeaderId, SharedBatch};
-    use dfs_common::{ChunkId, FileId, InodeId, NodeId, SetAttr, Uuid};
-    use dfs_fsm::{
-        ClusterSettings, Command, CommandBatch, CommittedChunk, FEATURE_VERSION_MAX, FsOp,
-    };
+    use crate::test_support::{append_chunks, new_file};
+    use dfs_common::{ChunkId, FileId, InodeId, Uuid, commit::NewLink};
+    use dfs_fsm::{ClusterSettings, Command, CommandBatch, FEATURE_VERSION_MAX, FsOp};
 
     use super::*;
 
@@ -541,13 +540,6 @@ mod tests {
             capacity_bytes: 1 << 44,
             incarnation: 1,
         };
-        let chunk = |index: u64| CommittedChunk {
-            chunk: ChunkId::derive(file_id, index, 0),
-            length: 4 << 20,
-            sha256: [1; 32],
-            replicas: (1..=3).map(NodeId).collect(),
-            hole_run: 1,
-        };
         let mutate = |seq, op| Command::Mutate {
             session: SessionId(1),
             seq,
@@ -555,12 +547,11 @@ mod tests {
             op,
         };
         let parent = InodeId::ROOT;
-        let mode = 0o644;
-        let uid = 0;
-        let gid = 0;
-        let exclusive = true;
-        let chunks: Vec<_> = (0..=BLOCKING_CHUNKS_MAX).map(chunk).collect();
-        let size = chunks.len() as u64 * (4 << 20);
+        let chunks: Vec<_> = (0..=BLOCKING_CHUNKS_MAX)
+            .map(|index| ChunkId::derive(file_id, index, 0))
+            .collect();
+        let file = new_file(InodeId(2), parent, &name, NewLink::Exclusive);
+        let files = vec![append_chunks(file, &chunks, &[1, 2, 3])];
         vec![
             Command::InitCluster {
                 cluster_id: ClusterId([1; 16]),
@@ -573,28 +564,8 @@ mod tests {
                 client_id: Uuid([9; 16]),
                 description: String::new(),
             },
-            mutate(
-                1,
-                FsOp::Create {
-                    parent,
-                    name: name.clone(),
-                    mode,
-                    uid,
-                    gid,
-                    exclusive,
-                    file_id,
-                },
-            ),
-            mutate(
-                2,
-                FsOp::CommitFile {
-                    file_id,
-                    size,
-                    chunks,
-                    attrs: SetAttr::default(),
-                    release_lease: true,
-                },
-            ),
+            mutate(1, FsOp::LeaseInodes { count: 1 }),
+            mutate(2, FsOp::Commit { files }),
             mutate(3, FsOp::Unlink { parent, name }),
         ]
     }
@@ -608,7 +579,6 @@ mod tests {
         let entry = |index, commands| {
             let payload = EntryPayload::Normal(SharedBatch::new(CommandBatch {
                 now_ns: 1,
-                entropy: 0,
                 commands,
             }));
             Entry {
@@ -673,11 +643,7 @@ mod tests {
         let mut state_machine =
             StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
         let mut apply = async |index, now_ns, commands| {
-            let payload = EntryPayload::Normal(SharedBatch::new(CommandBatch {
-                now_ns,
-                entropy: 0,
-                commands,
-            }));
+            let payload = EntryPayload::Normal(SharedBatch::new(CommandBatch { now_ns, commands }));
             let entry = Entry {
                 log_id: LogId::new(
                     LeaderId {
@@ -725,7 +691,6 @@ mod tests {
         for (index, command) in (1..).zip(commands()) {
             let batch = SharedBatch::new(CommandBatch {
                 now_ns: 1_000 * index as i64,
-                entropy: 0,
                 commands: vec![command],
             });
             let log_id = LogId::new(

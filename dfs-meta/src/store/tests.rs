@@ -73,7 +73,6 @@ fn session(index: u64, bytes: usize) -> Entry {
     };
     let batch = CommandBatch {
         now_ns: i64::try_from(index).unwrap(),
-        entropy: 0,
         commands: vec![command],
     };
     Entry {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_common::{FileId, SessionId, Uuid};
+use dfs_common::{SessionId, Uuid};
 use dfs_fsm::{Command, CommandBatch, CommandReply, FsOp};
 use proptest::prelude::*;
 
@@ -24,7 +24,6 @@ impl Tree {
         let outcome = state
             .apply(&CommandBatch {
                 now_ns: 1,
-                entropy: 0,
                 commands: vec![open],
             })
             .remove(0);
@@ -50,12 +49,11 @@ impl Tree {
             .state
             .apply(&CommandBatch {
                 now_ns: 1,
-                entropy: 0,
                 commands: vec![command],
             })
             .remove(0);
         match outcome {
-            Ok(CommandReply::Mutated { attr, .. }) => attr.map(|attr| attr.ino),
+            Ok(CommandReply::Mutated { attr, .. }) => Some(attr.ino),
             _ => None,
         }
     }
@@ -66,7 +64,7 @@ impl Tree {
         let (name, ancestors) = parts.split_last().expect("a path has a name");
         let mut parent = InodeId::ROOT;
         for part in ancestors {
-            parent = match self.state.lookup(None, parent, part) {
+            parent = match self.state.lookup(parent, part) {
                 Ok(attr) if attr.kind == FileKind::Directory => attr.ino,
                 Ok(_) => return false,
                 Err(_) => {
@@ -81,7 +79,6 @@ impl Tree {
                 }
             };
         }
-        let file_id = FileId([1; 16]);
         let kind = FileKind::Fifo;
         let name = name.to_vec();
         self.run(FsOp::Mknod {
@@ -92,7 +89,6 @@ impl Tree {
             uid: 0,
             gid: 0,
             rdev: 0,
-            file_id,
         })
         .is_some()
     }

@@ -1,4 +1,4 @@
-//! Retention of the versions that a backup references.
+//! Retention of the content that a backup references.
 
 use dfs_common::{ChunkId, InodeId};
 use dfs_daemon::backup;
@@ -8,7 +8,7 @@ use super::cluster::{TestClient, TestCluster};
 use crate::leader::LeaderSettings;
 
 #[tokio::test]
-async fn backed_up_version_of_open_file_goes_to_trash() {
+async fn backed_up_content_of_rewritten_file_goes_to_trash() {
     let cluster = TestCluster::start(LeaderSettings::default()).await;
     let raft = cluster.raft();
     cluster.add_storage(3).await;
@@ -21,9 +21,10 @@ async fn backed_up_version_of_open_file_goes_to_trash() {
         .expect("retention is set");
     let mut client = TestClient::open(&cluster, 1).await;
     let file = client.create("log").await;
-    for n in 1..=2 {
+    // More short-lived entries than the trash keeps for one path.
+    for n in 1..=20 {
         client
-            .commit_chunks(file, &[ChunkId([n; 32])], &[1, 2], false)
+            .commit_chunks(file, &[ChunkId([n; 32])], &[1, 2])
             .await
             .expect("commits");
     }
@@ -35,17 +36,17 @@ async fn backed_up_version_of_open_file_goes_to_trash() {
     let saved = MetaState::read_snapshot(&mut source).expect("backup contains a snapshot");
 
     client
-        .commit_chunks(file, &[ChunkId([3; 32])], &[1, 2], false)
+        .commit_chunks(file, &[ChunkId([21; 32])], &[1, 2])
         .await
         .expect("commits");
-    let version = saved
-        .lookup(None, InodeId::ROOT, b"log")
+    let ino = saved
+        .lookup(InodeId::ROOT, b"log")
         .expect("file is in the backup")
-        .file_id
-        .expect("file has a committed version");
+        .ino;
+    let chunk = saved.extents(ino, 0).next().expect("not empty").chunk;
     assert!(
-        raft.read_local(|state| state.trashed(version).is_some()),
-        "the backed-up version must be in the trash"
+        raft.read_local(|state| state.chunk(chunk).is_some_and(|record| record.is_trash())),
+        "the backed-up content must be in the trash"
     );
     cluster.stop().await;
 }

@@ -1,20 +1,24 @@
 //! Test fixtures: an in-process metadata node and a raw gRPC client.
 
 use std::{
+    collections::BTreeMap,
     net::SocketAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, FileId, InodeId, Uuid};
+use dfs_common::{
+    ChunkId, ErrorCode, FileId, InodeId, Uuid,
+    commit::{FileCommit, NewLink},
+    id::Pin,
+};
 use dfs_fsm::Command;
 use dfs_proto::{
-    convert::id_bytes,
+    convert::{id_bytes, pins_to_wire},
     status::RpcError,
     v1::{
-        self, admin_service_client::AdminServiceClient,
-        metadata_service_client::MetadataServiceClient, mutate_request,
+        self, admin_service_client::AdminServiceClient, commit_result,
+        metadata_service_client::MetadataServiceClient, mutate_request, reserve_name_response,
     },
 };
 use dfs_rpc::transport::{self, Channel};
@@ -25,6 +29,7 @@ use tonic::{Response, Status};
 use crate::{
     leader::{self, LeaderSettings, RepairSettings},
     raft::{self, Member, RaftNode},
+    test_support::{append_chunks, new_file},
 };
 
 pub(super) const CHUNK_SIZE: u32 = 64 << 10;
@@ -271,6 +276,10 @@ pub(super) struct TestClient {
     pub(super) meta: MetadataServiceClient<Channel>,
     pub(super) session: u64,
     seq: u64,
+    /// Unused inode numbers of its lease.
+    inodes: std::ops::Range<u64>,
+    /// By inode number. Every renewal lists them.
+    pub(super) reservations: BTreeMap<u64, v1::NameReservation>,
 }
 
 impl TestClient {
@@ -279,12 +288,12 @@ impl TestClient {
     }
 
     /// Opens a session with `pins` carried over from an earlier session.
-    pub(super) async fn open_with(cluster: &TestCluster, id: u8, pins: &[FileId]) -> Self {
+    pub(super) async fn open_with(cluster: &TestCluster, id: u8, pins: &[Pin]) -> Self {
         let mut meta = cluster.meta();
         let request = v1::OpenSessionRequest {
             client_id: vec![id; 16].into(),
             description: format!("test {id}"),
-            pins: pins.iter().map(|id| id_bytes(id.as_bytes())).collect(),
+            pins: Some(pins_to_wire(pins.iter().copied())),
         };
         let session = meta
             .open_session(request)
@@ -296,6 +305,8 @@ impl TestClient {
             meta,
             session,
             seq: 0,
+            inodes: 0..0,
+            reservations: BTreeMap::new(),
         }
     }
 
@@ -325,9 +336,55 @@ impl TestClient {
         self.send(self.seq, op).await
     }
 
+    pub(super) async fn allocate_inode(&mut self) -> InodeId {
+        if self.inodes.is_empty() {
+            let lease = mutate_request::Op::LeaseInodes(v1::LeaseInodes { count: 1024 });
+            let first = self.mutate(lease).await.expect("leases").first_ino;
+            self.inodes = first..first + 1024;
+        }
+        InodeId(self.inodes.next().expect("not empty"))
+    }
+
+    /// Reserves a name in the root directory exclusively.
+    pub(super) async fn reserve(&mut self, name: &str) -> Result<InodeId, ErrorCode> {
+        let reservation = v1::NameReservation {
+            parent: InodeId::ROOT.0,
+            name: name.to_owned().into(),
+            ino: self.allocate_inode().await.0,
+            ..Default::default()
+        };
+        let request = v1::ReserveNameRequest {
+            session_id: self.session,
+            reservation: Some(reservation),
+            exclusive: true,
+        };
+        let response = self.meta.reserve_name(request).await;
+        let response = response.map_err(|status| RpcError::from(status).code)?;
+        let Some(reserve_name_response::Result::Reserved(granted)) = response.into_inner().result
+        else {
+            panic!("an exclusive request must not open an existing file");
+        };
+        let ino = granted.ino;
+        self.reservations.insert(ino, granted);
+        Ok(InodeId(ino))
+    }
+
+    /// Reserves a name in the root directory, and returns a pinned upload for the file.
     pub(super) async fn create(&mut self, name: &str) -> FileId {
-        let response = self.mutate(create(name)).await.expect("creates");
-        FileId::from_slice(&response.file_id).expect("16 bytes")
+        let upload = FileId::generate(self.reserve(name).await.expect("reserves"));
+        self.renew(false, &[Pin::Upload(upload)], &[]).await;
+        upload
+    }
+
+    pub(super) async fn abandon(&mut self, inodes: &[InodeId], uploads: &[FileId]) {
+        self.reservations
+            .retain(|ino, _| !inodes.contains(&InodeId(*ino)));
+        let request = v1::AbandonRequest {
+            session_id: self.session,
+            reservations: inodes.iter().map(|ino| ino.0).collect(),
+            uploads: uploads.iter().map(|id| id_bytes(id.as_bytes())).collect(),
+        };
+        self.meta.abandon(request).await.expect("abandons");
     }
 
     /// Commits a single-chunk file with the given replicas.
@@ -343,42 +400,38 @@ impl TestClient {
         chunk: ChunkId,
         replicas: &[u32],
     ) -> Result<(), RpcError> {
-        self.commit_chunks(file, &[chunk], replicas, true).await
+        self.commit_chunks(file, &[chunk], replicas).await
     }
 
-    /// Commits a file with the given chunks and replicas. The write lease is kept unless
-    /// `release_lease` is set.
+    /// Creates the file of `upload` with these chunks, or replaces its content, and unpins the
+    /// upload.
     pub(super) async fn commit_chunks(
         &mut self,
-        file: FileId,
+        upload: FileId,
         chunks: &[ChunkId],
         replicas: &[u32],
-        release_lease: bool,
     ) -> Result<(), RpcError> {
-        let committed = |chunk: &ChunkId| v1::CommittedChunk {
-            chunk_id: id_bytes(chunk.as_bytes()),
-            length: 100,
-            sha256: vec![1; 32].into(),
-            replicas: replicas.to_vec(),
-            hole_run: 1,
+        let ino = upload.ino();
+        let file = match self.reservations.get(&ino.0) {
+            Some(reserved) => new_file(ino, InodeId::ROOT, &reserved.name, NewLink::Exclusive),
+            None => FileCommit {
+                replace: true,
+                ..FileCommit::new(ino)
+            },
         };
-        let commit = v1::CommitFile {
-            file_id: id_bytes(file.as_bytes()),
-            size: (chunks.len() as u64 - 1) * u64::from(CHUNK_SIZE) + 100,
-            chunks: chunks.iter().map(committed).collect(),
-            attrs: None,
-            release_lease,
-        };
-        self.mutate(mutate_request::Op::CommitFile(commit))
-            .await
-            .map(drop)
+        let response = self
+            .mutate(commit(&[append_chunks(file, chunks, replicas)]))
+            .await?;
+        assert_eq!(commit_results(&response), [Ok(ino)], "{response:?}");
+        self.reservations.remove(&ino.0);
+        self.renew(false, &[], &[Pin::Upload(upload)]).await;
+        Ok(())
     }
 
     pub(super) async fn lookup(&mut self, name: &str) -> Result<v1::Attr, ErrorCode> {
         let request = v1::LookupRequest {
             parent: InodeId::ROOT.0,
             name: name.to_owned().into(),
-            session_id: self.session,
         };
         let found = self
             .meta
@@ -391,21 +444,15 @@ impl TestClient {
     pub(super) async fn renew(
         &mut self,
         full: bool,
-        pins: &[FileId],
-        unpins: &[FileId],
+        pins: &[Pin],
+        unpins: &[Pin],
     ) -> v1::RenewSessionResponse {
-        let ids = |list: &[FileId]| {
-            list.iter()
-                .map(|id| id_bytes(id.as_bytes()))
-                .collect::<Vec<Bytes>>()
-        };
         let request = v1::RenewSessionRequest {
             session_id: self.session,
             full,
-            pins: ids(pins),
-            unpins: ids(unpins),
-            leader_term: 0,
-            locks: vec![],
+            pins: Some(pins_to_wire(pins.iter().copied())),
+            unpins: Some(pins_to_wire(unpins.iter().copied())),
+            reservations: self.reservations.values().cloned().collect(),
             ..Default::default()
         };
         self.meta
@@ -416,17 +463,30 @@ impl TestClient {
     }
 }
 
-pub(super) fn create(name: &str) -> mutate_request::Op {
-    let parent = InodeId::ROOT.0;
-    let name = name.to_owned().into();
-    mutate_request::Op::Create(v1::Create {
-        parent,
-        name,
-        mode: 0o644,
-        uid: 0,
-        gid: 0,
-        exclusive: true,
-        nonce: id_bytes(FileId::random().as_bytes()),
+pub(super) fn commit(files: &[FileCommit]) -> mutate_request::Op {
+    let files = files.iter().map(Into::into).collect();
+    mutate_request::Op::Commit(v1::Commit { files })
+}
+
+/// Returns the inode or the error of each file of a commit.
+pub(super) fn commit_results(response: &v1::MutateResponse) -> Vec<Result<InodeId, ErrorCode>> {
+    let results = response.commits.iter().map(|file| file.result.as_ref());
+    results
+        .map(|result| match result.expect("present") {
+            commit_result::Result::Attr(attr) => Ok(InodeId(attr.ino)),
+            commit_result::Result::Error(error) => {
+                Err(ErrorCode::from_wire(error.code).expect("known"))
+            }
+        })
+        .collect()
+}
+
+pub(super) fn mkdir(name: &str) -> mutate_request::Op {
+    mutate_request::Op::Mkdir(v1::Mkdir {
+        parent: InodeId::ROOT.0,
+        name: name.to_owned().into(),
+        mode: 0o755,
+        ..Default::default()
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::{sync::mpsc, thread, time::Duration};
 
-use dfs_common::{ChunkId, ErrorCode};
+use dfs_common::{ChunkId, ErrorCode, id::Pin};
 use dfs_proto::v1;
 
 use super::cluster::{TestClient, TestCluster, code, fast_settings, unlink};
@@ -56,7 +56,7 @@ async fn client_requests_do_not_wait_for_planners() {
     client
         .commit(file, ChunkId::derive(file, 0, 0), &[1, 2])
         .await;
-    client.renew(true, &[file], &[]).await;
+    client.renew(true, &[Pin::Inode(file.ino())], &[]).await;
     let lock = exclusive_lock(&client);
     client.meta.lock(lock).await.expect("locks");
     client.mutate(unlink("f")).await.expect("unlinks");
@@ -82,7 +82,7 @@ async fn ended_term_rejects_requests_and_its_successor_starts_empty() {
     let session = dfs_common::SessionId(client.session);
     let renewed = old
         .sessions()
-        .renew(session, Default::default(), Vec::new())
+        .renew(session, Default::default(), Vec::new(), &[])
         .await;
     assert_eq!(
         renewed.map_err(|error| error.code),

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, FileId};
+use dfs_common::{ChunkId, ErrorCode, FileId, id::Pin};
 use dfs_proto::{
     WIRE_VERSION,
     convert::{chunk_id, id_bytes},
@@ -17,6 +17,7 @@ use super::cluster::{
 use crate::leader::{LeaderSettings, RepairSettings};
 
 mod losses;
+mod orphans;
 mod removal;
 mod replicating;
 mod replication;
@@ -31,6 +32,8 @@ struct FakeStorageNode {
     incarnation: u64,
     used_bytes: u64,
     stored: BTreeSet<ChunkId>,
+    /// New replicas, to report in the next heartbeat.
+    added: Vec<v1::ChunkEntry>,
     deleted: Vec<Bytes>,
     page: Option<v1::ChunkReportPage>,
     /// Replicas verified as intact, to report in the next heartbeat.
@@ -65,6 +68,7 @@ impl FakeStorageNode {
             incarnation: 1,
             used_bytes: 0,
             stored: BTreeSet::new(),
+            added: vec![],
             deleted: vec![],
             page: None,
             verified: vec![],
@@ -170,6 +174,7 @@ impl FakeStorageNode {
             incarnation: self.incarnation,
             capacity_bytes: CAPACITY,
             used_bytes: self.used_bytes,
+            added: std::mem::take(&mut self.added),
             deleted: std::mem::take(&mut self.deleted),
             full_report: self.page.take(),
             report_seq: 9,
@@ -675,6 +680,7 @@ async fn unlinked_files_are_collected_unless_pinned() {
     // The third replica is repaired although the file is unlinked.
     let (kept, kept_chunk) = nodes.store(&mut client, "kept", 2).await;
     nodes.store(&mut client, "gone", 3).await;
+    let kept = Pin::Inode(kept.ino());
     // The client has the file open, loses its session, and opens a new session.
     client.renew(true, &[kept], &[]).await;
     client
@@ -968,7 +974,8 @@ async fn full_report_reconciles_replicas_and_deletes_orphans() {
         })
         .await;
     nodes.until(&cluster, &[], full(1)).await;
-    for _ in 0..300 {
+    for _ in 0..600 {
+        client.renew(false, &[], &[]).await;
         nodes.heartbeat_round(&[]).await;
         if nodes.0[2].stored.is_disjoint(&orphans) {
             break;

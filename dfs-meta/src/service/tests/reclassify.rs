@@ -20,7 +20,7 @@ async fn leader_drives_reclassification_to_completion() {
         .map(|index| ChunkId::derive(file, index as _, 0))
         .collect();
     client
-        .commit_chunks(file, &chunks, &[1, 2, 3], true)
+        .commit_chunks(file, &chunks, &[1, 2, 3])
         .await
         .expect("commits");
     let mut newest_event = raft.newest_event();

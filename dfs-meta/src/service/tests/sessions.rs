@@ -1,21 +1,21 @@
 //! Sessions, mutations and reads.
 
-use dfs_common::{ChunkId, ErrorCode, FileId, InodeId};
+use dfs_common::{ChunkId, ErrorCode, InodeId, commit::NewLink, id::Pin};
 use dfs_proto::{
     convert::id_bytes,
-    v1::{self, get_file_request::By, mutate_request::Op},
+    v1::{self, mutate_request::Op},
 };
 
-use super::cluster::{CHUNK_SIZE, TestClient, TestCluster, code, create, fast_settings, unlink};
-use crate::leader::LeaderSettings;
+use super::cluster::{TestClient, TestCluster, code, commit, fast_settings, mkdir, unlink};
+use crate::{leader::LeaderSettings, test_support::new_file};
 
 #[tokio::test]
 async fn retried_mutation_is_applied_once() {
     let cluster = TestCluster::start(LeaderSettings::default()).await;
     let mut client = TestClient::open(&cluster, 1).await;
-    let first = client.send(1, create("f")).await.expect("creates");
+    let first = client.send(1, mkdir("f")).await.expect("creates");
     let again = client
-        .send(1, create("f"))
+        .send(1, mkdir("f"))
         .await
         .expect("retry returns the cached response");
     assert_eq!(
@@ -30,13 +30,15 @@ async fn retried_mutation_is_applied_once() {
             .attr
             .as_ref()
             .expect("response has attributes")
-            .ctime_ns
+            .ctime
+            .map_or(0, |time| time.seconds * 1_000_000_000
+                + i64::from(time.nanos))
             <= first.now_ns
             && first.now_ns <= again.now_ns
     );
     assert_eq!(
         client
-            .send(2, create("f"))
+            .send(2, mkdir("f"))
             .await
             .expect_err("exclusive")
             .code,
@@ -44,7 +46,7 @@ async fn retried_mutation_is_applied_once() {
     );
     assert_eq!(
         client
-            .send(2, create("f"))
+            .send(2, mkdir("f"))
             .await
             .expect_err("retry returns the cached error")
             .code,
@@ -52,7 +54,7 @@ async fn retried_mutation_is_applied_once() {
     );
     assert_eq!(
         client
-            .send(0, create("g"))
+            .send(0, mkdir("g"))
             .await
             .expect_err("sequence number 0 is invalid")
             .code,
@@ -60,7 +62,7 @@ async fn retried_mutation_is_applied_once() {
     );
     client.session += 100;
     assert_eq!(
-        client.send(1, create("h")).await.expect_err("nobody").code,
+        client.send(1, mkdir("h")).await.expect_err("nobody").code,
         ErrorCode::SessionExpired
     );
     cluster.stop().await;
@@ -72,50 +74,16 @@ async fn file_becomes_visible_at_commit() {
     let mut a = TestClient::open(&cluster, 1).await;
     let mut b = TestClient::open(&cluster, 2).await;
     let file = a.create("f").await;
-    assert!(a.lookup("f").await.is_ok());
-    assert_eq!(b.lookup("f").await, Err(ErrorCode::NotFound));
-    let list = |session_id| v1::ReadDirRequest {
+    assert_eq!(a.lookup("f").await, Err(ErrorCode::NotFound));
+    let list = v1::ReadDirRequest {
         ino: InodeId::ROOT.0,
-        session_id,
-        with_attrs: true,
         ..Default::default()
     };
-    let mut names = async |session| {
-        let page = a
-            .meta
-            .read_dir(list(session))
-            .await
-            .expect("lists")
-            .into_inner();
-        page.entries
-            .into_iter()
-            .map(|entry| entry.name)
-            .collect::<Vec<_>>()
-    };
-    assert_eq!((names(a.session).await.len(), names(0).await.len()), (1, 0));
-    let commit = v1::CommitFile {
-        file_id: id_bytes(file.as_bytes()),
-        size: 0,
-        release_lease: true,
-        ..Default::default()
-    };
-    a.mutate(Op::CommitFile(commit))
-        .await
-        .expect("an empty file has no chunks");
+    let page = b.meta.read_dir(list).await.expect("lists").into_inner();
+    assert_eq!(page.entries, []);
+    a.commit_chunks(file, &[], &[]).await.expect("commits");
     let attr = b.lookup("f").await.expect("committed");
-    assert_eq!((attr.size, &attr.file_id[..]), (0, file.as_bytes()));
-    let found = b
-        .meta
-        .get_file(v1::GetFileRequest {
-            by: Some(By::Ino(attr.ino)),
-        })
-        .await
-        .expect("file has a layout")
-        .into_inner();
-    assert_eq!(
-        found.layout.expect("file has a layout").chunk_size,
-        CHUNK_SIZE
-    );
+    assert_eq!((attr.ino, attr.size), (file.ino().0, 0));
     let listed = b
         .meta
         .list_files(v1::ListFilesRequest::default())
@@ -152,89 +120,61 @@ async fn file_becomes_visible_at_commit() {
 async fn responses_include_parent_attributes() {
     let cluster = TestCluster::start(LeaderSettings::default()).await;
     let mut a = TestClient::open(&cluster, 1).await;
-    let dir = v1::Mkdir {
-        parent: InodeId::ROOT.0,
-        name: "d".into(),
-        mode: 0o700,
-        ..Default::default()
-    };
-    let parent = a
-        .mutate(Op::Mkdir(dir))
-        .await
-        .expect("makes")
-        .attr
-        .expect("attributes")
-        .ino;
-    let create = v1::Create {
-        parent,
+    let made = a.mutate(mkdir("d")).await.expect("creates");
+    let root = InodeId::ROOT;
+    let dir = InodeId(made.attr.as_ref().expect("present").ino);
+    check_dirs(&mut a, &made, &[root]).await;
+    let first = a.allocate_inode().await;
+    let second = a.allocate_inode().await;
+    let files = [
+        new_file(first, dir, b"f", NewLink::Exclusive),
+        new_file(second, root, b"g", NewLink::Shared),
+    ];
+    let committed = a.mutate(commit(&files)).await.expect("commits");
+    check_dirs(&mut a, &committed, &[root, dir]).await;
+    let rename = v1::Rename {
+        parent: dir.0,
         name: "f".into(),
-        mode: 0o600,
-        exclusive: true,
-        nonce: vec![1; 16].into(),
+        new_parent: root.0,
+        new_name: "g".into(),
         ..Default::default()
     };
-    let created = a.mutate(Op::Create(create)).await.expect("creates");
-    let commit = v1::CommitFile {
-        file_id: created.file_id.clone(),
-        release_lease: true,
-        ..Default::default()
-    };
-    let first = dir_generation(&mut a, created).await;
-    let committed = a.mutate(Op::CommitFile(commit)).await.expect("commits");
-    let second = dir_generation(&mut a, committed).await;
-    let removed = a
-        .mutate(Op::Unlink(v1::Unlink {
-            parent,
-            name: "f".into(),
-        }))
-        .await
-        .expect("removes");
-    let third = dir_generation(&mut a, removed).await;
-    assert!(
-        first < second && second < third,
-        "create, commit and unlink each change the directory"
-    );
+    let renamed = a.mutate(Op::Rename(rename)).await.expect("renames");
+    check_dirs(&mut a, &renamed, &[root, dir]).await;
+    let replaced = renamed.replaced.expect("the name was taken");
+    assert_eq!((replaced.ino, replaced.nlink), (second.0, 0));
+    let removed = a.mutate(unlink("g")).await.expect("removes");
+    check_dirs(&mut a, &removed, &[root]).await;
     cluster.stop().await;
 }
 
-/// Checks that a response has the current attributes of a directory, and returns their generation.
-async fn dir_generation(client: &mut TestClient, response: v1::MutateResponse) -> u64 {
-    let dir_attr = response
-        .dir
-        .expect("response has the directory's attributes");
-    let request = v1::GetAttrRequest {
-        ino: dir_attr.ino,
-        session_id: client.session,
-    };
-    let current = client
-        .meta
-        .get_attr(request)
-        .await
-        .expect("exists")
-        .into_inner()
-        .attr;
-    assert_eq!(current.as_ref(), Some(&dir_attr));
-    dir_attr.generation
+/// Checks that a response has the current attributes of exactly these directories.
+async fn check_dirs(client: &mut TestClient, response: &v1::MutateResponse, dirs: &[InodeId]) {
+    let mut current = Vec::new();
+    for dir in dirs {
+        let request = v1::GetAttrRequest { ino: dir.0 };
+        let found = client.meta.get_attr(request).await.expect("exists");
+        current.extend(found.into_inner().attr);
+    }
+    assert_eq!(response.dirs, current);
 }
 
 #[tokio::test]
 async fn expired_session_loses_its_reservations() {
     let settings = LeaderSettings {
-        session_lease: std::time::Duration::from_millis(300),
+        session_lease: std::time::Duration::from_secs(2),
         ..fast_settings()
     };
     let cluster = TestCluster::start(settings).await;
     let mut a = TestClient::open(&cluster, 1).await;
     a.create("f").await;
-    let mut last = a.lookup("f").await;
-    for _ in 0..200 {
+    // The other session outlives the first one by renewing.
+    let mut b = TestClient::open(&cluster, 2).await;
+    while let Err(code) = b.reserve("f").await {
+        assert_eq!(code, ErrorCode::AlreadyExists);
+        b.renew(false, &[], &[]).await;
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        last = a.lookup("f").await;
-        if last.is_err() {
-            break;
-        }
     }
-    assert_eq!(last, Err(ErrorCode::NotFound));
     let renewal = v1::RenewSessionRequest {
         session_id: a.session,
         ..Default::default()
@@ -250,7 +190,7 @@ async fn expired_session_loses_its_reservations() {
 async fn new_session_needs_no_full_renewal() {
     let cluster = TestCluster::start(fast_settings()).await;
     let mut a = TestClient::open(&cluster, 1).await;
-    let response = a.renew(false, &[FileId([1; 16])], &[]).await;
+    let response = a.renew(false, &[Pin::Inode(InodeId(7))], &[]).await;
     assert!(
         !response.need_full,
         "this leader opened the session, so it knows all pins"
@@ -268,18 +208,26 @@ async fn malformed_requests_are_rejected() {
         code(meta.open_session(v1::OpenSessionRequest::default()).await),
         ErrorCode::InvalidArgument
     );
-    assert_eq!(
-        code(meta.get_file(v1::GetFileRequest::default()).await),
-        ErrorCode::InvalidArgument
-    );
-    let short = v1::GetFileRequest {
-        by: Some(By::FileId(vec![1; 3].into())),
-    };
-    assert_eq!(code(meta.get_file(short).await), ErrorCode::InvalidArgument);
-    let gone = v1::GetFileRequest {
-        by: Some(By::FileId(vec![1; 16].into())),
-    };
-    assert_eq!(code(meta.get_file(gone).await), ErrorCode::VersionDeleted);
+    for (ino, offset, expected) in [
+        (77, 0, ErrorCode::NotFound),
+        (InodeId::ROOT.0, 0, ErrorCode::IsDirectory),
+        (77, u64::MAX, ErrorCode::InvalidArgument),
+    ] {
+        let request = v1::GetLayoutRequest {
+            ino,
+            offset,
+            limit: 1,
+            unless_data_version: Some(0),
+        };
+        assert_eq!(code(meta.get_layout(request).await), expected);
+    }
+    let files = vec![v1::FileCommit::default(); dfs_fsm::COMMIT_FILES_MAX + 1];
+    let error = a
+        .mutate(Op::Commit(v1::Commit { files }))
+        .await
+        .expect_err("too many files");
+    assert!(error.message.contains("split the commit"), "{error}");
+    assert_eq!(a.reserve("a/b").await, Err(ErrorCode::InvalidArgument));
     let unknown = v1::GetChunkLocationsRequest {
         chunk_ids: vec![id_bytes(ChunkId([1; 32]).as_bytes())],
     };
@@ -319,7 +267,7 @@ async fn malformed_requests_are_rejected() {
         ErrorCode::InvalidArgument
     );
     let long = a
-        .mutate(create(&"x".repeat(256)))
+        .mutate(mkdir(&"x".repeat(256)))
         .await
         .expect_err("name is too long");
     assert_eq!(long.code, ErrorCode::NameTooLong);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dfs_common::{FileId, FileKind, InodeId, SessionId};
+use dfs_common::{FileKind, InodeId, SessionId};
 use dfs_fsm::{Command, FsOp, MetaState};
 use dfs_proto::v1;
 
@@ -30,7 +30,6 @@ async fn clock_jump_does_not_expire_trash() {
     let parent = InodeId::ROOT;
     let name = b"f".to_vec();
     let kind = FileKind::File;
-    let file_id = FileId([1; 16]);
     let make = FsOp::Mknod {
         parent,
         name: name.clone(),
@@ -39,7 +38,6 @@ async fn clock_jump_does_not_expire_trash() {
         uid: 0,
         gid: 0,
         rdev: 0,
-        file_id,
     };
     for (seq, op) in (1..).zip([make, FsOp::Unlink { parent, name }]) {
         apply_command(Command::Mutate {
@@ -89,7 +87,7 @@ async fn clock_jump_does_not_expire_trash() {
         .await
         .expect("dry run succeeds")
         .into_inner();
-    assert_eq!(older.versions, 0, "the clock jump must not age the entry");
+    assert_eq!(older.files, 0, "the clock jump must not age the entry");
     for _ in 0..2 {
         pass(MINUTE * 4).await;
         assert_eq!(kept(), 1);

@@ -1,1 +1,488 @@
+use dfs_common::{ClusterId, Uuid};
+use dfs_fsm::{ApplyResult, ClusterSettings, Command, CommandBatch};
 
+use super::*;
+use crate::test_support::new_file;
+
+const A: SessionId = SessionId(1);
+const B: SessionId = SessionId(2);
+const ROOT: InodeId = InodeId::ROOT;
+const SECOND: Duration = Duration::from_secs(1);
+const TAKEN: Attempt<Result<InodeId, ErrorCode>> = Attempt::Done(Err(ErrorCode::AlreadyExists));
+
+/// A table with a real state machine, in which two sessions have leased inode numbers from 2 on.
+struct Fixture {
+    metadata: MetaState,
+    table: ReservationTable,
+    now: Instant,
+    seq: u64,
+}
+
+/// A mutation that is admitted but not applied yet.
+struct InFlight {
+    id: MutationId,
+    op: FsOp,
+    locks: NameLocks,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let metadata = MetaState::default();
+        let now = Instant::now();
+        let mut fixture = Self {
+            table: ReservationTable::new(&metadata, &LeaderSettings::default(), now),
+            metadata,
+            now,
+            seq: 0,
+        };
+        fixture.apply_barrier();
+        let init = Command::InitCluster {
+            cluster_id: ClusterId([1; 16]),
+            settings: ClusterSettings::default(),
+        };
+        fixture.apply(init).expect("initializes");
+        for n in 1..=2 {
+            let open = Command::OpenSession {
+                client_id: Uuid([n; 16]),
+                description: String::new(),
+            };
+            fixture.apply(open).expect("opens");
+            let lease = FsOp::LeaseInodes { count: 1 << 16 };
+            fixture.run(SessionId(n.into()), lease).expect("leases");
+        }
+        fixture
+    }
+
+    fn apply(&mut self, command: Command) -> ApplyResult {
+        let batch = CommandBatch {
+            now_ns: 1,
+            commands: vec![command],
+        };
+        self.metadata.apply(&batch).remove(0)
+    }
+
+    fn apply_barrier(&mut self) {
+        let barrier = self.table.next_barrier().expect("a proposal is undecided");
+        self.table.barrier_applied(&self.metadata, barrier);
+    }
+
+    fn fail_over(&mut self) {
+        self.now += SECOND;
+        self.table = ReservationTable::new(&self.metadata, &LeaderSettings::default(), self.now);
+    }
+
+    fn next_id(&mut self, session: SessionId) -> MutationId {
+        self.seq += 1;
+        MutationId {
+            session,
+            seq: self.seq,
+        }
+    }
+
+    fn admit(&mut self, id: MutationId, mut op: FsOp) -> Attempt<Result<InFlight, ErrorCode>> {
+        match self.table.admit(&self.metadata, id, &mut op, self.now) {
+            Attempt::Blocked => Attempt::Blocked,
+            Attempt::Done(Ok(locks)) => Attempt::Done(Ok(InFlight { id, op, locks })),
+            Attempt::Done(Err(error)) => Attempt::Done(Err(error.code())),
+        }
+    }
+
+    fn start(&mut self, session: SessionId, op: FsOp) -> InFlight {
+        let id = self.next_id(session);
+        let Attempt::Done(Ok(in_flight)) = self.admit(id, op) else {
+            panic!("the mutation is not admitted");
+        };
+        in_flight
+    }
+
+    fn is_blocked(&mut self, op: FsOp) -> bool {
+        let id = self.next_id(B);
+        matches!(self.admit(id, op), Attempt::Blocked)
+    }
+
+    fn apply_mutation(&mut self, id: MutationId, op: FsOp) -> Result<(), ErrorCode> {
+        let command = Command::Mutate {
+            session: id.session,
+            seq: id.seq,
+            acked: 0,
+            op,
+        };
+        self.apply(command).map(drop).map_err(|error| error.code())
+    }
+
+    fn finish(&mut self, in_flight: InFlight) -> Result<(), ErrorCode> {
+        let result = self.apply_mutation(in_flight.id, in_flight.op);
+        self.table.release(&self.metadata, in_flight.locks);
+        result
+    }
+
+    fn run_as(&mut self, id: MutationId, op: FsOp) -> Result<(), ErrorCode> {
+        let Attempt::Done(admitted) = self.admit(id, op) else {
+            panic!("the mutation is blocked");
+        };
+        self.finish(admitted?)
+    }
+
+    fn run(&mut self, session: SessionId, op: FsOp) -> Result<(), ErrorCode> {
+        let id = self.next_id(session);
+        self.run_as(id, op)
+    }
+
+    fn make_dir(&mut self, name: &str) -> InodeId {
+        self.run(A, mkdir(name)).expect("creates");
+        let attr = self.metadata.lookup(ROOT, name.as_bytes());
+        attr.expect("exists").ino
+    }
+
+    /// Returns the inode that the session gets for the name.
+    fn reserve(
+        &mut self,
+        session: SessionId,
+        request: &NameReservation,
+        mode: CreateMode,
+    ) -> Attempt<Result<InodeId, ErrorCode>> {
+        match self
+            .table
+            .reserve(&self.metadata, session, request, mode, self.now)
+        {
+            Attempt::Blocked => Attempt::Blocked,
+            Attempt::Done(Ok(ReserveOutcome::Reserved(granted))) => Attempt::Done(Ok(granted.ino)),
+            Attempt::Done(Ok(ReserveOutcome::Existing(attr))) => Attempt::Done(Ok(attr.ino)),
+            Attempt::Done(Err(error)) => Attempt::Done(Err(error.code())),
+        }
+    }
+
+    fn exclusive(
+        &mut self,
+        session: SessionId,
+        request: &NameReservation,
+    ) -> Attempt<Result<InodeId, ErrorCode>> {
+        self.reserve(session, request, CreateMode::Exclusive)
+    }
+
+    fn renew(&mut self, session: SessionId, listed: &[NameReservation]) {
+        self.table.renew(&self.metadata, session, listed, self.now);
+    }
+}
+
+fn granted(ino: u64) -> Attempt<Result<InodeId, ErrorCode>> {
+    Attempt::Done(Ok(InodeId(ino)))
+}
+
+fn claim_in(parent: InodeId, name: &str, ino: u64) -> NameReservation {
+    NameReservation {
+        parent,
+        name: name.into(),
+        ino: InodeId(ino),
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+    }
+}
+
+fn claim(name: &str, ino: u64) -> NameReservation {
+    claim_in(ROOT, name, ino)
+}
+
+fn commit(name: &str, ino: u64, link: NewLink) -> FsOp {
+    let files = vec![new_file(InodeId(ino), ROOT, name.as_bytes(), link)];
+    FsOp::Commit { files }
+}
+
+fn mkdir(name: &str) -> FsOp {
+    FsOp::Mkdir {
+        parent: ROOT,
+        name: name.into(),
+        mode: 0o2755,
+        uid: 0,
+        gid: 42,
+    }
+}
+
+fn rmdir(name: &str) -> FsOp {
+    FsOp::Rmdir {
+        parent: ROOT,
+        name: name.into(),
+    }
+}
+
+fn unlink(name: &str) -> FsOp {
+    FsOp::Unlink {
+        parent: ROOT,
+        name: name.into(),
+    }
+}
+
+fn rename(from: &str, to: &str) -> FsOp {
+    FsOp::Rename {
+        parent: ROOT,
+        name: from.into(),
+        new_parent: ROOT,
+        new_name: to.into(),
+        no_replace: false,
+        exchange: false,
+    }
+}
+
+#[test]
+fn reserved_name_is_taken_for_every_exclusive_operation() {
+    let mut f = Fixture::new();
+    f.run(A, commit("old", 9, NewLink::Exclusive)).expect("ok");
+    assert_eq!(f.exclusive(A, &claim("f", 2)), granted(2));
+    assert_eq!(f.exclusive(A, &claim("f", 2)), granted(2), "a retry");
+    assert_eq!(f.exclusive(A, &claim("f", 3)), TAKEN);
+    assert_eq!(f.exclusive(B, &claim("old", 3)), TAKEN);
+    let link = FsOp::Link {
+        ino: InodeId(9),
+        parent: ROOT,
+        name: "f".into(),
+    };
+    let rename_no_replace = FsOp::Rename {
+        parent: ROOT,
+        name: "old".into(),
+        new_parent: ROOT,
+        new_name: "f".into(),
+        no_replace: true,
+        exchange: false,
+    };
+    for op in [mkdir("f"), link, rename_no_replace] {
+        assert_eq!(f.run(B, op), Err(ErrorCode::AlreadyExists));
+    }
+    f.run(B, commit("f", 4, NewLink::Shared)).expect("applied");
+    assert_eq!(f.metadata.lookup(ROOT, b"f"), Err(ErrorCode::NotFound));
+    assert_eq!(f.metadata.getattr(InodeId(4)).map(|attr| attr.nlink), Ok(0));
+    f.run(A, commit("f", 2, NewLink::Exclusive)).expect("ok");
+    assert_eq!(f.table.reservation_count(), 0);
+    assert_eq!(f.reserve(B, &claim("f", 3), CreateMode::Shared), granted(2));
+}
+
+#[test]
+fn invalid_requests_are_rejected() {
+    let mut f = Fixture::new();
+    f.run(A, commit("file", 9, NewLink::Exclusive)).expect("ok");
+    for (request, code) in [
+        (claim("..", 2), ErrorCode::InvalidArgument),
+        (claim(&"x".repeat(256), 2), ErrorCode::NameTooLong),
+        (claim("f", 1 << 40), ErrorCode::InvalidArgument),
+        (claim("f", ROOT.0), ErrorCode::InvalidArgument),
+        (claim_in(InodeId(8), "f", 2), ErrorCode::NotFound),
+        (claim_in(InodeId(9), "f", 2), ErrorCode::NotDirectory),
+    ] {
+        assert_eq!(f.exclusive(A, &request), Attempt::Done(Err(code)));
+        f.renew(A, &[request]);
+    }
+    assert_eq!(
+        f.exclusive(SessionId(9), &claim("f", 2)),
+        Attempt::Done(Err(ErrorCode::SessionExpired))
+    );
+    assert_eq!(f.table.reservation_count(), 0);
+}
+
+#[test]
+fn group_is_inherited_from_a_setgid_directory() {
+    let mut f = Fixture::new();
+    let request = claim_in(f.make_dir("d"), "f", 2);
+    let outcome = f
+        .table
+        .reserve(&f.metadata, A, &request, CreateMode::Shared, f.now);
+    let Attempt::Done(Ok(ReserveOutcome::Reserved(reservation))) = outcome else {
+        panic!("{outcome:?}");
+    };
+    assert_eq!(reservation.gid, 42);
+}
+
+#[test]
+fn shared_reservation_lasts_until_its_last_holder_leaves() {
+    let mut f = Fixture::new();
+    assert_eq!(f.exclusive(A, &claim("f", 2)), granted(2));
+    assert_eq!(f.reserve(B, &claim("f", 3), CreateMode::Shared), granted(2));
+    f.table.abandon(A, InodeId(2));
+    assert_eq!(f.exclusive(A, &claim("f", 4)), TAKEN);
+    f.apply(Command::CloseSession { session: B }).expect("ok");
+    f.table.drop_ended_sessions(&f.metadata);
+    assert_eq!((f.table.reservation_count(), f.table.hold_count), (0, 0));
+    assert_eq!(f.exclusive(A, &claim("f", 4)), granted(4));
+}
+
+#[test]
+fn exclusive_retry_succeeds_after_another_holder_has_committed() {
+    let mut f = Fixture::new();
+    assert_eq!(f.exclusive(A, &claim("f", 2)), granted(2));
+    assert_eq!(f.reserve(B, &claim("f", 3), CreateMode::Shared), granted(2));
+    f.run(B, commit("f", 2, NewLink::Shared)).expect("commits");
+    assert_eq!(f.exclusive(A, &claim("f", 2)), granted(2));
+    assert_eq!((f.table.reservation_count(), f.table.hold_count), (0, 0));
+}
+
+#[test]
+fn reservation_moves_to_a_new_name() {
+    let mut f = Fixture::new();
+    assert_eq!(f.exclusive(A, &claim("f", 2)), granted(2));
+    assert_eq!(f.exclusive(A, &claim("g", 2)), granted(2));
+    f.renew(A, &[claim("f", 2)]);
+    assert_eq!(f.exclusive(B, &claim("g", 3)), TAKEN);
+    assert_eq!(f.exclusive(B, &claim("f", 3)), granted(3));
+    assert_eq!(f.exclusive(A, &claim("f", 2)), TAKEN);
+    assert_eq!(f.exclusive(B, &claim("g", 4)), TAKEN);
+}
+
+#[test]
+fn mutation_in_flight_blocks_its_name() {
+    let mut f = Fixture::new();
+    let in_flight = f.start(A, mkdir("d"));
+    assert_eq!(f.exclusive(B, &claim("d", 2)), Attempt::Blocked);
+    assert_eq!(f.exclusive(B, &claim("other", 3)), granted(3));
+    f.finish(in_flight).expect("creates");
+    assert_eq!(f.exclusive(B, &claim("d", 2)), TAKEN);
+}
+
+#[test]
+fn commit_in_flight_keeps_the_name_after_its_reservation_is_dropped() {
+    let mut f = Fixture::new();
+    assert_eq!(f.exclusive(A, &claim("f", 2)), granted(2));
+    let in_flight = f.start(A, commit("f", 2, NewLink::Exclusive));
+    f.table.abandon(A, InodeId(2));
+    assert_eq!(f.exclusive(B, &claim("f", 3)), Attempt::Blocked);
+    assert!(f.is_blocked(mkdir("f")));
+    f.finish(in_flight).expect("commits");
+    assert_eq!(f.exclusive(B, &claim("f", 3)), TAKEN);
+}
+
+#[test]
+fn barrier_releases_only_earlier_proposals() {
+    let mut f = Fixture::new();
+    let early = f.start(A, mkdir("early"));
+    f.table.release_after_barrier(early.locks);
+    let barrier = f.table.next_barrier().expect("needed");
+    let late = f.start(A, mkdir("late"));
+    f.table.release_after_barrier(late.locks);
+    assert_eq!(f.exclusive(B, &claim("early", 2)), Attempt::Blocked);
+    f.table.barrier_applied(&f.metadata, barrier);
+    assert_eq!(f.exclusive(B, &claim("early", 2)), granted(2));
+    assert_eq!(f.exclusive(B, &claim("late", 3)), Attempt::Blocked);
+    f.apply_mutation(late.id, late.op).expect("creates");
+    f.apply_barrier();
+    assert_eq!(f.exclusive(B, &claim("late", 3)), TAKEN);
+    assert!(f.table.next_barrier().is_none() && f.table.locked.is_empty());
+}
+
+#[test]
+fn directory_with_reservations_cannot_be_removed() {
+    let mut f = Fixture::new();
+    let dir = f.make_dir("d");
+    f.make_dir("empty");
+    assert_eq!(f.exclusive(A, &claim_in(dir, "f", 2)), granted(2));
+    assert_eq!(f.run(B, rmdir("d")), Err(ErrorCode::NotEmpty));
+    assert_eq!(f.run(B, rename("empty", "d")), Err(ErrorCode::NotEmpty));
+    assert_eq!(f.run(B, rename("d", "d")), Ok(()));
+
+    // The removal must not be checked against the directory that is about to be replaced.
+    let in_flight = f.start(A, rename("d", "empty"));
+    assert!(f.is_blocked(rmdir("empty")));
+    f.finish(in_flight).expect("renames");
+    assert_eq!(f.run(B, rmdir("empty")), Err(ErrorCode::NotEmpty));
+
+    f.table.abandon(A, InodeId(2));
+    let in_flight = f.start(B, rmdir("empty"));
+    assert_eq!(f.exclusive(A, &claim_in(dir, "g", 3)), Attempt::Blocked);
+    f.finish(in_flight).expect("removes");
+    assert_eq!(
+        f.exclusive(A, &claim_in(dir, "g", 3)),
+        Attempt::Done(Err(ErrorCode::NotFound))
+    );
+}
+
+#[test]
+fn rename_ends_a_reservation_but_its_retry_does_not() {
+    let mut f = Fixture::new();
+    f.run(B, commit("old", 9, NewLink::Exclusive)).expect("ok");
+    assert_eq!(f.exclusive(A, &claim("f", 2)), granted(2));
+    assert_eq!(f.run(B, rename("missing", "f")), Err(ErrorCode::NotFound));
+    assert_eq!(f.table.reservation_count(), 1);
+    let id = f.next_id(B);
+    f.run_as(id, rename("old", "f")).expect("renames");
+    f.run(B, unlink("f")).expect("unlinks");
+    f.renew(A, &[claim("f", 2)]);
+    assert_eq!(f.exclusive(B, &claim("f", 3)), granted(3));
+    f.run_as(id, rename("old", "f")).expect("cached");
+    assert_eq!(f.exclusive(A, &claim("f", 4)), TAKEN);
+}
+
+#[test]
+fn duplicate_gets_the_result_of_the_original() {
+    let mut f = Fixture::new();
+    let applied = f.next_id(B);
+    f.run_as(applied, mkdir("d")).expect("creates");
+    f.run(B, rmdir("d")).expect("removes");
+    assert_eq!(f.exclusive(A, &claim("d", 2)), granted(2));
+    assert_eq!(f.run_as(applied, mkdir("d")), Ok(()));
+
+    let refused = f.next_id(B);
+    assert_eq!(f.run_as(refused, mkdir("d")), Err(ErrorCode::AlreadyExists));
+    f.table.abandon(A, InodeId(2));
+    assert_eq!(f.run_as(refused, mkdir("d")), Err(ErrorCode::AlreadyExists));
+    assert_eq!(f.metadata.lookup(ROOT, b"d"), Err(ErrorCode::NotFound));
+}
+
+#[test]
+fn renewal_drops_only_reservations_that_the_client_must_know() {
+    let mut f = Fixture::new();
+    assert_eq!(f.exclusive(A, &claim("kept", 2)), granted(2));
+    assert_eq!(f.exclusive(A, &claim("leaked", 3)), granted(3));
+    f.now += SECOND;
+    f.renew(A, &[]);
+    assert_eq!(f.table.reservation_count(), 2);
+    f.now += 10 * SECOND;
+    f.renew(A, &[claim("kept", 2)]);
+    assert_eq!(f.exclusive(B, &claim("kept", 4)), TAKEN);
+    assert_eq!(f.exclusive(B, &claim("leaked", 4)), granted(4));
+}
+
+#[test]
+fn delayed_renewal_restores_neither_committed_nor_abandoned_files() {
+    let mut f = Fixture::new();
+    f.run(A, commit("f", 2, NewLink::Exclusive)).expect("ok");
+    f.run(A, rename("f", "moved")).expect("renames");
+    f.table.abandon(A, InodeId(3));
+    f.renew(A, &[claim("f", 2), claim("g", 3), claim("moved", 4)]);
+    assert_eq!(f.table.reservation_count(), 0);
+}
+
+#[test]
+fn recovery_needs_a_barrier_and_a_recent_list_from_every_session() {
+    let mut f = Fixture::new();
+    let previous_term = f.now;
+    f.fail_over();
+    f.apply_barrier();
+    f.renew(B, &[]);
+    f.table.renew(&f.metadata, A, &[], previous_term);
+    assert!(f.table.is_awaited(A));
+    assert_eq!(f.exclusive(B, &claim("f", 3)), Attempt::Blocked);
+    assert!(f.is_blocked(mkdir("f")));
+    f.renew(A, &[claim("f", 2)]);
+    assert_eq!(f.exclusive(B, &claim("f", 3)), TAKEN);
+
+    f.fail_over();
+    f.now += LeaderSettings::default().reservation_recovery;
+    assert_eq!(f.exclusive(B, &claim("f", 3)), Attempt::Blocked);
+    f.apply_barrier();
+    assert_eq!(f.exclusive(B, &claim("f", 3)), granted(3));
+    f.renew(A, &[claim("f", 2)]);
+    assert_eq!(f.exclusive(A, &claim("f", 2)), TAKEN);
+}
+
+#[test]
+fn reservations_per_session_are_bounded() {
+    let mut f = Fixture::new();
+    let end = 2 + SESSION_RESERVATIONS_MAX as u64;
+    for ino in 2..end {
+        assert_eq!(f.exclusive(A, &claim(&ino.to_string(), ino)), granted(ino));
+    }
+    assert_eq!(
+        f.exclusive(A, &claim("more", end)),
+        Attempt::Done(Err(ErrorCode::Overloaded))
+    );
+    f.renew(A, &[claim("more", end)]);
+    assert_eq!(f.exclusive(A, &claim("2", 2)), granted(2), "a retry");
+    assert_eq!(f.exclusive(B, &claim("more", end + 1)), granted(end + 1));
+}

@@ -276,7 +276,7 @@ async fn only_fully_lost_chunks_are_reverified() {
     nodes.0[0].removed.push(id_bytes(left.as_bytes()));
     nodes.heartbeat_round(&[]).await;
     client
-        .commit_chunks(file, &[gone, left], &replica_nodes, true)
+        .commit_chunks(file, &[gone, left], &replica_nodes)
         .await
         .expect_err("all replicas of the first chunk are lost");
     assert_eq!(

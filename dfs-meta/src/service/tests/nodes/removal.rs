@@ -21,7 +21,7 @@ async fn repair_waits_for_pending_delete_on_target() {
     // this one.
     let delete_orphans = Command::DeleteOrphans {
         node: NodeId(third),
-        chunks: vec![(chunk, FileId([7; 16]))],
+        chunks: vec![chunk],
     };
     cluster
         .raft()
@@ -58,7 +58,7 @@ async fn repair_waits_for_pending_delete_on_target() {
 }
 
 #[tokio::test]
-async fn staged_chunks_block_removal_of_draining_node() {
+async fn uncommitted_chunks_block_removal_of_draining_node() {
     let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 4).await;

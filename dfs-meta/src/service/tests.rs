@@ -2,6 +2,7 @@
 
 mod backups;
 mod cluster;
+mod compaction;
 mod files;
 mod leader;
 mod locks;

@@ -571,6 +571,35 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn unknown_command_stops_apply() {
+        use dfs_proto::v1;
+
+        let tmp = tempfile::tempdir().expect("tmp");
+        let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
+        let mut state_machine =
+            StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
+        let batch = SharedBatch::from_wire(&v1::LogBatch {
+            now_ns: 1,
+            commands: vec![(&Command::NoteBackup).into(), v1::LogCommand { kind: None }],
+        });
+        let leader = LeaderId {
+            term: 1,
+            node_id: 1,
+        };
+        let entry = Entry {
+            log_id: LogId::new(leader, 7),
+            payload: EntryPayload::Normal(batch),
+        };
+        let result = state_machine.apply_entries(vec![entry]).await;
+        let error = result.expect_err("unknown").to_string();
+        assert!(
+            error.starts_with("cannot apply log entry 7: command 1: unknown command."),
+            "{error}"
+        );
+        assert_eq!(state_machine.applied(), None);
+    }
+
+    #[tokio::test]
     async fn unsupported_feature_version_stops_apply() {
         let tmp = tempfile::tempdir().expect("tmp");
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
@@ -689,10 +718,10 @@ mod tests {
             StateMachine::open(snapshots, tmp.path(), None, FEATURE_VERSION_MAX).expect("empty");
         let mut reference_state = MetaState::default();
         for (index, command) in (1..).zip(commands()) {
-            let batch = SharedBatch::new(CommandBatch {
+            let batch = CommandBatch {
                 now_ns: 1_000 * index as i64,
                 commands: vec![command],
-            });
+            };
             let log_id = LogId::new(
                 LeaderId {
                     term: 1,
@@ -702,7 +731,7 @@ mod tests {
             );
             let entry = Entry {
                 log_id,
-                payload: EntryPayload::Normal(batch.clone()),
+                payload: EntryPayload::Normal(SharedBatch::new(batch.clone())),
             };
             let is_expensive =
                 state_machine.read_local(|state| state.apply_cost(&batch)) > BLOCKING_CHUNKS_MAX;

@@ -1,0 +1,204 @@
+//! Compaction jobs in heartbeats, and how they interact with the deletion of chunks.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use dfs_common::{
+    ChunkId, ChunkRef, InodeId, NodeId,
+    commit::{Edit, FileCommit},
+};
+use dfs_fsm::FileExtent;
+use dfs_proto::{
+    convert::{self, id_bytes},
+    v1::{self, compaction_result::Outcome},
+};
+
+use super::cluster::{TestClient, TestCluster, commit, fast_settings};
+use crate::leader::{CompactionSettings, LeaderSettings};
+
+const ORPHAN_GRACE: Duration = Duration::from_millis(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Length of each of the three source chunks in bytes.
+const SOURCE_BYTES: u32 = 100;
+
+/// A file of three chunks, and the first job for it, which has stored its chunk on all nodes.
+struct Scenario {
+    cluster: TestCluster,
+    client: TestClient,
+    ino: InodeId,
+    sources: [ChunkId; 3],
+    /// The node that runs the job.
+    runner: u32,
+    job_id: u64,
+    chunk: ChunkRef,
+}
+
+async fn heartbeat(
+    cluster: &TestCluster,
+    node_id: u32,
+    request: v1::HeartbeatRequest,
+) -> v1::HeartbeatResponse {
+    let request = v1::HeartbeatRequest {
+        node_id,
+        incarnation: 1,
+        capacity_bytes: 1 << 30,
+        ..request
+    };
+    let response = cluster.meta().heartbeat(request).await;
+    response.expect("responds").into_inner()
+}
+
+async fn first_job(cluster: &TestCluster) -> v1::CompactionJob {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        for node in 1..=3 {
+            let mut response = heartbeat(cluster, node, Default::default()).await;
+            if let Some(job) = response.compact.pop() {
+                assert_eq!(job.targets[0], node);
+                return job;
+            }
+        }
+        assert!(Instant::now() < deadline, "no job was issued");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+impl Scenario {
+    async fn start() -> Self {
+        let cluster = TestCluster::start(LeaderSettings {
+            orphan_grace: ORPHAN_GRACE,
+            compaction: CompactionSettings {
+                lease: 2 * TIMEOUT,
+                backoff: 2 * TIMEOUT,
+                // Only the commit can make the file a candidate.
+                scan_interval: 10 * TIMEOUT,
+                ..CompactionSettings::eager()
+            },
+            ..fast_settings()
+        })
+        .await;
+        cluster.add_storage(3).await;
+        let mut client = TestClient::open(&cluster, 1).await;
+        let upload = client.create("file").await;
+        let sources = [0, 1, 2].map(|index| ChunkId::derive(upload, index, 0));
+        let committed = client.commit_chunks(upload, &sources, &[1, 2, 3]).await;
+        committed.expect("commits");
+
+        let job = first_job(&cluster).await;
+        let listed = job.slices.iter().map(|slice| {
+            assert_eq!((slice.offset, slice.length), (0, SOURCE_BYTES));
+            convert::chunk_id(&job.sources[slice.chunk as usize].chunk_id).expect("valid")
+        });
+        assert_eq!(listed.collect::<Vec<_>>(), sources);
+        assert_eq!((job.nodes.len(), job.write_quorum), (3, 3));
+
+        let chunk = ChunkRef {
+            id: ChunkId::derive(convert::file_id(&job.file_id).expect("valid"), 0, 0),
+            length: 3 * SOURCE_BYTES,
+            sha256: [1; 32],
+            replicas: [1, 2, 3].map(NodeId).into(),
+        };
+        for node in 1..=3 {
+            let request = v1::HeartbeatRequest {
+                added: vec![v1::ChunkEntry {
+                    chunk_id: id_bytes(chunk.id.as_bytes()),
+                    file_id: job.file_id.clone(),
+                    length: chunk.length,
+                }],
+                compacting: vec![job.job_id],
+                ..Default::default()
+            };
+            heartbeat(&cluster, node, request).await;
+        }
+        Self {
+            cluster,
+            client,
+            ino: upload.ino(),
+            sources,
+            runner: job.targets[0],
+            job_id: job.job_id,
+            chunk,
+        }
+    }
+
+    /// Lets the orphan grace period pass, and returns the chunks that the runner is told to delete.
+    async fn deletions(&mut self, compacting: &[u64]) -> BTreeSet<ChunkId> {
+        tokio::time::sleep(2 * ORPHAN_GRACE).await;
+        self.client.renew(true, &[], &[]).await;
+        let request = v1::HeartbeatRequest {
+            compacting: compacting.to_vec(),
+            ..Default::default()
+        };
+        let response = heartbeat(&self.cluster, self.runner, request).await;
+        let ids = response.delete.iter();
+        ids.map(|id| convert::chunk_id(id).expect("valid"))
+            .collect()
+    }
+
+    async fn report_result(&self, node: u32) {
+        let request = v1::HeartbeatRequest {
+            compacted: vec![v1::CompactionResult {
+                job_id: self.job_id,
+                outcome: Some(Outcome::Chunk((&self.chunk).into())),
+            }],
+            ..Default::default()
+        };
+        heartbeat(&self.cluster, node, request).await;
+    }
+
+    fn extents(&self) -> Vec<FileExtent> {
+        let raft = self.cluster.raft();
+        raft.read_local(|state| state.extents(self.ino, 0).collect())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_job_keeps_its_chunks_and_does_not_undo_a_concurrent_change() {
+    let mut scenario = Scenario::start().await;
+    let hole = FileCommit {
+        edits: vec![Edit::PunchHole {
+            offset: 0,
+            length: SOURCE_BYTES.into(),
+        }],
+        ..FileCommit::new(scenario.ino)
+    };
+    let punched = scenario.client.mutate(commit(&[hole])).await;
+    punched.expect("commits");
+    for _ in 0..75 {
+        let running = [scenario.job_id];
+        assert_eq!(scenario.deletions(&running).await, BTreeSet::new());
+    }
+
+    scenario.report_result(scenario.runner % 3 + 1).await;
+    assert_eq!(
+        scenario.extents().len(),
+        2,
+        "a foreign result was committed"
+    );
+
+    scenario.report_result(scenario.runner).await;
+    let expected = FileExtent {
+        offset: SOURCE_BYTES.into(),
+        length: 2 * SOURCE_BYTES,
+        chunk: scenario.chunk.id,
+        chunk_offset: SOURCE_BYTES,
+    };
+    assert_eq!(scenario.extents(), [expected]);
+    assert_eq!(scenario.deletions(&[]).await, scenario.sources.into());
+    scenario.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn chunk_of_a_lost_job_is_deleted_and_never_committed() {
+    let mut scenario = Scenario::start().await;
+    let before = scenario.extents();
+    let deadline = Instant::now() + TIMEOUT;
+    while !scenario.deletions(&[]).await.contains(&scenario.chunk.id) {
+        assert!(Instant::now() < deadline, "the orphan is not deleted");
+    }
+    scenario.report_result(scenario.runner).await;
+    assert_eq!(scenario.extents(), before);
+    scenario.cluster.stop().await;
+}

@@ -87,7 +87,7 @@ pub struct PageDiff {
 enum ReportPurpose {
     /// Find lost replicas. Only chunk ids are listed.
     Rescan,
-    /// Compare ids, lengths and version ids.
+    /// Compare ids, lengths and file ids.
     Full,
 }
 

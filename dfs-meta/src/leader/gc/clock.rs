@@ -33,7 +33,7 @@ impl ClockMonitor {
         }
     }
 
-    /// Records a reading of the cluster time. After a forward step, a version that has just become
+    /// Records a reading of the cluster time. After a forward step, a file that has just become
     /// unreferenced looks old enough to release, although clients have not reported their pins yet.
     pub(super) fn observe(&mut self, now_ns: i64, now: Instant) {
         let elapsed_ns = nanos(now.saturating_duration_since(self.last_observed));

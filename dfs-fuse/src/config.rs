@@ -79,25 +79,33 @@ pub(crate) struct Args {
         default_value = "1"
     )]
     pub(crate) attr_timeout: DurationOrNone,
-    /// Interval between background commits of O_APPEND data; 0 or none commits only on close and
-    /// fsync
+    /// Interval between background commits of open files; 0 or none commits only on close, fsync
+    /// and unlock
     #[arg(
         long,
         env = "DFS_COMMIT_INTERVAL",
         value_name = "SECONDS",
-        default_value = "30"
+        default_value = "5"
     )]
     pub(crate) commit_interval: DurationOrNone,
-    /// Whether data written by a killed process is committed (keep), or discarded unless it was
-    /// appended (discard, the default with --write-once)
+    /// When other mounts see a new or rewritten file: at its first close or fsync (commit), or
+    /// while it is being written (live)
     #[arg(
         long,
-        env = "DFS_KILLED",
-        value_name = "WHAT",
-        default_value = "keep",
-        default_value_if("write_once", "true", "discard")
+        env = "DFS_VISIBILITY",
+        value_name = "WHEN",
+        default_value = "commit"
     )]
-    pub(crate) killed: KilledPolicy,
+    pub(crate) visibility: Visibility,
+    /// Return from close before the data is durable; fsync waits for all earlier closes
+    #[arg(long, env = "DFS_ASYNC_CLOSE")]
+    pub(crate) async_close: bool,
+    /// Wait for an unreachable cluster indefinitely; blocked processes can still be killed
+    #[arg(long, env = "DFS_HARD", overrides_with = "soft")]
+    hard: bool,
+    /// Fail operations with EIO at their deadline (the default)
+    #[arg(long, env = "DFS_SOFT", overrides_with = "hard")]
+    soft: bool,
     /// Number of I/O threads; one handles about 2 GB/s
     #[arg(long, env = "DFS_WORKER_THREADS", default_value_t = 1, value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=64))]
@@ -155,7 +163,10 @@ Mount options (-o):
   allow_other           Allow access by other users (the default for root)
   suid, dev             Honor set-user-ID bits and device files (off by default)
   attr_timeout=TIME     Maximum staleness of cached names and attributes [default: 1s]
-  commit_interval=TIME  Interval between commits of appended data [default: 30s]
+  commit_interval=TIME  Interval between commits of open files [default: 5s]
+  visibility=live       Show new files to other mounts before they are closed
+  async_close           Do not wait in close until the data is durable
+  hard                  Wait for an unreachable cluster instead of failing
   timeout=TIME          Deadline of an operation, including retries [default: 30s]
   mem=SIZE              Memory for write buffers and read-ahead [default: 256M]
   log_file=FILE         Log to this file; a background mount has no log otherwise
@@ -208,14 +219,22 @@ impl fmt::Display for DurationOrNone {
     }
 }
 
-/// Policy for uncommitted data of a process that is killed.
+/// When other mounts first see a file that `open` created or truncated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub(crate) enum KilledPolicy {
-    /// Discard the data unless it was only appended, so that a partial file never replaces a
-    /// complete one.
-    Discard,
-    /// Commit the data, as if the process had exited normally.
-    Keep,
+pub(crate) enum Visibility {
+    /// At its first close or fsync, so that it appears complete.
+    Commit,
+    /// At the next background commit.
+    Live,
+}
+
+/// What happens to a request while the cluster is unreachable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum OutagePolicy {
+    /// It fails with EIO at its deadline.
+    Soft,
+    /// It waits until the cluster is back or its caller is killed.
+    Hard,
 }
 
 /// Flags passed to mount(2).
@@ -265,6 +284,12 @@ pub(crate) enum UsageError {
          DFS_META_ADDRS"
     )]
     NoCluster,
+    /// `write_once` was combined with `visibility=live`.
+    #[error(
+        "cannot combine write_once with visibility=live: a write-once file is committed only when \
+         it is closed or synced; remove one of the options"
+    )]
+    LiveWriteOnce,
     /// The subdirectory path contains `..`.
     #[error("{0:?} is not a valid cluster path: use an absolute path without `..`")]
     BadSubtree(String),
@@ -314,6 +339,9 @@ impl Args {
                 check_address(address)?;
             }
         }
+        if parsed.write_once && parsed.visibility == Visibility::Live {
+            return Err(UsageError::LiveWriteOnce);
+        }
         if parsed.client.meta.is_empty() {
             Err(UsageError::NoCluster)
         } else {
@@ -336,6 +364,15 @@ impl Args {
             [source, _] if !source.starts_with(':') => source.clone(),
             [path, _] => format!("{}{path}", self.client.meta.join(",")),
             _ => self.client.meta.join(","),
+        }
+    }
+
+    /// What happens to a request while the cluster is unreachable.
+    pub(crate) fn outage_policy(&self) -> OutagePolicy {
+        if self.hard && !self.soft {
+            OutagePolicy::Hard
+        } else {
+            OutagePolicy::Soft
         }
     }
 
@@ -562,19 +599,30 @@ mod tests {
         assert_eq!(args.client.read_ahead.0, 8 << 20);
         assert!(args.allow_other && args.foreground);
         assert_eq!(args.attr_timeout.0, Duration::ZERO, "mount options win");
-        assert_eq!(args.killed, KilledPolicy::Keep);
-        assert_eq!(
-            parse("a:1 /m -o killed=discard")
-                .expect("valid arguments")
-                .killed,
-            KilledPolicy::Discard
-        );
-        assert_eq!(
-            parse("a:1 /m -o write_once")
-                .expect("valid arguments")
-                .killed,
-            KilledPolicy::Discard
-        );
+    }
+
+    #[test]
+    fn commit_options_are_parsed() {
+        let defaults = parse("a:1 /m").expect("valid arguments");
+        assert_eq!(defaults.commit_interval.0, Duration::from_secs(5));
+        assert_eq!(defaults.visibility, Visibility::Commit);
+        assert!(!defaults.async_close);
+        let args = parse("a:1 /m -o visibility=live,async_close").expect("valid arguments");
+        assert_eq!(args.visibility, Visibility::Live);
+        assert!(args.async_close);
+        assert!(message("a:1 /m -o write_once,visibility=live").contains("cannot combine"));
+    }
+
+    #[test]
+    fn last_of_hard_and_soft_wins() {
+        for (line, policy) in [
+            ("a:1 /m", OutagePolicy::Soft),
+            ("a:1 /m -o hard", OutagePolicy::Hard),
+            ("a:1 /m -o hard,soft", OutagePolicy::Soft),
+            ("a:1 /m -o soft,hard", OutagePolicy::Hard),
+        ] {
+            assert_eq!(parse(line).expect(line).outage_policy(), policy, "{line}");
+        }
     }
 
     #[test]
@@ -709,7 +757,7 @@ mod tests {
     fn help_is_short_and_help_all_is_complete() {
         let help = message("--help");
         assert!(
-            help.lines().count() <= 30 && !help.contains("--rpc-timeout"),
+            help.lines().count() <= 32 && !help.contains("--rpc-timeout"),
             "{help}"
         );
         assert!(message("--help-all").contains("--rpc-timeout"));

@@ -1,9 +1,7 @@
 //! The FUSE adapter: decodes requests, calls the file system, and sends the replies.
 //!
-//! Request threads never block. Many requests can complete immediately (a chunk in the read-ahead
-//! window, space in a write buffer, attributes of an open file). Their future is polled once on the
-//! request thread and moves to the runtime only if it is pending. Every request has a deadline and
-//! is cancelled when the calling process is killed (see `inflight`).
+//! Request threads never block. Each request starts on the thread that read it, and moves to the
+//! runtime only if it has to wait (`lazy_task`). `dispatch` handles deadlines and signals.
 //!
 //! Each request gets a random request id, which is sent with the RPCs that it causes, and runs in a
 //! `fuse` span that shows the id in the log.
@@ -11,11 +9,12 @@
 mod convert;
 mod dispatch;
 mod inflight;
-mod locks;
+mod lazy_task;
 mod notify;
 mod operation;
 mod quiesce;
 mod replies;
+mod signals;
 mod stats;
 
 use std::{
@@ -23,48 +22,40 @@ use std::{
     io,
     os::unix::ffi::OsStrExt as _,
     path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::AtomicBool},
     time::{Duration, SystemTime},
 };
 
-use dfs_client::{Client, LockRequest, MknodOptions, RenameFlags, Seek};
+use dfs_client::{LockRequest, MknodOptions, RenameFlags, Seek};
 use dfs_common::{FileKind, SetAttr, lock::LockClass};
 use dfs_vfs::{
-    AttrReply, CacheMode, Error, FallocateMode, FileSystem, OpenMode, OpenReply, WriteOffset,
-    XattrSetMode, is_stored_xattr,
+    AttrReply, Error, FallocateMode, FileSystem, LockWait, OpenMode, OpenReply, WRITE_BYTES_MAX,
+    WriteOffset, XattrSetMode,
 };
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Generation,
-    INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen,
-    ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, ReplyAttr, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek,
+    ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask,
+    TimeOrNow, WriteFlags,
 };
 
-use dispatch::Dispatcher;
-pub(crate) use dispatch::ReplayPolicy;
+pub(crate) use dispatch::{Dispatcher, ReplayPolicy, RequestPolicy, TRANSFER_TIME_FACTOR};
 use inflight::RequestContext;
-pub(crate) use inflight::{BlockedRequest, InflightRequests, TRANSFER_TIME_FACTOR};
-pub(crate) use notify::{KernelNotifier, notification};
+pub(crate) use inflight::{BlockedRequest, InflightRequests};
+pub(crate) use notify::KernelNotifier;
 use operation::Operation;
 pub(crate) use quiesce::QuiesceGate;
 use replies::stale_if_missing;
 pub(crate) use stats::RequestStats;
 
-/// Maximum size of a write request, bytes. Larger requests gain nothing; the kernel's default of
-/// 128 KiB costs a fifth of the throughput.
-const WRITE_BYTES_MAX: u32 = 1 << 20;
-/// Maximum bytes copied per copy_file_range(2) request, whose reply has a 32-bit count. A multiple
-/// of every chunk size, so that the next request of a long copy is chunk-aligned too.
+/// Maximum bytes copied per copy_file_range(2) request, whose reply has a 32-bit count.
 const COPY_BYTES_MAX: u64 = 2 << 30;
 /// Maximum number of concurrent background requests (read-ahead, release).
 const BACKGROUND_MAX: u16 = 128;
 
-/// Attribute TTL of a new file, so that the permission check in open(2) needs no second request.
-/// The kernel rounds it up to one tick.
-const CREATED_TTL: Duration = Duration::from_nanos(1);
+/// Last byte of a lock that covers the whole file.
+const LOCK_RANGE_END: u64 = i64::MAX as u64;
 
 fn name(name: &OsStr) -> Vec<u8> {
     name.as_bytes().to_vec()
@@ -79,25 +70,30 @@ pub(crate) enum LockScope {
     Local,
 }
 
-/// The adapter between FUSE and the file system. Clones share their state.
-#[derive(Clone)]
+/// The adapter between FUSE and the file system.
 pub(crate) struct FuseAdapter {
-    fs: Arc<FileSystem<Client>>,
-    dispatcher: Dispatcher,
+    fs: Arc<FileSystem>,
+    dispatcher: Arc<Dispatcher>,
     stats: Arc<RequestStats>,
     lock_scope: LockScope,
 }
 
+/// The lock operation that `l_type` and the blocking flag of a request select.
+fn lock_operation(lock_type: i32, wait: LockWait) -> Operation {
+    match wait {
+        _ if lock_type == libc::F_UNLCK => Operation::Unlock,
+        LockWait::Block => Operation::SetlkWait,
+        LockWait::Fail => Operation::Setlk,
+    }
+}
+
 impl FuseAdapter {
-    /// Creates an adapter for `fs`, whose requests run on the current runtime.
     pub(crate) fn new(
-        fs: Arc<FileSystem<Client>>,
-        dfs: Client,
+        fs: Arc<FileSystem>,
+        dispatcher: Arc<Dispatcher>,
         stats: Arc<RequestStats>,
         lock_scope: LockScope,
-        replay: ReplayPolicy,
     ) -> Self {
-        let dispatcher = Dispatcher::new(Arc::clone(&fs), dfs, Arc::clone(&stats), replay);
         Self {
             fs,
             dispatcher,
@@ -106,97 +102,83 @@ impl FuseAdapter {
         }
     }
 
-    pub(crate) fn dispatcher(&self) -> &Dispatcher {
-        &self.dispatcher
-    }
-
-    fn set_lock(
+    /// Acquires or releases `lock`, depending on the operation of `request`.
+    fn change_lock(
         &self,
-        req: &Request,
-        (ino, fh, owner): (INodeNo, FileHandle, LockOwner),
-        range: locks::LockRange,
-        sleep: bool,
+        request: RequestContext,
+        fh: FileHandle,
+        lock: LockRequest,
         reply: ReplyEmpty,
     ) {
         let fs = Arc::clone(&self.fs);
-        if range.typ == libc::F_UNLCK {
-            let work = async move {
-                // Commit before unlocking, so that the next lock holder sees the data.
-                let committed = fs.commit_before_unlock(fh.0).await;
-                // The kernel uses different owners for the two classes, so one of the calls is a
-                // no-op.
-                for class in [LockClass::Record, LockClass::Flock] {
-                    fs.unlock(fs.inode(ino.0), range.request(class, owner))
-                        .await;
-                }
-                committed
-            };
-            return self.dispatcher.spawn(
-                RequestContext::new(Operation::Unlock, ino, req),
-                work,
-                replies::empty(reply),
-            );
-        }
-        let context = RequestContext::new(
-            if sleep {
-                Operation::SetlkWait
-            } else {
-                Operation::Setlk
-            },
-            ino,
-            req,
-        );
-        let cancelled = Arc::new(AtomicBool::new(false));
-        let cleanup_fs = Arc::clone(&self.fs);
-        let stop = Arc::clone(&cancelled);
-        let work = async move {
-            let request = range.request(locks::class_of(context.pid, range).await?, owner);
-            fs.commit_before_downgrade(fh.0, fs.inode(ino.0), request)
-                .await?;
-            fs.lock(fh.0, fs.inode(ino.0), request, sleep, &cancelled)
-                .await
-                .map(|()| request)
+        let ino = fs.inode(request.ino.0);
+        let wait = match request.operation {
+            Operation::SetlkWait => LockWait::Block,
+            Operation::Setlk => LockWait::Fail,
+            _ => {
+                let work = async move { fs.unlock(fh.0, ino, lock).await };
+                return self.dispatcher.run(request, work, replies::empty(reply));
+            }
         };
-        let cleanup = move |request: LockRequest| async move {
-            cleanup_fs.unlock(cleanup_fs.inode(ino.0), request).await
+        let stop = Arc::new(AtomicBool::new(false));
+        let stop_waiting = matches!(wait, LockWait::Block).then(|| Arc::clone(&stop));
+        let work = async move { fs.lock(fh.0, ino, lock, wait, &stop).await };
+        let fs = Arc::clone(&self.fs);
+        let cleanup = move |()| async move {
+            // The lock is released even if this fails.
+            if let Err(error) = fs.unlock(fh.0, ino, lock).await {
+                tracing::debug!(%error, "cannot commit before releasing an abandoned lock");
+            }
         };
         self.dispatcher
-            .spawn_with_cleanup(context, work, cleanup, move |outcome| match outcome {
-                Ok(_) => reply.ok(),
-                Err(errno) => {
-                    stop.store(true, Ordering::Relaxed);
-                    reply.error(errno);
-                }
-            });
+            .run_with_cleanup(request, stop_waiting, work, cleanup, replies::empty(reply));
+    }
+
+    /// Runs `work`, which creates and opens a file.
+    fn run_create(
+        &self,
+        request: RequestContext,
+        work: impl Future<Output = Result<(AttrReply, OpenReply), Error>> + Send + 'static,
+        reply: ReplyCreate,
+    ) {
+        let fs = Arc::clone(&self.fs);
+        let cleanup = move |(_, opened): (AttrReply, OpenReply)| async move {
+            fs.release_orphan_handle(opened.handle).await;
+        };
+        let fs = Arc::clone(&self.fs);
+        let send = move |outcome: Result<(AttrReply, OpenReply), Errno>| match outcome {
+            Ok((created, opened)) => reply.created_with_ttls(
+                &created.ttl,
+                &fs.cache().entry_ttl().min(created.ttl),
+                &convert::attr(&created.attr),
+                Generation(0),
+                FileHandle(opened.handle),
+                convert::fopen_flags(opened),
+            ),
+            Err(errno) => reply.error(errno),
+        };
+        self.dispatcher
+            .run_with_cleanup(request, None, work, cleanup, send);
     }
 }
 
 impl Filesystem for FuseAdapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Not enabled: SETXATTR_EXT and HANDLE_KILLPRIV_V2, which fuser 0.18 handles incorrectly,
-        // and WRITEBACK_CACHE, which would hide write errors from applications.
+        // WRITEBACK_CACHE would hide write errors from applications. Without AUTO_INVAL_DATA and
+        // EXPLICIT_INVAL_DATA, the kernel drops cached pages by itself only when it sees a new
+        // size, so that a reader does not get the zeros behind the old end of the file.
         for flag in [
             InitFlags::FUSE_ATOMIC_O_TRUNC,
+            InitFlags::FUSE_EXPORT_SUPPORT,
+            InitFlags::FUSE_HANDLE_KILLPRIV_V2,
             InitFlags::FUSE_PARALLEL_DIROPS,
             InitFlags::FUSE_DO_READDIRPLUS,
             InitFlags::FUSE_READDIRPLUS_AUTO,
             InitFlags::FUSE_CACHE_SYMLINKS,
-            // Makes the kernel revalidate the size before each read once the attributes have
-            // expired. It keeps one size for all versions of a file.
-            InitFlags::FUSE_AUTO_INVAL_DATA,
         ] {
             if config.add_capabilities(flag).is_err() {
                 tracing::debug!(?flag, "FUSE capability not supported by the kernel");
             }
-        }
-        if config
-            .add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
-            .is_err()
-        {
-            tracing::warn!(
-                "writable shared mappings (mmap with MAP_SHARED) are unavailable: they \
-                 require Linux 6.6"
-            );
         }
         if self.lock_scope == LockScope::Cluster {
             for flag in [InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS] {
@@ -209,8 +191,19 @@ impl Filesystem for FuseAdapter {
                 }
             }
         }
-        let _ = config.set_max_write(WRITE_BYTES_MAX);
-        let _ = config.set_max_background(BACKGROUND_MAX);
+        config
+            .set_max_write(WRITE_BYTES_MAX)
+            .expect("within fuser's limits");
+        config
+            .set_max_background(BACKGROUND_MAX)
+            .expect("not zero");
+        Ok(())
+    }
+
+    fn interrupt(&self, _req: &Request, request_id: RequestId) -> Result<(), Errno> {
+        // A blocked request is registered before its handler returns, and fuser repeats an
+        // interrupt that arrives earlier.
+        self.dispatcher.inflight().interrupt(request_id.0);
         Ok(())
     }
 
@@ -218,7 +211,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         if let Some(attr_reply) = fs.take_cached_entry(fs.inode(parent.0), &entry) {
-            return self.dispatcher.run_inline(
+            return self.dispatcher.run(
                 RequestContext::new(Operation::Lookup, parent, req),
                 async { Ok(attr_reply) },
                 move |outcome| match outcome {
@@ -227,10 +220,11 @@ impl Filesystem for FuseAdapter {
                 },
             );
         }
+        let caller = convert::caller(req);
         let work = async move {
             let dir = fs.inode(parent.0);
             let seq = fs.cache().change_seq();
-            match fs.lookup(dir, &entry).await {
+            match fs.lookup(dir, &entry, caller).await {
                 Err(error)
                     if error.errno() == libc::ENOENT && fs.cache().negative_ttl().is_some() =>
                 {
@@ -242,7 +236,7 @@ impl Filesystem for FuseAdapter {
             }
         };
         let fs = Arc::clone(&self.fs);
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Lookup, parent, req),
             work,
             move |outcome| match outcome {
@@ -273,15 +267,33 @@ impl Filesystem for FuseAdapter {
         );
     }
 
-    fn forget(&self, _req: &Request, _ino: INodeNo, _nlookup: u64) {}
-
-    fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
+    fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let fs = Arc::clone(&self.fs);
-        let work = async move { fs.getattr(fs.inode(ino.0), fh.map(|fh| fh.0)).await };
-        self.dispatcher.run_inline(
+        let work = async move { fs.getattr(fs.inode(ino.0)).await };
+        self.dispatcher.run(
             RequestContext::new(Operation::Getattr, ino, req),
             work,
             replies::attr(reply),
+        );
+    }
+
+    fn statx(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: Option<FileHandle>,
+        _flags: u32,
+        _mask: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        let fs = Arc::clone(&self.fs);
+        self.dispatcher.run(
+            RequestContext::new(Operation::Statx, ino, req),
+            async move { fs.getattr(fs.inode(ino.0)).await },
+            |outcome| match outcome {
+                Ok(found) => reply.statx(&found.ttl, &convert::statx_attr(&found.attr)),
+                Err(errno) => reply.error(stale_if_missing(errno)),
+            },
         );
     }
 
@@ -301,6 +313,7 @@ impl Filesystem for FuseAdapter {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let change = SetAttr {
@@ -311,26 +324,18 @@ impl Filesystem for FuseAdapter {
             mtime: mtime.map(convert::set_time),
         };
         let fs = Arc::clone(&self.fs);
-        if let Some(fh) = fh.filter(|_| size.is_some()) {
-            fs.record_writer(fh.0, locks::caller_id(req, None));
-        }
-        let is_deferred = size.is_none() && fs.defers_attrs(fs.inode(ino.0));
-        let work = async move {
-            fs.setattr(fs.inode(ino.0), fh.map(|fh| fh.0), size, change)
-                .await
-        };
-        let request = RequestContext::new(Operation::Setattr, ino, req);
-        let reply = replies::attr(reply);
-        if is_deferred {
-            self.dispatcher.run_inline(request, work, reply)
-        } else {
-            self.dispatcher.spawn(request, work, reply)
-        }
+        let caller = convert::caller(req);
+        let handle = fh.map(|fh| fh.0);
+        self.dispatcher.run(
+            RequestContext::new(Operation::Setattr, ino, req),
+            async move { fs.setattr(fs.inode(ino.0), handle, size, change, caller).await },
+            replies::attr(reply),
+        );
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         let fs = Arc::clone(&self.fs);
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Readlink, ino, req),
             async move { fs.readlink(fs.inode(ino.0)).await },
             |outcome| match outcome {
@@ -348,13 +353,12 @@ impl Filesystem for FuseAdapter {
         mode: u32,
         _umask: u32,
         rdev: u32,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         let kind = convert::node_kind(mode);
-        let uid = req.uid();
-        let gid = req.gid();
         let work = async move {
             let kind = kind.ok_or(Error::InvalidArgument("file type"))?;
             fs.mknod(
@@ -363,14 +367,14 @@ impl Filesystem for FuseAdapter {
                 MknodOptions {
                     kind,
                     mode: mode & 0o7777,
-                    uid,
-                    gid,
+                    uid: owner.uid,
+                    gid: owner.gid,
                     rdev,
                 },
             )
             .await
         };
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Mknod, parent, req),
             work,
             replies::entry(&self.fs, reply),
@@ -384,14 +388,15 @@ impl Filesystem for FuseAdapter {
         entry: &OsStr,
         mode: u32,
         _umask: u32,
+        _owner: Owner,
         reply: ReplyEntry,
     ) {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        let owner = (req.uid(), req.gid());
-        self.dispatcher.spawn(
+        let caller = convert::caller(req);
+        self.dispatcher.run(
             RequestContext::new(Operation::Mkdir, parent, req),
-            async move { fs.mkdir(fs.inode(parent.0), &entry, mode, owner).await },
+            async move { fs.mkdir(fs.inode(parent.0), &entry, mode, caller).await },
             replies::entry(&self.fs, reply),
         );
     }
@@ -399,7 +404,7 @@ impl Filesystem for FuseAdapter {
     fn unlink(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Unlink, parent, req),
             async move { fs.unlink(fs.inode(parent.0), &entry).await },
             replies::empty(reply),
@@ -409,7 +414,7 @@ impl Filesystem for FuseAdapter {
     fn rmdir(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Rmdir, parent, req),
             async move { fs.rmdir(fs.inode(parent.0), &entry).await },
             replies::empty(reply),
@@ -422,15 +427,16 @@ impl Filesystem for FuseAdapter {
         parent: INodeNo,
         link: &OsStr,
         target: &Path,
+        _owner: Owner,
         reply: ReplyEntry,
     ) {
         let fs = Arc::clone(&self.fs);
         let link = name(link);
-        let owner = (req.uid(), req.gid());
+        let caller = convert::caller(req);
         let target = name(target.as_os_str());
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Symlink, parent, req),
-            async move { fs.symlink(fs.inode(parent.0), &link, &target, owner).await },
+            async move { fs.symlink(fs.inode(parent.0), &link, &target, caller).await },
             replies::entry(&self.fs, reply),
         );
     }
@@ -443,6 +449,7 @@ impl Filesystem for FuseAdapter {
         newparent: INodeNo,
         newname: &OsStr,
         flags: fuser::RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let fs = Arc::clone(&self.fs);
@@ -463,7 +470,7 @@ impl Filesystem for FuseAdapter {
             )
             .await
         };
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Rename, parent, req),
             work,
             replies::empty(reply),
@@ -485,7 +492,7 @@ impl Filesystem for FuseAdapter {
                 .await
         };
         let fs = Arc::clone(&self.fs);
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Link, ino, req),
             work,
             move |outcome| match outcome {
@@ -495,28 +502,26 @@ impl Filesystem for FuseAdapter {
         );
     }
 
-    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        flags: OpenFlags,
+        _kill_suid_gid: bool,
+        reply: ReplyOpen,
+    ) {
         let fs = Arc::clone(&self.fs);
-        let mode = OpenMode::from_flags(flags.0, req.pid());
-        let work = async move { fs.open(fs.inode(ino.0), mode).await };
-        let cleanup_fs = Arc::clone(&self.fs);
-        let reply_fs = Arc::clone(&self.fs);
-        let cleanup = move |opened: OpenReply| async move {
-            cleanup_fs.release_orphan_handle(opened.handle).await
-        };
-        self.dispatcher.spawn_with_cleanup(
+        let mode = OpenMode::from_flags(flags.0);
+        let caller = convert::caller(req);
+        let work = async move { fs.open(fs.inode(ino.0), mode, caller).await };
+        let fs = Arc::clone(&self.fs);
+        self.dispatcher.run_with_cleanup(
             RequestContext::new(Operation::Open, ino, req),
+            None,
             work,
-            cleanup,
-            move |outcome| match outcome {
-                Ok(opened) => {
-                    // The kernel may still cache the size of an older version, which would cut
-                    // reads short.
-                    if opened.caching != CacheMode::Keep && !opened.is_size_current {
-                        reply_fs.cache().invalidate_attr(reply_fs.inode(ino.0));
-                    }
-                    reply.opened(FileHandle(opened.handle), convert::fopen_flags(opened));
-                }
+            move |opened| async move { fs.release_orphan_handle(opened.handle).await },
+            |outcome| match outcome {
+                Ok(opened) => reply.opened(FileHandle(opened.handle), convert::fopen_flags(opened)),
                 Err(errno) => reply.error(stale_if_missing(errno)),
             },
         );
@@ -530,45 +535,39 @@ impl Filesystem for FuseAdapter {
         mode: u32,
         _umask: u32,
         flags: i32,
+        _kill_suid_gid: bool,
+        _owner: Owner,
         reply: ReplyCreate,
     ) {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        let owner = (req.uid(), req.gid());
-        let open = OpenMode::from_flags(flags, req.pid());
-        let work = async move {
-            let seq = fs.cache().change_seq();
-            let (attr, opened) = fs
-                .create(fs.inode(parent.0), &entry, mode, owner, open)
-                .await?;
-            let mut attr_reply = fs.attr_reply(seq, attr);
-            if attr_reply.attr.file_id.is_none() {
-                attr_reply.ttl = attr_reply
-                    .ttl
-                    .max(CREATED_TTL.min(fs.cache().attr_timeout()));
-            }
-            Ok::<(AttrReply, OpenReply), Error>((attr_reply, opened))
-        };
-        // This reply has a single TTL for the name and the attributes. Attributes of a file that is
-        // being written must not be cached longer.
-        let cleanup_fs = Arc::clone(&self.fs);
-        let cleanup = move |(_, opened): (AttrReply, OpenReply)| async move {
-            cleanup_fs.release_orphan_handle(opened.handle).await
-        };
-        self.dispatcher.spawn_with_cleanup(
+        let open = OpenMode::from_flags(flags);
+        let caller = convert::caller(req);
+        self.run_create(
             RequestContext::new(Operation::Create, parent, req),
-            work,
-            cleanup,
-            |outcome| match outcome {
-                Ok((attr_reply, opened)) => reply.created(
-                    &attr_reply.ttl,
-                    &convert::attr(&attr_reply.attr),
-                    Generation(0),
-                    FileHandle(opened.handle),
-                    convert::fopen_flags(opened),
-                ),
-                Err(errno) => reply.error(errno),
-            },
+            async move { fs.create(fs.inode(parent.0), &entry, mode, open, caller).await },
+            reply,
+        );
+    }
+
+    fn tmpfile(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        mode: u32,
+        _umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        _owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let fs = Arc::clone(&self.fs);
+        let open = OpenMode::from_flags(flags);
+        let caller = convert::caller(req);
+        self.run_create(
+            RequestContext::new(Operation::Tmpfile, parent, req),
+            async move { fs.tmpfile(fs.inode(parent.0), mode, open, caller).await },
+            reply,
         );
     }
 
@@ -580,27 +579,14 @@ impl Filesystem for FuseAdapter {
         offset: u64,
         size: u32,
         _flags: OpenFlags,
-        lock_owner: Option<LockOwner>,
+        _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let fs = Arc::clone(&self.fs);
-        // The kernel sets a lock owner for direct reads, but not when it fills the page cache.
-        let is_page_cache_read = lock_owner.is_none();
-        if is_page_cache_read {
-            fs.page_read(fh.0);
-        }
-        let work = async move {
-            let size = size as usize;
-            if is_page_cache_read {
-                fs.read_pages(fh.0, offset, size).await
-            } else {
-                fs.read(fh.0, offset, size).await
-            }
-        };
         let stats = Arc::clone(&self.stats);
-        self.dispatcher.run_inline(
+        self.dispatcher.run(
             RequestContext::new(Operation::Read, ino, req),
-            work,
+            async move { fs.read(fh.0, offset, size as usize).await },
             move |outcome| match outcome {
                 Ok(pieces) => stats.reply_data(&pieces, reply),
                 Err(errno) => reply.error(errno),
@@ -617,80 +603,53 @@ impl Filesystem for FuseAdapter {
         data: &[u8],
         write_flags: WriteFlags,
         flags: OpenFlags,
-        lock_owner: Option<LockOwner>,
+        _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         let length = u32::try_from(data.len()).expect("the kernel sends at most WRITE_BYTES_MAX");
-        let from_cache = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        if !from_cache {
-            self.fs
-                .record_writer(fh.0, locks::caller_id(req, lock_owner));
-        }
-        // A write by anyone but root clears the set-user-ID and set-group-ID bits.
-        let clears_set_id = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)
-            && !self.fs.has_no_set_id(fh.0);
-        // `flags` are the descriptor's current flags, which may differ from those at open.
-        // Write-back from a memory mapping always has a valid offset.
-        let position = match flags.0 & libc::O_APPEND != 0 {
-            _ if from_cache => WriteOffset::Mapped(offset),
-            true => WriteOffset::End,
-            false => WriteOffset::At(offset),
+        // `flags` are the descriptor's current flags, which may differ from those at open. O_SYNC
+        // needs nothing here: the kernel follows the write with FSYNC.
+        let (operation, position) = if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
+            (Operation::Write, WriteOffset::Mapped(offset))
+        } else if flags.0 & libc::O_APPEND != 0 {
+            (Operation::Append, WriteOffset::End { expected: offset })
+        } else {
+            (Operation::Write, WriteOffset::At(offset))
         };
-        // The fast path copies directly from the request buffer and nearly always succeeds. A write
-        // that would block restarts with its own copy of the data, which is idempotent.
-        let work = self.fs.try_write(fh.0, position, data);
-        // With O_DSYNC (implied by O_SYNC) a write must be durable when it returns. For direct I/O
-        // the kernel leaves this to the file system.
-        let is_synced = flags.0 & libc::O_DSYNC != 0 && !from_cache;
-        let request = RequestContext::new(
-            if position == WriteOffset::End {
-                Operation::Append
-            } else {
-                Operation::Write
-            },
-            ino,
-            req,
-        );
-        if self.dispatcher.is_unsafe_replay(request) {
+        let request = RequestContext::new(operation, ino, req);
+        let clears_set_id =
+            write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) && self.fs.has_set_id(fh.0);
+        let unanswered = if self.dispatcher.is_unsafe_replay(request) {
             // This write is going to fail. Make the next fsync or close report the error too.
-            self.fs.fail_handle(fh.0, position, &Error::OutcomeUnknown);
-        }
-        match self.dispatcher.try_fast_path(request, async {
-            if clears_set_id || is_synced || request.is_resent {
-                None
-            } else {
-                work.await
+            self.fs.fail_handle(fh.0, &Error::OutcomeUnknown);
+            Some(reply)
+        } else if clears_set_id {
+            Some(reply)
+        } else {
+            // This copies directly from the request buffer, and nearly always succeeds.
+            self.dispatcher.try_run_now(
+                request,
+                reply,
+                || self.fs.try_write(fh.0, position, data),
+                |outcome, reply| self.stats.reply_written(outcome.map(|()| length), reply),
+            )
+        };
+        let Some(reply) = unanswered else {
+            return;
+        };
+        let fs = Arc::clone(&self.fs);
+        let stats = Arc::clone(&self.stats);
+        let caller = convert::caller(req);
+        let data = data.to_vec();
+        let work = async move {
+            if clears_set_id {
+                fs.clear_set_id(fs.inode(ino.0), caller).await?;
             }
-        }) {
-            Some((outcome, guard)) => {
-                match outcome {
-                    Ok(()) => self.stats.reply_written(length, reply),
-                    Err(errno) => reply.error(errno),
-                }
-                drop(guard);
-            }
-            None => {
-                let fs = Arc::clone(&self.fs);
-                let stats = Arc::clone(&self.stats);
-                let data = data.to_vec();
-                let work = async move {
-                    if clears_set_id && fs.clear_set_id(fh.0, position).await? {
-                        fs.cache().record_and_invalidate_attr(fs.inode(ino.0));
-                    }
-                    fs.write(fh.0, position, &data).await?;
-                    if is_synced {
-                        fs.fsync(fh.0).await
-                    } else {
-                        Ok(())
-                    }
-                };
-                self.dispatcher
-                    .spawn(request, work, move |outcome| match outcome {
-                        Ok(()) => stats.reply_written(length, reply),
-                        Err(errno) => reply.error(errno),
-                    });
-            }
-        }
+            fs.write(fh.0, position, &data).await
+        };
+        self.dispatcher.run(request, work, move |outcome| {
+            stats.reply_written(outcome.map(|()| length), reply);
+        });
     }
 
     fn flush(
@@ -702,16 +661,10 @@ impl Filesystem for FuseAdapter {
         reply: ReplyEmpty,
     ) {
         let fs = Arc::clone(&self.fs);
-        let pid = req.pid();
-        let work = async move {
-            // Flush before unlocking, so that the next lock holder sees the data.
-            let flushed = fs.flush(fh.0, pid).await;
-            fs.unlock_records(fs.inode(ino.0), lock_owner.0).await;
-            flushed
-        };
-        self.dispatcher.run_inline(
+        let caller = convert::caller(req);
+        self.dispatcher.run(
             RequestContext::new(Operation::Flush, ino, req),
-            work,
+            async move { fs.flush(fh.0, lock_owner.0, caller).await },
             replies::empty(reply),
         );
     }
@@ -728,24 +681,25 @@ impl Filesystem for FuseAdapter {
         pid: u32,
         reply: ReplyLock,
     ) {
-        // Only fcntl(2) can query for a conflicting lock; flock(2) cannot.
-        let range = locks::LockRange {
+        let request = LockRequest {
+            // Only fcntl(2) can query for a conflicting lock; flock(2) cannot.
+            class: LockClass::Record,
+            owner: lock_owner.0,
+            kind: convert::lock_mode(typ),
             start,
             end,
-            typ,
             pid,
         };
         let fs = Arc::clone(&self.fs);
-        let request = range.request(LockClass::Record, lock_owner);
         let work = async move { fs.test_lock(fs.inode(ino.0), request).await };
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Getlk, ino, req),
             work,
             move |outcome| match outcome {
                 Ok(Some(conflict)) => reply.locked(
                     conflict.start,
                     conflict.end,
-                    locks::typ(conflict.kind),
+                    convert::lock_type(conflict.kind),
                     conflict.pid,
                 ),
                 Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
@@ -767,18 +721,41 @@ impl Filesystem for FuseAdapter {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        self.set_lock(
-            req,
-            (ino, fh, lock_owner),
-            locks::LockRange {
-                start,
-                end,
-                typ,
-                pid,
-            },
-            sleep,
-            reply,
-        );
+        let lock = LockRequest {
+            class: LockClass::Record,
+            owner: lock_owner.0,
+            kind: convert::lock_mode(typ),
+            start,
+            end,
+            pid,
+        };
+        let wait = if sleep { LockWait::Block } else { LockWait::Fail };
+        let request = RequestContext::new(lock_operation(typ, wait), ino, req);
+        self.change_lock(request, fh, lock, reply);
+    }
+
+    fn flock(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        lock_owner: LockOwner,
+        typ: i32,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let lock = LockRequest {
+            class: LockClass::Flock,
+            owner: lock_owner.0,
+            kind: convert::lock_mode(typ),
+            start: 0,
+            end: LOCK_RANGE_END,
+            pid,
+        };
+        let wait = if sleep { LockWait::Block } else { LockWait::Fail };
+        let request = RequestContext::new(lock_operation(typ, wait), ino, req);
+        self.change_lock(request, fh, lock, reply);
     }
 
     fn fsync(
@@ -790,7 +767,7 @@ impl Filesystem for FuseAdapter {
         reply: ReplyEmpty,
     ) {
         let fs = Arc::clone(&self.fs);
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Fsync, ino, req),
             async move { fs.fsync(fh.0).await },
             replies::empty(reply),
@@ -809,11 +786,10 @@ impl Filesystem for FuseAdapter {
     ) {
         let fs = Arc::clone(&self.fs);
         let work = async move {
-            fs.unlock_handle(fh.0).await;
             fs.release(fh.0).await;
             Ok(())
         };
-        self.dispatcher.run_inline(
+        self.dispatcher.run(
             RequestContext::new(Operation::Release, ino, req),
             work,
             replies::empty(reply),
@@ -855,7 +831,7 @@ impl Filesystem for FuseAdapter {
         let stats = Arc::clone(&self.stats);
         let request = RequestContext::new(Operation::Readdir, ino, req);
         self.dispatcher
-            .run_inline(request, work, move |outcome| match outcome {
+            .run(request, work, move |outcome| match outcome {
                 Ok((Ok(()), reply)) => reply.ok(),
                 Ok((Err(error), reply)) => reply.error(stats.record_error(request, &error)),
                 // After a timeout the future still owns the reply, which sends EIO when dropped.
@@ -896,7 +872,7 @@ impl Filesystem for FuseAdapter {
         let stats = Arc::clone(&self.stats);
         let request = RequestContext::new(Operation::Readdirplus, ino, req);
         self.dispatcher
-            .run_inline(request, work, move |outcome| match outcome {
+            .run(request, work, move |outcome| match outcome {
                 Ok((Ok(()), reply)) => reply.ok(),
                 Ok((Err(error), reply)) => reply.error(stats.record_error(request, &error)),
                 Err(_) => {}
@@ -917,19 +893,33 @@ impl Filesystem for FuseAdapter {
 
     fn fsyncdir(
         &self,
-        _req: &Request,
-        _ino: INodeNo,
+        req: &Request,
+        ino: INodeNo,
         _fh: FileHandle,
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        // Directory changes are already durable when they return.
-        reply.ok();
+        let fs = Arc::clone(&self.fs);
+        self.dispatcher.run(
+            RequestContext::new(Operation::Fsyncdir, ino, req),
+            async move { fs.fsyncdir().await },
+            replies::empty(reply),
+        );
+    }
+
+    // As of Linux 7.3, the kernel sends this request only to virtiofs and fuseblk servers.
+    fn syncfs(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
+        let fs = Arc::clone(&self.fs);
+        self.dispatcher.run(
+            RequestContext::new(Operation::Syncfs, ino, req),
+            async move { fs.syncfs().await },
+            replies::empty(reply),
+        );
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let fs = Arc::clone(&self.fs);
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Statfs, ino, req),
             async move { Ok(fs.statfs().await) },
             |outcome| match outcome {
@@ -957,7 +947,7 @@ impl Filesystem for FuseAdapter {
             replace: flags & libc::XATTR_REPLACE != 0,
         };
         let work = async move { fs.setxattr(fs.inode(ino.0), &key, &value, mode).await };
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Setxattr, ino, req),
             work,
             replies::empty_for_inode(reply),
@@ -967,24 +957,18 @@ impl Filesystem for FuseAdapter {
     fn getxattr(&self, req: &Request, ino: INodeNo, key: &OsStr, size: u32, reply: ReplyXattr) {
         let fs = Arc::clone(&self.fs);
         let key = name(key);
-        let is_stored = is_stored_xattr(&key);
-        let work = async move { fs.getxattr(fs.inode(ino.0), &key).await };
-        let request = RequestContext::new(Operation::Getxattr, ino, req);
-        let reply = replies::xattr(size, reply);
-        // The kernel frequently requests unsupported attributes on its own; those are answered
-        // inline.
-        if is_stored {
-            self.dispatcher.spawn(request, work, reply)
-        } else {
-            self.dispatcher.run_inline(request, work, reply)
-        }
+        self.dispatcher.run(
+            RequestContext::new(Operation::Getxattr, ino, req),
+            async move { fs.getxattr(fs.inode(ino.0), &key).await },
+            replies::xattr(size, reply),
+        );
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let fs = Arc::clone(&self.fs);
-        let is_root = req.uid() == 0;
-        let work = async move { fs.listxattr(fs.inode(ino.0), is_root).await };
-        self.dispatcher.spawn(
+        let caller = convert::caller(req);
+        let work = async move { fs.listxattr(fs.inode(ino.0), caller).await };
+        self.dispatcher.run(
             RequestContext::new(Operation::Listxattr, ino, req),
             work,
             replies::xattr(size, reply),
@@ -995,7 +979,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let key = name(key);
         let work = async move { fs.removexattr(fs.inode(ino.0), &key).await };
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Removexattr, ino, req),
             work,
             replies::empty_for_inode(reply),
@@ -1011,7 +995,7 @@ impl Filesystem for FuseAdapter {
         }
         let fs = Arc::clone(&self.fs);
         let work = async move {
-            let attr = fs.getattr(fs.inode(ino.0), None).await?.attr;
+            let attr = fs.getattr(fs.inode(ino.0)).await?.attr;
             let may_execute = attr.kind != FileKind::File || attr.mode & 0o111 != 0;
             if may_execute {
                 Ok(())
@@ -1019,7 +1003,7 @@ impl Filesystem for FuseAdapter {
                 Err(Error::NotExecutable)
             }
         };
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Access, ino, req),
             work,
             replies::empty_for_inode(reply),
@@ -1037,13 +1021,13 @@ impl Filesystem for FuseAdapter {
         reply: ReplyEmpty,
     ) {
         let fs = Arc::clone(&self.fs);
-        fs.record_writer(fh.0, locks::caller_id(req, None));
+        let caller = convert::caller(req);
         let work = async move {
             let fallocate_mode =
                 FallocateMode::from_mode(mode).ok_or(Error::Unsupported("this fallocate mode"))?;
-            fs.allocate(fh.0, offset, length, fallocate_mode).await
+            fs.allocate(fh.0, offset, length, fallocate_mode, caller).await
         };
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Fallocate, ino, req),
             work,
             replies::empty(reply),
@@ -1069,7 +1053,7 @@ impl Filesystem for FuseAdapter {
             let offset = u64::try_from(offset).map_err(|_| Error::SeekOutOfRange)?;
             fs.seek(fh.0, offset, seek_target).await
         };
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::Lseek, ino, req),
             work,
             |outcome| match outcome {
@@ -1095,13 +1079,13 @@ impl Filesystem for FuseAdapter {
         reply: ReplyWrite,
     ) {
         let fs = Arc::clone(&self.fs);
-        fs.record_writer(fh_out.0, locks::caller_id(req, None));
+        let caller = convert::caller(req);
         let len = len.min(COPY_BYTES_MAX);
         let work = async move {
-            fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len)
+            fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len, caller)
                 .await
         };
-        self.dispatcher.spawn(
+        self.dispatcher.run(
             RequestContext::new(Operation::CopyFileRange, ino_in, req),
             work,
             |outcome| match outcome {

@@ -12,7 +12,7 @@ use std::{
     os::fd::OwnedFd,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, anyhow, bail};
@@ -20,7 +20,7 @@ use channel::{ServerEvent, SupervisorChannel, SupervisorCommand, TakeoverState};
 use dfs_client::{Client, SavedSession, mount_control};
 use dfs_common::{ErrorCode, FileKind, InodeId};
 use dfs_daemon::record_file::RecordFile;
-use server::MountContext;
+use server::{MountContext, RunningMount};
 pub(crate) use supervisor::run as supervise;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
@@ -29,7 +29,7 @@ use tokio::{
 };
 
 use crate::{
-    config::Args,
+    config::{Args, OutagePolicy},
     fuse::{RequestStats, TRANSFER_TIME_FACTOR},
     metrics,
     status::{self, StatusSocket, StatusSource},
@@ -40,8 +40,7 @@ const READ_AHEAD_KIB: u32 = 1024;
 /// How long to wait for the kernel to release the mount after unmounting. Afterwards the server
 /// exits anyway, and files that are still open return ENOTCONN.
 const KERNEL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for outstanding requests after the unmount. The wait is extended while a commit
-/// is in progress.
+/// How long to wait for outstanding requests after the unmount, before the final commit.
 const LAST_OPERATIONS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for closing the session. On timeout the session expires with its lease.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -129,8 +128,6 @@ pub(crate) async fn run(
     supervisor: Option<&Arc<SupervisorChannel>>,
 ) -> anyhow::Result<()> {
     let mut stop = ShutdownSignals::new()?;
-    let stop_signal = stop.recv();
-    tokio::pin!(stop_signal);
     let takeover = supervisor
         .map(|supervisor| receive_command(supervisor))
         .transpose()?
@@ -153,59 +150,100 @@ pub(crate) async fn run(
     let saved = checkpoint
         .clone()
         .map(|checkpoint| SavedSession::new(checkpoint, &mut inherited_records));
-    let locks = saved.as_ref().map(SavedSession::locks).unwrap_or_default();
     let dfs = tokio::select! {
         dfs = connect(args, mountpoint, saved) => dfs?,
-        signal = &mut stop_signal => bail!("received {signal} while connecting to the cluster"),
+        signal = stop.recv() => bail!("received {signal} while connecting to the cluster"),
     };
     let stats = Arc::new(RequestStats::default());
-    let outcome = async {
-        let context = MountContext { args, mountpoint, dfs: &dfs, stats: Arc::clone(&stats), supervisor };
+    let context = MountContext {
+        args,
+        mountpoint,
+        dfs: &dfs,
+        stats: Arc::clone(&stats),
+        supervisor,
+    };
+    let served = async {
         let mut running = match takeover {
-            Some(takeover) => context.take_over(takeover, checkpoint, inherited_records, &locks).await?,
+            Some(takeover) => {
+                context
+                    .take_over(takeover, checkpoint, inherited_records)
+                    .await?
+            }
             None => context.attach(checkpoint).await?,
         };
         if let Some(supervisor) = supervisor {
-            supervisor.send(&ServerEvent::Ready, &[]).context("the supervisor has exited")?;
+            supervisor
+                .send(&ServerEvent::Ready, &[])
+                .context("the supervisor has exited")?;
         }
-        // After a signal the timeout is shorter, because systemd and others do not wait long.
-        let mut drain_timeout = dfs.options().deadline * TRANSFER_TIME_FACTOR;
-        tokio::select! {
-            outcome = &mut running.ended => outcome.unwrap_or(Ok(())).context("the FUSE session failed")?,
-            signal = &mut stop_signal => {
-                tracing::info!(signal, "unmounting");
-                detach(mountpoint, Some(running.device), true).await?;
-                let _ = timeout(KERNEL_RELEASE_TIMEOUT, running.ended).await;
-                drain_timeout = dfs.options().deadline;
-            }
-        }
-        // The kernel does not wait for the last RELEASE requests, which commit data written through
-        // memory mappings.
-        let drain_started = Instant::now();
-        while !running.gate.close(LAST_OPERATIONS_TIMEOUT).await {
-            // On a slow link, a commit may take as long as a close.
-            if drain_started.elapsed() >= drain_timeout || !running.fs.is_committing() {
-                let waited = drain_started.elapsed();
-                tracing::warn!(
-                    ?waited,
-                    "abandoned requests that were still waiting for the cluster after unmount"
-                );
-                break;
-            }
-        }
-        Ok(())
-    }
-    .await;
-    if supervisor.is_some() && outcome.is_err() {
+        let drain_limit = serve_until_unmounted(&mut running, args, mountpoint, &mut stop).await?;
+        anyhow::Ok((running, drain_limit))
+    };
+    let outcome = match served.await {
+        Ok((running, drain_limit)) => drain(&running, &dfs, drain_limit, &mut stop).await,
         // The next server resumes the session. If there is none, the session expires with its
         // lease.
-        return outcome;
-    }
+        Err(error) if supervisor.is_some() => return Err(error),
+        Err(error) => Err(error),
+    };
     if timeout(CLOSE_TIMEOUT, dfs.close()).await.is_err() {
         tracing::debug!("timed out closing the session; it will expire with its lease");
     }
     tracing::info!(%stats, "unmounted");
     outcome
+}
+
+/// Waits for an unmount, or unmounts when a signal arrives. Returns how long the final commits may
+/// stall; `None` for no limit.
+async fn serve_until_unmounted(
+    running: &mut RunningMount,
+    args: &Args,
+    mountpoint: &Path,
+    stop: &mut ShutdownSignals,
+) -> anyhow::Result<Option<Duration>> {
+    let deadline = args.client.deadline.0;
+    tokio::select! {
+        outcome = &mut running.ended => {
+            outcome.unwrap_or(Ok(())).context("the FUSE session failed")?;
+            Ok(match args.outage_policy() {
+                OutagePolicy::Soft => Some(deadline * TRANSFER_TIME_FACTOR),
+                OutagePolicy::Hard => None,
+            })
+        }
+        signal = stop.recv() => {
+            tracing::info!(signal, "unmounting");
+            detach(mountpoint, Some(running.device), true).await?;
+            let _ = timeout(KERNEL_RELEASE_TIMEOUT, &mut running.ended).await;
+            // systemd and others do not wait long.
+            Ok(Some(deadline))
+        }
+    }
+}
+
+/// Commits queued closes and all other dirty data after the unmount. Without a `limit`, only a
+/// signal ends the wait.
+async fn drain(
+    running: &RunningMount,
+    dfs: &Client,
+    limit: Option<Duration>,
+    stop: &mut ShutdownSignals,
+) -> anyhow::Result<()> {
+    // The kernel does not wait for the last WRITE and RELEASE requests of memory mappings.
+    if !running.gate.close(LAST_OPERATIONS_TIMEOUT).await {
+        tracing::warn!("requests are still waiting for the cluster after the unmount");
+    }
+    let commit = running.fs.shutdown();
+    let outcome = match limit {
+        Some(limit) => match dfs.stall_timeout(limit).wait(commit).await {
+            Ok(outcome) => outcome.map_err(anyhow::Error::from),
+            Err(error) => Err(error.into()),
+        },
+        None => tokio::select! {
+            outcome = commit => outcome.map_err(anyhow::Error::from),
+            signal = stop.recv() => Err(anyhow!("received {signal}")),
+        },
+    };
+    outcome.context("unmounted, but cannot commit all written data")
 }
 
 /// Receives the supervisor's command: the mount to take over, or `None` to create a new one.
@@ -292,7 +330,8 @@ async fn connect(
         std::process::id(),
         mountpoint.display()
     );
-    let options = args.client.options(description);
+    let mut options = args.client.options(description);
+    options.hard = args.outage_policy() == OutagePolicy::Hard;
     let deadline = options.deadline;
     let cluster = options.meta.join(", ");
     let is_inherited = saved
@@ -308,7 +347,7 @@ async fn connect(
         tokio::spawn(open_session(dfs.clone()));
         return Ok(dfs);
     }
-    // The client has its own deadline; this one is only a safeguard.
+    // On a soft mount, the client's own deadline expires first.
     let outcome = timeout(deadline + Duration::from_secs(5), dfs.open_session()).await;
     let hint = format!(
         "cannot reach the cluster at {cluster}; is a metadata node running there? (dfsctl --meta {cluster} status)"

@@ -34,10 +34,10 @@ use dfs_client::{
 };
 use dfs_common::InodeId;
 use dfs_vfs::{CheckpointEntry, FileSystem, LeaseState};
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, time::timeout};
 
 use crate::{
-    fuse::{InflightRequests, QuiesceGate, RequestStats},
+    fuse::{InflightRequests, QuiesceGate, RequestStats, TRANSFER_TIME_FACTOR},
     mount::channel::{ServerEvent, SupervisorChannel},
 };
 
@@ -55,7 +55,7 @@ const OPERATIONS_MAX: usize = 1000;
 #[derive(Clone)]
 pub(crate) struct StatusSource {
     pub(crate) dfs: Client,
-    pub(crate) fs: Arc<FileSystem<Client>>,
+    pub(crate) fs: Arc<FileSystem>,
     pub(crate) inflight: Arc<InflightRequests>,
     pub(crate) stats: Arc<RequestStats>,
     pub(crate) started: Instant,
@@ -242,26 +242,35 @@ async fn prepare_upgrade(source: &StatusSource) -> anyhow::Result<Vec<Checkpoint
     )?;
     let binary = std::env::current_exe().context("cannot determine the path of mount.dfs")?;
     let binary = installed_binary(&binary);
+    // Bounds each step even on a hard mount.
+    let deadline = source.dfs.options().deadline;
     // Avoid blocking requests for an upgrade that is bound to fail.
-    source
-        .dfs
-        .getattr(InodeId::ROOT)
+    timeout(deadline, source.dfs.getattr(InodeId::ROOT))
         .await
+        .context("the cluster is unreachable")?
         .context("the cluster is unreachable")?;
     if !source.gate.close(QUIESCE_TIMEOUT).await {
         bail!("requests are still in progress after {QUIESCE_TIMEOUT:?}");
     }
     let outcome = async {
-        source
-            .fs
-            .commit_all()
-            .await
-            .context("cannot commit the files that are open for writing")?;
+        let save = async {
+            source
+                .fs
+                .commit_all()
+                .await
+                .context("cannot commit the files that are open for writing")?;
+            source
+                .fs
+                .checkpoint_listings()
+                .await
+                .context("cannot checkpoint the open directories")
+        };
         let listings = source
-            .fs
-            .checkpoint_listings()
+            .dfs
+            .stall_timeout(deadline * TRANSFER_TIME_FACTOR)
+            .wait(save)
             .await
-            .context("cannot checkpoint the open directories")?;
+            .context("cannot save the open files and directories")??;
         supervisor
             .send(&ServerEvent::Upgrade(binary), &[])
             .context("the supervisor has exited")?;

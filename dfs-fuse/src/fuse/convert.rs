@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dfs_client::StatFs;
-use dfs_common::{Attr, FileKind, SetTime};
-use dfs_vfs::{CacheMode, ListingCacheMode, OpenReply};
-use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, TimeOrNow};
+use dfs_common::{Attr, FileKind, SetTime, Timestamp, lock::LockMode};
+use dfs_vfs::{CacheMode, Caller, ListingCacheMode, OpenReply};
+use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, Request, StatxAttr, TimeOrNow};
 
 /// Preferred I/O size reported by stat(2), bytes. `cp` uses this size anyway, and it makes stdio
 /// buffers large enough that line-by-line writers do not send a request per 4 KiB.
@@ -14,6 +14,33 @@ const BLOCK_BYTES: u32 = 128 << 10;
 const SPACE_UNIT_BYTES: u64 = 4096;
 /// Free inode count reported by statfs(2). There is no limit, but some applications stop at 0.
 const INODES_FREE: u64 = 1 << 32;
+
+/// The process that sent a request.
+pub(super) fn caller(req: &Request) -> Caller {
+    // The ids are missing only on idmapped mounts, which are not negotiated.
+    Caller {
+        uid: req.uid().unwrap_or(u32::MAX),
+        gid: req.gid().unwrap_or(u32::MAX),
+        pid: req.pid(),
+    }
+}
+
+/// Decodes the `l_type` of fcntl(2). The mode of an unlock request is irrelevant.
+pub(super) fn lock_mode(lock_type: i32) -> LockMode {
+    if lock_type == libc::F_WRLCK {
+        LockMode::Exclusive
+    } else {
+        LockMode::Shared
+    }
+}
+
+/// Encodes the `l_type` of fcntl(2).
+pub(super) fn lock_type(mode: LockMode) -> i32 {
+    match mode {
+        LockMode::Shared => libc::F_RDLCK,
+        LockMode::Exclusive => libc::F_WRLCK,
+    }
+}
 
 pub(super) fn kind(kind: FileKind) -> FileType {
     match kind {
@@ -39,31 +66,42 @@ pub(super) fn node_kind(mode: u32) -> Option<FileKind> {
     }
 }
 
-fn system_time(ns: i64) -> SystemTime {
-    let distance = Duration::from_nanos(ns.unsigned_abs());
-    if ns < 0 {
-        UNIX_EPOCH - distance
+/// Converts without loss: on Linux, `SystemTime` has the range of a `timespec`.
+fn system_time(time: Timestamp) -> SystemTime {
+    let seconds = Duration::from_secs(time.seconds().unsigned_abs());
+    let whole = if time.seconds() < 0 {
+        UNIX_EPOCH - seconds
     } else {
-        UNIX_EPOCH + distance
-    }
+        UNIX_EPOCH + seconds
+    };
+    whole + Duration::from_nanos(time.nanos().into())
+}
+
+/// The inverse of [`system_time`].
+fn timestamp(time: SystemTime) -> Timestamp {
+    const NANOS_PER_SECOND: i128 = 1_000_000_000;
+    let nanos = match time.duration_since(UNIX_EPOCH) {
+        Ok(after) => after.as_nanos().cast_signed(),
+        Err(before) => -before.duration().as_nanos().cast_signed(),
+    };
+    let seconds = i64::try_from(nanos.div_euclid(NANOS_PER_SECOND)).expect("a timespec");
+    let nanos = u32::try_from(nanos.rem_euclid(NANOS_PER_SECOND)).expect("less than a second");
+    Timestamp::new(seconds, nanos).expect("less than a second")
 }
 
 /// Decodes a timestamp set by an application.
-///
-/// The kernel sends -1.5 s as -2 s + 0.5 s. fuser 0.18.0 turns this into 2.5 s before the epoch (a
-/// known gap in `system_time_from_time`), which is corrected here.
 pub(super) fn set_time(time: TimeOrNow) -> SetTime {
-    let nanoseconds = |distance: Duration| i64::try_from(distance.as_nanos()).unwrap_or(i64::MAX);
     match time {
         TimeOrNow::Now => SetTime::Now,
-        TimeOrNow::SpecificTime(time) => SetTime::At(match time.duration_since(UNIX_EPOCH) {
-            Ok(after) => nanoseconds(after),
-            Err(before) => {
-                let distance = before.duration();
-                let part = i64::from(distance.subsec_nanos());
-                part - nanoseconds(Duration::from_secs(distance.as_secs()))
-            }
-        }),
+        TimeOrNow::SpecificTime(time) => SetTime::At(timestamp(time)),
+    }
+}
+
+/// Attributes for statx(2), which also reports the birth time.
+pub(super) fn statx_attr(inode: &Attr) -> StatxAttr {
+    StatxAttr {
+        btime: Some(system_time(inode.btime)),
+        ..attr(inode).into()
     }
 }
 
@@ -71,15 +109,11 @@ pub(super) fn attr(attr: &Attr) -> FileAttr {
     FileAttr {
         ino: INodeNo(attr.ino.0),
         size: attr.size,
-        blocks: if attr.kind == FileKind::File {
-            attr.size.div_ceil(512)
-        } else {
-            0
-        },
-        atime: system_time(attr.atime_ns),
-        mtime: system_time(attr.mtime_ns),
-        ctime: system_time(attr.ctime_ns),
-        crtime: UNIX_EPOCH,
+        blocks: attr.allocated_bytes.div_ceil(512),
+        atime: system_time(attr.atime),
+        mtime: system_time(attr.mtime),
+        ctime: system_time(attr.ctime),
+        crtime: system_time(attr.btime),
         kind: kind(attr.kind),
         perm: u16::try_from(attr.mode & 0o7777).expect("twelve bits"),
         nlink: attr.nlink,
@@ -116,10 +150,9 @@ pub(super) fn negative_attr() -> FileAttr {
 pub(super) fn fopen_flags(opened: OpenReply) -> FopenFlags {
     let pages = match opened.caching {
         CacheMode::Keep => FopenFlags::FOPEN_KEEP_CACHE,
-        CacheMode::Fresh => FopenFlags::empty(),
-        CacheMode::Bypass => FopenFlags::FOPEN_DIRECT_IO,
+        CacheMode::Drop => FopenFlags::empty(),
     };
-    if opened.wants_flush {
+    if opened.needs_flush {
         pages
     } else {
         pages | FopenFlags::FOPEN_NOFLUSH
@@ -162,33 +195,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_after_the_epoch_round_trip() {
-        for ns in [0, 1, 1_700_000_000_123_456_789, i64::MAX] {
-            assert_eq!(
-                set_time(TimeOrNow::SpecificTime(system_time(ns))),
-                SetTime::At(ns)
-            );
+    fn times_round_trip_over_the_whole_range() {
+        for seconds in [i64::MIN, -2, -1, 0, 10_413_792_000, i64::MAX] {
+            for nanos in [0, 1, 999_999_999] {
+                let time = Timestamp::new(seconds, nanos).expect("valid");
+                assert_eq!(timestamp(system_time(time)), time);
+            }
         }
     }
 
     #[test]
-    fn times_before_the_epoch_are_corrected() {
-        // This is how fuser passes -2 s + 0.5 s.
-        let wrong = UNIX_EPOCH - Duration::new(2, 500_000_000);
-        assert_eq!(
-            set_time(TimeOrNow::SpecificTime(wrong)),
-            SetTime::At(-1_500_000_000)
-        );
-        let whole = UNIX_EPOCH - Duration::new(7, 0);
-        assert_eq!(
-            set_time(TimeOrNow::SpecificTime(whole)),
-            SetTime::At(-7_000_000_000)
-        );
-        let far = UNIX_EPOCH - Duration::new(u64::MAX >> 1, 0);
-        assert_eq!(
-            set_time(TimeOrNow::SpecificTime(far)),
-            SetTime::At(-i64::MAX)
-        );
+    fn nanoseconds_count_forward_before_the_epoch() {
+        let time = Timestamp::new(-2, 500_000_000).expect("valid");
+        assert_eq!(system_time(time), UNIX_EPOCH - Duration::from_millis(1500));
     }
 
     #[test]

@@ -1,32 +1,54 @@
-//! Runs each request inside its tracing span, under a deadline, and passes the result to the reply.
+//! Runs each request inside its tracing span and passes the result to the reply.
+//!
+//! A blocked request is *abandoned* if its deadline expires, an administrator aborts it, or its
+//! caller is being killed. A signal that the caller survives has no effect, because applications do
+//! not expect EINTR from a regular file; only a lock wait ends at any signal.
+//!
+//! The caller of an abandoned request gets an error at once. The operation continues, because it
+//! may already have reached the cluster, and a handle or lock that it acquires is then released.
 
 use std::{
-    future::{Future, pending, poll_fn},
+    future::{pending, poll_fn},
     panic::{AssertUnwindSafe, catch_unwind},
-    pin::{Pin, pin},
+    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    task::{Context, Poll, Waker},
+    task::Poll,
     time::{Duration, Instant},
 };
 
 use dfs_client::Client;
 use dfs_vfs::{Error, FileSystem, cancellation};
 use fuser::Errno;
-use tokio::{
-    runtime::Handle,
-    time::{sleep, timeout},
-};
+use tokio::{runtime::Handle, time::sleep};
 use tracing::Instrument as _;
 
 use super::{
-    inflight::{InflightRequests, RequestContext, cancel_on_signal},
+    inflight::{InflightGuard, InflightRequests, RequestContext},
+    lazy_task,
     operation::Operation,
-    quiesce::{QuiesceGate, QuiesceGuard},
+    quiesce::QuiesceGate,
+    signals,
     stats::RequestStats,
 };
+use crate::config::OutagePolicy;
+
+/// Timeout of an operation that transfers chunks, as a multiple of the RPC deadline. It may need
+/// many RPCs.
+pub(crate) const TRANSFER_TIME_FACTOR: u32 = 4;
+/// Added to the client's deadline, so that the client's more specific error arrives first.
+const CLIENT_GRACE: Duration = Duration::from_secs(1);
+/// Interval between checks whether the caller of an interrupted request is being killed; short
+/// enough that Ctrl-C feels immediate.
+const KILL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the close of a killed process may still take, so that its data is normally committed
+/// by the time its parent learns of the exit.
+const KILLED_FLUSH_GRACE: Duration = Duration::from_secs(1);
+/// How long an interrupted lock wait may take to finish its RPC, which the leader answers within
+/// half a second. Replying earlier would let a late grant race with the restarted system call.
+const LOCK_WAIT_GRACE: Duration = Duration::from_secs(1);
 
 /// Which of the requests that the kernel resends after a takeover may be executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,316 +59,367 @@ pub(crate) enum ReplayPolicy {
     All,
 }
 
-/// Executes requests. Clones share their state.
-#[derive(Clone)]
+/// When requests fail without having completed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RequestPolicy {
+    /// Deadline of one RPC, including retries.
+    pub(crate) deadline: Duration,
+    pub(crate) outage: OutagePolicy,
+    pub(crate) replay: ReplayPolicy,
+}
+
+/// Executes requests.
 pub(crate) struct Dispatcher {
-    fs: Arc<FileSystem<Client>>,
+    fs: Arc<FileSystem>,
     dfs: Client,
     runtime: Handle,
     stats: Arc<RequestStats>,
     inflight: Arc<InflightRequests>,
     gate: Arc<QuiesceGate>,
-    replay: ReplayPolicy,
-}
-
-/// Polls a future without a waker. Returns `None` if it panics.
-fn poll_once<F: Future>(future: Pin<&mut F>) -> Option<Poll<F::Output>> {
-    catch_unwind(AssertUnwindSafe(|| {
-        future.poll(&mut Context::from_waker(Waker::noop()))
-    }))
-    .ok()
-}
-
-/// Whether an operation failed but may still take effect.
-fn has_unknown_outcome<T>(outcome: &Result<T, Error>) -> bool {
-    outcome
-        .as_ref()
-        .is_err_and(|error| error.errno() == libc::EIO)
+    policy: RequestPolicy,
 }
 
 /// Cleanup for results that hold no resources.
 async fn no_cleanup<T>(_: T) {}
 
-/// Completes after `limit`. With `transfers_data`, time during which a slow link makes progress is
-/// not counted.
-async fn request_timeout(dfs: &Client, limit: Duration, transfers_data: bool) {
-    if transfers_data {
-        // The inner future never completes, so this returns at the timeout.
-        let _ = dfs.stall_timeout(limit).wait(pending::<()>()).await;
-    } else {
-        sleep(limit).await;
-    }
-}
-
 impl Dispatcher {
-    /// Creates a dispatcher on the current runtime. Requests take at most a few times the client's
-    /// deadline, or longer while a slow link makes progress.
+    /// Creates a dispatcher on the current runtime.
     pub(crate) fn new(
-        fs: Arc<FileSystem<Client>>,
+        fs: Arc<FileSystem>,
         dfs: Client,
         stats: Arc<RequestStats>,
-        replay: ReplayPolicy,
+        policy: RequestPolicy,
     ) -> Self {
-        let runtime = Handle::current();
-        let inflight = Arc::default();
-        runtime.spawn(cancel_on_signal(Arc::downgrade(&inflight)));
         Self {
             fs,
             dfs,
-            runtime,
+            runtime: Handle::current(),
             stats,
-            inflight,
+            inflight: Arc::default(),
             gate: Arc::default(),
-            replay,
+            policy,
         }
     }
 
     /// The gate that every request passes.
-    pub(crate) fn gate(&self) -> Arc<QuiesceGate> {
-        Arc::clone(&self.gate)
+    pub(crate) fn gate(&self) -> &Arc<QuiesceGate> {
+        &self.gate
     }
 
     /// The requests that are currently blocked.
-    pub(crate) fn inflight(&self) -> Arc<InflightRequests> {
-        Arc::clone(&self.inflight)
+    pub(crate) fn inflight(&self) -> &Arc<InflightRequests> {
+        &self.inflight
     }
 
     /// Whether a previous server may already have executed this non-idempotent request.
     pub(super) fn is_unsafe_replay(&self, request: RequestContext) -> bool {
-        request.is_resent
+        request.is_resent()
             && !request.operation.is_idempotent()
-            && self.replay == ReplayPolicy::IdempotentOnly
+            && self.policy.replay == ReplayPolicy::IdempotentOnly
     }
 
-    /// Polls `work` on the request thread, moves it to the runtime if it is pending, and passes the
-    /// result to `reply`.
-    pub(super) fn run_inline<T, W>(
-        &self,
-        request: RequestContext,
-        work: W,
-        reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
-    ) where
-        T: Send + 'static,
-        W: Future<Output = Result<T, Error>> + Send + 'static,
-    {
-        let mut future = Box::pin(self.request_future(request, work, no_cleanup, reply));
-        let _runtime = self.runtime.enter();
-        match poll_once(future.as_mut()) {
-            Some(Poll::Ready(())) => {}
-            Some(Poll::Pending) => drop(self.runtime.spawn(future)),
-            // Dropping the reply sends EIO. The mount continues.
-            None => tracing::error!(parent: request.span(), "request handler panicked"),
-        }
-    }
-
-    /// Returns the result of `work` if it completes without blocking; otherwise drops `work`. Hold
-    /// the guard until the reply is sent: after a takeover in between, the kernel would resend the
-    /// request.
+    /// Calls `work`, which may borrow from the request buffer, and passes its result and `reply` to
+    /// `send`. Returns `reply` if `work` returns `None` or a takeover is in progress.
     ///
     /// This path takes only microseconds, so it creates the request's span only to log an error.
-    pub(super) fn try_fast_path<T>(
+    pub(super) fn try_run_now<T, R>(
         &self,
         request: RequestContext,
-        work: impl Future<Output = Option<Result<T, Error>>>,
-    ) -> Option<(Result<T, Errno>, QuiesceGuard)> {
-        let active = self.gate.try_enter()?;
+        reply: R,
+        work: impl FnOnce() -> Option<Result<T, Error>>,
+        send: impl FnOnce(Result<T, Errno>, R),
+    ) -> Option<R> {
+        // Held until the reply is sent: after a takeover in between, the kernel would resend the
+        // request.
+        let Some(_active) = self.gate.try_enter() else {
+            return Some(reply);
+        };
         let _runtime = self.runtime.enter();
         let started = Instant::now();
-        let outcome = match poll_once(pin!(request.id.scope(work))) {
-            Some(Poll::Ready(outcome)) => outcome?.map_err(|error| {
-                request
-                    .span()
-                    .in_scope(|| self.stats.record_error(request, &error))
+        let outcome = match catch_unwind(AssertUnwindSafe(|| request.id.sync_scope(work))) {
+            Ok(None) => return Some(reply),
+            Ok(Some(outcome)) => outcome.map_err(|error| {
+                let _span = request.span().entered();
+                self.stats.record_error(request, &error)
             }),
-            Some(Poll::Pending) => return None,
-            None => {
+            Err(_) => {
                 tracing::error!(parent: request.span(), "request handler panicked");
                 Err(Errno::EIO)
             }
         };
         self.stats.count_request();
         self.stats.record_latency(request.operation, started);
-        Some((outcome, active))
+        send(outcome, reply);
+        None
     }
 
-    /// Spawns `work`, which needs an RPC, and passes the result to `reply`. Starting it on the
-    /// request thread would cost a runtime wake-up for every message to another task.
-    pub(super) fn spawn<T, W>(
-        &self,
+    /// Starts `work` on this thread, and passes its result to `reply`. Never blocks.
+    pub(super) fn run<T: Send + 'static>(
+        self: &Arc<Self>,
         request: RequestContext,
-        work: W,
+        work: impl Future<Output = Result<T, Error>> + Send + 'static,
+        reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
+    ) {
+        self.run_with_cleanup(request, None, work, no_cleanup, reply);
+    }
+
+    /// Like [`Self::run`]. If `work` succeeds after the request was abandoned, its result is passed
+    /// to `cleanup`. `stop_waiting` is set when a lock wait should end.
+    pub(super) fn run_with_cleanup<T, C>(
+        self: &Arc<Self>,
+        request: RequestContext,
+        stop_waiting: Option<Arc<AtomicBool>>,
+        work: impl Future<Output = Result<T, Error>> + Send + 'static,
+        cleanup: impl FnOnce(T) -> C + Send + 'static,
         reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) where
         T: Send + 'static,
-        W: Future<Output = Result<T, Error>> + Send + 'static,
+        C: Future<Output = ()> + Send + 'static,
     {
-        self.spawn_with_cleanup(request, work, no_cleanup, reply);
-    }
-
-    /// Like [`Self::spawn`]. If `work` succeeds after the request was cancelled, its result is
-    /// passed to `cleanup`.
-    pub(super) fn spawn_with_cleanup<T, W, G, B>(
-        &self,
-        request: RequestContext,
-        work: W,
-        cleanup: G,
-        reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
-    ) where
-        T: Send + 'static,
-        W: Future<Output = Result<T, Error>> + Send + 'static,
-        G: FnOnce(T) -> B + Send + 'static,
-        B: Future<Output = ()> + Send + 'static,
-    {
-        drop(
-            self.runtime
-                .spawn(self.request_future(request, work, cleanup, reply)),
-        );
-    }
-
-    fn request_future<T, W, G, B>(
-        &self,
-        request: RequestContext,
-        work: W,
-        cleanup: G,
-        reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
-    ) -> impl Future<Output = ()> + Send + 'static
-    where
-        T: Send + 'static,
-        W: Future<Output = Result<T, Error>> + Send + 'static,
-        G: FnOnce(T) -> B + Send + 'static,
-        B: Future<Output = ()> + Send + 'static,
-    {
-        let dfs = self.dfs.clone();
-        let limit = request.timeout(self.dfs.options().deadline);
-        let stats = Arc::clone(&self.stats);
-        let inflight = Arc::clone(&self.inflight);
-        let fs = Arc::clone(&self.fs);
-        stats.count_request();
-        let reply_stats = Arc::clone(&stats);
-        let started = Instant::now();
-        let reply = move |outcome| {
-            reply_stats.record_latency(request.operation, started);
-            reply(outcome);
-        };
-        // Enter before spawning, so that closing the gate also waits for requests that have not
-        // started yet. Blocking lock requests are exempt: they may wait forever, and they continue
-        // in the next server.
-        let gate = Arc::clone(&self.gate);
-        let waits_for_lock = request.operation == Operation::SetlkWait;
-        let active = if waits_for_lock {
-            None
-        } else {
-            gate.try_enter()
-        };
-        let is_unsafe_replay = self.is_unsafe_replay(request);
-        let future = async move {
-            tracing::trace!(pid = request.pid, "request received");
-            let _active = match active {
-                None if !waits_for_lock => Some(gate.enter().await),
-                active => active,
-            };
-            if is_unsafe_replay {
-                fs.invalidate_all();
-                return reply(Err(stats.record_error(request, &Error::OutcomeUnknown)));
-            }
-            let cancelled = Arc::new(AtomicBool::new(false));
-            let mut work = pin!(cancellation::scope(Arc::clone(&cancelled), work));
-            // Most requests complete without blocking and are never registered as in flight.
-            let outcome = match poll_fn(|context| Poll::Ready(work.as_mut().poll(context))).await {
-                Poll::Ready(outcome) => Ok(outcome),
-                Poll::Pending => {
-                    let mut guard = inflight.register(request);
-                    tokio::select! {
-                        biased;
-                        outcome = work.as_mut() => Ok(outcome),
-                        error = guard.cancelled() => Err(error),
-                        () = request_timeout(&dfs, limit, request.operation.transfers_data()) => Err(Error::TimedOut(limit)),
-                    }
-                }
-            };
-            if request.operation.changes_names()
-                && outcome.as_ref().map_or_else(|_| true, has_unknown_outcome)
-            {
-                fs.invalidate_all();
-            }
-            match outcome {
-                Ok(outcome) => reply(outcome.map_err(|error| stats.record_error(request, &error))),
-                Err(error) => {
-                    cancelled.store(true, Ordering::Release);
-                    reply(Err(stats.record_error(request, &error)));
-                    let late_result = match request.operation.survives_cancellation() {
-                        // Run to completion, which the RPC deadlines guarantee. Otherwise a handle
-                        // or lock would leak.
-                        true if request.operation.affects_handles() => work.await.ok(),
-                        true => timeout(limit, work).await.ok().and_then(Result::ok),
-                        false => None,
-                    };
-                    if let Some(unclaimed) = late_result {
-                        cleanup(unclaimed).await;
-                    } else if request.operation.changes_names() {
-                        // An unacknowledged attempt may have taken effect since the first
-                        // invalidation.
-                        fs.invalidate_all();
-                    }
-                }
-            }
-        };
         // The future is large; box it so that the wrappers do not copy it.
-        request
-            .id
-            .scope(Box::pin(future))
-            .instrument(request.span())
+        let future = Arc::clone(self).execute(request, stop_waiting, Box::pin(work), cleanup, reply);
+        let future = Box::pin(request.id.scope(future).instrument(request.span()));
+        if catch_unwind(AssertUnwindSafe(|| lazy_task::start(&self.runtime, future))).is_err() {
+            // Dropping the reply has sent EIO. The mount continues.
+            tracing::error!(parent: request.span(), "request handler panicked");
+        }
+    }
+
+    async fn execute<T, C: Future<Output = ()>>(
+        self: Arc<Self>,
+        request: RequestContext,
+        stop_waiting: Option<Arc<AtomicBool>>,
+        work: Pin<Box<impl Future<Output = Result<T, Error>>>>,
+        cleanup: impl FnOnce(T) -> C,
+        reply: impl FnOnce(Result<T, Errno>),
+    ) {
+        tracing::trace!(pid = request.pid, "request received");
+        self.stats.count_request();
+        let started = Instant::now();
+        // Held until the reply is sent. Lock waits are exempt: they may last forever, and they
+        // continue in the next server.
+        let mut active = None;
+        let cancelled = Arc::new(AtomicBool::new(false));
+        let gated_work = cancellation::scope(Arc::clone(&cancelled), async {
+            if request.operation != Operation::SetlkWait {
+                active = Some(self.gate.enter().await);
+            }
+            // The request may have been abandoned while the gate was closed.
+            if request.operation.changes_names() {
+                cancellation::check()?;
+            }
+            if self.is_unsafe_replay(request) {
+                self.fs.invalidate_all();
+                return Err(Error::OutcomeUnknown);
+            }
+            work.await
+        });
+        tokio::pin!(gated_work);
+        // Most requests complete without blocking, and need neither a registration nor a timer.
+        let first_poll = poll_fn(|context| Poll::Ready(gated_work.as_mut().poll(context))).await;
+        let completion = match first_poll {
+            Poll::Ready(outcome) => Ok(outcome),
+            Poll::Pending => {
+                let registration = self.inflight.register(request);
+                tokio::select! {
+                    biased;
+                    outcome = &mut gated_work => Ok(outcome),
+                    () = registration.aborted() => Err(Error::Aborted),
+                    () = self.interruption(request, &registration, stop_waiting.as_deref()) => {
+                        Err(Error::Interrupted)
+                    }
+                    limit = self.expiry(request.operation) => Err(Error::TimedOut(limit)),
+                }
+            }
+        };
+        self.stats.record_latency(request.operation, started);
+        let error = match completion {
+            Ok(outcome) => {
+                if outcome.as_ref().is_err_and(|error| error.errno() == libc::EIO) {
+                    self.invalidate_after_unknown_outcome(request);
+                }
+                return reply(outcome.map_err(|error| self.stats.record_error(request, &error)));
+            }
+            Err(error) => error,
+        };
+        cancelled.store(true, Ordering::Release);
+        if let Some(stop_waiting) = stop_waiting {
+            stop_waiting.store(true, Ordering::Relaxed);
+        }
+        self.invalidate_after_unknown_outcome(request);
+        reply(Err(self.stats.record_error(request, &error)));
+        if request.operation.survives_cancellation() {
+            if let Ok(unclaimed) = gated_work.await {
+                cleanup(unclaimed).await;
+            }
+            // The operation may have taken effect since the first invalidation.
+            self.invalidate_after_unknown_outcome(request);
+        }
+    }
+
+    /// The kernel assumes that a failed request changed nothing.
+    fn invalidate_after_unknown_outcome(&self, request: RequestContext) {
+        if request.operation.changes_names() {
+            self.fs.invalidate_all();
+        }
+    }
+
+    /// Completes when a signal should end the request.
+    async fn interruption(
+        &self,
+        request: RequestContext,
+        registration: &InflightGuard<'_>,
+        stop_waiting: Option<&AtomicBool>,
+    ) {
+        registration.interrupted().await;
+        if let Some(stop_waiting) = stop_waiting {
+            stop_waiting.store(true, Ordering::Relaxed);
+            return sleep(LOCK_WAIT_GRACE).await;
+        }
+        if request.operation == Operation::Flush {
+            sleep(KILLED_FLUSH_GRACE).await;
+        }
+        loop {
+            sleep(KILL_CHECK_INTERVAL).await;
+            match signals::has_fatal_signal(request.pid) {
+                Ok(true) => return,
+                Ok(false) => {}
+                // The signal may have been fatal. Wait as long as a soft mount would.
+                Err(error) => {
+                    tracing::debug!(%error, "cannot inspect the signals of an interrupted caller");
+                    self.deadline(request.operation).await;
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Completes when the request times out, and returns its timeout.
+    async fn expiry(&self, operation: Operation) -> Duration {
+        if self.policy.outage == OutagePolicy::Hard || operation == Operation::SetlkWait {
+            return pending().await;
+        }
+        self.deadline(operation).await
+    }
+
+    /// Waits for the timeout of `operation` on a soft mount, and returns it.
+    async fn deadline(&self, operation: Operation) -> Duration {
+        let deadline = self.policy.deadline;
+        if !operation.transfers_data() {
+            sleep(deadline + CLIENT_GRACE).await;
+            return deadline + CLIENT_GRACE;
+        }
+        // A distant timer is cheaper than the periodic checks of a stall timeout, which does not
+        // count the time during which a slow link makes progress.
+        sleep(deadline).await;
+        let remaining = deadline * (TRANSFER_TIME_FACTOR - 1);
+        // The inner future never completes, so this returns at the timeout.
+        let _ = self.dfs.stall_timeout(remaining).wait(pending::<()>()).await;
+        deadline + remaining
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::InodeId;
     use dfs_rpc::RequestId;
     use dfs_vfs::{CheckpointLog, MountOptions};
     use fuser::INodeNo;
+    use tokio::{sync::oneshot, time::timeout};
 
     use super::*;
 
-    #[tokio::test]
-    async fn quiesce_waits_for_fast_path_write_reply() {
+    const DEADLINE: Duration = Duration::from_millis(10);
+
+    async fn dispatcher(outage: OutagePolicy) -> Arc<Dispatcher> {
         // Nothing is sent to the cluster.
         let options = dfs_client::Options::new(vec!["127.0.0.1:1".to_owned()]);
         let dfs = Client::connect_lazy(options).await.expect("valid options");
-        let options = MountOptions {
-            root: InodeId::ROOT,
-            write_once: false,
-            attr_timeout: Duration::ZERO,
-            keeps_killed: false,
+        let fs = FileSystem::new(dfs.clone(), MountOptions::default(), CheckpointLog::default());
+        let policy = RequestPolicy {
+            deadline: DEADLINE,
+            outage,
+            replay: ReplayPolicy::IdempotentOnly,
         };
-        let fs = Arc::new(FileSystem::new(
-            dfs.clone(),
-            options,
-            CheckpointLog::default(),
-        ));
-        let dispatcher = Dispatcher::new(fs, dfs, Arc::default(), ReplayPolicy::IdempotentOnly);
-        let request = RequestContext {
+        Arc::new(Dispatcher::new(fs, dfs, Arc::default(), policy))
+    }
+
+    fn request(operation: Operation) -> RequestContext {
+        RequestContext {
             id: RequestId::random(),
-            operation: Operation::Append,
+            unique: 2,
+            operation,
             ino: INodeNo(2),
+            pid: std::process::id(),
+        }
+    }
+
+    /// Runs `work` and returns the receiver of its errno, which is 0 on success.
+    fn run(
+        dispatcher: &Arc<Dispatcher>,
+        request: RequestContext,
+        work: impl Future<Output = Result<(), Error>> + Send + 'static,
+    ) -> oneshot::Receiver<i32> {
+        let (sender, errno) = oneshot::channel();
+        dispatcher.run(request, work, |outcome| {
+            let code = outcome.map_or_else(|errno| errno.code(), |()| 0);
+            sender.send(code).expect("awaited");
+        });
+        errno
+    }
+
+    #[tokio::test]
+    async fn soft_request_fails_at_its_deadline() {
+        let dispatcher = dispatcher(OutagePolicy::Soft).await;
+        let errno = run(&dispatcher, request(Operation::Read), pending());
+        assert_eq!(errno.await, Ok(libc::EIO));
+    }
+
+    #[tokio::test]
+    async fn hard_request_outlasts_deadline_and_survivable_signal() {
+        let dispatcher = dispatcher(OutagePolicy::Hard).await;
+        let mut errno = run(&dispatcher, request(Operation::Read), pending());
+        dispatcher.inflight().interrupt(2);
+        timeout(KILL_CHECK_INTERVAL * 3, &mut errno)
+            .await
+            .expect_err("the request is still blocked");
+        assert_eq!(dispatcher.inflight().abort(), 1);
+        assert_eq!(errno.await, Ok(libc::EIO));
+    }
+
+    #[tokio::test]
+    async fn interrupted_request_of_invisible_caller_ends_on_hard_mount() {
+        let dispatcher = dispatcher(OutagePolicy::Hard).await;
+        let request = RequestContext {
             pid: 0,
-            is_resent: false,
+            ..request(Operation::Read)
         };
-        let (outcome, active) = dispatcher
-            .try_fast_path(request, async { Some(Ok(())) })
-            .expect("the write does not block");
-        outcome.expect("written");
-        assert!(
-            !dispatcher.gate().close(Duration::from_millis(10)).await,
-            "the reply has not been sent"
-        );
-        drop(active);
+        let errno = run(&dispatcher, request, pending());
+        dispatcher.inflight().interrupt(2);
+        assert_eq!(errno.await, Ok(libc::EINTR));
+    }
+
+    #[tokio::test]
+    async fn resent_append_is_not_executed() {
+        let dispatcher = dispatcher(OutagePolicy::Soft).await;
+        for (operation, expected) in [(Operation::Append, libc::EIO), (Operation::Write, 0)] {
+            let resent = RequestContext {
+                unique: 1 << 63 | 2,
+                ..request(operation)
+            };
+            assert_eq!(run(&dispatcher, resent, async { Ok(()) }).await, Ok(expected));
+        }
+    }
+
+    #[tokio::test]
+    async fn closed_gate_leaves_write_to_the_next_server() {
+        let dispatcher = dispatcher(OutagePolicy::Hard).await;
         assert!(dispatcher.gate().close(Duration::from_secs(60)).await);
-        assert!(
-            dispatcher
-                .try_fast_path(request, async { Some(Ok(())) })
-                .is_none(),
-            "the write is left to the next server"
-        );
+        let append = request(Operation::Append);
+        let unanswered = dispatcher.try_run_now(append, (), || Some(Ok(())), |_, ()| {});
+        assert!(unanswered.is_some());
+        let mut errno = run(&dispatcher, append, async { Ok(()) });
+        assert!(errno.try_recv().is_err());
+        dispatcher.gate().open();
+        assert_eq!(errno.await, Ok(0));
     }
 }

@@ -1,9 +1,10 @@
 //! Sends FUSE notifications that invalidate or update the kernel's caches.
 
 use std::{
+    ffi::OsStr,
     fs::File,
-    io::{self, Write as _},
-    os::fd::{AsRawFd as _, OwnedFd},
+    io,
+    os::{fd::AsRawFd as _, unix::ffi::OsStrExt as _},
     path::{Path, PathBuf},
     sync::{
         Arc, Weak,
@@ -19,22 +20,11 @@ use fuser::{INodeNo, Notifier};
 use parking_lot::Mutex;
 use procfs::KernelVersion;
 
-/// `FUSE_NOTIFY_INC_EPOCH` of include/uapi/linux/fuse.h: invalidates all dentries. Since Linux
-/// 6.16; not supported by fuser 0.18.
-const NOTIFY_INC_EPOCH: i32 = 8;
-/// `FUSE_NOTIFY_INVAL_ENTRY` of the same file.
-const NOTIFY_INVAL_ENTRY: i32 = 3;
-/// `FUSE_EXPIRE_ONLY`: the kernel revalidates the dentry before its next use instead of dropping
-/// it. Dropping it would detach submounts and break the working directory of processes inside it.
-/// Kernels before 6.2 drop it regardless.
-const EXPIRE_ONLY: u32 = 1;
-
 /// Sends notifications over the FUSE device.
 pub(crate) struct KernelNotifier {
     /// The inode that the kernel knows as inode 1.
     root: InodeId,
     notifier: Notifier,
-    device: File,
     submounts: SubmountProbe,
 }
 
@@ -142,16 +132,10 @@ fn has_changed(table: &File) -> bool {
 }
 
 impl KernelNotifier {
-    pub(crate) fn new(
-        root: InodeId,
-        notifier: Notifier,
-        device: OwnedFd,
-        mountpoint: PathBuf,
-    ) -> Self {
+    pub(crate) fn new(root: InodeId, notifier: Notifier, mountpoint: PathBuf) -> Self {
         Self {
             root,
             notifier,
-            device: device.into(),
             submounts: SubmountProbe::new(mountpoint),
         }
     }
@@ -163,30 +147,6 @@ impl KernelNotifier {
             INodeNo(ino.0)
         }
     }
-}
-
-/// Encodes a notification: `struct fuse_out_header` with the code in place of the error, followed
-/// by `body`.
-pub(crate) fn notification(code: i32, body: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(16 + body.len()).expect("messages are short");
-    let mut message = Vec::with_capacity(16 + body.len());
-    message.extend(length.to_ne_bytes());
-    message.extend(code.to_ne_bytes());
-    message.extend(0_u64.to_ne_bytes());
-    message.extend(body);
-    message
-}
-
-/// Encodes `struct fuse_notify_inval_entry_out`, followed by the name.
-fn expire_entry_notification(parent: INodeNo, name: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(name.len()).expect("names are short");
-    let mut body = Vec::with_capacity(17 + name.len());
-    body.extend(parent.0.to_ne_bytes());
-    body.extend(length.to_ne_bytes());
-    body.extend(EXPIRE_ONLY.to_ne_bytes());
-    body.extend(name);
-    body.push(0);
-    notification(NOTIFY_INVAL_ENTRY, &body)
 }
 
 fn log_failure(what: &str, ino: InodeId, outcome: io::Result<()>) {
@@ -232,12 +192,15 @@ impl KernelCache for KernelNotifier {
     }
 
     fn invalidate_entry(&self, parent: InodeId, name: &[u8]) {
-        let written =
-            (&self.device).write(&expire_entry_notification(self.kernel_ino(parent), name));
-        // ENOENT is normal: most names are not cached.
-        let outcome = match written {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            Ok(_) | Err(_) => Ok(()),
+        let kernel_parent = self.kernel_ino(parent);
+        let name = OsStr::from_bytes(name);
+        // An expired dentry is revalidated before its next use. Dropping it, which is all that
+        // kernels before 6.2 can do, detaches submounts and breaks working directories inside it.
+        let outcome = match self.notifier.expire_entry(kernel_parent, name) {
+            Err(error) if error.raw_os_error() == Some(libc::ENOTSUP) => {
+                self.notifier.inval_entry(kernel_parent, name)
+            }
+            outcome => outcome,
         };
         log_failure("a dentry", parent, outcome);
     }
@@ -252,8 +215,8 @@ impl KernelCache for KernelNotifier {
         if self.submounts.has_submounts() {
             return supports_epochs();
         }
-        let written = (&self.device).write(&notification(NOTIFY_INC_EPOCH, &[]));
-        written
+        self.notifier
+            .inc_epoch()
             .inspect_err(|error| tracing::debug!(%error, "cannot invalidate all dentries"))
             .is_ok()
     }

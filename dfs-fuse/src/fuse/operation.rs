@@ -7,6 +7,7 @@
 pub(super) enum Operation {
     Lookup,
     Getattr,
+    Statx,
     Setattr,
     Readlink,
     Mknod,
@@ -18,6 +19,7 @@ pub(super) enum Operation {
     Link,
     Open,
     Create,
+    Tmpfile,
     Read,
     /// A write at a given offset.
     Write,
@@ -25,6 +27,8 @@ pub(super) enum Operation {
     Append,
     Flush,
     Fsync,
+    Fsyncdir,
+    Syncfs,
     Release,
     Getlk,
     /// Takes a lock if it is free.
@@ -50,8 +54,6 @@ pub(super) enum Operation {
 enum Property {
     /// Changes names or attributes that the kernel caches.
     ChangesNames,
-    /// Acquires or releases handles or locks.
-    CountsHandles,
     /// Must not be executed twice.
     NotIdempotent,
     /// May upload or download chunks.
@@ -64,11 +66,12 @@ impl Operation {
     /// Name and properties of each operation. A single match without a wildcard, so that a new
     /// operation has to be classified.
     fn describe(self) -> (&'static str, &'static [Property]) {
-        use Property::{ChangesNames, CountsHandles, NotIdempotent, OwnsReply, TransfersData};
+        use Property::{ChangesNames, NotIdempotent, OwnsReply, TransfersData};
         match self {
             Self::Lookup => ("lookup", &[]),
             Self::Getattr => ("getattr", &[]),
-            Self::Setattr => ("setattr", &[ChangesNames, CountsHandles, TransfersData]),
+            Self::Statx => ("statx", &[]),
+            Self::Setattr => ("setattr", &[ChangesNames, TransfersData]),
             Self::Readlink => ("readlink", &[]),
             Self::Mknod => ("mknod", &[ChangesNames, NotIdempotent]),
             Self::Mkdir => ("mkdir", &[ChangesNames, NotIdempotent]),
@@ -77,18 +80,21 @@ impl Operation {
             Self::Symlink => ("symlink", &[ChangesNames, NotIdempotent]),
             Self::Rename => ("rename", &[ChangesNames, NotIdempotent]),
             Self::Link => ("link", &[ChangesNames, NotIdempotent]),
-            Self::Open => ("open", &[ChangesNames, CountsHandles]),
-            Self::Create => ("create", &[ChangesNames, CountsHandles, NotIdempotent]),
+            Self::Open => ("open", &[ChangesNames]),
+            Self::Create => ("create", &[ChangesNames, NotIdempotent]),
+            Self::Tmpfile => ("tmpfile", &[]),
             Self::Read => ("read", &[TransfersData]),
             Self::Write => ("write", &[TransfersData]),
             Self::Append => ("append", &[NotIdempotent, TransfersData]),
             Self::Flush => ("flush", &[TransfersData]),
             Self::Fsync => ("fsync", &[TransfersData]),
-            Self::Release => ("release", &[CountsHandles, TransfersData]),
+            Self::Fsyncdir => ("fsyncdir", &[TransfersData]),
+            Self::Syncfs => ("syncfs", &[TransfersData]),
+            Self::Release => ("release", &[TransfersData]),
             Self::Getlk => ("getlk", &[]),
-            Self::Setlk => ("setlk", &[CountsHandles, TransfersData]),
+            Self::Setlk => ("setlk", &[TransfersData]),
             Self::SetlkWait => ("setlkw", &[]),
-            Self::Unlock => ("unlock", &[CountsHandles, TransfersData]),
+            Self::Unlock => ("unlock", &[TransfersData]),
             Self::Readdir => ("readdir", &[OwnsReply]),
             Self::Readdirplus => ("readdirplus", &[OwnsReply]),
             Self::Statfs => ("statfs", &[]),
@@ -115,12 +121,6 @@ impl Operation {
     /// Whether cached names or attributes may be stale if the outcome of the operation is unknown.
     pub(super) fn changes_names(self) -> bool {
         self.has(Property::ChangesNames)
-    }
-
-    /// Whether the operation must run to completion after cancellation, because it acquires or
-    /// releases handles or locks.
-    pub(super) fn affects_handles(self) -> bool {
-        self.has(Property::CountsHandles)
     }
 
     /// Whether the operation can safely be executed twice.

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use dfs_client::Client;
 use dfs_vfs::{AttrReply, FileSystem};
 use fuser::{Errno, Generation, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyXattr};
 
@@ -36,7 +35,7 @@ pub(super) fn empty_for_inode(
 
 /// Replies with a directory entry.
 pub(super) fn entry(
-    fs: &Arc<FileSystem<Client>>,
+    fs: &Arc<FileSystem>,
     reply: ReplyEntry,
 ) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
     let fs = Arc::clone(fs);
@@ -47,14 +46,10 @@ pub(super) fn entry(
 }
 
 /// Sends a directory entry with the current dentry TTL.
-pub(super) fn send_entry(fs: &FileSystem<Client>, attr_reply: &AttrReply, reply: ReplyEntry) {
-    let entry_ttl = fs.cache().entry_ttl();
-    reply.entry_with_ttls(
-        &attr_reply.ttl,
-        &entry_ttl,
-        &convert::attr(&attr_reply.attr),
-        Generation(0),
-    );
+pub(super) fn send_entry(fs: &FileSystem, attr_reply: &AttrReply, reply: ReplyEntry) {
+    let attr = convert::attr(&attr_reply.attr);
+    // Inode numbers are never reused, so file handles need no generation.
+    reply.entry_with_ttls(&attr_reply.ttl, &fs.cache().entry_ttl(), &attr, Generation(0));
 }
 
 /// Replies with attributes.

@@ -2,6 +2,7 @@
 
 use std::{
     fmt,
+    io::IoSlice,
     sync::atomic::{AtomicU64, Ordering},
     time::{Instant, SystemTime},
 };
@@ -113,14 +114,22 @@ impl RequestStats {
         match pieces {
             [] => reply.data(&[]),
             [whole] => reply.data(whole),
-            pieces => reply.data(&pieces.concat()),
+            pieces => {
+                let slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+                reply.data_vectored(&slices);
+            }
         }
     }
 
-    /// Replies to a write of `length` bytes.
-    pub(super) fn reply_written(&self, length: u32, reply: ReplyWrite) {
-        self.written_bytes.inc_by(length.into());
-        reply.written(length);
+    /// Replies to a write with the number of bytes written, or with its error.
+    pub(super) fn reply_written(&self, outcome: Result<u32, Errno>, reply: ReplyWrite) {
+        match outcome {
+            Ok(length) => {
+                self.written_bytes.inc_by(length.into());
+                reply.written(length);
+            }
+            Err(errno) => reply.error(errno),
+        }
     }
 
     /// Counts and logs the error of a request, and returns its errno. Request errors are logged

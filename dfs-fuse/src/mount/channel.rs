@@ -21,7 +21,7 @@ const MESSAGE_MAX: usize = 16 << 10;
 const DESCRIPTORS_MAX: usize = 8;
 
 /// Version of the takeover format: [`MountInfo`], the messages and the checkpoint records.
-pub(crate) const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 2;
 
 /// Everything that a new server needs to take over the mount, except the descriptors.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -48,32 +48,28 @@ pub(crate) struct MountInfo {
 #[derive(Debug)]
 pub(crate) struct TakeoverState {
     pub(crate) info: MountInfo,
-    /// Descriptors of `/dev/fuse`, one for each thread that reads requests.
-    pub(crate) devices: Vec<OwnedFd>,
+    /// The mount's descriptor of `/dev/fuse`.
+    pub(crate) connection: OwnedFd,
     pub(crate) checkpoint: OwnedFd,
 }
 
 impl TakeoverState {
-    pub(crate) fn from_parts(info: MountInfo, mut descriptors: Vec<OwnedFd>) -> io::Result<Self> {
-        match (descriptors.pop(), descriptors.is_empty()) {
-            (Some(checkpoint), false) => Ok(Self {
-                info,
-                devices: descriptors,
-                checkpoint,
-            }),
-            _ => Err(io::Error::new(
+    pub(crate) fn from_parts(info: MountInfo, descriptors: Vec<OwnedFd>) -> io::Result<Self> {
+        let [connection, checkpoint] = descriptors.try_into().map_err(|_| {
+            io::Error::new(
                 io::ErrorKind::InvalidData,
-                "the takeover message lacks its file descriptors",
-            )),
-        }
+                "the takeover message must carry exactly two file descriptors",
+            )
+        })?;
+        Ok(Self {
+            info,
+            connection,
+            checkpoint,
+        })
     }
 
-    pub(crate) fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        self.devices
-            .iter()
-            .chain([&self.checkpoint])
-            .map(|descriptor| descriptor.as_fd())
-            .collect()
+    pub(crate) fn descriptors(&self) -> [BorrowedFd<'_>; 2] {
+        [self.connection.as_fd(), self.checkpoint.as_fd()]
     }
 }
 
@@ -250,7 +246,7 @@ mod tests {
             panic!("{command:?}")
         };
         let takeover = TakeoverState::from_parts(received, descriptors).expect("whole");
-        assert_eq!((takeover.info, takeover.devices.len()), (info(), 1));
+        assert_eq!(takeover.info, info());
         let mut copy = File::from(takeover.checkpoint);
         let mut text = String::new();
         copy.rewind().expect("a file");

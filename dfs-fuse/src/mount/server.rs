@@ -1,7 +1,7 @@
 //! Starts the FUSE server on a new mount, or on one taken over from a previous server.
 
 use std::{
-    os::fd::{AsFd as _, OwnedFd},
+    os::fd::AsFd as _,
     path::Path,
     sync::Arc,
     time::Instant,
@@ -11,29 +11,23 @@ use anyhow::{Context as _, ensure};
 use dfs_client::Client;
 use dfs_common::InodeId;
 use dfs_daemon::record_file::{InheritedRecords, RecordFile};
-use dfs_vfs::{
-    CheckpointLog, FileSystem, LockOwnerKey, MountOptions, abandoned_name_locks, renew_lease,
-    run_background_commits,
-};
-use tokio::{sync::oneshot, task::spawn_blocking};
+use dfs_vfs::{CheckpointLog, CloseMode, FileSystem, MountOptions};
+use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
 
 use super::{
     channel::{FORMAT, MountInfo, ServerEvent, SupervisorChannel, TakeoverState},
     detach, device, device_of, find_root, open_socket, request, sessions, set_read_ahead,
 };
 use crate::{
-    config::{Args, KilledPolicy},
-    fuse::{FuseAdapter, KernelNotifier, LockScope, QuiesceGate, ReplayPolicy, RequestStats},
+    config::{Args, Visibility},
+    fuse::{Dispatcher, FuseAdapter, KernelNotifier, LockScope, QuiesceGate, ReplayPolicy, RequestPolicy, RequestStats},
     status::{StatusSocket, StatusSource},
 };
 
-/// Number of threads that read requests. With two, a reader and a writer do not wait for each
-/// other's memory copies; more gained nothing.
-const REQUEST_THREADS: usize = 2;
 /// Handle numbers reserved for each server process; more than it can ever use.
 const HANDLES_PER_PROCESS: u64 = 1 << 40;
 
-/// Receives the result of all sessions when the mount ends.
+/// Receives the result of the FUSE session when the mount ends.
 type SessionResult = oneshot::Receiver<std::io::Result<()>>;
 
 /// Everything needed to start serving a mount.
@@ -52,15 +46,8 @@ pub(super) struct RunningMount {
     pub(super) device: u64,
     /// The gate that all requests pass.
     pub(super) gate: Arc<QuiesceGate>,
-    pub(super) fs: Arc<FileSystem<Client>>,
+    pub(super) fs: Arc<FileSystem>,
     _socket: Option<StatusSocket>,
-}
-
-/// The `/dev/fuse` descriptors, each with its fuser session.
-struct FuseSessions {
-    devices: Vec<OwnedFd>,
-    sessions: Vec<fuser::Session<FuseAdapter>>,
-    init_reply: Vec<u8>,
 }
 
 impl MountContext<'_> {
@@ -72,40 +59,33 @@ impl MountContext<'_> {
         &self,
         checkpoint: Option<Arc<RecordFile>>,
     ) -> anyhow::Result<RunningMount> {
-        let root = find_root(self.dfs, &self.args.subtree).await?;
+        // Even a hard mount must not hang before it exists.
+        let limit = self.args.client.deadline.0 * 2;
+        let root = timeout(limit, find_root(self.dfs, &self.args.subtree))
+            .await
+            .context("cannot read the directory to be mounted")??;
         let fs = self.file_system(root, checkpoint.clone());
         fs.prime_statfs_cache().await;
-        let adapter = self.adapter(&fs, ReplayPolicy::IdempotentOnly);
-        let mut status = self.status_source(&fs, &adapter, 0);
-        let gate = adapter.dispatcher().gate();
+        let dispatcher = self.dispatcher(&fs, ReplayPolicy::IdempotentOnly);
+        let adapter = self.adapter(&fs, &dispatcher);
+        let mut status = self.status_source(&fs, &dispatcher, 0);
         let request = request(self.args, self.mountpoint);
-        let (connected, init) = spawn_blocking(move || -> anyhow::Result<_> {
-            let first = device::attach(&request)?;
-            let init = sessions::read_init(&first).context("cannot read FUSE_INIT")?;
-            let mut devices = vec![first];
-            while devices.len() < REQUEST_THREADS {
-                devices.push(
-                    sessions::clone_device(&devices[0]).context("cannot clone the FUSE device")?,
-                );
-            }
-            let connected = connect(&adapter, devices, &init)?;
-            sessions::send_init_reply(&connected.devices[0], &connected.init_reply)?;
-            Ok((connected, init))
-        })
-        .await
-        .context("the mount thread panicked")??;
-        let FuseSessions {
-            devices,
-            sessions,
-            init_reply,
-        } = connected;
-        let ended = self.serve(&fs, &devices, sessions)?;
+        let mount = move || -> anyhow::Result<_> {
+            let connection = device::attach(&request)?;
+            let init = sessions::read_init(&connection).context("cannot read FUSE_INIT")?;
+            let (session, init_reply) = sessions::start(adapter, &connection, &init)?;
+            sessions::send_init_reply(&connection, &init_reply)?;
+            Ok((connection, session, init, init_reply))
+        };
+        let (connection, session, init, init_reply) = spawn_blocking(mount)
+            .await
+            .context("the mount thread panicked")??;
+        let ended = self.serve(&fs, session)?;
         let outcome = device_of(self.mountpoint);
         if outcome.is_err() {
             detach(self.mountpoint, None, true).await?;
         }
         let device = outcome?;
-        fs.set_device(libc::major(device), libc::minor(device));
         set_read_ahead(device);
         if let (Some(supervisor), Some(checkpoint)) = (self.supervisor, checkpoint) {
             if sessions::can_resend(&init) {
@@ -119,11 +99,7 @@ impl MountContext<'_> {
                     clean_shutdown: false,
                     upgrade_error: None,
                 };
-                let descriptors: Vec<_> = devices
-                    .iter()
-                    .map(|device| device.as_fd())
-                    .chain([checkpoint.descriptor()])
-                    .collect();
+                let descriptors = [connection.as_fd(), checkpoint.descriptor()];
                 supervisor
                     .send(&ServerEvent::Mounted(mount_info), &descriptors)
                     .context("the supervisor has exited")?;
@@ -135,9 +111,9 @@ impl MountContext<'_> {
         Ok(RunningMount {
             ended,
             device,
-            gate,
+            gate: Arc::clone(dispatcher.gate()),
             fs,
-            _socket: open_socket(self.args, device, &devices[0], status),
+            _socket: open_socket(self.args, device, &connection, status),
         })
     }
 
@@ -150,11 +126,10 @@ impl MountContext<'_> {
         takeover: TakeoverState,
         checkpoint: Option<Arc<RecordFile>>,
         records: InheritedRecords,
-        locks: &[LockOwnerKey],
     ) -> anyhow::Result<RunningMount> {
         let TakeoverState {
             info: mount_info,
-            devices,
+            connection,
             ..
         } = takeover;
         ensure!(
@@ -169,49 +144,39 @@ impl MountContext<'_> {
         } else {
             ReplayPolicy::IdempotentOnly
         };
-        let adapter = self.adapter(&fs, replay);
-        let mut status = self.status_source(&fs, &adapter, mount_info.generation);
+        let dispatcher = self.dispatcher(&fs, replay);
+        let adapter = self.adapter(&fs, &dispatcher);
+        let mut status = self.status_source(&fs, &dispatcher, mount_info.generation);
         status.upgrade_error.clone_from(&mount_info.upgrade_error);
-        let connected = connect(&adapter, devices, &mount_info.init)?;
-        sessions::check_init_reply(&mount_info.init_reply, &connected.init_reply)?;
+        let (session, init_reply) = sessions::start(adapter, &connection, &mount_info.init)?;
+        sessions::check_init_reply(&mount_info.init_reply, &init_reply)?;
         // Must precede the first read, or the kernel would send that request twice.
-        sessions::resend(&connected.devices[0])
+        sessions::resend(&connection)
             .context("cannot make the kernel resend pending requests")?;
         // Nothing can fail from here on, so this server now owns the checkpoint.
         if let Some(checkpoint) = &checkpoint {
             checkpoint.take_over();
         }
-        fs.set_device(
-            libc::major(mount_info.device),
-            libc::minor(mount_info.device),
-        );
         fs.inherit(
             records,
             mount_info.generation * HANDLES_PER_PROCESS,
             mount_info.clean_shutdown,
         );
         self.dfs.locks().resume_unlocks();
-        for (name_lock, request) in abandoned_name_locks(locks) {
-            // Do not wait: applications are blocked, and the cluster may be unreachable.
-            self.dfs
-                .locks()
-                .unlock_in_background(name_lock, request)
-                .await;
-        }
         if let Some(supervisor) = self.supervisor {
             supervisor
                 .send(&ServerEvent::Serving, &[])
                 .context("the supervisor has exited")?;
         }
-        let ended = self.serve(&fs, &connected.devices, connected.sessions)?;
+        let ended = self.serve(&fs, session)?;
         let inherited = Arc::clone(&fs);
         spawn_blocking(move || inherited.invalidate_after_takeover())
             .await
             .context("the cache invalidation thread panicked")?;
         tracing::info!(mountpoint = %self.mountpoint.display(), lives = mount_info.generation + 1, "took over the mount");
         let device = mount_info.device;
-        let gate = adapter.dispatcher().gate();
-        let socket = open_socket(self.args, device, &connected.devices[0], status);
+        let gate = Arc::clone(dispatcher.gate());
+        let socket = open_socket(self.args, device, &connection, status);
         Ok(RunningMount {
             ended,
             device,
@@ -225,21 +190,36 @@ impl MountContext<'_> {
         &self,
         root: InodeId,
         checkpoint: Option<Arc<RecordFile>>,
-    ) -> Arc<FileSystem<Client>> {
+    ) -> Arc<FileSystem> {
         let options = MountOptions {
             root,
             write_once: self.args.write_once,
             attr_timeout: self.args.attr_timeout.0,
-            keeps_killed: self.args.killed == KilledPolicy::Keep,
+            commit_interval: self.args.commit_interval.0,
+            visibility: match self.args.visibility {
+                Visibility::Commit => dfs_vfs::Visibility::Commit,
+                Visibility::Live => dfs_vfs::Visibility::Live,
+            },
+            close_mode: if self.args.async_close {
+                CloseMode::Async
+            } else {
+                CloseMode::Sync
+            },
         };
-        Arc::new(FileSystem::new(
-            self.dfs.clone(),
-            options,
-            CheckpointLog::new(checkpoint),
-        ))
+        FileSystem::new(self.dfs.clone(), options, CheckpointLog::new(checkpoint))
     }
 
-    fn adapter(&self, fs: &Arc<FileSystem<Client>>, replay: ReplayPolicy) -> FuseAdapter {
+    fn dispatcher(&self, fs: &Arc<FileSystem>, replay: ReplayPolicy) -> Arc<Dispatcher> {
+        let policy = RequestPolicy {
+            deadline: self.args.client.deadline.0,
+            outage: self.args.outage_policy(),
+            replay,
+        };
+        let stats = Arc::clone(&self.stats);
+        Arc::new(Dispatcher::new(Arc::clone(fs), self.dfs.clone(), stats, policy))
+    }
+
+    fn adapter(&self, fs: &Arc<FileSystem>, dispatcher: &Arc<Dispatcher>) -> FuseAdapter {
         let lock_scope = if self.args.local_locks {
             LockScope::Local
         } else {
@@ -247,26 +227,25 @@ impl MountContext<'_> {
         };
         FuseAdapter::new(
             Arc::clone(fs),
-            self.dfs.clone(),
+            Arc::clone(dispatcher),
             Arc::clone(&self.stats),
             lock_scope,
-            replay,
         )
     }
 
     fn status_source(
         &self,
-        fs: &Arc<FileSystem<Client>>,
-        adapter: &FuseAdapter,
+        fs: &Arc<FileSystem>,
+        dispatcher: &Dispatcher,
         predecessors: u64,
     ) -> StatusSource {
         StatusSource {
             dfs: self.dfs.clone(),
             fs: Arc::clone(fs),
-            inflight: adapter.dispatcher().inflight(),
+            inflight: Arc::clone(dispatcher.inflight()),
             stats: Arc::clone(&self.stats),
             started: Instant::now(),
-            gate: adapter.dispatcher().gate(),
+            gate: Arc::clone(dispatcher.gate()),
             supervisor: self.supervisor.cloned(),
             predecessors,
             upgrade_error: None,
@@ -278,73 +257,18 @@ impl MountContext<'_> {
     /// Starts the request threads and background tasks.
     fn serve(
         &self,
-        fs: &Arc<FileSystem<Client>>,
-        devices: &[OwnedFd],
-        sessions: Vec<fuser::Session<FuseAdapter>>,
+        fs: &Arc<FileSystem>,
+        session: fuser::Session<FuseAdapter>,
     ) -> anyhow::Result<SessionResult> {
-        let notify_device = devices[0]
-            .try_clone()
-            .context("cannot duplicate the FUSE device descriptor")?;
         let root = fs.inode(InodeId::ROOT.0);
-        let mountpoint = self.mountpoint.to_owned();
-        fs.cache().connect(Box::new(KernelNotifier::new(
-            root,
-            sessions[0].notifier(),
-            notify_device,
-            mountpoint,
-        )));
+        let notifier = KernelNotifier::new(root, session.notifier(), self.mountpoint.to_owned());
+        fs.cache().connect(Box::new(notifier));
+        fs.start();
         let (sender, ended) = oneshot::channel();
         std::thread::Builder::new()
             .name("fuse".into())
-            .spawn(move || sender.send(run_all(sessions)))
+            .spawn(move || sender.send(session.run()))
             .context("cannot start the request threads")?;
-        if fs.cache().can_lease() {
-            tokio::spawn(renew_lease(Arc::downgrade(fs), self.dfs.clone()));
-        }
-        if !self.args.commit_interval.0.is_zero() {
-            tokio::spawn(run_background_commits(
-                Arc::downgrade(fs),
-                self.args.commit_interval.0,
-            ));
-        }
         Ok(ended)
     }
-}
-
-fn connect(
-    adapter: &FuseAdapter,
-    devices: Vec<OwnedFd>,
-    init: &[u8],
-) -> anyhow::Result<FuseSessions> {
-    let mut sessions = Vec::new();
-    let mut init_reply = Vec::new();
-    for device in &devices {
-        let device = device
-            .try_clone()
-            .context("cannot duplicate the FUSE device descriptor")?;
-        let (session, reply) = sessions::start(adapter.clone(), device, init)?;
-        sessions.push(session);
-        init_reply = reply;
-    }
-    Ok(FuseSessions {
-        devices,
-        sessions,
-        init_reply,
-    })
-}
-
-/// Runs all sessions until the mount ends; returns the first error, if any.
-fn run_all(sessions: Vec<fuser::Session<FuseAdapter>>) -> std::io::Result<()> {
-    std::thread::scope(|scope| {
-        let handles: Vec<_> = sessions
-            .into_iter()
-            .map(|session| scope.spawn(|| session.run()))
-            .collect();
-        let results = handles.into_iter().map(|handle| {
-            handle
-                .join()
-                .unwrap_or_else(|_| Err(std::io::Error::other("a request thread panicked")))
-        });
-        results.collect::<Vec<_>>().into_iter().collect()
-    })
 }

@@ -1,10 +1,10 @@
-//! Starts fuser sessions on a new mount or on one that was taken over.
+//! Starts the fuser session on a new mount or on one that was taken over.
 //!
-//! Each request thread has its own descriptor and session. fuser starts a session by reading and
-//! answering FUSE_INIT, but the kernel sends that request only once per mount. So each session
-//! starts on a socket, which replays the request and captures the reply, and the device then
-//! replaces the socket. The first server forwards the reply to the kernel. Later servers must
-//! produce the same reply, because the negotiated features remain in effect.
+//! fuser starts a session by reading and answering FUSE_INIT, but the kernel sends that request
+//! only once per mount. So the session starts on a socket, which replays the request and captures
+//! the reply, and the device then replaces the socket. The first server forwards the reply to the
+//! kernel. Later servers must produce the same reply, because the negotiated features remain in
+//! effect.
 
 use std::{
     fs::File,
@@ -20,16 +20,19 @@ use crate::fuse::FuseAdapter;
 
 /// `FUSE_MIN_READ_BUFFER` of include/uapi/linux/fuse.h.
 const READ_MIN: usize = 8192;
-/// `FUSE_DEV_IOC_CLONE`: `_IOR(229, 0, uint32_t)`.
-const DEV_IOC_CLONE: libc::c_ulong = 0x8004_e500;
+/// Number of threads that read requests. With two, a reader and a writer do not wait for each
+/// other's memory copies; more gained nothing.
+const REQUEST_THREADS: usize = 2;
 /// Offset of `struct fuse_init_in` in a FUSE_INIT request, which contains `flags` and `flags2`.
 const INIT_OFFSET: usize = 40;
 /// `FUSE_INIT_EXT`, bit 30 of `flags`: `flags2` exists.
 const INIT_EXT: u32 = 1 << 30;
 /// `FUSE_HAS_RESEND`, bit 39 and therefore bit 7 of `flags2`: since Linux 6.9.
 const HAS_RESEND: u32 = 1 << 7;
-/// `FUSE_NOTIFY_RESEND`.
+/// `FUSE_NOTIFY_RESEND`, which fuser cannot send.
 const NOTIFY_RESEND: i32 = 7;
+/// Size of `struct fuse_out_header`.
+const OUT_HEADER_BYTES: u32 = 16;
 
 /// Reads the FUSE_INIT request of a new mount.
 pub(super) fn read_init(device: &OwnedFd) -> io::Result<Vec<u8>> {
@@ -60,37 +63,32 @@ pub(super) fn can_resend(init: &[u8]) -> bool {
 /// Makes the kernel resend all requests that were read but not answered. Call before reading any
 /// request.
 pub(super) fn resend(device: &OwnedFd) -> io::Result<()> {
-    let mut device = File::from(device.try_clone()?);
-    device.write_all(&crate::fuse::notification(NOTIFY_RESEND, &[]))
-}
-
-/// Clones the device descriptor, with a separate queue of requests in progress. Falls back to
-/// dup(2) if the device cannot be opened.
-pub(super) fn clone_device(device: &OwnedFd) -> io::Result<OwnedFd> {
-    let Ok(new_device) = super::device::open() else {
-        return device.try_clone();
-    };
-    let mut source_fd = u32::try_from(device.as_raw_fd()).expect("descriptors are not negative");
-    // SAFETY: the pointer is to a local that lives across the call.
-    match unsafe { libc::ioctl(new_device.as_raw_fd(), DEV_IOC_CLONE, &raw mut source_fd) } {
-        0 => Ok(new_device.into()),
-        _ => Err(io::Error::last_os_error()),
-    }
+    // A header with the notification code in place of the error, and request id 0.
+    let mut notification = Vec::new();
+    notification.extend(OUT_HEADER_BYTES.to_ne_bytes());
+    notification.extend(NOTIFY_RESEND.to_ne_bytes());
+    notification.extend(0_u64.to_ne_bytes());
+    File::from(device.try_clone()?).write_all(&notification)
 }
 
 /// Starts a session on `device` by replaying the FUSE_INIT request `init`. Also returns fuser's
 /// reply.
 pub(super) fn start(
     adapter: FuseAdapter,
-    device: OwnedFd,
+    device: &OwnedFd,
     init: &[u8],
 ) -> anyhow::Result<(Session<FuseAdapter>, Vec<u8>)> {
     let (kernel, ours) = seqpacket_pair().context("cannot create a socket pair")?;
     let mut kernel = File::from(kernel);
     kernel.write_all(init).context("cannot replay FUSE_INIT")?;
     let session_fd: RawFd = ours.as_raw_fd();
+    // The threads share the descriptor that the supervisor holds. A cloned descriptor would close
+    // with this process, and the kernel would abort its requests instead of resending them.
+    let mut config = Config::default();
+    config.n_threads = Some(REQUEST_THREADS);
+    config.clone_fd = false;
     // The kernel enforces access to the mount.
-    let session = Session::from_fd(adapter, ours, SessionACL::All, Config::default());
+    let session = Session::from_fd(adapter, ours, SessionACL::All, config);
     let session = session.context("the FUSE handshake failed")?;
     let mut init_reply = vec![0; READ_MIN];
     let length = kernel

@@ -221,8 +221,12 @@ impl Supervisor {
                     }
                 }
             };
-            if !sessions::is_connected(&takeover.devices[0]) {
-                return Ok(());
+            if !sessions::is_connected(&takeover.connection) {
+                // The server reports a failure of the commits that follow the unmount.
+                return match self.last_error.take() {
+                    Some(error) if exit.was_ready => Err(anyhow::Error::msg(error)),
+                    Some(_) | None => Ok(()),
+                };
             }
             if self.is_stopping {
                 return self.unmount().await;
@@ -521,7 +525,7 @@ mod tests {
             last_error: None,
             takeover: Some(TakeoverState {
                 info,
-                devices: vec![null()],
+                connection: null(),
                 checkpoint: null(),
             }),
             report: None,

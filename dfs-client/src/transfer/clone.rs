@@ -12,9 +12,7 @@ use dfs_common::{
 use tokio::task::JoinSet;
 
 use super::remote::{self, lookup_optional};
-use crate::{
-    Client, DirEntry, DirPage, Error, MknodOptions, NewFile, TransferError, XattrMode,
-};
+use crate::{Client, DirEntry, DirPage, Error, MknodOptions, NewFile, TransferError, XattrMode};
 
 /// Directory entries per RPC.
 const PAGE_ENTRIES: u32 = 1024;
@@ -229,7 +227,15 @@ impl CloneSource {
         Err(source_replaced_error(name))
     }
 
-    async fn read(dfs: &Client, attr: Attr) -> Result<Self, Error> {
+    async fn read(dfs: &Client, mut attr: Attr) -> Result<Self, Error> {
+        if attr.kind == FileKind::File {
+            // The file may have been written or unlinked since it was listed.
+            attr = dfs.getattr(attr.ino).await?;
+            if attr.nlink == 0 {
+                let operation = format!("clone inode {}", attr.ino);
+                return Err(Error::rejected(ErrorCode::NotFound, operation));
+            }
+        }
         let target = match attr.kind {
             FileKind::Symlink => dfs.readlink(attr.ino).await?,
             _ => Vec::new(),
@@ -287,7 +293,8 @@ impl CloneSource {
         };
         let created = created.attr;
         for (name, value) in &self.xattrs {
-            dfs.setxattr(created.ino, name, value, XattrMode::Any).await?;
+            dfs.setxattr(created.ino, name, value, XattrMode::Any)
+                .await?;
         }
         if kind == FileKind::Directory {
             return Ok((

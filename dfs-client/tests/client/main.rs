@@ -7,6 +7,7 @@ mod proxy;
 mod read;
 mod session;
 mod transfer;
+mod tree;
 mod write;
 
 use std::{
@@ -40,9 +41,16 @@ impl Cluster {
     }
 
     /// Starts a cluster with these `dfs-meta` flags. Compaction is off unless they enable it.
-    pub(crate) async fn with_flags(metas: usize, storages: usize, flags: &[(&'static str, &'static str)]) -> Self {
+    pub(crate) async fn with_flags(
+        metas: usize,
+        storages: usize,
+        flags: &[(&'static str, &'static str)],
+    ) -> Self {
         let mut meta_flags = flags.to_vec();
-        if !flags.iter().any(|(flag, _)| flag.starts_with("--compaction")) {
+        if !flags
+            .iter()
+            .any(|(flag, _)| flag.starts_with("--compaction"))
+        {
             meta_flags.push(("--compaction-rate", "0"));
         }
         let nodes = LocalCluster::start_with(ClusterOptions {
@@ -54,8 +62,14 @@ impl Cluster {
         })
         .await;
         Self {
-            metas: nodes.meta_addresses().iter().map(|listen| Proxy::of(listen)).collect(),
-            storage: (0..storages).map(|index| Proxy::of(&nodes.storage_address(index))).collect(),
+            metas: nodes
+                .meta_addresses()
+                .iter()
+                .map(|listen| Proxy::of(listen))
+                .collect(),
+            storage: (0..storages)
+                .map(|index| Proxy::of(&nodes.storage_address(index)))
+                .collect(),
             nodes,
         }
     }
@@ -70,7 +84,12 @@ impl Cluster {
 
     /// Connects with a deadline that a test can wait for.
     pub(crate) async fn connect_impatient(&self) -> Client {
-        Client::connect(Options { deadline: SHORT_DEADLINE, ..self.options() }).await.expect("connects")
+        Client::connect(Options {
+            deadline: SHORT_DEADLINE,
+            ..self.options()
+        })
+        .await
+        .expect("connects")
     }
 
     /// The proxy of the first metadata node.
@@ -79,12 +98,18 @@ impl Cluster {
     }
 
     pub(crate) fn state<T>(&self, read: impl FnOnce(&MetaState) -> T) -> T {
-        self.nodes.raft(self.nodes.leader().expect("a leader")).read_local(read)
+        self.nodes
+            .raft(self.nodes.leader().expect("a leader"))
+            .read_local(read)
     }
 
     pub(crate) async fn expire_sessions(&self) {
         let sessions = self.state(|state| state.sessions().map(|session| session.id).collect());
-        let expired = self.nodes.raft(0).propose(Command::ExpireSessions { sessions }).await;
+        let expired = self
+            .nodes
+            .raft(0)
+            .propose(Command::ExpireSessions { sessions })
+            .await;
         expired.expect("proposed").expect("applied");
     }
 
@@ -107,10 +132,17 @@ impl Cluster {
     /// Returns the distinct ranges that were read, as chunk id, offset and length. Hedged requests
     /// thus count once.
     pub(crate) fn fetched_ranges(&self) -> Vec<(ChunkId, u32, u32)> {
-        let requests = self.storage.iter().flat_map(|node| node.requests("GetChunk"));
+        let requests = self
+            .storage
+            .iter()
+            .flat_map(|node| node.requests("GetChunk"));
         let mut ranges: Vec<_> = requests
             .map(|get: v1::GetChunkRequest| {
-                (ChunkId::from_slice(&get.chunk_id).expect("an id"), get.offset, get.length)
+                (
+                    ChunkId::from_slice(&get.chunk_id).expect("an id"),
+                    get.offset,
+                    get.length,
+                )
             })
             .collect();
         ranges.sort_unstable();
@@ -130,14 +162,20 @@ impl Cluster {
 
 /// Creates a file in the root directory, without committing it.
 pub(crate) async fn create(dfs: &Client, name: &str) -> ClusterFile {
-    match dfs.create_file(ROOT, name.as_bytes(), NewFile::default()).await.expect("created") {
+    match dfs
+        .create_file(ROOT, name.as_bytes(), NewFile::default())
+        .await
+        .expect("created")
+    {
         CreateOutcome::Created(file) => file,
         other => panic!("{name} is taken: {other:?}"),
     }
 }
 
 pub(crate) async fn commit(file: &ClusterFile) -> CommitOutcome {
-    file.commit(CommitMode::Foreground).await.expect("committed")
+    file.commit(CommitMode::Foreground)
+        .await
+        .expect("committed")
 }
 
 /// Creates and commits a file in the root directory.
@@ -149,7 +187,11 @@ pub(crate) async fn put(dfs: &Client, name: &str, data: &[u8]) -> ClusterFile {
 }
 
 pub(crate) async fn read_all(file: &ClusterFile) -> Vec<u8> {
-    file.reader().read_at(0, usize::MAX).await.expect("reads").concat()
+    file.reader()
+        .read_at(0, usize::MAX)
+        .await
+        .expect("reads")
+        .concat()
 }
 
 /// Returns the committed content of a file.

@@ -400,7 +400,7 @@ impl ContentModel {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(150))]
+    #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
     fn content_matches_byte_model(steps in proptest::collection::vec(step_strategy(), 1..40)) {

@@ -61,7 +61,7 @@ pub struct Attr {
 }
 
 /// The new value of a timestamp.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SetTime {
     /// The metadata leader's clock.
     Now,
@@ -90,7 +90,7 @@ impl SetTime {
 
 /// Attributes to change; `None` leaves one unchanged. The size is part of the content, and changes
 /// with a [commit](crate::commit).
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SetAttr {
     /// Permission bits.
     pub mode: Option<u32>,

@@ -3,15 +3,13 @@
 //! A commit lists edits, not the resulting content. The state machine applies them to whatever the
 //! file contains at that point, so commits of different clients merge.
 
-use serde::{Deserialize, Serialize};
-
 use crate::{ChunkRef, ChunkSlice, Extent, InodeId, SetAttr, Timestamp};
 
 /// Maximum number of inode numbers that a session can lease at once.
 pub const INODE_LEASE_MAX: u32 = 1 << 16;
 
 /// Changes to one file, applied atomically.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileCommit {
     /// The file.
     pub ino: InodeId,
@@ -44,7 +42,7 @@ impl FileCommit {
 }
 
 /// A regular file that its first commit creates.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewInode {
     /// What happens to the name.
     pub link: NewLink,
@@ -65,7 +63,7 @@ pub struct NewInode {
 }
 
 /// How a new file enters the namespace.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NewLink {
     /// The file has no name, and exists only while it is pinned.
     None,
@@ -78,7 +76,7 @@ pub enum NewLink {
 }
 
 /// One change to the content of a file. Offsets, lengths and sizes are in bytes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Edit {
     /// Writes at an offset, extending the file if necessary.
     Write(Extent),

@@ -1,6 +1,5 @@
 //! Where the bytes of a file are stored.
 
-use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use crate::id::{ChunkId, NodeId};
@@ -20,7 +19,7 @@ pub type Replicas = SmallVec<[NodeId; 3]>;
 pub const FILE_SIZE_MAX: u64 = i64::MAX as u64;
 
 /// A chunk and its replica locations.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkRef {
     /// Identifier of the chunk.
     pub id: ChunkId,
@@ -33,7 +32,7 @@ pub struct ChunkRef {
 }
 
 /// A byte range of a chunk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChunkSlice {
     /// Index into the chunk list of the enclosing [`Layout`] or commit.
     pub chunk: u32,
@@ -54,7 +53,7 @@ impl ChunkSlice {
 }
 
 /// Maps a byte range of a file to a slice of a chunk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Extent {
     /// Offset in the file, in bytes.
     pub offset: u64,

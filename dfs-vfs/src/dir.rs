@@ -13,6 +13,7 @@ use std::{sync::Arc, time::Duration};
 use dfs_client::{DirEntry, DirPage};
 use dfs_common::{Attr, FileKind, InodeId, Timestamp};
 use dfs_rpc::request_id;
+use futures::FutureExt as _;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -413,6 +414,7 @@ impl OpenDirs {
                 }
             };
             self.fetch_page(ino, cursor, first, after, with_attrs)
+                .boxed()
                 .await?;
             cursor.is_partial = false;
         }

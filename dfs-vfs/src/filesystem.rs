@@ -2,6 +2,9 @@
 //!
 //! This module resolves handles and names, enforces the mount options, and translates system calls
 //! into events of the open-file state machine. The components that it delegates to own the state.
+//!
+//! The future of an RPC takes several kilobytes. It is boxed, so that requests that need no RPC do
+//! not have to move it.
 
 use std::{
     collections::BTreeMap,
@@ -205,7 +208,7 @@ impl FileSystem {
             return Ok(found);
         }
         let seq = self.cache().change_seq();
-        let attr = self.mount.client.lookup(parent, name).await?;
+        let attr = self.mount.client.lookup(parent, name).boxed().await?;
         Ok(self.mount.attr_reply(seq, attr))
     }
 
@@ -229,6 +232,7 @@ impl FileSystem {
             .mount
             .client
             .lookup(dir, name)
+            .boxed()
             .await
             .map_err(Error::from)
         {
@@ -251,6 +255,7 @@ impl FileSystem {
             ino
         };
         let mut found = self.getattr(target).await?;
+        self.check_reachable(&found.attr)?;
         if found.attr.kind == FileKind::Directory && root != InodeId::ROOT {
             let mut ancestor = target;
             while ancestor != root {
@@ -269,34 +274,39 @@ impl FileSystem {
     }
 
     async fn parent_of(&self, dir: InodeId) -> Result<InodeId, Error> {
-        Ok(self.mount.client.readdir(dir, b"", 1, false).await?.parent)
+        Ok(self
+            .mount
+            .client
+            .readdir(dir, b"", 1, false)
+            .boxed()
+            .await?
+            .parent)
     }
 
     /// Returns the attributes of an inode.
-    ///
-    /// # Errors
-    /// ESTALE for an unlinked inode that is not open here, so that the kernel looks the name up
-    /// again.
     pub async fn getattr(&self, ino: InodeId) -> Result<AttrReply, Error> {
         if let Some(inode) = self.mount.open_inode(ino) {
-            let found = inode.getattr().await?;
-            self.check_reachable(&found.attr)?;
-            return Ok(found);
+            return inode.getattr().await;
         }
         if let Some(found) = self.cache().cached_attr(ino) {
             if ino == self.mount.options.root {
                 self.statfs_cache.set_root(&found.attr);
             }
-            self.check_reachable(&found.attr)?;
             return Ok(found);
         }
         if ino == self.mount.options.root {
             return self.getattr_root().await;
         }
         let seq = self.cache().change_seq();
-        match self.mount.client.getattr(ino).await.map_err(Error::from) {
+        match self
+            .mount
+            .client
+            .getattr(ino)
+            .boxed()
+            .await
+            .map_err(Error::from)
+        {
             Ok(attr) => {
-                self.check_reachable(&attr)?;
                 self.cache().cache_dir_attr(seq, &attr);
                 Ok(self.mount.attr_reply(seq, attr))
             }
@@ -311,7 +321,8 @@ impl FileSystem {
         }
     }
 
-    /// Fails for an unlinked file that no handle keeps alive on this mount.
+    /// Fails with ESTALE for an unlinked file that is not open on this mount, so that the kernel
+    /// looks its name up again.
     fn check_reachable(&self, attr: &Attr) -> Result<(), Error> {
         if attr.nlink > 0 || attr.kind == FileKind::Directory {
             return Ok(());
@@ -326,7 +337,12 @@ impl FileSystem {
         let seq = self.cache().change_seq();
         let root = self.mount.options.root;
         Ok(
-            match self.statfs_cache.getattr(&self.mount.client, root).await? {
+            match self
+                .statfs_cache
+                .getattr(&self.mount.client, root)
+                .boxed()
+                .await?
+            {
                 RootAttr::Fresh(attr) => {
                     self.cache().cache_dir_attr(seq, &attr);
                     self.mount.attr_reply(seq, attr)
@@ -342,7 +358,7 @@ impl FileSystem {
     /// Returns space and inode usage, or the last known values if the cluster does not respond
     /// promptly.
     pub async fn statfs(&self) -> StatFs {
-        self.statfs_cache.statfs(&self.mount.client).await
+        self.statfs_cache.statfs(&self.mount.client).boxed().await
     }
 
     /// Primes the statfs cache. Call before a new mount is used, so that `df` works if the cluster
@@ -397,7 +413,7 @@ impl FileSystem {
             self.drain_close_queue().await?;
         }
         let seq = self.cache().change_seq();
-        let attr = self.mount.client.setattr(ino, change).await?;
+        let attr = self.mount.client.setattr(ino, change).boxed().await?;
         let reply = self.mount.attr_reply(seq, attr.clone());
         self.mount.record_mutation(seq, &attr);
         self.check_reachable(&attr)?;
@@ -474,7 +490,7 @@ impl FileSystem {
 
     /// Returns the target of a symbolic link.
     pub async fn readlink(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
-        Ok(self.mount.client.readlink(ino).await?)
+        Ok(self.mount.client.readlink(ino).boxed().await?)
     }
 
     // Extended attributes
@@ -501,8 +517,8 @@ impl FileSystem {
             }
             _ if name.starts_with(xattr::VIRTUAL_PREFIX) => Err(Error::NoXattr),
             _ if is_stored_xattr(name) => Ok(match self.new_file(ino).await? {
-                Some(file) => file.getxattr(name).await?,
-                None => client.getxattr(ino, name).await?,
+                Some(file) => file.getxattr(name).boxed().await?,
+                None => client.getxattr(ino, name).boxed().await?,
             }),
             _ => Err(Error::Unsupported("this extended attribute")),
         }
@@ -513,8 +529,8 @@ impl FileSystem {
     /// system.
     pub async fn listxattr(&self, ino: InodeId, caller: Caller) -> Result<Vec<u8>, Error> {
         let mut names = match self.new_file(ino).await? {
-            Some(file) => file.listxattr().await?,
-            None => self.mount.client.listxattr(ino).await?,
+            Some(file) => file.listxattr().boxed().await?,
+            None => self.mount.client.listxattr(ino).boxed().await?,
         };
         names.retain(|name| caller.uid == 0 || !name.starts_with(b"trusted."));
         Ok(names
@@ -534,10 +550,15 @@ impl FileSystem {
         xattr::check_writable(name)?;
         let mode = mode.try_into()?;
         if let Some(file) = self.new_file(ino).await? {
-            return Ok(file.setxattr(name, value, mode).await?);
+            return Ok(file.setxattr(name, value, mode).boxed().await?);
         }
         let seq = self.cache().change_seq();
-        let attr = self.mount.client.setxattr(ino, name, value, mode).await?;
+        let attr = self
+            .mount
+            .client
+            .setxattr(ino, name, value, mode)
+            .boxed()
+            .await?;
         self.mount.record_mutation(seq, &attr);
         self.check_reachable(&attr)
     }
@@ -546,10 +567,10 @@ impl FileSystem {
     pub async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Result<(), Error> {
         xattr::check_writable(name)?;
         if let Some(file) = self.new_file(ino).await? {
-            return Ok(file.removexattr(name).await?);
+            return Ok(file.removexattr(name).boxed().await?);
         }
         let seq = self.cache().change_seq();
-        let attr = self.mount.client.removexattr(ino, name).await?;
+        let attr = self.mount.client.removexattr(ino, name).boxed().await?;
         self.mount.record_mutation(seq, &attr);
         self.check_reachable(&attr)
     }
@@ -598,6 +619,7 @@ impl FileSystem {
         let client = &self.mount.client;
         let change = client
             .mkdir(parent, name, mode & 0o7777, caller.uid, caller.gid)
+            .boxed()
             .await?;
         Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
     }
@@ -614,6 +636,7 @@ impl FileSystem {
         let client = &self.mount.client;
         let change = client
             .symlink(parent, name, target, caller.uid, caller.gid)
+            .boxed()
             .await?;
         Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
     }
@@ -626,7 +649,7 @@ impl FileSystem {
         node: MknodOptions,
     ) -> Result<AttrReply, Error> {
         let seq = self.cache().change_seq();
-        let change = self.mount.client.mknod(parent, name, node).await?;
+        let change = self.mount.client.mknod(parent, name, node).boxed().await?;
         Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
     }
 
@@ -647,7 +670,7 @@ impl FileSystem {
                 .await?;
         }
         let seq = self.cache().change_seq();
-        let change = self.mount.client.link(ino, parent, name).await?;
+        let change = self.mount.client.link(ino, parent, name).boxed().await?;
         Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
     }
 
@@ -663,7 +686,7 @@ impl FileSystem {
             cancellation::check()?;
         }
         let seq = self.cache().change_seq();
-        let change = self.mount.client.unlink(parent, name).await?;
+        let change = self.mount.client.unlink(parent, name).boxed().await?;
         self.record_namespace_change(seq, &[(parent, name)], &change);
         Ok(())
     }
@@ -673,7 +696,7 @@ impl FileSystem {
         self.drain_close_queue().await?;
         cancellation::check()?;
         let seq = self.cache().change_seq();
-        let change = self.mount.client.rmdir(parent, name).await?;
+        let change = self.mount.client.rmdir(parent, name).boxed().await?;
         self.record_namespace_change(seq, &[(parent, name)], &change);
         Ok(())
     }
@@ -703,6 +726,7 @@ impl FileSystem {
             .mount
             .client
             .rename(from.0, from.1, to.0, to.1, flags)
+            .boxed()
             .await?;
         self.record_namespace_change(seq, &[from, to], &change);
         self.cache().record_local_rename(to.0, to.1);
@@ -787,7 +811,7 @@ impl FileSystem {
             Some(inode) => inode,
             None => {
                 let seq = self.cache().change_seq();
-                let file = self.mount.client.open_file(ino).await?;
+                let file = self.mount.client.open_file(ino).boxed().await?;
                 let inode = OpenInode::register(&self.mount, &file, FileState::Clean, seq);
                 // A concurrent call may have registered an older state first.
                 if inode.file().await?.update_attr(&file.attr()) {
@@ -831,7 +855,13 @@ impl FileSystem {
             gid: caller.gid,
             exclusive: open.is_exclusive(),
         };
-        let file = match self.mount.client.create_file(parent, name, new).await? {
+        let file = match self
+            .mount
+            .client
+            .create_file(parent, name, new)
+            .boxed()
+            .await?
+        {
             CreateOutcome::Created(file) => file,
             CreateOutcome::Joined(file) => {
                 if !permissions::may_open(&file.attr(), open, caller) {
@@ -902,10 +932,10 @@ impl FileSystem {
             exclusive: true,
         };
         let seq = self.cache().change_seq();
-        let file = self.mount.client.create_unnamed(new).await?;
+        let file = self.mount.client.create_unnamed(new).boxed().await?;
         // No other mount can append to this file, so its appends can be positional. That avoids
         // implicit commits, after which it could not be linked.
-        file.replace_content().await?;
+        file.replace_content().boxed().await?;
         let inode = OpenInode::register(&self.mount, &file, FileState::Unnamed, seq);
         let opened = self
             .add_handle(&inode, open, Origin::Emptied, caller)
@@ -1034,6 +1064,7 @@ impl FileSystem {
         let open = self.handle(handle)?;
         let file = self.readable(handle, &open).await?;
         file.seek(offset, target)
+            .boxed()
             .await?
             .ok_or(Error::SeekOutOfRange)
     }
@@ -1144,7 +1175,11 @@ impl FileSystem {
         let change = self
             .begin_unprivileged_write(&target.inode, Some(to.0), caller)
             .await?;
-        let outcome = change.file().copy_from(source, from.1, to.1, len).await;
+        let outcome = change
+            .file()
+            .copy_from(source, from.1, to.1, len)
+            .boxed()
+            .await;
         change.finish(outcome)?.ok_or(DIRTY_SOURCE)
     }
 
@@ -1194,6 +1229,7 @@ impl FileSystem {
                 .await;
             self.locks
                 .unlock(ino, locks::whole_file(LockClass::Record, lock_owner))
+                .boxed()
                 .await;
             outcome = outcome.and(committed);
         }
@@ -1236,7 +1272,7 @@ impl FileSystem {
                 self.close_handle(handle, &open).await;
             }
             // The previous server may have died between closing the handle and unlocking.
-            None => self.locks.release_handle(handle).await,
+            None => self.locks.release_handle(handle).boxed().await,
         }
     }
 
@@ -1269,7 +1305,7 @@ impl FileSystem {
                 .commit(FileEvent::SyncShared, None, StallPolicy::Keep)
                 .await;
             outcome = outcome.and(drained).and(committed);
-            self.locks.release_handle(handle).await;
+            self.locks.release_handle(handle).boxed().await;
         }
         if let Err(error) = outcome {
             tracing::warn!(ino = inode.ino().0, %error, "cannot commit a file at its last close");
@@ -1298,6 +1334,7 @@ impl FileSystem {
         }
         self.locks
             .lock(handle, ino, request, wait, cancelled)
+            .boxed()
             .await?;
         // On failure the lock stays until unlock or close, because the owner may have held part of
         // the range before.
@@ -1319,7 +1356,7 @@ impl FileSystem {
         ino: InodeId,
         request: LockRequest,
     ) -> Result<Option<Lock>, Error> {
-        self.locks.test(ino, request).await
+        self.locks.test(ino, request).boxed().await
     }
 
     /// Commits the file, and releases the owner's locks in the range of `request` even if that
@@ -1337,7 +1374,7 @@ impl FileSystem {
             }
             Err(error) => Err(error),
         };
-        self.locks.unlock(ino, request).await;
+        self.locks.unlock(ino, request).boxed().await;
         outcome
     }
 

@@ -16,6 +16,7 @@ use std::{
 
 use dfs_client::{ClusterFile, CommitMode, CommitOutcome, PinGuard};
 use dfs_common::{Attr, ErrorCode, InodeId, SetAttr};
+use futures::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{OnceCell, OwnedRwLockReadGuard, RwLock, watch},
@@ -457,7 +458,7 @@ impl OpenInode {
         let change = self
             .begin_change(None, FileEvent::Replace(visibility))
             .await?;
-        let outcome = change.file().replace_content().await;
+        let outcome = change.file().replace_content().boxed().await;
         change.finish(outcome)
     }
 
@@ -494,7 +495,7 @@ impl OpenInode {
     /// by now.
     pub(crate) async fn unlink_new(self: &Arc<Self>) -> Result<bool, Error> {
         let file = self.file().await?;
-        let was_new = file.drop_name().await?;
+        let was_new = file.drop_name().boxed().await?;
         if was_new {
             self.apply(&mut self.inner.lock(), FileEvent::Unlink);
             self.mount.cache.record_local_change(self.ino);
@@ -510,7 +511,9 @@ impl OpenInode {
         name: &[u8],
     ) -> Result<bool, Error> {
         let seq = self.mount.cache.change_seq();
-        if self.state() != FileState::Unnamed || !self.file().await?.set_name(dir, name).await? {
+        if self.state() != FileState::Unnamed
+            || !self.file().await?.set_name(dir, name).boxed().await?
+        {
             return Ok(false);
         }
         self.mount
@@ -550,7 +553,7 @@ impl OpenInode {
                 ino = self.ino.0,
                 "moving the file of a killed writer to the trash"
             );
-            file.send_to_trash().await?;
+            file.send_to_trash().boxed().await?;
         }
         // A periodic commit does not cut between the parts of an append that the kernel has split.
         if event == FileEvent::Tick {
@@ -674,7 +677,7 @@ impl OpenInode {
         let was_loaded = self.file.initialized();
         match self.file().await {
             Ok(file) if was_loaded => {
-                file.refresh().await?;
+                file.refresh().boxed().await?;
                 if file.is_created() {
                     self.mount.cache.evict_older_attr(&file.attr());
                 }

@@ -1,0 +1,9 @@
+//! Tests of `dfs-vfs` against real metadata and storage nodes in this process.
+
+#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
+
+mod harness;
+mod names;
+mod page_cache;
+mod rules;
+mod takeover;

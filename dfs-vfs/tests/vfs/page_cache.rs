@@ -1,0 +1,105 @@
+//! When the kernel keeps and drops the pages of a file.
+
+use dfs_common::lock::LockClass;
+use dfs_local_cluster::{LocalCluster, wait_until};
+use dfs_vfs::{CacheMode, WriteOffset};
+use libc::{O_APPEND, O_RDONLY, O_RDWR, O_WRONLY};
+
+use crate::harness::{Mount, PageNotification, eventually};
+
+async fn caching_of_next_open(mount: &Mount, name: &str) -> CacheMode {
+    let file = mount.file(name, O_RDONLY).await;
+    let caching = file.caching;
+    file.close().await.unwrap();
+    caching
+}
+
+#[tokio::test]
+async fn pages_survive_own_changes_but_not_those_of_other_mounts() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::new(&cluster).await;
+    a.put("f", "one").await;
+    assert_eq!(caching_of_next_open(&a, "f").await, CacheMode::Keep);
+    assert_eq!(caching_of_next_open(&b, "f").await, CacheMode::Drop);
+    assert_eq!(caching_of_next_open(&b, "f").await, CacheMode::Keep);
+    let file = a.file("f", O_RDWR | O_APPEND).await;
+    file.append("two").await.unwrap();
+    file.fsync().await.unwrap();
+    file.lock(LockClass::Flock).await.unwrap();
+    file.close().await.unwrap();
+    a.put("f", "three").await;
+    assert_eq!(caching_of_next_open(&a, "f").await, CacheMode::Keep);
+    assert_eq!(a.kernel.notifications(), []);
+    assert_eq!(caching_of_next_open(&b, "f").await, CacheMode::Drop);
+}
+
+#[tokio::test]
+async fn pages_are_stale_until_the_kernel_has_used_a_handle() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::new(&cluster).await;
+    a.put("f", "data").await;
+    let first = b.file("f", O_RDONLY).await;
+    assert_eq!(b.file("f", O_RDONLY).await.caching, CacheMode::Drop);
+    first.content().await.unwrap();
+    assert_eq!(b.file("f", O_RDONLY).await.caching, CacheMode::Keep);
+}
+
+#[tokio::test]
+async fn feed_reset_invalidates_the_pages_of_a_changed_open_file() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::unnotified(&cluster).await;
+    let ino = a.put("f", "one").await;
+    a.put("unchanged", "data").await;
+    let file = b.file("f", O_RDONLY).await;
+    let _unchanged = b.file("unchanged", O_RDONLY).await;
+    a.put("f", "two").await;
+    // The first response of the feed is a reset.
+    b.start();
+    wait_until("it is invalidated", || !b.kernel.notifications().is_empty()).await;
+    assert_eq!(file.content().await.unwrap(), "two");
+    a.put("f", "three").await;
+    eventually("it is invalidated again", async || {
+        b.kernel.notifications().len() == 2
+    })
+    .await;
+    assert_eq!(
+        b.kernel.notifications(),
+        [PageNotification::Invalidate(ino); 2]
+    );
+    assert_eq!(file.content().await.unwrap(), "three");
+}
+
+#[tokio::test]
+async fn open_extends_a_cached_size_that_is_too_small() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::unnotified(&cluster).await;
+    let ino = a.put("f", "one").await;
+    b.stat("f").await.unwrap();
+    a.put("f", "longer").await;
+    b.open_inode(ino, O_RDONLY).await.unwrap();
+    assert!(
+        b.kernel
+            .notifications()
+            .contains(&PageNotification::Extend(ino, 6, b'r'))
+    );
+}
+
+#[tokio::test]
+async fn append_at_an_unexpected_offset_invalidates_the_pages() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let ino = a.put("f", "one").await;
+    let file = a.file("f", O_WRONLY | O_APPEND).await;
+    a.write(file.handle, WriteOffset::End { expected: 1 }, b"two")
+        .await
+        .unwrap();
+    wait_until("it is invalidated", || {
+        a.kernel.notifications() == [PageNotification::Invalidate(ino)]
+    })
+    .await;
+    assert_eq!(a.cat("f").await.unwrap(), "onetwo");
+}

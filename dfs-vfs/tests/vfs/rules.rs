@@ -1,0 +1,536 @@
+//! The rules F1 to F8 of `docs/semantics.md`.
+
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use dfs_client::RenameFlags;
+use dfs_common::{SetAttr, SetTime, Timestamp, lock::LockClass};
+use dfs_local_cluster::{LocalCluster, wait_until};
+use dfs_vfs::{Caller, CloseMode, FallocateMode, MountOptions, Visibility, WriteOffset};
+use libc::{EIO, EPERM, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
+
+use crate::harness::{Mount, ROOT, ROOT_USER, errno, eventually, options};
+
+fn periodic() -> MountOptions {
+    MountOptions {
+        commit_interval: Duration::from_millis(50),
+        ..options()
+    }
+}
+
+fn async_close() -> MountOptions {
+    MountOptions {
+        close_mode: CloseMode::Async,
+        ..options()
+    }
+}
+
+fn chmod(mode: u32) -> SetAttr {
+    SetAttr {
+        mode: Some(mode),
+        ..SetAttr::default()
+    }
+}
+
+#[tokio::test]
+async fn f1_all_handles_of_a_mount_share_one_content() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    a.put("f", "old content").await;
+    let reader = a.file("f", O_RDONLY).await;
+    assert_eq!(reader.content().await.unwrap(), "old content");
+    let writer = a.file("f", O_WRONLY | O_TRUNC).await;
+    assert_eq!(reader.content().await.unwrap(), "");
+    writer.pwrite(0, "abcdef").await.unwrap();
+    a.write(writer.handle, WriteOffset::Mapped(1), b"M")
+        .await
+        .unwrap();
+    a.try_write(writer.handle, WriteOffset::At(2), b"T")
+        .unwrap()
+        .unwrap();
+    a.setattr(
+        writer.ino,
+        Some(writer.handle),
+        Some(5),
+        SetAttr::default(),
+        ROOT_USER,
+    )
+    .await
+    .unwrap();
+    a.allocate(writer.handle, 4, 2, FallocateMode::Zero, ROOT_USER)
+        .await
+        .unwrap();
+    assert_eq!(reader.content().await.unwrap(), "aMTd\0\0");
+    assert_eq!(a.cat("f").await.unwrap(), "aMTd\0\0");
+    assert_eq!(a.stat("f").await.unwrap().size, 6);
+}
+
+#[tokio::test]
+async fn f2_close_fsync_unlock_and_last_release_commit() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::new(&cluster).await;
+    let file = a.file("f", O_CREAT | O_RDWR).await;
+    file.pwrite(0, "1").await.unwrap();
+    file.flush().await.unwrap();
+    assert_eq!(b.cat("f").await.unwrap(), "1");
+    file.pwrite(1, "2").await.unwrap();
+    assert_eq!(b.cat("f").await.unwrap(), "1");
+    file.fsync().await.unwrap();
+    assert_eq!(b.cat("f").await.unwrap(), "12");
+    file.lock(LockClass::Flock).await.unwrap();
+    file.pwrite(2, "3").await.unwrap();
+    file.unlock(LockClass::Flock).await.unwrap();
+    assert_eq!(b.cat("f").await.unwrap(), "123");
+    file.flush().await.unwrap();
+    a.write(file.handle, WriteOffset::Mapped(3), b"4")
+        .await
+        .unwrap();
+    a.release(file.handle).await;
+    assert_eq!(b.cat("f").await.unwrap(), "1234");
+    a.setattr(file.ino, None, Some(2), SetAttr::default(), ROOT_USER)
+        .await
+        .unwrap();
+    assert_eq!(b.cat("f").await.unwrap(), "12");
+}
+
+#[tokio::test]
+async fn f2_small_file_with_attributes_is_one_commit() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::new(&cluster).await;
+    a.put("leases inode numbers", "").await;
+    let entries = cluster.raft(0).status().applied_index;
+    let mtime = Timestamp::new(10_413_792_000, 7).unwrap();
+    let change = SetAttr {
+        uid: Some(7),
+        mtime: Some(SetTime::At(mtime)),
+        ..chmod(0o600)
+    };
+    for number in 0..20 {
+        let file = a
+            .file(&format!("f{number}"), O_CREAT | O_EXCL | O_WRONLY)
+            .await;
+        file.pwrite(0, "data").await.unwrap();
+        a.setattr(file.ino, None, None, change, ROOT_USER)
+            .await
+            .unwrap();
+        file.close().await.unwrap();
+    }
+    // Heartbeats add a few entries for late replicas.
+    let entries = cluster.raft(0).status().applied_index - entries;
+    assert!(entries < 40, "{entries} entries");
+    let attr = b.stat("f0").await.unwrap();
+    assert_eq!(
+        (attr.mode, attr.uid, attr.mtime, attr.data_version),
+        (0o600, 7, mtime, 1)
+    );
+}
+
+#[tokio::test]
+async fn f2_later_commit_keeps_attributes_of_a_shared_file() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::new(&cluster).await;
+    a.put("f", "old").await;
+    let file = a.file("f", O_WRONLY).await;
+    file.pwrite(0, "new").await.unwrap();
+    let mtime = Timestamp::from_ns(1234);
+    let change = SetAttr {
+        mtime: Some(SetTime::At(mtime)),
+        ..chmod(0o600)
+    };
+    a.setattr(file.ino, None, None, change, ROOT_USER)
+        .await
+        .unwrap();
+    assert_eq!(b.stat("f").await.unwrap().mode, 0o600);
+    file.close().await.unwrap();
+    assert_eq!(b.stat("f").await.unwrap().mtime, mtime);
+}
+
+#[tokio::test]
+async fn f3_private_files_wait_for_their_writer_and_shared_ones_do_not() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::with(&cluster, periodic()).await;
+    let b = Mount::new(&cluster).await;
+    a.put("rewritten", "old").await;
+    let new = a.file("new", O_CREAT | O_WRONLY).await;
+    let rewritten = a.file("rewritten", O_WRONLY | O_TRUNC).await;
+    let redirected = a.file("redirected", O_CREAT | O_TRUNC | O_WRONLY).await;
+    redirected.flush().await.unwrap();
+    let log = a.file("log", O_CREAT | O_APPEND | O_WRONLY).await;
+    for file in [&new, &rewritten, &redirected] {
+        file.pwrite(0, "data").await.unwrap();
+    }
+    log.append("data").await.unwrap();
+    let reader = a.file("new", O_RDONLY).await;
+    reader.lock(LockClass::Record).await.unwrap();
+    reader.close().await.unwrap();
+    a.syncfs().await.unwrap();
+    log.append("!").await.unwrap();
+    redirected.pwrite(4, "!").await.unwrap();
+    for name in ["log", "redirected"] {
+        eventually(name, async || b.cat(name).await.unwrap() == "data!").await;
+    }
+    assert_eq!(b.cat("new").await, None);
+    assert_eq!(b.cat("rewritten").await.unwrap(), "old");
+    new.close().await.unwrap();
+    rewritten.close().await.unwrap();
+    assert_eq!(b.cat("new").await.unwrap(), "data");
+    assert_eq!(b.cat("rewritten").await.unwrap(), "data");
+}
+
+#[tokio::test]
+async fn f3_live_visibility_starts_every_file_shared() {
+    let cluster = LocalCluster::start().await;
+    let live = MountOptions {
+        visibility: Visibility::Live,
+        ..periodic()
+    };
+    let a = Mount::with(&cluster, live).await;
+    let b = Mount::new(&cluster).await;
+    let file = a.file("f", O_CREAT | O_TRUNC | O_WRONLY).await;
+    file.pwrite(0, "data").await.unwrap();
+    eventually("it is visible", async || {
+        b.cat("f").await.as_deref() == Some("data")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn f4_ranges_and_appends_of_two_mounts_merge() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::unnotified(&cluster).await;
+    let left = a.file("f", O_CREAT | O_RDWR).await;
+    let right = b.file("f", O_CREAT | O_RDWR).await;
+    assert_eq!(left.ino, right.ino);
+    assert_eq!(
+        errno(
+            Mount::new(&cluster)
+                .await
+                .try_open("f", O_CREAT | O_EXCL)
+                .await
+        ),
+        libc::EEXIST
+    );
+    left.pwrite(0, "left").await.unwrap();
+    right.pwrite(4, "right").await.unwrap();
+    right.close().await.unwrap();
+    left.close().await.unwrap();
+    assert_eq!(b.cat("f").await.unwrap(), "leftright");
+
+    let left = a.file("log", O_CREAT | O_APPEND | O_WRONLY).await;
+    let right = b.file("log", O_CREAT | O_APPEND | O_WRONLY).await;
+    for _ in 0..3 {
+        left.append("a").await.unwrap();
+        right.append("b").await.unwrap();
+        left.fsync().await.unwrap();
+        right.fsync().await.unwrap();
+    }
+    assert_eq!(a.cat("log").await.unwrap(), "ababab");
+}
+
+#[tokio::test]
+async fn f4_concurrent_rewrites_do_not_mix() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::unnotified(&cluster).await;
+    let short = b.file("f", O_CREAT | O_TRUNC | O_WRONLY).await;
+    short.pwrite(0, "short").await.unwrap();
+    a.put("f", "a longer content").await;
+    short.close().await.unwrap();
+    assert_eq!(a.cat("f").await.unwrap(), "short");
+}
+
+#[tokio::test]
+async fn f4_close_of_another_descriptor_does_not_cut_a_split_append() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::new(&cluster).await;
+    a.put("log", &"-".repeat(4092)).await;
+    let writer = a.file("log", O_APPEND | O_WRONLY).await;
+    let other = a.file("log", O_APPEND | O_WRONLY).await;
+    writer.append("head").await.unwrap();
+    let rest = async {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        writer.append("tail").await.unwrap();
+    };
+    let (closed, ()) = tokio::join!(other.close(), rest);
+    closed.unwrap();
+    assert!(b.cat("log").await.unwrap().ends_with("-headtail"));
+}
+
+#[tokio::test]
+async fn f5_open_and_lock_see_earlier_commits_without_a_notification() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::unnotified(&cluster).await;
+    a.put("f", "one").await;
+    let held = b.file("f", O_RDONLY).await;
+    assert_eq!(held.content().await.unwrap(), "one");
+    a.put("f", "second").await;
+    let reopened = b.open_inode(held.ino, O_RDONLY).await.unwrap();
+    assert_eq!(reopened.content().await.unwrap(), "second");
+    a.put("f", "the third").await;
+    held.lock(LockClass::Flock).await.unwrap();
+    assert_eq!(held.content().await.unwrap(), "the third");
+    assert_eq!(held.attr().await.size, 9);
+}
+
+#[tokio::test]
+async fn f5_open_handles_follow_the_inode_even_after_unlink() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    // This mount cannot hold a cache lease.
+    let uncached = MountOptions {
+        attr_timeout: Duration::ZERO,
+        ..options()
+    };
+    let client = crate::harness::connect(&cluster, Duration::from_secs(30)).await;
+    let b = Mount::stopped(client, uncached, Default::default());
+    b.start();
+    a.put("f", "one").await;
+    let writer = a.file("f", O_RDWR).await;
+    let reader = b.file("f", O_RDONLY).await;
+    assert_eq!(reader.content().await.unwrap(), "one");
+    a.unlink(ROOT, b"f").await.unwrap();
+    assert_eq!(writer.attr().await.nlink, 0);
+    writer.pwrite(0, "two").await.unwrap();
+    writer.fsync().await.unwrap();
+    eventually("the reader follows", async || {
+        reader.content().await.unwrap() == "two"
+    })
+    .await;
+    assert_eq!(reader.attr().await.nlink, 0);
+}
+
+#[tokio::test]
+async fn f5_open_files_outlast_a_metadata_outage() {
+    let mut cluster = LocalCluster::start().await;
+    let short_lease = MountOptions {
+        attr_timeout: Duration::from_secs(1),
+        ..periodic()
+    };
+    let a = Mount::impatient(&cluster, short_lease).await;
+    a.put("f", "content").await;
+    let file = a.file("f", O_RDWR).await;
+    cluster.stop_meta(0).await;
+    file.pwrite(0, "C").await.unwrap();
+    let outage = Instant::now();
+    while outage.elapsed() < crate::harness::SHORT_DEADLINE * 2 {
+        let started = Instant::now();
+        assert_eq!(file.attr().await.size, 7);
+        assert_eq!(file.content().await.unwrap(), "Content");
+        assert!(started.elapsed() < Duration::from_millis(2500));
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    cluster.start_meta(0).await;
+    let b = Mount::new(&cluster).await;
+    eventually("the background commit ends", async || {
+        b.cat("f").await.unwrap() == "Content"
+    })
+    .await;
+    file.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn f6_failed_commit_is_reported_to_every_open_descriptor() {
+    let mut cluster = LocalCluster::start().await;
+    let a = Mount::impatient(&cluster, options()).await;
+    a.put("f", "old").await;
+    let writer = a.file("f", O_RDWR).await;
+    let bystander = a.file("f", O_RDWR).await;
+    let appender = a.file("f", O_WRONLY | O_APPEND).await;
+    let reader = a.file("f", O_RDONLY).await;
+    let new = a.file("new", O_CREAT | O_RDWR).await;
+    let new_reader = a.file("new", O_RDONLY).await;
+    cluster.stop_storage(0).await;
+    cluster.stop_storage(1).await;
+    writer.pwrite(0, "lost").await.unwrap();
+    new.pwrite(0, "lost").await.unwrap();
+    let (synced, flushed) = tokio::join!(writer.fsync(), new.flush());
+    assert_eq!((errno(synced), errno(flushed)), (EIO, EIO));
+    cluster.start_storage(0).await;
+    cluster.start_storage(1).await;
+
+    for file in [&writer, &bystander, &new, &writer] {
+        assert_eq!(errno(file.pwrite(0, "x").await), EIO);
+        assert_eq!(errno(file.fsync().await), EIO);
+        assert_eq!(errno(file.flush().await), EIO);
+    }
+    assert_eq!(errno(new_reader.content().await), EIO);
+    assert_eq!(a.cat("new").await, None);
+    assert_eq!(reader.content().await.unwrap(), "old");
+    assert_eq!(
+        (errno(reader.fsync().await), errno(reader.fsync().await)),
+        (EIO, 0)
+    );
+    assert_eq!(errno(appender.append("x").await), EIO);
+    assert_eq!(errno(appender.fsync().await), EIO);
+    assert_eq!(errno(appender.flush().await), EIO);
+
+    let b = Mount::new(&cluster).await;
+    b.put("waits for the storage nodes", "x").await;
+    appender.append("+").await.unwrap();
+    appender.close().await.unwrap();
+    let later = a.file("f", O_WRONLY).await;
+    later.pwrite(0, "O").await.unwrap();
+    // The kernel may write pages back through a failed handle.
+    a.write(writer.handle, WriteOffset::Mapped(1), b"L")
+        .await
+        .unwrap();
+    later.close().await.unwrap();
+    assert_eq!(b.cat("f").await.unwrap(), "OLd+");
+    a.put("new", "second try").await;
+    assert_eq!(b.cat("new").await.unwrap(), "second try");
+}
+
+#[tokio::test]
+async fn f7_only_the_creator_modifies_a_file() {
+    let cluster = LocalCluster::start().await;
+    let write_once = MountOptions {
+        write_once: true,
+        ..periodic()
+    };
+    let a = Mount::with(&cluster, write_once).await;
+    let b = Mount::new(&cluster).await;
+    let file = a.file("f", O_CREAT | O_APPEND | O_WRONLY).await;
+    file.append("one").await.unwrap();
+    assert_eq!(errno(a.try_open("f", O_WRONLY).await), EPERM);
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    assert_eq!(b.cat("f").await, None);
+    file.fsync().await.unwrap();
+    file.append(" two").await.unwrap();
+    let ino = file.ino;
+    file.close().await.unwrap();
+    for flags in [
+        O_WRONLY,
+        O_RDWR | O_APPEND,
+        O_RDONLY | O_TRUNC,
+        O_CREAT | O_WRONLY,
+    ] {
+        assert_eq!(errno(a.try_open("f", flags).await), EPERM);
+    }
+    assert_eq!(
+        errno(
+            a.setattr(ino, None, Some(0), SetAttr::default(), ROOT_USER)
+                .await
+        ),
+        EPERM
+    );
+    assert_eq!(a.cat("f").await.unwrap(), "one two");
+}
+
+#[tokio::test]
+async fn f7_file_of_a_killed_writer_goes_to_the_trash() {
+    let cluster = LocalCluster::start().await;
+    let write_once = MountOptions {
+        write_once: true,
+        ..options()
+    };
+    let a = Mount::with(&cluster, write_once).await;
+    let b = Mount::new(&cluster).await;
+    // Until it is waited for, a zombie looks like a process whose descriptors are being closed.
+    let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+    child.kill().unwrap();
+    let stat = format!("/proc/{}/stat", child.id());
+    wait_until("it is dead", || {
+        std::fs::read_to_string(&stat).unwrap().contains(") Z")
+    })
+    .await;
+    let killed = Caller {
+        pid: child.id(),
+        ..ROOT_USER
+    };
+
+    let partial = a.file("partial", O_CREAT | O_WRONLY).await;
+    let inherited = a.file("inherited", O_CREAT | O_WRONLY).await;
+    let ordinary = b.file("ordinary", O_CREAT | O_WRONLY).await;
+    for file in [&partial, &inherited, &ordinary] {
+        file.pwrite(0, "data").await.unwrap();
+        file.fs.flush(file.handle, 0, killed).await.unwrap();
+    }
+    child.wait().unwrap();
+    a.release(partial.handle).await;
+    inherited.close().await.unwrap();
+    assert_eq!(a.list(ROOT).await, ["inherited", "ordinary"]);
+    let client = crate::harness::connect(&cluster, Duration::from_secs(30)).await;
+    client
+        .admin()
+        .restore_from_trash(partial.ino, ROOT, b"restored")
+        .await
+        .unwrap();
+    assert_eq!(b.cat("restored").await.unwrap(), "data");
+}
+
+#[tokio::test]
+async fn f8_closes_are_batched_and_keep_their_order() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::with(&cluster, async_close()).await;
+    let b = Mount::new(&cluster).await;
+    let entries = cluster.raft(0).status().applied_index;
+    for number in 0..100 {
+        let ino = a.put(&format!("f{number}"), "data").await;
+        a.setattr(ino, None, None, chmod(0o600), ROOT_USER)
+            .await
+            .unwrap();
+    }
+    assert_eq!(a.list(ROOT).await.len(), 100);
+    assert_eq!(a.cat("f99").await.unwrap(), "data");
+    a.rename((ROOT, b"f99"), (ROOT, b"done"), RenameFlags::default())
+        .await
+        .unwrap();
+    let entries = cluster.raft(0).status().applied_index - entries;
+    assert!(entries < 50, "{entries} entries");
+    assert_eq!(b.list(ROOT).await.len(), 100);
+    assert_eq!(b.stat("done").await.unwrap().mode, 0o600);
+
+    a.put("by time", "1").await;
+    eventually("it is committed", async || b.cat("by time").await.is_some()).await;
+    a.put("by fsyncdir", "2").await;
+    a.fsyncdir().await.unwrap();
+    assert_eq!(b.cat("by fsyncdir").await.unwrap(), "2");
+    a.put("by rewrite", "3").await;
+    let _rewriting = a.file("by rewrite", O_WRONLY | O_TRUNC).await;
+    assert_eq!(b.cat("by rewrite").await.unwrap(), "3");
+    a.put("by unmount", "4").await;
+    a.shutdown().await.unwrap();
+    assert_eq!(b.cat("by unmount").await.unwrap(), "4");
+}
+
+#[tokio::test]
+async fn f8_fsync_of_another_file_reports_a_failed_close() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::with(&cluster, async_close()).await;
+    let b = Mount::new(&cluster).await;
+    b.put("other", "").await;
+    let other = a.file("other", O_RDONLY).await;
+    let file = a.file("f", O_CREAT | O_EXCL | O_WRONLY).await;
+    // The exclusive commit fails, because the rename takes its name.
+    b.rename((ROOT, b"other"), (ROOT, b"f"), RenameFlags::default())
+        .await
+        .unwrap();
+    file.close().await.unwrap();
+    assert_eq!(errno(other.fsync().await), libc::EEXIST);
+    other.fsync().await.unwrap();
+}
+
+#[tokio::test]
+async fn f8_queued_files_do_not_overwrite_the_time_of_their_directory() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::with(&cluster, async_close()).await;
+    a.put("f", "data").await;
+    let mtime = Timestamp::from_ns(1234);
+    let change = SetAttr {
+        mtime: Some(SetTime::At(mtime)),
+        ..SetAttr::default()
+    };
+    a.setattr(ROOT, None, None, change, ROOT_USER)
+        .await
+        .unwrap();
+    a.syncfs().await.unwrap();
+    assert_eq!(a.getattr(ROOT).await.unwrap().attr.mtime, mtime);
+}

@@ -49,8 +49,8 @@ posix_fadvise = 1
 copy_file_range = 4
 TOML
 
-# Each flush replaces a version of the file. If the trash kept a million versions, it would fill any disk.
-"$BIN/dfsctl" dev up --dir "$dir/cluster" --mount "$dir/mnt" --meta-arg=--trash-retention=0 --meta-arg=--gc-grace=5s >/dev/null
+# Range copies leave staging inodes behind, which keep overwritten chunks on disk until they are garbage-collected.
+"$BIN/dfsctl" dev up --dir "$dir/cluster" --mount "$dir/mnt" --meta-arg=--gc-grace=5s >/dev/null
 begun=$SECONDS
 pids=()
 for seed in "${seeds[@]}"; do

@@ -1327,6 +1327,13 @@ impl FileSystem {
     ) -> Result<(), Error> {
         // Directories are locked by the kernel, so every handle here is a file's.
         let open = self.handle(handle)?;
+        // A lock survives a crash of this process, but a name reservation does not. Another mount
+        // could then create the name again and lock a different inode.
+        if open.inode.is_new() {
+            open.inode
+                .commit(FileEvent::Sync, Some(handle), StallPolicy::Fail)
+                .await?;
+        }
         let client = &self.mount.client;
         if request.kind == LockMode::Shared && client.locks().has_exclusive_lock(ino, request) {
             self.commit_for_unlock(handle, &open, unlock_event(&open))

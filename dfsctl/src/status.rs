@@ -353,7 +353,7 @@ impl ClusterStatus {
             reclaimable: wire.reclaimable.unwrap_or_default().into(),
             inodes: wire.inodes,
             sessions: wire.sessions,
-            files_being_written: wire.write_leases,
+            files_being_written: wire.files_being_written,
             settings: wire.detector.unwrap_or_default().into(),
         };
         for check in health.checks {

@@ -120,7 +120,7 @@ pub(super) async fn handle_cluster_status(
         unreadable,
         inodes: counters.inodes,
         sessions: counters.sessions,
-        write_leases: leader.sessions().files_being_written(),
+        files_being_written: leader.sessions().files_being_written(),
         garbage_bytes: counters.garbage_bytes,
         garbage_chunks: counters.garbage_chunks,
         repair_queue: counters.under_replicated.saturating_sub(repair_active),

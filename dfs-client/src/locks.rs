@@ -89,15 +89,13 @@ impl LockRequest {
 /// Requests for one owner and inode are serialized by a gate mutex. Otherwise a background release
 /// could remove a lock that the owner has since reacquired.
 ///
-/// Lock order: `held`, then `releasing`, then `lost`.
+/// Lock order: `held`, then `releasing`.
 #[derive(Debug, Default)]
 pub(crate) struct HeldLocks {
     held: Mutex<LockTable>,
     /// Locks whose release the leader has not yet acknowledged. If this process dies, the next one
     /// releases them. Stored as shared locks, so that they never conflict.
     releasing: Mutex<LockTable>,
-    /// Locks that expired with their session, kept until their owners unlock them.
-    lost: Mutex<LockTable>,
     gates: Mutex<HashMap<(InodeId, u64), Arc<Gate>>>,
 }
 
@@ -168,56 +166,13 @@ impl HeldLocks {
             .collect()
     }
 
-    /// Marks all locks of the expired `session` as lost and returns their number.
+    /// Forgets all locks of the expired `session` and returns their number.
     pub(crate) fn lost(&self, session: SessionId) -> usize {
         let mut held = self.lock();
-        let session_locks = held
-            .iter()
-            .filter(|(_, lock)| lock.owner.session == session);
-        let expired_locks: Vec<(InodeId, Lock)> =
-            session_locks.map(|(ino, lock)| (ino, *lock)).collect();
+        let before = held.len();
         held.retain(|other| other != session);
         self.releasing().retain(|other| other != session);
-        let mut lost = self.lost_locks();
-        for (ino, lock) in &expired_locks {
-            let owner = LockOwner {
-                session: NO_SESSION,
-                ..lock.owner
-            };
-            // Cannot fail: shared locks do not conflict.
-            let _ = lost.try_lock(
-                *ino,
-                Lock {
-                    owner,
-                    kind: LockMode::Shared,
-                    ..*lock
-                },
-            );
-        }
-        expired_locks.len()
-    }
-
-    fn lost_locks(&self) -> MutexGuard<'_, LockTable> {
-        self.lost.lock()
-    }
-
-    /// Clears the lost locks in a range that the owner has unlocked.
-    fn clear_lost(&self, ino: InodeId, request: LockRequest) {
-        let Lock {
-            class,
-            owner,
-            start,
-            end,
-            ..
-        } = request.held_by(NO_SESSION);
-        self.lost_locks().unlock(ino, class, owner, start, end);
-    }
-
-    fn has_lost(&self, ino: InodeId, request: LockRequest) -> bool {
-        let owner_key = (ino, request.class, request.owner);
-        self.lost_locks()
-            .iter()
-            .any(|(ino, lock)| (ino, lock.class, lock.owner.number) == owner_key)
+        before - held.len()
     }
 }
 
@@ -336,23 +291,13 @@ impl LockClient {
     /// Releases the owner's locks in the range of `request`. Never fails: if the leader is
     /// unreachable, the release is retried in the background.
     pub async fn unlock(&self, ino: InodeId, request: LockRequest) {
-        self.release_held(ino, request).await;
-        // Do this last, because the session may have expired during the call.
-        self.meta.sessions.locks.clear_lost(ino, request);
-    }
-
-    /// Releases a lock that the leader granted but that was not handed to its owner. Unlike
-    /// [`Self::unlock`], keeps the record of the owner's lost locks.
-    pub async fn revoke_lock(&self, ino: InodeId, request: LockRequest) {
-        self.release_held(ino, request).await;
-    }
-
-    /// Returns whether the owner of `request` lost a lock of the same class on `ino` through
-    /// session expiry and has not unlocked it since. Such an owner wrongly assumes that it still
-    /// holds the lock. Does not block.
-    #[must_use]
-    pub fn has_lost_lock(&self, ino: InodeId, request: LockRequest) -> bool {
-        self.meta.sessions.locks.has_lost(ino, request)
+        let Some((session, _gate)) = self.begin_release(ino, request).await else {
+            return;
+        };
+        if let Err(error) = self.send_unlock(ino, request.held_by(session)).await {
+            tracing::debug!(%error, %ino, "unlock failed; retrying in the background");
+            self.spawn_unlock(ino, request, session);
+        }
     }
 
     /// Returns whether the owner of `request` holds an exclusive lock of the same class in its
@@ -362,23 +307,6 @@ impl LockClient {
         request
             .all_in(ino, &self.meta.sessions.locks.lock())
             .any(|lock| lock.kind == LockMode::Exclusive)
-    }
-
-    /// Releases the locks of the owner in the range of `request` in the background.
-    pub async fn unlock_in_background(&self, ino: InodeId, request: LockRequest) {
-        if let Some((session, _gate)) = self.begin_release(ino, request).await {
-            self.spawn_unlock(ino, request, session);
-        }
-    }
-
-    async fn release_held(&self, ino: InodeId, request: LockRequest) {
-        let Some((session, _gate)) = self.begin_release(ino, request).await else {
-            return;
-        };
-        if let Err(error) = self.send_unlock(ino, request.held_by(session)).await {
-            tracing::debug!(%error, %ino, "unlock failed; retrying in the background");
-            self.spawn_unlock(ino, request, session);
-        }
     }
 
     /// Sends an unlock request to the leader. The caller must hold the owner's gate.
@@ -499,42 +427,5 @@ fn mark_releasing(ino: InodeId, lock: Lock, held: &LockTable, releasing: &mut Lo
             held_lock.start,
             held_lock.end,
         );
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lost_lock_is_remembered_until_fully_unlocked() {
-        let ino = InodeId(7);
-        let session = SessionId(3);
-        let request = |owner, start, end| LockRequest {
-            class: LockClass::Record,
-            owner,
-            kind: LockMode::Exclusive,
-            start,
-            end,
-            pid: 0,
-        };
-        let held =
-            [request(1, 0, 9), request(2, 10, 19)].map(|request| (ino, request.held_by(session)));
-        let locks = HeldLocks::from_saved(SavedLocks {
-            held: held.into(),
-            releasing: vec![],
-        });
-        assert!(!locks.has_lost(ino, request(1, 0, 0)));
-        assert_eq!(locks.lost(session), 2);
-        assert_eq!(locks.lost(session), 0);
-        locks.clear_lost(ino, request(1, 0, 4));
-        assert!(
-            locks.has_lost(ino, request(1, 0, 0)),
-            "only part of the range was unlocked"
-        );
-        locks.clear_lost(ino, request(1, 0, u64::MAX));
-        assert!(!locks.has_lost(ino, request(1, 0, 0)));
-        assert!(locks.has_lost(ino, request(2, 0, 0)));
-        assert!(!locks.has_lost(InodeId(8), request(2, 0, 0)));
     }
 }

@@ -20,6 +20,9 @@ say "A tree: ${DFS_TEST_TREE:=/usr/share}"
 export DFS_TEST_TREE
 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(cp_tree::real_tree)'
 
+say "Costs of small files and small writes, at full size"
+DFS_TEST_FULL_SIZE=1 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(/^costs::/)'
+
 for round in $(seq "$rounds"); do
     say "Failures, round $round of $rounds"
     cargo nextest run --cargo-profile "$BUILD_PROFILE" --workspace -E 'package(dfs-tests) and test(/^(failures|restart|dev|full)::/)'

@@ -18,6 +18,7 @@ use crate::{
     process::Process,
     program::run_on,
     proxy::DelayProxy,
+    replicas::{self, ReplicaKind, ReplicaLocation},
     wait,
 };
 
@@ -53,7 +54,8 @@ impl Builder {
         self
     }
 
-    /// Adds a flag for all metadata nodes, such as `("--snapshot-threshold", "100")`.
+    /// Adds a flag for all metadata nodes, such as `("--snapshot-threshold", "100")`. The value is
+    /// empty for a flag that takes none.
     #[must_use]
     pub fn meta_flag(mut self, flag: &str, value: &str) -> Self {
         set(&mut self.meta_flags, flag, value);
@@ -245,43 +247,49 @@ impl Cluster {
         self.dir().join(name)
     }
 
-    /// The chunk files of a storage node, sorted. If the node is running, files may appear or
-    /// disappear during the call.
+    /// The replicas of a storage node, in chunk files and in segments, sorted by chunk id. If the
+    /// node is running, replicas may appear or disappear during the call.
     ///
     /// # Errors
     /// The data directory cannot be read.
-    pub fn chunk_files(&self, name: &str) -> Result<Vec<PathBuf>> {
-        let mut found = Vec::new();
-        let mut pending_dirs = vec![self.data_dir(name).join("chunks")];
-        while let Some(dir) = pending_dirs.pop() {
-            for entry in fs::read_dir(&dir).with_context(|| dir.display().to_string())? {
-                let entry = entry?;
-                if entry.file_type()?.is_dir() {
-                    pending_dirs.push(entry.path());
-                } else if entry
-                    .path()
-                    .extension()
-                    .is_some_and(|extension| extension == "chunk")
-                {
-                    found.push(entry.path());
-                }
-            }
-        }
-        found.sort();
+    pub fn replicas(&self, name: &str) -> Result<Vec<ReplicaLocation>> {
+        replicas::list(&self.data_dir(name)).with_context(|| format!("list the replicas of {name}"))
+    }
+
+    /// As [`Cluster::replicas`], but only those that have a file of their own.
+    ///
+    /// # Errors
+    /// The data directory cannot be read.
+    pub fn chunk_files(&self, name: &str) -> Result<Vec<ReplicaLocation>> {
+        let mut found = self.replicas(name)?;
+        found.retain(|replica| replica.kind == ReplicaKind::File);
         Ok(found)
     }
 
-    /// Total number of chunk files of all storage nodes.
+    /// Total number of replicas on all storage nodes.
     ///
     /// # Errors
     /// A data directory cannot be read.
-    pub fn count_chunk_files(&self) -> Result<usize> {
+    pub fn count_replicas(&self) -> Result<usize> {
         (1..=self.storages.len())
-            .map(|i| {
-                self.chunk_files(&format!("storage-{i}"))
-                    .map(|files| files.len())
-            })
+            .map(|i| Ok(self.replicas(&format!("storage-{i}"))?.len()))
             .sum()
+    }
+
+    /// The replica on node `name` of the first chunk of the file at the cluster path `path`.
+    ///
+    /// # Errors
+    /// The file has no chunk, or the node has no replica of it.
+    pub fn first_replica_of(&self, path: &str, name: &str) -> Result<ReplicaLocation> {
+        // The exit code reports the health of the file.
+        let output = self.dfsctl(&["explain", path, "--chunks", "--json"])?;
+        let explained: Value =
+            serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
+        let id = &explained["layout"][0]["chunk"];
+        self.replicas(name)?
+            .into_iter()
+            .find(|replica| *id == replica.id.to_string())
+            .with_context(|| format!("{name} has no replica of chunk {id}"))
     }
 
     /// Gives a small disk to a node that was never started, see [`Disk`].
@@ -381,7 +389,8 @@ impl Cluster {
         args.extend(
             flags
                 .iter()
-                .flat_map(|(flag, value)| [flag.clone(), value.clone()]),
+                .flat_map(|(flag, value)| [flag.clone(), value.clone()])
+                .filter(|arg| !arg.is_empty()),
         );
         let process = Process::new(name, bins::path(program)?, args, Vec::new(), self.log(name));
         Ok(process.on(self.site.namespace(name)))

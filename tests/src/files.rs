@@ -45,24 +45,23 @@ pub fn noise(seed: u64, length: usize) -> Vec<u8> {
     bytes
 }
 
-/// Starts a process that writes its input to a file and syncs it at the end. It has no child
-/// processes: those would close the inherited descriptor, and thereby commit the file.
+/// Starts a process that writes its input to a file, and commits it only at the end of the input.
+///
+/// A test cannot keep a file uncommitted itself: each program that it starts closes the inherited
+/// descriptor, which commits the file. `dd` and shell redirections close a duplicate, with the same
+/// effect.
 ///
 /// # Errors
-/// `dd` cannot be started.
+/// `tee` cannot be started.
 pub fn start_writer(path: &Path) -> Result<Child> {
-    let mut dd = Command::new("dd");
-    dd.args([
-        "bs=1M",
-        "iflag=fullblock",
-        "conv=fsync",
-        &format!("of={}", path.display()),
-    ])
-    .env("LC_ALL", "C");
-    dd.stdin(Stdio::piped())
+    Command::new("tee")
+        .arg(path)
+        .env("LC_ALL", "C")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
-        .context("dd")
+        .context("tee")
 }
 
 /// Writes `length` bytes of noise to a new file, closes it, and returns the SHA-256 of its content.

@@ -1,8 +1,8 @@
 //! Test harness: runs a cluster of real processes with real FUSE mounts, on loopback addresses or
 //! on separate machines simulated by network namespaces. Also kills processes and checks histories.
 //!
-//! The harness knows nothing about the internals of dfs. It starts the programs by their command
-//! lines and observes them from outside, as an administrator would. Three rules apply to every
+//! The harness starts the programs by their command lines and observes them from outside, as an
+//! administrator would. Only [`replicas`] depends on an on-disk format. Three rules apply to every
 //! test:
 //!
 //! - Tests wait for a condition with a deadline ([`wait::until`]), never for a fixed time.
@@ -24,6 +24,7 @@ pub mod network;
 pub mod process;
 pub mod program;
 pub mod proxy;
+pub mod replicas;
 pub mod rng;
 pub mod tools;
 pub mod wait;

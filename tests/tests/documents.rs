@@ -366,7 +366,7 @@ fn every_crash_point_is_used_and_tested() -> Result<()> {
         "dfs-storage/src",
         "dfsctl/src",
     ])?;
-    let tests = read(&["tests/tests/cluster"])?;
+    let tests = read(&["tests/tests/cluster", "dfs-storage/tests/it"])?;
     for point in Failpoint::ALL {
         ensure!(
             code.contains(&format!("Failpoint::{point:?}")),

@@ -9,16 +9,18 @@ use std::{
 
 use anyhow::{Context as _, Result};
 
-use crate::rng::Rng;
+use crate::{
+    replicas::{self, ReplicaLocation},
+    rng::Rng,
+};
 
-/// Maximum number of chunk files that one fault corrupts.
+/// Maximum number of replicas that one fault corrupts.
 const CHUNKS_MAX: usize = 20;
 /// Number of bits to flip in a log at a time.
 const LOG_BITS: usize = 8;
 
-/// The files below a directory with the given extension, sorted. An empty extension matches all
-/// files.
-fn files_below(dir: &Path, extension: &str) -> Vec<PathBuf> {
+/// The files below a directory, sorted.
+fn files_below(dir: &Path) -> Vec<PathBuf> {
     let mut dirs = vec![dir.to_owned()];
     let mut files = Vec::new();
     while let Some(dir) = dirs.pop() {
@@ -26,9 +28,7 @@ fn files_below(dir: &Path, extension: &str) -> Vec<PathBuf> {
             let path = entry.path();
             if path.is_dir() {
                 dirs.push(path);
-            } else if extension.is_empty()
-                || path.extension().is_some_and(|found| found == extension)
-            {
+            } else {
                 files.push(path);
             }
         }
@@ -37,15 +37,15 @@ fn files_below(dir: &Path, extension: &str) -> Vec<PathBuf> {
     files
 }
 
-/// A random selection of a storage node's chunk files.
-fn chunks(data: &Path, rng: &mut Rng) -> Vec<PathBuf> {
-    let mut files = files_below(&data.join("chunks"), "chunk");
+/// A random selection of a storage node's replicas.
+fn choose_replicas(data: &Path, rng: &mut Rng) -> Result<Vec<ReplicaLocation>> {
+    let mut files = replicas::list(data).with_context(|| data.display().to_string())?;
     let mut chosen = Vec::new();
     while chosen.len() < CHUNKS_MAX && !files.is_empty() {
         let at = usize::try_from(rng.below(files.len() as u64)).unwrap_or(0);
         chosen.push(files.swap_remove(at));
     }
-    chosen
+    Ok(chosen)
 }
 
 fn flip_bit(file: &File, offset: u64, bit: u64) -> io::Result<()> {
@@ -56,7 +56,7 @@ fn flip_bit(file: &File, offset: u64, bit: u64) -> io::Result<()> {
 }
 
 /// Calls `damage` for each file and returns the number of damaged files. Skips files that the node
-/// has removed in the meantime.
+/// has removed in the meantime, or that an earlier fault has truncated.
 fn damage_files(
     files: &[PathBuf],
     mut damage: impl FnMut(&File, u64) -> io::Result<()>,
@@ -73,35 +73,46 @@ fn damage_files(
             });
         match done {
             Ok(()) => count += 1,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof
+                ) => {}
             Err(error) => return Err(error).with_context(|| path.display().to_string()),
         }
     }
     Ok(count)
 }
 
-/// Flips one bit in each of several chunk files. Returns their number.
+/// Flips one bit in each of several replicas. Returns their number.
 pub(super) fn flip_chunks(data: &Path, salt: u64) -> Result<usize> {
     let mut rng = Rng::new(salt, 1);
-    let files = chunks(data, &mut rng);
-    damage_files(&files, |file, length| {
-        flip_bit(file, rng.below(length), rng.below(8))
-    })
+    let mut count = 0;
+    for replica in choose_replicas(data, &mut rng)? {
+        let offset = replica.offset + rng.below(replica.length.max(1));
+        count += damage_files(&[replica.path], |file, _| {
+            flip_bit(file, offset, rng.below(8))
+        })?;
+    }
+    Ok(count)
 }
 
-/// Truncates several chunk files. Returns their number.
+/// Truncates several chunk files or segments. Returns their number.
 pub(super) fn truncate_chunks(data: &Path, salt: u64) -> Result<usize> {
     let mut rng = Rng::new(salt, 2);
-    let files = chunks(data, &mut rng);
-    damage_files(&files[..files.len().min(6)], |file, length| {
-        file.set_len(rng.below(length))
-    })
+    let chosen = choose_replicas(data, &mut rng)?;
+    let files: Vec<PathBuf> = chosen
+        .into_iter()
+        .take(6)
+        .map(|replica| replica.path)
+        .collect();
+    damage_files(&files, |file, length| file.set_len(rng.below(length)))
 }
 
 /// Flips bits in the log of a stopped metadata node. Returns `false` if there is no log.
 pub(super) fn flip_log(data: &Path, salt: u64) -> Result<bool> {
     let mut rng = Rng::new(salt, 3);
-    let files = files_below(&data.join("raft"), "");
+    let files = files_below(&data.join("raft"));
     if files.is_empty() {
         return Ok(false);
     }
@@ -119,7 +130,7 @@ pub(super) fn flip_log(data: &Path, salt: u64) -> Result<bool> {
 pub(super) fn truncate_log(data: &Path, salt: u64) -> Result<bool> {
     let mut rng = Rng::new(salt, 4);
     let length = |path: &PathBuf| fs::metadata(path).map_or(0, |meta| meta.len());
-    let Some(largest) = files_below(&data.join("raft"), "")
+    let Some(largest) = files_below(&data.join("raft"))
         .into_iter()
         .max_by_key(length)
     else {
@@ -158,7 +169,7 @@ mod tests {
             }
             for i in 0..5 {
                 fs::write(
-                    dir.path().join(format!("chunks/aa/00/{i}.chunk")),
+                    dir.path().join(format!("chunks/aa/00/aa{i:062}.chunk")),
                     vec![0; 1000],
                 )?;
             }
@@ -166,7 +177,7 @@ mod tests {
             Ok(dir)
         };
         let read = |dir: &tempfile::TempDir| -> Vec<Vec<u8>> {
-            files_below(dir.path(), "")
+            files_below(dir.path())
                 .iter()
                 .map(|path| fs::read(path).expect("a file"))
                 .collect()

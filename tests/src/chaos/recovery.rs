@@ -163,8 +163,8 @@ impl Nemesis {
             return Ok(());
         }
         let path = self.mount_path();
-        // Files that a killed mount was writing cannot be removed until its session expires, and
-        // neither can their directories.
+        // A directory in which a killed mount has reserved a name cannot be removed until that
+        // session expires.
         let script = "cd \"$1\" && { timeout 60 sh -c 'until rm -rf trees registers 2>/dev/null; do sleep 1; done' || rm -rf trees registers; }";
         if let Err(error) = files::sh(script, &[&path]) {
             self.record_finding(format!(

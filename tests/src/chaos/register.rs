@@ -1,6 +1,7 @@
 //! The register workload. The workers share a few names. They put complete new files under these
 //! names, and link, rename, remove and read them. In addition, each worker overwrites a file of its
-//! own in place, which a worker on the other mount reads.
+//! own in place, which a worker on the other mount reads. That reader follows the inode (F5), so it
+//! may see parts of several commits; each part must be current at some time during the read.
 //!
 //! A directory is used only for a few seconds, so that its history stays short enough to be
 //! checked. Two measures ensure that the workers observe the cluster and not the kernel. First, the
@@ -9,8 +10,10 @@
 //! file, and the kernel would then report success without a FUSE request.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::{self, Read as _, Write as _},
+    ops::Range,
     path::Path,
 };
 
@@ -21,7 +24,7 @@ use super::{
     worker::{MountDir, Worker, errno, rename},
 };
 use crate::{
-    files::{Noise, close},
+    files::close,
     history::{Call, Ns, Object, Outcome},
     rng::Rng,
 };
@@ -34,8 +37,8 @@ const DIRECTORIES: u64 = 3;
 pub(super) const NAMES: u8 = 4;
 /// Root directory of the register workload.
 pub(super) const ROOT: &str = "registers";
-/// Size of the file header, which contains the value and the payload length.
-const HEADER_BYTES: usize = 16;
+/// More commits than a reader can see between its open and the end of the file.
+const COMMITS_PER_READ_MAX: usize = 16;
 
 /// The object for a directory. Each epoch has `DIRECTORIES` of them.
 fn directory(epoch: u64, index: u64) -> Object {
@@ -74,24 +77,37 @@ pub(super) fn name(number: u8) -> String {
     char::from(b'a' + number).to_string()
 }
 
-/// File content that encodes a value.
+/// File content that encodes a value. Each 8-byte word is the value, masked by its position.
 pub(super) fn content(value: u64) -> Vec<u8> {
     let mut rng = Rng::new(value, 7);
-    let length = match rng.below(20) {
-        0 => rng.range(100_000, 400_000),
-        1..=3 => rng.range(4_000, 100_000),
-        _ => rng.range(0, 4_000),
+    let words = match rng.below(20) {
+        0 => rng.range(12_000, 50_000),
+        1..=3 => rng.range(500, 12_000),
+        _ => rng.range(1, 500),
     };
-    let mut bytes = vec![0; HEADER_BYTES + usize::try_from(length).unwrap_or(0)];
-    bytes[..8].copy_from_slice(&value.to_le_bytes());
-    bytes[8..HEADER_BYTES].copy_from_slice(&length.to_le_bytes());
-    Noise::new(value).fill(&mut bytes[HEADER_BYTES..]);
-    bytes
+    let mut masks = position_masks();
+    (0..words)
+        .flat_map(|_| (value ^ masks.next()).to_le_bytes())
+        .collect()
 }
 
-/// The value encoded in a file. Returns `None` if no worker wrote this content.
+fn position_masks() -> Rng {
+    Rng::new(0, 8)
+}
+
+/// The values that the words of a file encode. Corrupt words yield values that no worker wrote.
+fn values_in(bytes: &[u8]) -> BTreeSet<u64> {
+    let mut masks = position_masks();
+    let (words, _) = bytes.as_chunks();
+    words
+        .iter()
+        .map(|word| u64::from_le_bytes(*word) ^ masks.next())
+        .collect()
+}
+
+/// The value encoded in a file. Returns `None` unless this is the complete content of one commit.
 pub(super) fn value_of(bytes: &[u8]) -> Option<u64> {
-    let value = u64::from_le_bytes(*bytes.first_chunk()?);
+    let value = values_in(bytes.get(..8)?).pop_first()?;
     (content(value) == bytes).then_some(value)
 }
 
@@ -308,41 +324,72 @@ impl Register {
 
     fn read(&mut self, object: Object, call: Call, path: &Path) -> Result<()> {
         let description = format!("{call:?}");
-        let to_outcome = |value: Option<u64>| match (&call, value) {
-            (Call::Read, value) => Outcome::Value(value.unwrap_or(0)),
-            (_, Some(value)) => Outcome::Found(value),
-            (_, None) => Outcome::Missing,
-        };
         let called = now();
         let opened = self.worker.timed(&description, || File::open(path))?;
         let opened_at = now();
-        let value = match opened {
-            Ok(mut file) => {
-                let mut bytes = Vec::new();
-                let read = self.worker.timed("read", || file.read_to_end(&mut bytes))?;
-                match (read, value_of(&bytes)) {
-                    (Err(_), _) => return Ok(()),
-                    (Ok(_), Some(value)) => Some(value),
-                    (Ok(_), None) => {
-                        let text = format!(
-                            "{object:?} {description}: {} bytes that no worker wrote",
-                            bytes.len()
-                        );
-                        return Ok(self.worker.journal.violation(text)?);
-                    }
-                }
+        let mut file = match opened {
+            Ok(file) => file,
+            Err(error) if errno(&error) == libc::ENOENT => {
+                let outcome = match call {
+                    Call::Read => Outcome::Value(0),
+                    _ => Outcome::Missing,
+                };
+                return self.record_read(object, call, called..opened_at, outcome);
             }
-            Err(error) if errno(&error) == libc::ENOENT => None,
             Err(_) => return Ok(()),
         };
+        let mut bytes = Vec::new();
+        if self
+            .worker
+            .timed("read", || file.read_to_end(&mut bytes))?
+            .is_err()
+        {
+            return Ok(());
+        }
+        let read_at = now();
+        drop(file);
+
+        let value = value_of(&bytes);
+        if call == Call::Read {
+            let values = values_in(&bytes);
+            // Incomplete content is valid only if a commit overtook the reader, and then the next
+            // open sees something else.
+            let is_valid = value.is_some()
+                || (values.len() <= COMMITS_PER_READ_MAX
+                    && !self
+                        .worker
+                        .timed("read again", || fs::read(path))?
+                        .is_ok_and(|again| again == bytes));
+            if is_valid {
+                return values.into_iter().try_for_each(|value| {
+                    self.record_read(object, Call::Read, called..read_at, Outcome::Value(value))
+                });
+            }
+        } else if let Some(value) = value {
+            return self.record_read(object, call, called..opened_at, Outcome::Found(value));
+        }
+        let text = format!(
+            "{object:?} {description}: {} bytes that no worker wrote",
+            bytes.len()
+        );
+        Ok(self.worker.journal.violation(text)?)
+    }
+
+    fn record_read(
+        &mut self,
+        object: Object,
+        call: Call,
+        during: Range<Ns>,
+        outcome: Outcome,
+    ) -> Result<()> {
         self.worker.journal.add(&JournalRecord::Called {
             object,
-            call: call.clone(),
-            at: called,
+            call,
+            at: during.start,
         })?;
         Ok(self.worker.journal.add(&JournalRecord::Returned {
-            answer: to_outcome(value),
-            at: opened_at,
+            answer: outcome,
+            at: during.end,
         })?)
     }
 }
@@ -369,5 +416,14 @@ mod tests {
             assert_eq!(value_of(&bytes), None);
         }
         assert_eq!(value_of(&[]), None);
+    }
+
+    #[test]
+    fn mixed_content_yields_the_value_of_each_commit() {
+        let mut bytes = content(1);
+        bytes[..8].copy_from_slice(&content(2)[..8]);
+        assert_eq!(value_of(&bytes), None);
+        assert_eq!(values_in(&bytes), BTreeSet::from([1, 2]));
+        assert!(values_in(&[0; 4096]).len() > COMMITS_PER_READ_MAX);
     }
 }

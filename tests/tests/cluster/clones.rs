@@ -15,7 +15,7 @@ use dfs_tests::{
 /// copied.
 fn settled_chunk_file_count(cluster: &Cluster) -> Result<usize> {
     cluster.wait_healthy()?;
-    cluster.count_chunk_files()
+    cluster.count_replicas()
 }
 
 fn copy_range(

@@ -3,6 +3,7 @@
 //! describes the expected outcome for each crash point and names a test from this module.
 
 mod clients;
+mod compaction;
 mod metadata;
 mod repair;
 mod storage;
@@ -19,8 +20,8 @@ use anyhow::{Context, Result, ensure};
 use dfs_tests::{Builder, Cluster, Mount, cluster::alive, files, wait};
 use serde_json::Value;
 
-/// File sizes, used in turn: one is written through the page cache, the other bypasses it.
-const SIZES: [usize; 2] = [9000, 200_000];
+/// File sizes, used in turn: one is packed into a segment, the other gets a chunk file.
+const SIZES: [usize; 2] = [9000, 300_000];
 
 /// A cluster with short delays, which deletes garbage within seconds. The session lease is longer,
 /// so that a mount that is starved of CPU for a while keeps its session.
@@ -211,14 +212,14 @@ impl CrashFixture {
         let wanted = 3 * self.acknowledged.len();
         let mut found = 0;
         let collected = wait::until("all garbage is deleted", || {
-            found = count_chunk_and_temp_files(&self.cluster).unwrap_or(0);
+            found = count_replicas_and_temp_files(&self.cluster).unwrap_or(0);
             found == wanted
                 && self
                     .cluster
                     .status()
                     .is_ok_and(|status| has_no_garbage(&status))
         });
-        collected.with_context(|| format!("{found} chunk files and leftovers, wanted {wanted}"))
+        collected.with_context(|| format!("{found} replicas and leftovers, wanted {wanted}"))
     }
 
     fn finish(mut self) -> Result<()> {
@@ -247,14 +248,15 @@ fn restart_after_crashes(cluster: &mut Cluster, mut armed: Vec<(&str, &str)>) ->
 /// Whether there is neither garbage nor an unconfirmed deletion.
 fn has_no_garbage(status: &Value) -> bool {
     let reclaimable = &status["reclaimable"];
-    reclaimable["garbage"]["versions"] == 0
+    reclaimable["garbage"]["files"] == 0
         && reclaimable["pending_deletes"]
             .as_array()
             .is_some_and(Vec::is_empty)
 }
 
-/// Number of chunk files and temporary files on all storage nodes.
-fn count_chunk_and_temp_files(cluster: &Cluster) -> Result<usize> {
-    let script = "find \"$1\"/storage-*/chunks \"$1\"/storage-*/tmp -type f | wc -l";
-    Ok(files::sh(script, &[cluster.dir()])?.trim().parse()?)
+/// Number of replicas and temporary files on all storage nodes.
+fn count_replicas_and_temp_files(cluster: &Cluster) -> Result<usize> {
+    let script = "find \"$1\"/storage-*/tmp -type f | wc -l";
+    let temporary: usize = files::sh(script, &[cluster.dir()])?.trim().parse()?;
+    Ok(cluster.count_replicas()? + temporary)
 }

@@ -74,6 +74,51 @@ fn upload_list_download_delete() -> Result<()> {
 }
 
 #[test]
+fn tree_is_uploaded_and_downloaded() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount()?;
+    let source = cluster.scratch()?.join("source");
+    let copy = cluster.scratch()?.join("copy");
+    fs::create_dir_all(source.join("a/empty"))?;
+    for number in 0..100 {
+        fs::write(
+            source.join(format!("a/{number}")),
+            files::noise(number, 50 * usize::try_from(number)?),
+        )?;
+    }
+    fs::write(source.join("large"), files::noise(100, CHUNK + 1))?;
+    std::os::unix::fs::symlink("a/1", source.join("link"))?;
+    files::sh("chmod 750 \"$1\"/a \"$1\"/large", &[&source])?;
+    let source_arg = source.display().to_string();
+    let copy_arg = copy.display().to_string();
+    let upload = [
+        "upload",
+        "-r",
+        "--json",
+        "--file",
+        &source_arg,
+        "--name",
+        "/tree",
+    ];
+    let download = [
+        "download", "-r", "--json", "--name", "/tree", "--out", &copy_arg,
+    ];
+
+    for (command, destination) in [(upload, mount.join("tree")), (download, copy)] {
+        let first = json(&run_expecting_code(&cluster, 0, &command)?)?;
+        ensure!(first["files"] == 101 && first["symlinks"] == 1, "{first}");
+        files::same_tree(&source, &destination)?;
+        files::same_attributes(&source, &destination, "%p %y %m %T@\\n", "link")?;
+        let second = json(&run_expecting_code(&cluster, 0, &command)?)?;
+        ensure!(
+            second["unchanged_files"] == 101 && second["bytes"] == 0,
+            "{second}"
+        );
+    }
+    cluster.finish([mount])
+}
+
+#[test]
 fn download_replaces_only_regular_files() -> Result<()> {
     let cluster = Cluster::builder().start()?;
     let dir = cluster.scratch()?;
@@ -121,7 +166,11 @@ fn download_replaces_only_regular_files() -> Result<()> {
         fs::metadata("/dev/null")?.file_type().is_char_device(),
         "/dev/null was replaced by a regular file"
     );
-    run_expecting_code(&cluster, 0, &["meta", "backup", &local_path("link")])?;
+    run_expecting_code(
+        &cluster,
+        0,
+        &["meta", "backup", "--force", &local_path("link")],
+    )?;
     ensure!(fs::read_link(dir.join("link"))?.to_str() == Some("real"));
     run_expecting_code(
         &cluster,

@@ -524,7 +524,7 @@ fn write_then_lose_replicas(cluster: &Cluster, mount: &Mount) -> Result<Child> {
         .context("a pipe")?
         .write_all(&files::noise(1, CHUNK))?;
     wait::until("every replica is stored", || {
-        cluster.count_chunk_files().is_ok_and(|count| count == 3)
+        cluster.count_replicas().is_ok_and(|count| count == 3)
     })?;
     for node in NODES {
         files::sh(

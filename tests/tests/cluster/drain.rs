@@ -240,15 +240,16 @@ fn node_drains_under_load_and_cannot_rejoin_after_removal() -> Result<()> {
 
 #[test]
 fn uncommitted_chunks_block_drain() -> Result<()> {
-    // With a smaller quorum, late replicas are recorded at once, and then the node is not needed.
+    // With the full quorum, the commit will list every replica.
     let mut cluster = Cluster::builder()
         .storages(4)
         .meta_flag("--write-quorum", "3")
         .start()?;
     let mount = cluster.mount()?;
     let content = files::noise(1, 12 * CHUNK);
-    let mut file = File::create(mount.join("f"))?;
-    file.write_all(&content)?;
+    let mut writer = files::start_writer(&mount.join("f"))?;
+    let mut input = writer.stdin.take().context("a pipe")?;
+    input.write_all(&content)?;
     wait::until("chunks are stored before the file is closed", || {
         node_status(&cluster, "storage-1").is_ok_and(|node| node["chunk_count"].as_u64() > Some(0))
     })?;
@@ -259,7 +260,8 @@ fn uncommitted_chunks_block_drain() -> Result<()> {
     })?;
     let output = run_rejected(&cluster, &["node", "remove", "storage-1"])?;
     ensure!(output.stderr.contains("is not drained yet"), "{output:?}");
-    files::close(file)?;
+    drop(input);
+    ensure!(writer.wait()?.success(), "the file cannot be closed");
     wait_admin_state(&cluster, "storage-1", "drained")?;
     cluster.dfsctl_ok(&["node", "undrain", "storage-1"])?;
     ensure!(fs::read(mount.join("f"))? == content);
@@ -288,10 +290,10 @@ fn open_unlinked_file_survives_node_removal() -> Result<()> {
     let mut actual = vec![0; 1000];
     file.read_exact(&mut actual)?;
     fs::remove_file(mount.join("f"))?;
-    wait::until("the version is pinned by its reader", || {
+    wait::until("the file is pinned by its reader", || {
         cluster
             .status()
-            .is_ok_and(|status| status["reclaimable"]["pinned"]["versions"] == 1)
+            .is_ok_and(|status| status["reclaimable"]["pinned"]["files"] == 1)
     })?;
     for name in ["storage-4", "storage-5", "storage-6"] {
         cluster.start(name)?;
@@ -307,7 +309,7 @@ fn open_unlinked_file_survives_node_removal() -> Result<()> {
         );
     }
     file.read_to_end(&mut actual)?;
-    ensure!(actual == content, "the reader keeps its version");
+    ensure!(actual == content, "the unlinked file differs");
     drop(file);
     cluster.finish([mount])
 }
@@ -865,9 +867,7 @@ fn replicas_spread_to_new_racks() -> Result<()> {
         cluster
             .chunk_files("storage-4")
             .is_ok_and(|files| files.len() == 12)
-            && cluster
-                .count_chunk_files()
-                .is_ok_and(|count| count == 12 * 3)
+            && cluster.count_replicas().is_ok_and(|count| count == 12 * 3)
     })?;
     read_all(&mount, 6)?;
     cluster.finish([mount])

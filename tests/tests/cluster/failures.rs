@@ -282,7 +282,7 @@ fn close_fails_when_replicas_are_unreachable() -> Result<()> {
     // The chunks are stored while the file is still open. Then every node that holds them dies.
     input.write_all(&bytes)?;
     wait::until("every replica is stored", || {
-        cluster.count_chunk_files().is_ok_and(|count| count == 9)
+        cluster.count_replicas().is_ok_and(|count| count == 9)
     })?;
     for node in ["storage-1", "storage-2", "storage-3"] {
         cluster.kill(node)?;

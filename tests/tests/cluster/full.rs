@@ -31,7 +31,7 @@ fn full_storage_is_enospc_and_leaves_nothing_half_visible() -> Result<()> {
     ensure!(errno == libc::ENOSPC, "errno {errno}");
     let gone = || fs::metadata(mount.join("too-large")).is_err();
     wait::until("the failed file is not visible", gone)?;
-    // The old version stays intact if its replacement does not fit.
+    // The old content stays intact if its replacement does not fit.
     let errno = files::errno(files::write(
         &mount.join("kept"),
         &files::noise(3, 20 * CHUNK),
@@ -180,6 +180,10 @@ fn open_file_can_be_truncated_after_enospc() -> Result<()> {
     wait::until("the file's space is freed", || {
         files::write(&path, b"anew\n").is_ok()
     })?;
+    // The failed commit is reported once to write and once to fsync (F6).
+    let _ = log.write_all(b"reports the error\n");
+    let _ = log.sync_all();
+    files::write(&path, b"anew\n")?;
     ensure!(fs::read(&path)? == b"anew\n");
     log.write_all(b"goes on\n")?;
     log.sync_all()?;

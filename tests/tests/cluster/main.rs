@@ -10,6 +10,7 @@ mod big_directory;
 mod chaos;
 mod clones;
 mod coherence;
+mod costs;
 mod cp_tree;
 mod crash_points;
 mod dev;

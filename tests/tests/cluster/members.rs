@@ -576,7 +576,7 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
     }
     cluster.wait_healthy()?;
     check_manual_snapshot(&cluster)?;
-    let chunks = cluster.count_chunk_files()?;
+    let chunks = cluster.count_replicas()?;
     mount.kill()?;
     for i in 1..=3 {
         cluster.kill(&format!("meta-{i}"))?;
@@ -650,7 +650,7 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
     ensure!(status.contains("restored from a backup"), "{status}");
     cluster.wait_healthy()?;
     ensure!(
-        cluster.count_chunk_files()? == chunks,
+        cluster.count_replicas()? == chunks,
         "chunks written after the backup are kept"
     );
 

@@ -10,14 +10,14 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
-    Cluster, DaemonMount, bins,
+    Builder, Cluster, DaemonMount, bins,
     files::{self, CHUNK, errno, noise},
     wait,
 };
 use serde_json::Value;
 
 /// The response to a scrape.
-struct MetricsPage {
+pub(crate) struct MetricsPage {
     /// Metric names as written in a query; histograms without their suffixes.
     names: BTreeSet<String>,
     /// Values by name and labels, as in `dfs_chunks{live_replicas="3"}`.
@@ -25,7 +25,7 @@ struct MetricsPage {
 }
 
 impl MetricsPage {
-    fn fetch(address: &str) -> Result<Self> {
+    pub(crate) fn fetch(address: &str) -> Result<Self> {
         let mut stream = TcpStream::connect(address).with_context(|| address.to_owned())?;
         write!(
             stream,
@@ -66,7 +66,7 @@ impl MetricsPage {
         })
     }
 
-    fn get(&self, series: &str) -> Result<f64> {
+    pub(crate) fn get(&self, series: &str) -> Result<f64> {
         let found = self.values.get(series).copied();
         found.with_context(|| format!("no {series} among {:?}", self.values.keys()))
     }
@@ -79,12 +79,18 @@ fn address(cluster: &Cluster, number: usize) -> Result<String> {
     Ok(format!("{host}:{}", 4200 + number))
 }
 
-/// A cluster whose processes serve metrics, and the addresses for that.
+/// A cluster that scrubs continuously, so that it exports every metric.
 fn cluster() -> Result<(Cluster, BTreeMap<String, String>)> {
-    let mut cluster = Cluster::builder()
-        .storage_flag("--scrub-interval", "1s")
-        .faults()
-        .build()?;
+    start_with_metrics(
+        Cluster::builder()
+            .storage_flag("--scrub-interval", "1s")
+            .faults(),
+    )
+}
+
+/// Starts a cluster whose nodes serve metrics. Returns the metrics addresses by node name.
+pub(crate) fn start_with_metrics(builder: Builder) -> Result<(Cluster, BTreeMap<String, String>)> {
+    let mut cluster = builder.build()?;
     let names: Vec<String> = cluster.nodes().map(|node| node.name().to_owned()).collect();
     let mut addresses = BTreeMap::new();
     for (number, name) in names.into_iter().enumerate() {
@@ -231,8 +237,7 @@ fn strided_reader_does_not_overfetch() -> Result<()> {
         file.read_exact_at(&mut piece, at as u64)?;
         ensure!(piece == content[at..at + piece.len()], "at {at}");
     }
-    // Blocks of 64 KiB are verified, so an eighth has to be fetched. A hedged read may fetch a
-    // block twice.
+    // The kernel's read-ahead and hedged reads fetch more than the pieces.
     let fetched_bytes = sent()? - before;
     let file_bytes = content.len() as f64;
     println!("{fetched_bytes} of {file_bytes} bytes were fetched");

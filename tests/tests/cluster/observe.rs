@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use dfs_tests::{
     Cluster, Output, bins,
     files::{self, CHUNK},
-    process, wait,
+    process, replicas, wait,
 };
 use serde_json::Value;
 
@@ -197,21 +197,20 @@ fn orphans_of_killed_writer_show_in_status() -> Result<()> {
         .faults()
         .meta_flag("--suspect-timeout", "60s")
         .meta_flag("--dead-timeout", "120s");
-    // With a smaller quorum, late replicas are recorded at once.
     let mut cluster = builder.meta_flag("--write-quorum", "3").start()?;
     let mut mount = cluster.mount()?;
     let mut writer = files::start_writer(&mount.join("f"))?;
     let mut input = writer.stdin.take().context("a pipe")?;
     input.write_all(&files::noise(1, 3 * CHUNK))?;
     wait::until("every replica is stored", || {
-        cluster.count_chunk_files().is_ok_and(|count| count >= 9)
+        cluster.count_replicas().is_ok_and(|count| count >= 9)
     })?;
     mount.kill()?;
     drop(input);
     writer.wait()?;
     wait_reclaimable(&cluster, "the replicas count as orphans", |reclaimable| {
         // A slow upload may have been repeated, and the size of footers is only estimated.
-        let replicas = cluster.count_chunk_files().unwrap_or(0);
+        let replicas = cluster.count_replicas().unwrap_or(0);
         let is_near = |bytes: u64| bytes.abs_diff((replicas * CHUNK) as u64) < 1 << 20;
         // A primary deletes its replica if the client died before the acknowledgement.
         replicas >= 6
@@ -266,14 +265,12 @@ fn fsck_probes_disks_and_triggers_repair() -> Result<()> {
         "`ls` of a file prints its absolute path"
     );
     // A replica disappears without the node noticing, and a bit flips in another one.
-    let replicas = cluster.chunk_files("storage-3")?;
-    fs::remove_file(&replicas[0])?;
-    let mut bytes = fs::read(&replicas[1])?;
-    bytes[0] ^= 1;
-    fs::write(&replicas[1], bytes)?;
+    let chunk_files = cluster.chunk_files("storage-3")?;
+    fs::remove_file(&chunk_files[0].path)?;
+    replicas::flip_bit(&chunk_files[1], 0)?;
     // A third replica cannot be read at all, as on a bad sector. The others must still be checked.
-    fs::remove_file(&replicas[2])?;
-    fs::create_dir(&replicas[2])?;
+    fs::remove_file(&chunk_files[2].path)?;
+    fs::create_dir(&chunk_files[2].path)?;
     let found = json(&run_expecting_code(
         &cluster,
         5,
@@ -334,23 +331,8 @@ fn fsck_and_explain_name_file_without_intact_replica() -> Result<()> {
         .start()?;
     upload(&cluster, "/lost", 1, 1000)?;
     upload(&cluster, "/kept", 2, 1000)?;
-    let lost = run_expecting_code(&cluster, 0, &["stat", "/lost", "--json"])?;
-    let id = json(&lost)?["file_id"]
-        .as_str()
-        .context("an id")?
-        .to_owned();
-    let id_bytes: Vec<u8> = (0..16)
-        .map(|i| u8::from_str_radix(&id[2 * i..2 * i + 2], 16))
-        .collect::<Result<_, _>>()?;
     for name in ["storage-1", "storage-2", "storage-3"] {
-        for path in cluster.chunk_files(name)? {
-            // The footer contains the file id.
-            let mut bytes = fs::read(&path)?;
-            if bytes.windows(16).any(|window| window == id_bytes) {
-                bytes[5] ^= 1;
-                fs::write(&path, bytes)?;
-            }
-        }
+        replicas::flip_bit(&cluster.first_replica_of("/lost", name)?, 5)?;
     }
     let found = json(&run_expecting_code(
         &cluster,
@@ -497,23 +479,44 @@ fn explain_names_the_node_that_readers_wait_for() -> Result<()> {
 }
 
 #[test]
-fn explain_names_the_writer() -> Result<()> {
-    let mut cluster = Cluster::builder().start()?;
+fn explain_names_the_users_and_the_replaced_content() -> Result<()> {
+    // The leader learns of open files from session renewals.
+    let mut cluster = Cluster::builder()
+        .meta_flag("--session-lease", "12s")
+        .start()?;
     let mount = cluster.mount()?;
-    let writing = fs::File::create(mount.join("f"))?;
-    files::close(writing)?;
-    let writing = fs::OpenOptions::new().append(true).open(mount.join("f"))?;
-    (&writing).write_all(b"more")?;
-    let explained = json(&cluster.dfsctl(&["explain", "/f", "--json"])?)?;
-    let writers = explained["writers"].as_array().context("writers")?;
+    fs::write(mount.join("f"), b"first")?;
+    fs::write(mount.join("f"), b"second!")?;
+    let wait_for_user = |writing: bool| {
+        wait::until_some("the leader knows the user", || {
+            let response = json(&cluster.dfsctl(&["explain", "/f", "--json"]).ok()?).ok()?;
+            (response["users"][0]["writing"] == writing).then_some(response)
+        })
+    };
+
+    let reading = fs::File::open(mount.join("f"))?;
+    let response = wait_for_user(false)?;
     ensure!(
-        writers.len() == 1
-            && writers[0]["client"]
-                .as_str()
-                .is_some_and(|client| !client.is_empty()),
-        "{explained}"
+        response["users"][0]["client"]
+            .as_str()
+            .is_some_and(|client| !client.is_empty()),
+        "{response}"
     );
-    files::close(writing)?;
+    let trash = response["trash"].as_array().context("trash entries")?;
+    ensure!(
+        trash.len() == 1 && trash[0]["size"] == 5 && trash[0]["reason"] == "replaced",
+        "{response}"
+    );
+    let text = cluster.dfsctl(&["explain", "/f"])?.stdout;
+    ensure!(text.contains("open in"), "{text}");
+    drop(reading);
+
+    let mut writer = files::start_writer(&mount.join("f"))?;
+    let mut input = writer.stdin.take().context("a pipe")?;
+    input.write_all(&files::noise(1, CHUNK + 1))?;
+    wait_for_user(true)?;
+    drop(input);
+    ensure!(writer.wait()?.success(), "the file cannot be closed");
     cluster.finish([mount])
 }
 
@@ -529,7 +532,7 @@ fn explain_maps_between_files_and_chunks() -> Result<()> {
     )?)?;
     let layout = explained["layout"].as_array().context("the layout")?;
     ensure!(
-        layout.len() == 2 && layout[1]["length"] == 5 && layout[1]["index"] == 1,
+        layout.len() == 2 && layout[1]["length"] == 5 && layout[1]["offset"] == CHUNK,
         "{explained}"
     );
     ensure!(
@@ -563,42 +566,6 @@ fn explain_maps_between_files_and_chunks() -> Result<()> {
     }
     run_expecting_code(&cluster, 0, &["repair", "now", "/empty"])?;
     cluster.finish([])
-}
-
-#[test]
-fn explain_names_the_readers_and_the_earlier_versions() -> Result<()> {
-    let mut cluster = Cluster::builder().start()?;
-    let mount = cluster.mount()?;
-    fs::write(mount.join("f"), b"first")?;
-    let reading = fs::File::open(mount.join("f"))?;
-    fs::write(mount.join("f"), b"second!")?;
-    let current = fs::File::open(mount.join("f"))?;
-    let explain = || json(&cluster.dfsctl(&["explain", "/f", "--json"])?);
-    wait::until("the leader knows the readers", || {
-        let readers = |list: &Value| list.as_array().map_or(0, Vec::len);
-        explain().is_ok_and(|response| {
-            readers(&response["readers"]) == 1 && readers(&response["earlier"][0]["readers"]) == 1
-        })
-    })?;
-    let response = explain()?;
-    let earlier = response["earlier"].as_array().context("earlier versions")?;
-    ensure!(
-        earlier.len() == 1 && earlier[0]["size"] == 5 && earlier[0]["reason"] == "replaced",
-        "{response}"
-    );
-    ensure!(
-        response["readers"][0]["client"]
-            .as_str()
-            .is_some_and(|client| !client.is_empty()),
-        "{response}"
-    );
-    let text = cluster.dfsctl(&["explain", "/f"])?.stdout;
-    ensure!(
-        text.contains("reader") && text.contains("open in 1 client"),
-        "{text}"
-    );
-    drop((reading, current));
-    cluster.finish([mount])
 }
 
 #[test]

@@ -103,7 +103,7 @@ fn excess_replicas_are_trimmed_when_node_returns() -> Result<()> {
             cluster.wait_alive(4)?;
             wait::until("three replicas of each chunk", || {
                 cluster
-                    .count_chunk_files()
+                    .count_replicas()
                     .is_ok_and(|count| count == stored.chunks * 3)
             })
         })();
@@ -134,7 +134,7 @@ fn an_emptied_disk_is_noticed_when_its_node_starts() -> Result<()> {
     // The node lost its chunks but not its identity.
     cluster.kill("storage-1")?;
     let dir = cluster.data_dir("storage-1");
-    files::sh("rm -rf \"$1\"/chunks/*", &[&dir])?;
+    files::sh("rm -rf \"$1\"/chunks/* \"$1\"/segments/*", &[&dir])?;
     let started_at = Instant::now();
     cluster.start("storage-1")?;
     wait::until("noticed", || {
@@ -143,12 +143,12 @@ fn an_emptied_disk_is_noticed_when_its_node_starts() -> Result<()> {
             .is_ok_and(|status| status["chunks"]["under_replicated"].as_u64() > Some(0))
             || (started_at.elapsed() > Duration::from_secs(1)
                 && cluster
-                    .count_chunk_files()
+                    .count_replicas()
                     .is_ok_and(|n| n == stored.chunks * 3))
     })?;
     wait::until("repaired", || {
         cluster
-            .count_chunk_files()
+            .count_replicas()
             .is_ok_and(|n| n == stored.chunks * 3)
     })?;
     cluster.wait_healthy()?;

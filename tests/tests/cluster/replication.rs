@@ -35,7 +35,7 @@ fn replication_factor_can_be_raised_and_lowered() -> Result<()> {
     input.write_all(before)?;
     wait::until("a chunk of the open file is stored", || {
         cluster
-            .chunk_files("storage-1")
+            .replicas("storage-1")
             .is_ok_and(|chunks| chunks.len() >= 4)
     })?;
 
@@ -62,7 +62,7 @@ fn replication_factor_can_be_raised_and_lowered() -> Result<()> {
     let wait_replica_count = |cluster: &Cluster, replicas: usize| {
         wait::until(&format!("copies of each chunk: {replicas}"), || {
             cluster
-                .count_chunk_files()
+                .count_replicas()
                 .is_ok_and(|count| count == replicas * CHUNKS)
         })
     };

@@ -138,7 +138,7 @@ fn restore_survives_each_crash_point() -> Result<()> {
     check(&mount, &before)?;
     cluster.wait_healthy()?;
     ensure!(
-        cluster.count_chunk_files()? == 3 * (chunks(0, 12) + chunks(100, 6)),
+        cluster.count_replicas()? == 3 * (chunks(0, 12) + chunks(100, 6)),
         "chunks written after the backup are kept"
     );
     cluster.dfsctl_ok(&["fsck", "--verify"])?;
@@ -154,7 +154,7 @@ fn restore_survives_each_crash_point() -> Result<()> {
     ensure!(response.contains(&orphan_summary), "{response}");
     wait::until("the orphan replicas are deleted", || {
         cluster
-            .count_chunk_files()
+            .count_replicas()
             .is_ok_and(|count| count == 3 * chunks(0, 12))
     })?;
     check(&mount, &before)?;

@@ -194,7 +194,7 @@ fn upload_resumes_after_session_expiry() -> Result<()> {
     wait::until("the session ends", || {
         cluster
             .status()
-            .is_ok_and(|status| status["write_leases"] == 0 && status["sessions"] == 0)
+            .is_ok_and(|status| status["files_being_written"] == 0 && status["sessions"] == 0)
     })?;
     let summary = case.resume_ok(&cluster)?;
     ensure!(
@@ -263,7 +263,7 @@ fn upload_commits_despite_concurrent_unlink_or_replace() -> Result<()> {
         let output = upload.wait_with_output()?;
         let summary: Value = serde_json::from_slice(&output.stdout)?;
         ensure!(
-            output.status.success() && summary["warnings"].to_string().contains("committed again"),
+            output.status.success() && summary["warnings"] == serde_json::json!([]),
             "{summary}"
         );
         ensure!(summary["sent_chunks"] == CHUNKS, "{summary}");

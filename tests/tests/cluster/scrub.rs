@@ -3,8 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    os::unix::fs::FileExt as _,
-    path::{Path, PathBuf},
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
     time::{SystemTime, UNIX_EPOCH},
@@ -14,40 +12,23 @@ use anyhow::{Context, Result, ensure};
 use dfs_tests::{
     Cluster,
     files::{self, CHUNK},
+    replicas::{self, ReplicaLocation, flip_bit},
     wait,
 };
 use serde_json::Value;
 
-/// The chunk files of a node by chunk id.
-fn chunks(cluster: &Cluster, node: &str) -> Result<BTreeMap<String, PathBuf>> {
-    list(&cluster.data_dir(node).join("chunks"), ".chunk")
+/// The replicas of a node by chunk id.
+fn chunks(cluster: &Cluster, node: &str) -> Result<BTreeMap<String, ReplicaLocation>> {
+    let found = cluster.replicas(node)?.into_iter();
+    Ok(found
+        .map(|replica| (replica.id.to_string(), replica))
+        .collect())
 }
 
 /// Ids of the chunks in the quarantine of a node.
 fn quarantined(cluster: &Cluster, node: &str) -> Result<BTreeSet<String>> {
-    let files = list(&cluster.data_dir(node).join("quarantine"), ".bad")?;
-    Ok(files
-        .keys()
-        .filter_map(|name| name.split('-').next())
-        .map(str::to_owned)
-        .collect())
-}
-
-fn list(dir: &Path, suffix: &str) -> Result<BTreeMap<String, PathBuf>> {
-    let text = files::sh("find \"$1\" -type f", &[dir])?;
-    let named = text.lines().map(PathBuf::from).filter_map(|path| {
-        let name = path.file_name()?.to_str()?.strip_suffix(suffix)?.to_owned();
-        Some((name, path))
-    });
-    Ok(named.collect())
-}
-
-fn flip_bit(path: &Path, offset: u64) -> Result<()> {
-    let file = fs::OpenOptions::new().read(true).write(true).open(path)?;
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, offset)?;
-    file.write_all_at(&[byte[0] ^ 4], offset)?;
-    Ok(file.sync_all()?)
+    let found = replicas::quarantined(&cluster.data_dir(node))?;
+    Ok(found.iter().map(|replica| replica.id.to_string()).collect())
 }
 
 /// The events of one kind.
@@ -71,9 +52,10 @@ fn number(value: &Value) -> u64 {
 fn bit_flips_are_found_and_repaired_during_reads() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mut mount = cluster.mount()?;
-    let size = 256 * 1024;
+    // Half of the chunks are packed into segments.
+    let size = |n: u64| 240_000 + n % 2 * 60_000;
     let sums: Vec<String> = (0..24)
-        .map(|n| files::write_noise(&mount.join(format!("f{n}")), n, size))
+        .map(|n| files::write_noise(&mount.join(format!("f{n}")), n, size(n)))
         .collect::<Result<_>>()?;
     cluster.wait_healthy()?;
     // Twenty different chunks, distributed over the nodes, each damaged at a different position.
@@ -88,8 +70,7 @@ fn bit_flips_are_found_and_repaired_during_reads() -> Result<()> {
         .zip(["storage-1", "storage-2", "storage-3"].into_iter().cycle())
         .zip(0..)
     {
-        let path = &chunks(&cluster, node)?[id];
-        flip_bit(path, place * 12_000)?;
+        flip_bit(&chunks(&cluster, node)?[id], place * 12_000)?;
         victims.entry(node).or_default().insert(id.clone());
     }
     // The scrub begins only after a reader has hit a corrupt replica and still read the right
@@ -187,23 +168,7 @@ fn chunk_without_intact_replica_is_reported_and_kept() -> Result<()> {
     let sum = files::write_noise(&mount.join("good"), 2, CHUNK as u64)?;
     cluster.wait_healthy()?;
     let nodes = ["storage-1", "storage-2", "storage-3"];
-    // The footer contains the file id.
-    let stat: Value = serde_json::from_str(&cluster.dfsctl_ok(&["stat", "/bad", "--json"])?)?;
-    let file: Vec<u8> = (0..16)
-        .map(|at| {
-            Ok(u8::from_str_radix(
-                &stat["file_id"].as_str().context("an id")?[2 * at..2 * at + 2],
-                16,
-            )?)
-        })
-        .collect::<Result<_>>()?;
-    let belongs_to_file = |path: &PathBuf| {
-        fs::read(path).is_ok_and(|bytes| bytes.windows(16).any(|window| window == file))
-    };
-    let found = chunks(&cluster, nodes[0])?
-        .into_iter()
-        .find(|(_, path)| belongs_to_file(path));
-    let (id, _) = found.context("a chunk")?;
+    let id = cluster.first_replica_of("/bad", nodes[0])?.id.to_string();
     // Corrupt the same position in all replicas. Otherwise a reader would combine the intact blocks
     // of different replicas.
     for node in nodes {
@@ -361,7 +326,8 @@ fn a_truncated_chunk_file_is_replaced() -> Result<()> {
     let sum = files::write_noise(&mount.join("f"), 1, CHUNK as u64)?;
     cluster.wait_healthy()?;
     let node = "storage-3";
-    let (id, path) = chunks(&cluster, node)?.pop_first().context("a chunk")?;
+    let (id, ReplicaLocation { path, .. }) =
+        chunks(&cluster, node)?.pop_first().context("a chunk")?;
     let size = fs::metadata(&path)?.len();
     fs::OpenOptions::new()
         .write(true)
@@ -390,7 +356,8 @@ fn chunk_report_reveals_unreported_quarantine() -> Result<()> {
     cluster.wait_healthy()?;
     let node = "storage-1";
     cluster.kill(node)?;
-    let (id, path) = chunks(&cluster, node)?.pop_first().context("a chunk")?;
+    let (id, ReplicaLocation { path, .. }) =
+        chunks(&cluster, node)?.pop_first().context("a chunk")?;
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
     let quarantine_path = cluster
         .data_dir(node)

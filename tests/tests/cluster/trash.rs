@@ -178,27 +178,18 @@ fn failed_entry_does_not_block_restore_of_others() -> Result<()> {
 }
 
 #[test]
-fn restoring_a_file_still_being_written_reports_when_it_is_available() -> Result<()> {
+fn restored_file_is_still_written_through_its_open_descriptor() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let mut file = fs::File::create(mount.join("f"))?;
     file.write_all(b"text")?;
     file.sync_all()?;
     fs::remove_file(mount.join("f"))?;
-    let rejected = trash(&cluster, 3, &["restore", "/f"])?;
-    ensure!(
-        rejected.stderr.contains("when it is closed"),
-        "{rejected:?}"
-    );
+    trash(&cluster, 0, &["restore", "/f"])?;
+    file.write_all(b" and more")?;
     files::close(file)?;
-    let restore = || {
-        cluster
-            .dfsctl(&["trash", "restore", "/f"])
-            .is_ok_and(|output| output.code == 0)
-    };
-    wait::until("the file can be restored", restore)?;
     wait::within("the restored file is visible", wait::SEEN_WITHIN, || {
-        fs::read(mount.join("f")).is_ok_and(|seen| seen == b"text")
+        fs::read(mount.join("f")).is_ok_and(|seen| seen == b"text and more")
     })?;
     cluster.finish([mount])
 }
@@ -218,9 +209,9 @@ fn overwritten_content_is_found_by_each_name_of_its_file() -> Result<()> {
         let explained: Value =
             serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
         ensure!(
-            explained["earlier"]
+            explained["trash"]
                 .as_array()
-                .is_some_and(|earlier| earlier.len() == 1),
+                .is_some_and(|entries| entries.len() == 1),
             "{name}: {explained}"
         );
     }
@@ -240,13 +231,13 @@ fn the_trash_is_emptied_on_demand_and_by_its_retention() -> Result<()> {
         fs::remove_file(mount.join(name))?;
     }
     let rejected = trash(&cluster, 2, &["empty", "/x"])?;
-    ensure!(rejected.stderr.contains("1 version"), "{rejected:?}");
+    ensure!(rejected.stderr.contains("1 file"), "{rejected:?}");
     let unset = trash(&cluster, 2, &["empty", "", "--yes"])?;
     ensure!(unset.stderr.contains("the path is empty"), "{unset:?}");
     let response: Value =
         serde_json::from_str(&trash(&cluster, 0, &["empty", "/x", "--yes", "--json"])?.stdout)?;
     ensure!(
-        response == json!({ "versions": 1, "bytes": CHUNK }),
+        response == json!({ "files": 1, "bytes": CHUNK }),
         "{response}"
     );
     ensure!(listed(&cluster, &[])?.len() == 2);

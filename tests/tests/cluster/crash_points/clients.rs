@@ -9,7 +9,6 @@ use anyhow::{Context, Result, ensure};
 use dfs_tests::{Cluster, Output, bins, cluster, crash, files, process, wait};
 
 use super::{CrashFixture, builder, content, name};
-use crate::handles::appender;
 
 #[test]
 fn mount_crash_leaves_complete_file_or_none() -> Result<()> {
@@ -50,7 +49,7 @@ fn mount_crash_leaves_complete_file_or_none() -> Result<()> {
 #[test]
 fn background_commit_is_atomic_across_mount_crash() -> Result<()> {
     let mut cluster = builder().start()?;
-    let mut crashing_mount = cluster.mount_with("commit_interval=1")?;
+    let mut crashing_mount = cluster.mount_with("commit_interval=1s")?;
     let other = cluster.mount()?;
     files::write(&other.join("log"), b"old ")?;
     for (point, left) in [
@@ -58,11 +57,12 @@ fn background_commit_is_atomic_across_mount_crash() -> Result<()> {
         ("commit-acknowledged", "old new "),
     ] {
         crashing_mount.arm(point)?;
-        let (mut tee, mut log) = appender(&crashing_mount.join("log"))?;
+        let mut log = fs::File::options()
+            .append(true)
+            .open(crashing_mount.join("log"))?;
         log.write_all(b"new ")?;
         crashing_mount.await_crash(point)?;
         drop(log);
-        tee.wait()?;
         wait::within(point, wait::SEEN_WITHIN, || {
             fs::read_to_string(other.join("log")).is_ok_and(|text| text == left)
         })?;
@@ -71,10 +71,30 @@ fn background_commit_is_atomic_across_mount_crash() -> Result<()> {
 }
 
 #[test]
+fn staged_clone_is_collected_after_mount_crash() -> Result<()> {
+    let mut case = CrashFixture::start(builder())?;
+    case.write_many(2)?;
+    case.mount.arm("commit-staged")?;
+    let copy = case.mount.join("copy");
+    ensure!(
+        fs::copy(case.mount.join(name(1)), &copy).is_err(),
+        "the copy must fail when the mount crashes"
+    );
+    case.mount.await_crash("commit-staged")?;
+    ensure!(!copy.exists(), "a file that was never committed");
+    // Only the staging inode refers to the chunk now.
+    case.remove()?;
+    case.finish()
+}
+
+#[test]
 fn lost_response_is_replayed() -> Result<()> {
     let mut case = CrashFixture::start(builder())?;
-    // Files are created with O_EXCL, so a create that took effect twice would fail.
-    for point in ["create-applied:3", "commit-applied:3"] {
+    // A mount leases inode numbers at its first create.
+    case.cluster.arm("meta-1", "inodes-leased")?;
+    case.under_load(|cluster| cluster.await_crash("meta-1", "inodes-leased"))?;
+    // Files are created with O_EXCL, so a request that took effect twice would fail.
+    for point in ["name-reserved:3", "commit-applied:3"] {
         case.crash_under_load("meta-1", point)?;
     }
     case.finish()
@@ -216,20 +236,16 @@ fn upload_resumes_after_each_crash_point() -> Result<()> {
 
 #[test]
 fn upload_resumes_after_leader_crash() -> Result<()> {
-    // If every replica is durable before the response, only the resumed upload reports chunks.
-    let builder = Cluster::builder()
-        .faults()
-        .meta_flag("--chunk-size", "1M")
-        .meta_flag("--write-quorum", "3");
+    let builder = Cluster::builder().faults().meta_flag("--chunk-size", "1M");
     let mut cluster = builder.start()?;
     let upload = Upload::new(&cluster)?;
     upload.run_until_crash_at(&cluster, "upload-stored:2")?;
-    cluster.arm("meta-1", "replica-acks-applied")?;
+    cluster.arm("meta-1", "commit-applied")?;
     cluster.wait_alive(3)?;
     let args = upload.args(&cluster);
     let output = thread::scope(|scope| -> Result<Output> {
         let resuming = scope.spawn(|| dfsctl(&args));
-        cluster.await_crash("meta-1", "replica-acks-applied")?;
+        cluster.await_crash("meta-1", "commit-applied")?;
         resuming.join().expect("does not panic")
     })?;
     let reused = upload.verify_upload(&cluster, &output)?;

@@ -1,35 +1,24 @@
 //! Crash points between the storage nodes and the leader: chunk reports, repair, excess and corrupt
 //! replicas.
 
-use std::{
-    fs::OpenOptions,
-    os::unix::fs::FileExt as _,
-    path::{Path, PathBuf},
+use anyhow::{Context, Result, ensure};
+use dfs_tests::{
+    Cluster,
+    replicas::{self, ReplicaKind, ReplicaLocation},
+    wait,
 };
 
-use anyhow::{Context, Result, ensure};
-use dfs_tests::{Cluster, files, wait};
-
-use super::{CrashFixture, builder, count_chunk_and_temp_files, restart_after_crashes};
-
-/// The chunk files of a node, sorted.
-fn chunks_of(cluster: &Cluster, node: &str) -> Result<Vec<PathBuf>> {
-    let found = files::sh(
-        "find \"$1/chunks\" -name '*.chunk' | sort",
-        &[&cluster.data_dir(node)],
-    )?;
-    Ok(found.lines().map(PathBuf::from).collect())
-}
+use super::{CrashFixture, builder, count_replicas_and_temp_files, restart_after_crashes};
 
 /// Kills a node and deletes two of its chunk files.
 fn kill_and_delete_two_chunks(cluster: &mut Cluster, node: &str) -> Result<()> {
     cluster.kill(node)?;
-    let chunks = chunks_of(cluster, node)?;
+    let chunks = cluster.chunk_files(node)?;
     ensure!(chunks.len() >= 2, "{node} has {} chunks", chunks.len());
     chunks
         .iter()
         .take(2)
-        .try_for_each(|path| std::fs::remove_file(path).with_context(|| path.display().to_string()))
+        .try_for_each(|replica| Ok(std::fs::remove_file(&replica.path)?))
 }
 
 #[test]
@@ -119,24 +108,24 @@ fn run_until_crash(
     case.restart_after_crash(node, point)
 }
 
-/// Flips one bit in the middle of a chunk file.
-fn flip_bit(path: &Path) -> Result<()> {
-    let file = OpenOptions::new().read(true).write(true).open(path)?;
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, 4000)?;
-    file.write_all_at(&[byte[0] ^ 1], 4000)?;
-    Ok(())
+fn flip_bit(replica: &ReplicaLocation) -> Result<()> {
+    Ok(replicas::flip_bit(replica, 4000)?)
 }
 
 #[test]
 fn quarantine_and_repair_survive_each_crash_point() -> Result<()> {
     let mut case = CrashFixture::start(builder().expect_log("quarantined a corrupt replica"))?;
-    for point in ["quarantine-renamed", "replica-quarantined"] {
+    for (point, kind) in [
+        ("quarantine-renamed", ReplicaKind::File),
+        ("replica-quarantined", ReplicaKind::Packed),
+    ] {
         case.write_many(4)?;
         case.cluster.wait_healthy()?;
-        let bad = chunks_of(&case.cluster, "storage-2")?
+        let bad = case
+            .cluster
+            .replicas("storage-2")?
             .into_iter()
-            .next()
+            .find(|replica| replica.kind == kind)
             .context("a chunk")?;
         case.cluster.arm("storage-2", point)?;
         case.cluster.wait_alive(3)?;
@@ -165,9 +154,7 @@ fn last_replica_leaves_quarantine_despite_crash() -> Result<()> {
     case.write()?;
     case.cluster.wait_healthy()?;
     for node in ["storage-1", "storage-2", "storage-3"] {
-        chunks_of(&case.cluster, node)?
-            .iter()
-            .try_for_each(|path| flip_bit(path))?;
+        case.cluster.replicas(node)?.iter().try_for_each(flip_bit)?;
     }
     // The command reports the corrupt replicas. Its result does not matter.
     case.cluster.dfsctl(&["fsck", "--verify"])?;
@@ -178,11 +165,8 @@ fn last_replica_leaves_quarantine_despite_crash() -> Result<()> {
     };
     wait::until("all replicas are quarantined", || missing(&case, 1))?;
     // Simulates a transient error. The node verifies the replica again when it starts.
-    let quarantined_path = files::sh(
-        "find \"$1/quarantine\" -name '*.bad'",
-        &[&case.cluster.data_dir("storage-2")],
-    )?;
-    flip_bit(Path::new(quarantined_path.trim()))?;
+    let quarantined = replicas::quarantined(&case.cluster.data_dir("storage-2"))?;
+    flip_bit(quarantined.first().context("a quarantined replica")?)?;
     case.cluster.arm("storage-2", "replica-reinstated")?;
     case.restart_after_crash("storage-2", "replica-reinstated")?;
     wait::until("the replica is live again", || missing(&case, 0))?;
@@ -221,7 +205,9 @@ fn corrupt_replica_is_replaced_despite_leader_crash() -> Result<()> {
     let mut case = CrashFixture::start(builder().expect_log("quarantined a corrupt replica"))?;
     case.write_many(6)?;
     case.cluster.wait_healthy()?;
-    let bad = chunks_of(&case.cluster, "storage-2")?
+    let bad = case
+        .cluster
+        .replicas("storage-2")?
         .into_iter()
         .next()
         .context("a chunk")?;
@@ -239,7 +225,7 @@ fn corrupt_replica_is_replaced_despite_leader_crash() -> Result<()> {
         case.cluster
             .dfsctl(&["fsck", "--verify"])
             .is_ok_and(|output| output.code == 0)
-            && count_chunk_and_temp_files(&case.cluster)
+            && count_replicas_and_temp_files(&case.cluster)
                 .is_ok_and(|count| count == 3 * case.acknowledged.len())
     })?;
     case.finish()

@@ -8,17 +8,20 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::units::ByteSize;
+use dfs_common::{ChunkRef, units::ByteSize};
+use dfs_fsm::{Command, FileExtent, MetaState};
 use dfs_meta::{leader, raft};
 use dfs_rpc::sim_hooks::{SimConnecting, SimHooks, SimIncoming};
+use dfs_storage::engine::inspect::{self, ReplicaLocation};
 use dfs_tests::rng::Rng;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     net,
+    oracle::ranges::CELL_BYTES,
     run::Defect,
-    workload::{self, WorkloadState},
-    world::{NodeIndex, World},
+    workload::{self, CellCopy, WorkloadState},
+    world::{NodeIndex, RealIoGuard, World},
 };
 
 /// WAL segment size of metadata nodes. Below the configurable minimum, so that even a short run
@@ -152,6 +155,15 @@ impl SimCluster {
         self.root.join(&self.processes[index].name)
     }
 
+    /// The replicas on the disk of a storage node.
+    pub(crate) fn replicas(&self, index: usize) -> Vec<ReplicaLocation> {
+        let _bypass = RealIoGuard::new();
+        data_dirs(&self.disk(index), self.seed)
+            .iter()
+            .flat_map(|dir| inspect::replicas(dir).expect("the data directory is readable"))
+            .collect()
+    }
+
     pub(crate) fn with_role(&self, role: Role) -> Vec<usize> {
         (0..self.processes.len())
             .filter(|index| self.processes[*index].role == role)
@@ -179,7 +191,8 @@ impl SimCluster {
         match process.role {
             Role::Meta => {
                 let args = meta_args(&name, process.number, &meta, &disk, quorum, seed);
-                world.boot(process.node, meta_process(args, self.defect, probe));
+                let shared = self.shared.clone();
+                world.boot(process.node, meta_process(args, self.defect, shared, probe));
             }
             Role::Storage => {
                 let args = storage_args(&name, process.number, &meta, &disk, seed);
@@ -189,7 +202,7 @@ impl SimCluster {
                 let seed = seed ^ (u64::from(process.number) << 32) ^ (process.starts << 40);
                 world.boot(
                     process.node,
-                    workload::client(meta, name, seed, self.shared.clone()),
+                    workload::client(meta, name, seed, self.defect, self.shared.clone()),
                 );
             }
         }
@@ -234,6 +247,8 @@ fn meta_args(
     let peers = peers.join(",");
     let quorum = quorum.to_string();
     let trash = if seed.is_multiple_of(2) { "0s" } else { "3s" };
+    // Only the larger size allows chunks that are stored as files instead of in segments.
+    let chunk_size = if seed % 5 < 2 { "512K" } else { "64K" };
     let mut args: Vec<OsString> = [
         "dfs-meta",
         "--name",
@@ -245,7 +260,7 @@ fn meta_args(
         "--write-quorum",
         &quorum,
         "--chunk-size",
-        "64K",
+        chunk_size,
         "--heartbeat-interval",
         "1s",
         "--suspect-timeout",
@@ -279,8 +294,22 @@ fn meta_args(
         ];
         args.extend(elections.map(OsString::from));
     }
+    // The other seeds keep their files fragmented.
+    if !seed.is_multiple_of(7) {
+        args.push("--compaction-eager".into());
+    }
     args.extend(["--data-dir".into(), disk.into()]);
     args
+}
+
+/// The data directories of a storage node. The disks of a machine lose power together, so all are
+/// on the same simulated disk.
+fn data_dirs(disk: &Path, seed: u64) -> Vec<PathBuf> {
+    if seed.is_multiple_of(3) {
+        vec![disk.join("a"), disk.join("b")]
+    } else {
+        vec![disk.to_owned()]
+    }
 }
 
 fn storage_args(name: &str, number: u32, meta: &[String], disk: &Path, seed: u64) -> Vec<OsString> {
@@ -312,15 +341,8 @@ fn storage_args(name: &str, number: u32, meta: &[String], disk: &Path, seed: u64
     if seed.is_multiple_of(2) {
         args.extend(["--scrub-interval", "15s", "--scrub-tranquility", "1"].map(OsString::from));
     }
-    // The disks of a machine lose power together, so both directories are on the same simulated
-    // disk.
-    let disks = if seed.is_multiple_of(3) {
-        vec![disk.join("a"), disk.join("b")]
-    } else {
-        vec![disk.to_owned()]
-    };
     args.extend(
-        disks
+        data_dirs(disk, seed)
             .into_iter()
             .flat_map(|disk| ["--data-dir".into(), disk.into()]),
     );
@@ -366,6 +388,7 @@ fn record_exit(probe: &Mutex<ProcessProbe>, name: &str, reason: String) {
 async fn meta_process(
     args: Vec<OsString>,
     defect: Option<Defect>,
+    shared: Arc<WorkloadState>,
     probe: Arc<Mutex<ProcessProbe>>,
 ) {
     let mut config = dfs_meta::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
@@ -378,12 +401,62 @@ async fn meta_process(
     match started {
         Ok(mut server) => {
             probe.lock().raft = Some(server.raft());
+            if defect == Some(Defect::CompactionUnchecked) {
+                tokio::spawn(compact_unchecked(server.raft(), shared));
+            }
             let reason = server.failed().await.to_string();
             server.stop().await;
             record_exit(&probe, &config.name, reason);
         }
         Err(error) => record_exit(&probe, &config.name, format!("cannot start: {error}")),
     }
+}
+
+/// The second half of [`Defect::CompactionUnchecked`]: commits the copies of cells.
+async fn compact_unchecked(raft: raft::RaftHandle, shared: Arc<WorkloadState>) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        if !raft.leadership().borrow().is_leader {
+            continue;
+        }
+        let copies = std::mem::take(&mut shared.lock().cell_copies);
+        for copy in copies {
+            if let Some(command) = raft.read_local(|state| unchecked_compaction(state, copy)) {
+                // A cell that is a hole by now is rejected.
+                let _ = raft.propose(command).await;
+            }
+        }
+    }
+}
+
+/// Returns a compaction that names the current extents of a cell as its sources, instead of those
+/// that were copied. That defeats the compare-and-swap.
+fn unchecked_compaction(state: &MetaState, cell: CellCopy) -> Option<Command> {
+    let id = state.extents(cell.copy, 0).next()?.chunk;
+    let record = state.chunk(id)?;
+    let end = cell.offset + CELL_BYTES as u64;
+    let extents = state.extents(cell.original, cell.offset);
+    Some(Command::Compact {
+        ino: cell.original,
+        chunk: ChunkRef {
+            id,
+            length: record.length,
+            sha256: record.sha256,
+            replicas: record.replicas.iter().copied().collect(),
+        },
+        sources: extents
+            .take_while(|extent| extent.offset < end)
+            .map(|extent| {
+                let offset = extent.offset.max(cell.offset);
+                FileExtent {
+                    offset,
+                    length: (extent.end().min(end) - offset) as u32,
+                    chunk: extent.chunk,
+                    chunk_offset: extent.chunk_offset + (offset - extent.offset) as u32,
+                }
+            })
+            .collect(),
+    })
 }
 
 async fn storage_process(args: Vec<OsString>, probe: Arc<Mutex<ProcessProbe>>) {

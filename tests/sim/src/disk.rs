@@ -18,6 +18,9 @@ use crate::world::RealIoGuard;
 
 type Errno = i32;
 
+/// The unit that a disk writes atomically.
+const SECTOR_BYTES: u64 = 512;
+
 #[derive(Default, Debug)]
 struct FileState {
     /// Length of the file at the last sync; `None` if everything is durable.
@@ -393,8 +396,17 @@ fn undo_unsynced(path: &Path, state: FileState, rng: &mut Rng) {
         return;
     }
     for (at, old) in state.undo.iter().rev() {
-        if mode == 1 || rng.once_in(2) {
-            let _ = file.write_all_at(old, *at);
+        // Each sector of an overwrite reaches the disk on its own.
+        let mut offset = *at;
+        let mut rest = old.as_slice();
+        while !rest.is_empty() {
+            let length = (SECTOR_BYTES - offset % SECTOR_BYTES) as usize;
+            let (sector, after) = rest.split_at(length.min(rest.len()));
+            if mode == 1 || rng.once_in(2) {
+                let _ = file.write_all_at(sector, offset);
+            }
+            offset += sector.len() as u64;
+            rest = after;
         }
     }
     if size > synced {

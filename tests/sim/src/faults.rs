@@ -3,8 +3,9 @@
 //! Any number of nodes may fail at a time. Data loss is limited to one storage node and one
 //! metadata node per run, because the cluster tolerates only one lost replica at a time.
 
-use std::{fs, os::unix::fs::FileExt as _, path::PathBuf};
+use std::{fs, os::unix::fs::FileExt as _};
 
+use dfs_storage::engine::inspect::ReplicaKind;
 use dfs_tests::rng::Rng;
 
 use crate::{
@@ -23,13 +24,15 @@ enum Recovery {
 }
 
 /// The kinds of fault that a run injects.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FaultMix {
     All,
     /// Only faults that lose unsynced directory entries on metadata nodes.
     LostDirEntries,
     /// Only faults that lose responses to storage nodes, without a failover.
     LostResponses,
+    /// Only crashes of the leader, one at a time. No client may then lose a reserved name.
+    LeaderCrashes,
 }
 
 /// The faults of a run.
@@ -166,6 +169,15 @@ impl FaultInjector {
             FaultMix::All => self.inject_any_fault(world, cluster),
             FaultMix::LostDirEntries => self.inject_dir_entry_fault(world, cluster),
             FaultMix::LostResponses => self.lose_responses(world, cluster),
+            FaultMix::LeaderCrashes => self.crash_leader(world, cluster),
+        }
+    }
+
+    fn crash_leader(&mut self, world: &World, cluster: &mut SimCluster) {
+        if self.recoveries.is_empty()
+            && let Some(process_index) = cluster.leader_index()
+        {
+            self.crash(world, cluster, process_index);
         }
     }
 
@@ -433,16 +445,24 @@ impl FaultInjector {
         };
         let _bypass = RealIoGuard::new();
         let mut flipped = 0;
-        for path in chunk_files(cluster.disk(process_index)) {
+        for replica in cluster.replicas(process_index) {
             if !self.rng.once_in(4) {
                 continue;
             }
-            let Ok(file) = fs::OpenOptions::new().read(true).write(true).open(&path) else {
+            let Ok(file) = fs::OpenOptions::new()
+                .read(true)
+                .write(true)
+                .open(&replica.path)
+            else {
                 continue;
             };
-            let length = file.metadata().map_or(0, |meta| meta.len());
             let mut byte = [0];
-            let offset = self.rng.below(length.max(1));
+            // The footer of a chunk file may be hit too.
+            let length = match replica.kind {
+                ReplicaKind::File => file.metadata().map_or(0, |meta| meta.len()),
+                ReplicaKind::Packed => replica.length,
+            };
+            let offset = replica.offset + self.rng.below(length.max(1));
             if file.read_exact_at(&mut byte, offset).is_ok() {
                 byte[0] ^= 1 << self.rng.below(8);
                 flipped += usize::from(file.write_all_at(&byte, offset).is_ok());
@@ -518,22 +538,4 @@ impl FaultInjector {
             Recovery::RestartProcess(process_index),
         );
     }
-}
-
-/// The chunk files of a storage node, sorted.
-pub(crate) fn chunk_files(disk: PathBuf) -> Vec<PathBuf> {
-    let mut dirs = vec![disk];
-    let mut files = Vec::new();
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            let path = entry.path();
-            if path.is_dir() {
-                dirs.push(path);
-            } else if path.extension().is_some_and(|ext| ext == "chunk") {
-                files.push(path);
-            }
-        }
-    }
-    files.sort();
-    files
 }

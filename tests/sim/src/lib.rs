@@ -7,7 +7,9 @@
 mod cluster;
 mod disk;
 mod faults;
+mod mount;
 mod net;
+mod oracle;
 mod run;
 mod shim;
 mod workload;

@@ -46,6 +46,7 @@ struct SeedTotals {
     failed_seeds: Vec<u64>,
     operations: u64,
     reads: u64,
+    compactions: u64,
     faults: u64,
 }
 
@@ -98,6 +99,7 @@ impl SeedRunner<'_> {
         let count = |label: &str| number_before(&text, label);
         totals.operations += count(" operations");
         totals.reads += count(" reads");
+        totals.compactions += count(" compactions");
         totals.faults += count(" faults");
         let passed = output.status.success();
         if !passed {
@@ -134,12 +136,13 @@ impl SeedRunner<'_> {
         let mut totals = self.totals.into_inner();
         totals.failed_seeds.sort_unstable();
         println!(
-            "{} seeds from {} on, {} with violations: {} operations, {} reads, {} faults, {:.1} s",
+            "{} seeds from {} on, {} with violations: {} operations, {} reads, {} compactions, {} faults, {:.1} s",
             totals.seeds,
             self.args.from,
             totals.failed_seeds.len(),
             totals.operations,
             totals.reads,
+            totals.compactions,
             totals.faults,
             self.started.elapsed().as_secs_f64()
         );

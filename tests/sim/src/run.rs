@@ -7,16 +7,16 @@ use std::{
     sync::{Arc, Once, atomic::Ordering},
 };
 
-use dfs_common::{ChunkId, node::NodeState};
-use dfs_fsm::{MetaState, StorageNode, check::check};
-use dfs_tests::history::{self, Object, Operation, Verdict};
+use dfs_common::{ChunkId, InodeId, node::NodeState};
+use dfs_fsm::{FileExtent, MetaState, StorageNode, check::check};
 use parking_lot::Mutex;
 
 use crate::{
     cluster::{Role, SimCluster, SimulatedMachine, has_default_elections},
-    faults::{FaultInjector, FaultMix, chunk_files},
+    faults::{FaultInjector, FaultMix},
+    oracle::claims::Reservations,
     shim, workload,
-    world::{MS, Ns, RealIoGuard, SECOND, World},
+    world::{MS, Ns, SECOND, World},
 };
 
 /// A bug that is injected on purpose, to check that the simulation detects it.
@@ -36,6 +36,12 @@ pub enum Defect {
     JobsNotLeased,
     /// Orphan chunks are never deleted.
     OrphansKept,
+    /// A mount writes back the whole file as it has read it, instead of only the changed ranges.
+    WholeFileWritten,
+    /// A mount appends at the size that it knows, instead of letting the leader choose the offset.
+    AppendAtKnownSize,
+    /// Compaction installs its copy even if the bytes were overwritten in the meantime.
+    CompactionUnchecked,
 }
 
 /// Settings of a run.
@@ -66,6 +72,8 @@ pub struct RunReport {
     pub operations: (usize, usize),
     /// Number of files that were read and compared.
     pub reads: u64,
+    /// Number of compactions of shared files that were observed; a lower bound.
+    pub compactions: u64,
     /// Virtual seconds from the last fault until the cluster had recovered, and of the whole run.
     pub seconds: (f64, f64),
     /// Number of errors that clients saw, by kind.
@@ -79,10 +87,11 @@ impl fmt::Display for RunReport {
         let (operations, unknown) = self.operations;
         write!(
             f,
-            "seed {}: {operations} operations ({unknown} unknown), {} reads, {} faults, healed in {:.1} s, {:.1} s in all, \
+            "seed {}: {operations} operations ({unknown} unknown), {} reads, {} compactions, {} faults, healed in {:.1} s, {:.1} s in all, \
              trace {:016x}",
             self.seed,
             self.reads,
+            self.compactions,
             self.faults.len(),
             self.seconds.0,
             self.seconds.1,
@@ -186,6 +195,9 @@ struct Run {
     settings: RunSettings,
     violations: Vec<String>,
     recovery_ns: Ns,
+    /// The data version and extents of each shared file when it was last examined.
+    layouts: BTreeMap<InodeId, (u64, Vec<FileExtent>)>,
+    compactions: u64,
 }
 
 fn run_on_this_thread(settings: &RunSettings) -> RunReport {
@@ -216,6 +228,7 @@ impl Run {
         faults.mix = match settings.defect {
             Some(Defect::NamesNotSynced) => FaultMix::LostDirEntries,
             Some(Defect::JobsNotLeased) => FaultMix::LostResponses,
+            None if seed % 11 == 5 => FaultMix::LeaderCrashes,
             _ => FaultMix::All,
         };
         let run = Self {
@@ -224,6 +237,8 @@ impl Run {
             settings,
             violations: Vec::new(),
             recovery_ns: 0,
+            layouts: BTreeMap::new(),
+            compactions: 0,
         };
         run.inject_defect(world);
         run
@@ -259,8 +274,32 @@ impl Run {
 
     /// Lets virtual time pass.
     fn wait(&mut self, world: &World, time: Ns) {
-        world.script_at(world.now() + time);
-        world.run();
+        let end = world.now() + time;
+        while world.now() < end {
+            world.script_at(end.min(world.now() + 100 * MS));
+            world.run();
+            self.count_compactions();
+        }
+    }
+
+    /// Counts the shared files whose extents have changed without a commit.
+    fn count_compactions(&mut self) {
+        let Some(leader) = self.cluster.leader() else {
+            return;
+        };
+        let files = self.cluster.shared.lock().shared_files();
+        leader.read_local(|state| {
+            for ino in files {
+                let version = state.getattr(ino).map_or(0, |attr| attr.data_version);
+                let extents: Vec<FileExtent> = state.extents(ino, 0).collect();
+                let known = self.layouts.entry(ino).or_default();
+                // A deposed leader may be behind.
+                if version >= known.0 {
+                    self.compactions += u64::from(version == known.0 && extents != known.1);
+                    *known = (version, extents);
+                }
+            }
+        });
     }
 
     /// Waits until `done` returns true, checking regularly. Returns `false` after `max`.
@@ -308,10 +347,7 @@ impl Run {
         let meta = self.cluster.meta_addresses();
         let shared = self.cluster.shared.clone();
         let prepared = self.on_client(world, STARTUP_TIMEOUT, async move {
-            let dfs = workload::connect(&meta, "first").await?;
-            workload::prepare(&dfs, &shared, &names).await?;
-            dfs.close().await;
-            Ok(())
+            workload::prepare(&meta, &shared, &names).await
         });
         if let Err(error) = prepared {
             self.violations
@@ -329,7 +365,7 @@ impl Run {
         &mut self,
         world: &World,
         max: Ns,
-        task: impl Future<Output = Result<(), dfs_client::Error>> + Send + 'static,
+        task: impl Future<Output = Result<(), dfs_vfs::Error>> + Send + 'static,
     ) -> Result<(), String> {
         let node = self.cluster.processes[self.cluster.with_role(Role::Client)[0]].node;
         world.kill(node, false);
@@ -443,8 +479,8 @@ impl Run {
             if counters.under_replicated + counters.missing > 0 {
                 return Some(format!("{counters:?}"));
             }
-            if let Some((_, version)) = state.garbage().next() {
-                return Some(format!("version {version} is not released"));
+            if let Some((_, ino)) = state.garbage().next() {
+                return Some(format!("inode {ino} is not released"));
             }
             let pending_delete = current_nodes(state).find_map(|node| {
                 state
@@ -460,21 +496,14 @@ impl Run {
 
     /// Compares the chunks on the disks with those recorded in the metadata.
     fn find_disk_mismatch(&self, state: &MetaState) -> Option<String> {
-        let _bypass = RealIoGuard::new();
         for at in self.cluster.with_role(Role::Storage) {
             let name = &self.cluster.processes[at].name;
             let Some(node) = current_nodes(state).find(|node| node.name == *name) else {
                 continue;
             };
             let recorded: BTreeSet<ChunkId> = state.chunks_on(node.id, None).collect();
-            let mut on_disk = BTreeSet::new();
-            for path in chunk_files(self.cluster.disk(at)) {
-                let stem = path
-                    .file_stem()
-                    .and_then(|stem| stem.to_str())
-                    .unwrap_or_default();
-                on_disk.extend(stem.parse::<ChunkId>().ok());
-            }
+            let replicas = self.cluster.replicas(at);
+            let on_disk: BTreeSet<ChunkId> = replicas.iter().map(|replica| replica.id).collect();
             if let Some(chunk) = recorded.difference(&on_disk).next() {
                 return Some(format!(
                     "{name} does not hold chunk {chunk}, which is recorded"
@@ -552,37 +581,19 @@ impl Run {
                 .drain(..)
                 .map(|text| format!("panic: {text}")),
         );
-        let mut shared = self.cluster.shared.lock();
-        self.violations.append(&mut shared.violations);
-        let mut objects: BTreeMap<Object, Vec<Operation>> = BTreeMap::new();
-        for operation in &shared.operations {
-            objects
-                .entry(operation.object)
-                .or_default()
-                .push(operation.clone());
-        }
-        for (object, operations) in objects {
-            match history::decide(operations) {
-                Verdict::Linearizable => {}
-                Verdict::Violated(why) => self
-                    .violations
-                    .push(format!("{object:?} is not linearizable: {why}")),
-                Verdict::TooLong => self
-                    .violations
-                    .push(format!("the history of {object:?} is too long to check")),
-            }
-        }
+        let reservations = if self.faults.mix == FaultMix::LeaderCrashes {
+            Reservations::AreKept
+        } else {
+            Reservations::MayBeLost
+        };
+        self.violations
+            .extend(self.cluster.shared.lock().violations(reservations));
     }
 
     fn report(self, world: World) -> RunReport {
         let seconds = |ns: Ns| ns as f64 / SECOND as f64;
         let shared = self.cluster.shared.lock();
-        let unknown = shared
-            .operations
-            .iter()
-            .filter(|o| o.outcome == history::Outcome::Unknown)
-            .count();
-        let operations = (shared.operations.len(), unknown);
+        let operations = shared.operation_counts();
         let reads = shared.reads;
         let failures = shared.failures.clone();
         drop(shared);
@@ -597,6 +608,7 @@ impl Run {
             faults: self.faults.log,
             operations,
             reads,
+            compactions: self.compactions,
             seconds: (seconds(self.recovery_ns), total),
             failures,
             turns,

@@ -1,4 +1,4 @@
-//! The client workload, which uses the public API of dfs-client, and the checks that run during it.
+//! The client workload, which uses the public API of dfs-vfs, and the checks that run during it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,26 +9,50 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{Client, Error, MknodOptions, NewFile, Options, RenameFlags};
-use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr};
-use dfs_rpc::backoff::BackoffPolicy;
+use dfs_client::{MknodOptions, RenameFlags};
+use dfs_common::{FileKind, InodeId, SetAttr};
 use dfs_tests::{
-    history::{Call, Object, Operation, Outcome},
+    history::{self, Call, Object, Operation, Outcome, Verdict},
     rng::Rng,
 };
+use dfs_vfs::{Error, FallocateMode, WriteOffset};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::sleep;
+use tokio::{sync::RwLock, time::sleep};
 
-use crate::world::{Ns, World};
+use crate::{
+    mount::{CALLER, FILE_BYTES_MAX, Mount},
+    oracle::{
+        claims::{self, Claim, ClaimState, Reservations},
+        logs::{self, LogAppend, LogHistory, LogRead},
+        pattern,
+        ranges::{self, CELL_BYTES, CELLS, CellEdit, RangeCall, RangeOperation},
+    },
+    run::Defect,
+    world::{MS, Ns, World},
+};
 
-/// Number of files that keep their names.
-pub(crate) const REGISTERS: u32 = 4;
+/// Number of files that are replaced with `O_TRUNC`.
+const REGISTERS: u32 = 2;
+/// Number of files that are overwritten in ranges.
+const RANGE_FILES: usize = 2;
+/// Number of files that are appended to.
+const LOGS: usize = 2;
+/// Time after which the clients compete for the next exclusive name.
+const CLAIM_PERIOD: Ns = 1500 * MS;
 /// Number of directories whose entries change.
-pub(crate) const DIRECTORIES: u32 = 3;
+const DIRECTORIES: u32 = 2;
 /// Number of names in each directory.
 const NAMES: u8 = 3;
 /// Number of concurrent operations of a client.
-const WORKERS: u64 = 2;
+const WORKERS: u64 = 3;
+
+const EMPTY_FILE: MknodOptions = MknodOptions {
+    kind: FileKind::File,
+    mode: 0o644,
+    uid: 0,
+    gid: 0,
+    rdev: 0,
+};
 
 /// State that all clients share, and that the run evaluates afterwards.
 #[derive(Default, Debug)]
@@ -41,18 +65,124 @@ pub(crate) struct WorkloadState {
 
 #[derive(Default, Debug)]
 pub(crate) struct WorkloadRecords {
-    pub(crate) operations: Vec<Operation>,
-    pub(crate) violations: Vec<String>,
-    /// Checksums of all contents that a client may have committed.
+    operations: Vec<Operation>,
+    violations: Vec<String>,
+    /// Checksums of all contents that a client may have committed to a register.
     contents: BTreeSet<u64>,
-    /// Checksum of the content of each file that never changes, by inode.
-    immutable_checksums: BTreeMap<u64, u64>,
-    pub(crate) registers: Vec<u64>,
-    pub(crate) directories: Vec<u64>,
+    /// Checksum of the content of each file that never changes.
+    immutable_checksums: BTreeMap<InodeId, u64>,
+    registers: Vec<InodeId>,
+    directories: Vec<InodeId>,
+    range_files: Vec<InodeId>,
+    range_histories: [Vec<RangeOperation>; RANGE_FILES],
+    /// Clones of range files with their cells. They never change, and are cloned back.
+    clones: Vec<(InodeId, Vec<u64>)>,
+    logs: Vec<InodeId>,
+    log_histories: [LogHistory; LOGS],
+    /// Directory of the exclusive names.
+    claims_dir: Option<InodeId>,
+    claims: Vec<Claim>,
+    /// The exclusive names at the end of the run.
+    claimed_names: Option<BTreeMap<Vec<u8>, InodeId>>,
     /// Directory in which each client creates new files.
-    staging_dirs: BTreeMap<String, u64>,
+    staging_dirs: BTreeMap<String, InodeId>,
+    /// Work for [`Defect::CompactionUnchecked`].
+    pub(crate) cell_copies: Vec<CellCopy>,
     pub(crate) reads: u64,
     pub(crate) failures: BTreeMap<String, u64>,
+}
+
+/// A file that holds a copy of one cell of a range file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CellCopy {
+    pub(crate) original: InodeId,
+    /// Offset of the cell in `original`, in bytes.
+    pub(crate) offset: u64,
+    pub(crate) copy: InodeId,
+}
+
+impl WorkloadRecords {
+    /// The files that several clients change in place.
+    pub(crate) fn shared_files(&self) -> Vec<InodeId> {
+        [self.range_files.as_slice(), &self.logs].concat()
+    }
+
+    /// The number of recorded operations, and how many of them have an unknown result.
+    pub(crate) fn operation_counts(&self) -> (usize, usize) {
+        let mut unknown = Vec::new();
+        unknown.extend(
+            self.operations
+                .iter()
+                .map(|operation| operation.outcome == Outcome::Unknown),
+        );
+        for history in &self.range_histories {
+            unknown.extend(
+                history
+                    .iter()
+                    .map(|operation| operation.returned == Ns::MAX),
+            );
+        }
+        for history in &self.log_histories {
+            unknown.extend(
+                history
+                    .appends
+                    .iter()
+                    .map(|append| append.returned == Ns::MAX),
+            );
+            unknown.extend(history.reads.iter().map(|_| false));
+        }
+        unknown.extend(self.claims.iter().map(|claim| {
+            matches!(
+                claim.state,
+                ClaimState::Requested | ClaimState::Granted { .. }
+            )
+        }));
+        (
+            unknown.len(),
+            unknown.iter().filter(|is_unknown| **is_unknown).count(),
+        )
+    }
+
+    /// Checks all histories, and returns their violations and those found during the run.
+    pub(crate) fn violations(&self, reservations: Reservations) -> Vec<String> {
+        let mut violations = self.violations.clone();
+        let mut objects: BTreeMap<Object, Vec<Operation>> = BTreeMap::new();
+        for operation in &self.operations {
+            objects
+                .entry(operation.object)
+                .or_default()
+                .push(operation.clone());
+        }
+        for (object, operations) in objects {
+            match history::decide(operations) {
+                Verdict::Linearizable => {}
+                Verdict::Violated(why) => {
+                    violations.push(format!("{object:?} is not linearizable: {why}"));
+                }
+                Verdict::TooLong => {
+                    violations.push(format!("the history of {object:?} is too long to check"));
+                }
+            }
+        }
+        for (index, history) in self.range_histories.iter().enumerate() {
+            if let Err(why) = ranges::check(history) {
+                violations.push(format!("range file {index} is not linearizable: {why}"));
+            }
+        }
+        // The other checks need the final reads, whose failure is a violation of its own.
+        let Some(names) = &self.claimed_names else {
+            return violations;
+        };
+        for (index, history) in self.log_histories.iter().enumerate() {
+            if let Err(why) = logs::check(history) {
+                violations.push(format!("log {index}: {why}"));
+            }
+        }
+        if let Err(why) = claims::check(&self.claims, names, reservations) {
+            violations.push(format!("exclusive create: {why}"));
+        }
+        violations
+    }
 }
 
 impl WorkloadState {
@@ -62,6 +192,11 @@ impl WorkloadState {
 
     fn record_violation(&self, text: String) {
         self.lock().violations.push(text);
+    }
+
+    /// Returns a number that is unique in the run, and not 0.
+    fn next_value(&self) -> u64 {
+        self.values.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     fn stopped(&self) -> bool {
@@ -88,91 +223,94 @@ fn digest(bytes: &[u8]) -> u64 {
     ) | 1
 }
 
-/// Maps an error code to an outcome: definite if the operation can no longer take effect, otherwise
+/// Maps an error to an outcome: definite if the operation can no longer take effect, otherwise
 /// unknown.
-fn outcome_of(code: ErrorCode) -> Outcome {
-    match code {
-        ErrorCode::NotFound => Outcome::Missing,
-        ErrorCode::AlreadyExists => Outcome::Exists,
+fn outcome_of(error: &Error) -> Outcome {
+    match error.errno() {
+        libc::ENOENT => Outcome::Missing,
+        libc::EEXIST => Outcome::Exists,
         _ => Outcome::Unknown,
     }
 }
 
-/// Connects to the cluster, with timeouts that suit the simulation.
-pub(crate) async fn connect(meta: &[String], name: &str) -> Result<Client, Error> {
-    let options = Options {
-        description: name.to_owned(),
-        deadline: Duration::from_secs(8),
-        rpc_timeout: Duration::from_secs(2),
-        connect_timeout: Duration::from_secs(1),
-        retry: BackoffPolicy {
-            initial: Duration::from_millis(100),
-            max: Duration::from_secs(1),
-        },
-        memory_bytes: 16 << 20,
-        ..Options::new(meta.to_vec())
-    };
-    Client::connect(options).await
+/// The file offset of a cell.
+fn cell_offset(index: usize) -> u64 {
+    (index * CELL_BYTES) as u64
 }
 
 /// Creates the files and directories that the clients use. No faults occur yet.
 pub(crate) async fn prepare(
-    dfs: &Client,
+    meta: &[String],
     shared: &WorkloadState,
     clients: &[String],
 ) -> Result<(), Error> {
+    let mount = Mount::connect(meta, "first").await?;
     for index in 0..DIRECTORIES {
-        let created = dfs
-            .mkdir(InodeId::ROOT, format!("dir{index}").as_bytes(), 0o755, 0, 0)
-            .await?;
-        shared.lock().directories.push(created.ino.0);
+        let ino = make_dir(&mount, format!("dir{index}")).await?;
+        shared.lock().directories.push(ino);
     }
     for client in clients {
-        let created = dfs
-            .mkdir(
-                InodeId::ROOT,
-                format!("new-{client}").as_bytes(),
-                0o755,
-                0,
-                0,
-            )
-            .await?;
-        shared
-            .lock()
-            .staging_dirs
-            .insert(client.clone(), created.ino.0);
+        let ino = make_dir(&mount, format!("new-{client}")).await?;
+        shared.lock().staging_dirs.insert(client.clone(), ino);
     }
+    let ino = make_dir(&mount, "claims".into()).await?;
+    shared.lock().claims_dir = Some(ino);
     for index in 0..REGISTERS {
-        let name = format!("register{index}");
-        let node = MknodOptions {
-            kind: FileKind::File,
-            mode: 0o644,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-        };
-        let created = dfs.mknod(InodeId::ROOT, name.as_bytes(), node).await?;
-        shared.lock().registers.push(created.ino.0);
+        let ino = make_file(&mount, format!("register{index}")).await?;
+        shared.lock().registers.push(ino);
     }
-    Ok(())
+    for index in 0..RANGE_FILES {
+        let ino = make_file(&mount, format!("ranges{index}")).await?;
+        shared.lock().range_files.push(ino);
+    }
+    for index in 0..LOGS {
+        let ino = make_file(&mount, format!("log{index}")).await?;
+        shared.lock().logs.push(ino);
+    }
+    mount.unmount().await
+}
+
+async fn make_dir(mount: &Mount, name: String) -> Result<InodeId, Error> {
+    let created = mount
+        .fs
+        .mkdir(InodeId::ROOT, name.as_bytes(), 0o755, CALLER)
+        .await?;
+    Ok(created.attr.ino)
+}
+
+async fn make_file(mount: &Mount, name: String) -> Result<InodeId, Error> {
+    let created = mount
+        .fs
+        .mknod(InodeId::ROOT, name.as_bytes(), EMPTY_FILE)
+        .await?;
+    Ok(created.attr.ino)
 }
 
 /// Runs a client process.
-pub(crate) async fn client(meta: Vec<String>, name: String, seed: u64, shared: Arc<WorkloadState>) {
-    let dfs = loop {
-        match connect(&meta, &name).await {
-            Ok(dfs) => break dfs,
+pub(crate) async fn client(
+    meta: Vec<String>,
+    name: String,
+    seed: u64,
+    defect: Option<Defect>,
+    shared: Arc<WorkloadState>,
+) {
+    let mount = loop {
+        match Mount::connect(&meta, &name).await {
+            Ok(mount) => break mount,
             Err(_) if shared.stopped() => return,
             Err(_) => sleep(Duration::from_millis(500)).await,
         }
     };
+    let locks = Arc::new(MountLocks::default());
     let mut workers = Vec::new();
     for worker in 0..WORKERS {
         let client = WorkloadClient {
-            dfs: dfs.clone(),
+            mount: mount.clone(),
+            locks: locks.clone(),
             name: format!("{name}.{worker}"),
             staging_dir: shared.lock().staging_dirs[&name],
             shared: shared.clone(),
+            defect,
             rng: Rng::new(seed, 100 + worker),
         };
         workers.push(tokio::spawn(client.work()));
@@ -184,49 +322,96 @@ pub(crate) async fn client(meta: Vec<String>, name: String, seed: u64, shared: A
             shared.record_violation(format!("client {name} panicked: {error}"));
         }
     }
-    dfs.close().await;
+    if let Err(error) = mount.unmount().await {
+        shared.record_violation(format!(
+            "{name} has dirty data after its last close: {error}"
+        ));
+    }
+}
+
+/// Serializes operations within a mount. Its workers share the dirty data of a file (F1), so they
+/// would otherwise read and commit each other's unfinished changes. Only appends are concurrent.
+#[derive(Default)]
+struct MountLocks {
+    registers: [RwLock<()>; REGISTERS as usize],
+    range_files: [RwLock<()>; RANGE_FILES],
+    logs: [RwLock<()>; LOGS],
+    /// Stands in for the kernel's lock on the directory.
+    claims_dir: RwLock<()>,
 }
 
 struct WorkloadClient {
-    dfs: Client,
+    mount: Mount,
+    locks: Arc<MountLocks>,
     name: String,
-    staging_dir: u64,
+    staging_dir: InodeId,
     shared: Arc<WorkloadState>,
+    defect: Option<Defect>,
     rng: Rng,
 }
 
 impl WorkloadClient {
     async fn work(mut self) {
         while !self.shared.stopped() {
-            let pause = self.rng.range(5, 250);
-            sleep(Duration::from_millis(pause)).await;
-            match self.rng.below(12) {
-                0 | 1 => self.write_register().await,
-                2 | 3 => self.read_register().await,
-                4 | 5 => self.put().await,
-                6 => self.unlink().await,
-                7 => self.rename().await,
-                8 => self.make().await,
-                9 => self.list().await,
-                _ => self.lookup().await,
+            self.pause(400).await;
+            let register = self.rng.below(u64::from(REGISTERS)) as u32;
+            let range_file = self.index_below(RANGE_FILES);
+            let log = self.index_below(LOGS);
+            let (operation, outcome) = match self.rng.below(26) {
+                0 | 1 => ("write register", self.write_register(register).await),
+                2 | 3 => ("read register", self.read_register(register).await),
+                4 | 5 => ("put", self.put().await),
+                6 => ("unlink", self.unlink().await),
+                7 => ("rename", self.rename().await),
+                8 => ("make", self.make().await),
+                9 => {
+                    let index = self.rng.below(u64::from(DIRECTORIES)) as u32;
+                    ("list", self.list(index).await.map(drop))
+                }
+                10 | 11 => ("look up", self.lookup().await),
+                12..=15 => ("write ranges", self.write_ranges(range_file).await),
+                16 | 17 => ("read ranges", self.read_ranges(range_file).await),
+                18 if self.defect == Some(Defect::CompactionUnchecked) => {
+                    ("copy cell", self.copy_cell(range_file).await)
+                }
+                18 => ("clone", self.clone_ranges(range_file).await),
+                19..=22 => ("append", self.append(log).await),
+                23 => ("read log", self.read_log(log).await),
+                _ => ("claim", self.claim().await),
+            };
+            if let Err(error) = outcome {
+                self.record_failure(operation, &error);
             }
         }
     }
 
+    async fn pause(&mut self, max_ms: u64) {
+        sleep(Duration::from_millis(self.rng.range(5, max_ms))).await;
+    }
+
+    fn index_below(&mut self, bound: usize) -> usize {
+        self.rng.below(bound as u64) as usize
+    }
+
     fn new_content(&mut self) -> Vec<u8> {
-        let id = self.shared.values.fetch_add(1, Ordering::Relaxed);
-        let length = match self.rng.below(10) {
-            0 => self.rng.range(60_000, 140_000),
-            1 | 2 => self.rng.range(2_000, 60_000),
+        let length = match self.rng.below(20) {
+            // Too large for a segment, unless the chunk size splits it.
+            0 | 1 => self.rng.range(263_000, 280_000),
+            2..6 => self.rng.range(2_000, 70_000),
             _ => self.rng.range(20, 2_000),
         };
-        let mut bytes = Vec::with_capacity(length as usize + 8);
-        let mut fill = Rng::new(id, 77);
-        while bytes.len() < length as usize {
-            bytes.extend_from_slice(&fill.next().to_le_bytes());
-        }
-        self.shared.lock().contents.insert(digest(&bytes));
-        bytes
+        pattern(self.shared.next_value(), length as usize)
+    }
+
+    /// Closes a handle through which `written` was attempted, half of the time after an fsync.
+    async fn finish(&mut self, handle: u64, written: Result<(), Error>) -> Result<(), Error> {
+        let synced = if self.rng.once_in(2) {
+            self.mount.fs.fsync(handle).await
+        } else {
+            Ok(())
+        };
+        let closed = self.mount.close(handle).await;
+        written.and(synced).and(closed)
     }
 
     fn record(&self, object: Object, call: Call, called: Ns, outcome: Outcome) {
@@ -267,193 +452,154 @@ impl WorkloadClient {
         trace(&operation.to_string());
     }
 
+    /// Records the result of a change that returns no value.
+    fn end_with(&self, operation_index: usize, result: &Result<(), Error>) {
+        let outcome = result.as_ref().map_or_else(outcome_of, |()| Outcome::Done);
+        self.end(operation_index, outcome);
+    }
+
     fn record_failure(&self, operation: &str, error: &Error) {
-        *self
-            .shared
-            .lock()
-            .failures
-            .entry(format!("{operation}: {:?}", error.code()))
-            .or_default() += 1;
+        let kind = format!("{operation}: errno {}", error.errno());
+        *self.shared.lock().failures.entry(kind).or_default() += 1;
         if World::with(World::keeps_trace_text) == Some(true) {
             trace(&format!("{} {operation} failed: {error}", self.name));
         }
     }
 
+    fn record_violation(&self, text: &str) {
+        self.shared
+            .record_violation(format!("{} at {}: {text}", self.name, now()));
+    }
+
     fn directory(&mut self) -> (Object, InodeId) {
         let index = self.rng.below(u64::from(DIRECTORIES));
-        (
-            Object::Directory(index as u32),
-            InodeId(self.shared.lock().directories[index as usize]),
-        )
+        let ino = self.shared.lock().directories[index as usize];
+        (Object::Directory(index as u32), ino)
     }
 
     fn name(&mut self) -> u8 {
         self.rng.below(u64::from(NAMES)) as u8
     }
 
-    async fn write_register(&mut self) {
-        let index = self.rng.below(u64::from(REGISTERS));
-        let ino = InodeId(self.shared.lock().registers[index as usize]);
+    // Registers
+
+    async fn write_register(&mut self, index: u32) -> Result<(), Error> {
+        let locks = self.locks.clone();
+        let _exclusive = locks.registers[index as usize].write().await;
+        let ino = self.shared.lock().registers[index as usize];
         let bytes = self.new_content();
         let value = digest(&bytes);
-        let writer = match self.dfs.open_writer(ino, true).await {
-            Ok(writer) => writer,
-            Err(error) => return self.record_failure("open to write", &error),
-        };
-        if let Err(error) = writer.write_at(0, &bytes).await {
-            return self.record_failure("write", &error);
-        }
-        let operation_index = self.begin(Object::Register(index as u32), Call::Write { value });
-        let committed = if self.rng.once_in(2) {
-            writer.commit(SetAttr::default()).await
-        } else {
-            writer.commit_and_finish(SetAttr::default()).await
-        };
-        let outcome = match committed {
-            Ok(_) => Outcome::Done,
-            Err(error) => {
-                self.record_failure("publish", &error);
-                Outcome::Unknown
-            }
-        };
-        self.end(operation_index, outcome);
+        self.shared.lock().contents.insert(value);
+        let handle = self.mount.open(ino, libc::O_WRONLY | libc::O_TRUNC).await?;
+        // No background commit may publish the empty file (F3).
+        self.pause(100).await;
+        let written = self.mount.write_at(handle, 0, &bytes).await;
+        let operation_index = self.begin(Object::Register(index), Call::Write { value });
+        let result = self.finish(handle, written).await;
+        self.end_with(operation_index, &result);
+        result
     }
 
-    async fn read_register(&mut self) {
-        let index = self.rng.below(u64::from(REGISTERS));
-        let ino = InodeId(self.shared.lock().registers[index as usize]);
+    async fn read_register(&self, index: u32) -> Result<(), Error> {
+        let _exclusive = self.locks.registers[index as usize].write().await;
+        let ino = self.shared.lock().registers[index as usize];
         let called = now();
-        let outcome = match self.read_content(ino).await {
-            Ok((value, opened)) => {
-                let operation = Operation {
-                    object: Object::Register(index as u32),
-                    call: Call::Read,
-                    called,
-                    returned: opened,
-                    outcome: Outcome::Value(value),
-                    client: self.name.clone(),
-                };
-                trace(&operation.to_string());
-                self.shared.lock().operations.push(operation);
-                return;
+        let content = self.mount.read_file(ino).await.inspect_err(|error| {
+            if matches!(error.errno(), libc::ENOENT | libc::ESTALE) {
+                self.record_violation(&format!("register {index} is missing: {error}"));
             }
-            Err(error) => error,
-        };
-        self.record_failure("read", &outcome);
-        if outcome.code() == ErrorCode::NotFound {
-            self.shared.record_violation(format!(
-                "{} finds register {index} missing: {outcome}",
-                self.name
-            ));
+        })?;
+        if content.version.is_none() {
+            return Ok(());
         }
+        let value = digest(&content.bytes);
+        self.shared.lock().reads += 1;
+        if value != 0 && !self.shared.lock().contents.contains(&value) {
+            self.record_violation(&format!("register {index} has bytes that no client wrote"));
+        }
+        self.record(
+            Object::Register(index),
+            Call::Read,
+            called,
+            Outcome::Value(value),
+        );
+        Ok(())
     }
 
-    /// Reads the current content of a file. Returns its checksum and the time at which the version
-    /// was chosen.
-    async fn read_content(&self, ino: InodeId) -> Result<(u64, Ns), Error> {
-        let reader = self.dfs.open_reader(ino).await?;
-        let opened = now();
-        let length = usize::try_from(reader.size()).unwrap_or(usize::MAX);
-        let bytes = reader.read_at(0, length).await?.concat();
-        let value = digest(&bytes);
-        let mut shared = self.shared.lock();
-        shared.reads += 1;
-        if bytes.len() != length || (value != 0 && !shared.contents.contains(&value)) {
-            let name = &self.name;
-            shared.violations.push(format!(
-                "{name} read {} of {length} bytes of inode {ino} that no client wrote, at \
-                 {opened}",
-                bytes.len()
-            ));
-        }
-        Ok((value, opened))
+    // Directories and immutable files
+
+    fn unique_name(&mut self) -> Vec<u8> {
+        format!("{}-{:x}", self.name, self.rng.next()).into_bytes()
     }
 
     /// Creates a complete file with a unique name.
-    async fn new_file(&mut self) -> Result<(Vec<u8>, Attr), Error> {
-        let name = format!("{}-{:x}", self.name, self.rng.next());
-        let bytes = self.new_content();
-        let file = NewFile {
-            mode: 0o644,
-            uid: 0,
-            gid: 0,
-            exclusive: true,
-        };
-        let created = self
-            .dfs
-            .create(InodeId(self.staging_dir), name.as_bytes(), file)
-            .await?;
+    async fn new_file(&mut self, bytes: &[u8]) -> Result<(Vec<u8>, InodeId), Error> {
+        let name = self.unique_name();
+        let (ino, handle) = self.mount.create(self.staging_dir, &name).await?;
+        let written = self.fill(ino, handle, bytes).await;
+        self.finish(handle, written).await?;
+        Ok((name, ino))
+    }
+
+    /// Writes the content of a new immutable file in pieces, as applications do.
+    async fn fill(&mut self, ino: InodeId, handle: u64, bytes: &[u8]) -> Result<(), Error> {
         self.shared
             .lock()
             .immutable_checksums
-            .insert(created.attr.ino.0, digest(&bytes));
-        let writer = self.dfs.open_new_writer(&created).await?;
-        // Write in pieces, as applications do.
-        let middle = self.rng.below(bytes.len() as u64) as usize;
-        writer.write_at(0, &bytes[..middle]).await?;
-        writer.write_at(middle as u64, &bytes[middle..]).await?;
-        let attr = writer.commit_and_finish(SetAttr::default()).await?;
-        Ok((name.into_bytes(), attr))
+            .insert(ino, digest(bytes));
+        let middle = 1 + self.index_below(bytes.len() - 1);
+        self.mount.write_at(handle, 0, &bytes[..middle]).await?;
+        self.mount
+            .write_at(handle, middle as u64, &bytes[middle..])
+            .await
     }
 
-    async fn put(&mut self) {
+    async fn check_immutable(&self, ino: InodeId) -> Result<(), Error> {
+        let value = digest(&self.mount.read_file(ino).await?.bytes);
+        self.shared.lock().reads += 1;
+        let expected = self.shared.lock().immutable_checksums.get(&ino).copied();
+        if expected.is_some_and(|expected| expected != value) {
+            self.record_violation(&format!(
+                "inode {ino} holds {value:x} instead of {expected:x?}"
+            ));
+        }
+        Ok(())
+    }
+
+    async fn put(&mut self) -> Result<(), Error> {
         let (object, dir) = self.directory();
         let name = self.name();
-        let (new, attr) = match self.new_file().await {
-            Ok(new) => new,
-            Err(error) => return self.record_failure("new file", &error),
-        };
-        let operation_index = self.begin(
-            object,
-            Call::Put {
-                name,
-                ino: attr.ino.0,
-            },
-        );
-        let renamed = self
-            .dfs
-            .rename(
-                InodeId(self.staging_dir),
-                &new,
-                dir,
-                &[b'a' + name],
-                RenameFlags::default(),
-            )
+        let bytes = self.new_content();
+        let (new, ino) = self.new_file(&bytes).await?;
+        let operation_index = self.begin(object, Call::Put { name, ino: ino.0 });
+        let from = (self.staging_dir, new.as_slice());
+        let to = [b'a' + name];
+        let result = self
+            .mount
+            .fs
+            .rename(from, (dir, &to), RenameFlags::default())
             .await;
-        let outcome = match renamed {
-            Ok(()) => Outcome::Done,
-            Err(error) => {
-                self.record_failure("put", &error);
-                if error.code() == ErrorCode::NotFound {
-                    self.shared
-                        .record_violation(format!("{}: a new file is missing: {error}", self.name));
-                }
-                Outcome::Unknown
-            }
-        };
-        self.end(operation_index, outcome);
+        self.end_with(operation_index, &result);
+        result
     }
 
-    async fn unlink(&mut self) {
+    async fn unlink(&mut self) -> Result<(), Error> {
         let (object, dir) = self.directory();
         let name = self.name();
         let operation_index = self.begin(object, Call::Unlink { name });
-        let outcome = match self.dfs.unlink(dir, &[b'a' + name]).await {
-            Ok(_) => Outcome::Done,
-            Err(error) => {
-                self.record_failure("unlink", &error);
-                outcome_of(error.code())
-            }
-        };
-        self.end(operation_index, outcome);
+        let result = self.mount.fs.unlink(dir, &[b'a' + name]).await;
+        self.end_with(operation_index, &result);
+        result
     }
 
-    async fn rename(&mut self) {
+    async fn rename(&mut self) -> Result<(), Error> {
         let (object, dir) = self.directory();
         let from = self.name();
         let to = (from + 1 + self.rng.below(u64::from(NAMES) - 1) as u8) % NAMES;
         let (no_replace, exchange) =
-            [(false, false), (true, false), (false, true)][self.rng.below(3) as usize];
+            *self
+                .rng
+                .pick(&[(false, false), (true, false), (false, true)]);
         let operation_index = self.begin(
             object,
             Call::Rename {
@@ -467,178 +613,446 @@ impl WorkloadClient {
             no_replace,
             exchange,
         };
-        let outcome = match self
-            .dfs
-            .rename(dir, &[b'a' + from], dir, &[b'a' + to], flags)
-            .await
-        {
-            Ok(()) => Outcome::Done,
-            Err(error) => {
-                self.record_failure("rename", &error);
-                outcome_of(error.code())
-            }
-        };
-        self.end(operation_index, outcome);
+        let result = self
+            .mount
+            .fs
+            .rename((dir, &[b'a' + from]), (dir, &[b'a' + to]), flags)
+            .await;
+        self.end_with(operation_index, &result);
+        result
     }
 
-    async fn make(&mut self) {
+    async fn make(&mut self) -> Result<(), Error> {
         let (object, dir) = self.directory();
         let name = self.name();
-        let node = MknodOptions {
-            kind: FileKind::File,
-            mode: 0o600,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-        };
         let operation_index = self.begin(object, Call::Make { name });
-        let outcome = match self.dfs.mknod(dir, &[b'a' + name], node).await {
-            Ok(attr) => {
-                self.shared.lock().immutable_checksums.insert(attr.ino.0, 0);
-                Outcome::Made(attr.ino.0)
-            }
-            Err(error) => {
-                self.record_failure("make", &error);
-                outcome_of(error.code())
-            }
-        };
-        self.end(operation_index, outcome);
+        let result = self.mount.fs.mknod(dir, &[b'a' + name], EMPTY_FILE).await;
+        let created = result.inspect_err(|error| self.end(operation_index, outcome_of(error)))?;
+        self.shared
+            .lock()
+            .immutable_checksums
+            .insert(created.attr.ino, 0);
+        self.end(operation_index, Outcome::Made(created.attr.ino.0));
+        Ok(())
     }
 
-    async fn list(&mut self) {
-        let (object, dir) = self.directory();
+    async fn list(&self, index: u32) -> Result<Vec<(Vec<u8>, InodeId)>, Error> {
+        let dir = self.shared.lock().directories[index as usize];
         let called = now();
-        match self.dfs.readdir(dir, b"", 100, false).await {
-            Ok(page) => {
-                let names = page
-                    .entries
-                    .iter()
-                    .map(|e| (e.name.first().map_or(0, |c| c - b'a'), e.ino.0))
-                    .collect();
-                self.record(object, Call::List, called, Outcome::Names(names));
-            }
-            Err(error) => self.record_failure("list", &error),
-        }
-    }
-
-    async fn lookup(&mut self) {
-        let (object, dir) = self.directory();
-        let name = self.name();
-        let called = now();
-        let attr = match self.dfs.lookup(dir, &[b'a' + name]).await {
-            Ok(attr) => attr,
-            Err(error) => {
-                self.record_failure("look up", &error);
-                if error.code() == ErrorCode::NotFound {
-                    self.record(object, Call::Lookup { name }, called, Outcome::Missing);
-                }
-                return;
-            }
-        };
-        self.record(
-            object,
-            Call::Lookup { name },
-            called,
-            Outcome::Found(attr.ino.0),
-        );
-        match self.read_content(attr.ino).await {
-            Ok((value, _)) => self.check_immutable(attr.ino, value),
-            // The file was replaced or removed in the meantime.
-            Err(error) => self.record_failure("read found", &error),
-        }
-    }
-
-    fn check_immutable(&self, ino: InodeId, value: u64) {
-        let mut shared = self.shared.lock();
-        let expected = shared.immutable_checksums.get(&ino.0).copied();
-        if expected.is_some_and(|expected| expected != value) {
-            let name = &self.name;
-            shared.violations.push(format!(
-                "{name} read {value:x} in inode {ino}, which holds {expected:x?}"
-            ));
-        }
-    }
-}
-
-/// Reads everything once more after the recovery. Any failure counts.
-pub(crate) async fn audit(meta: &[String], shared: &Arc<WorkloadState>) -> Result<(), Error> {
-    let dfs = connect(meta, "auditor").await?;
-    let client = WorkloadClient {
-        dfs: dfs.clone(),
-        name: "auditor".into(),
-        staging_dir: 0,
-        shared: shared.clone(),
-        rng: Rng::new(0, 0),
-    };
-    for index in 0..REGISTERS {
-        let ino = InodeId(shared.lock().registers[index as usize]);
-        let called = now();
-        let (value, _) = client.read_content(ino).await?;
-        client.record(
-            Object::Register(index),
-            Call::Read,
-            called,
-            Outcome::Value(value),
-        );
-    }
-    for index in 0..DIRECTORIES {
-        let dir = InodeId(shared.lock().directories[index as usize]);
-        let called = now();
-        let page = dfs.readdir(dir, b"", 100, false).await?;
-        let names = page
-            .entries
+        let entries = self.mount.list(dir).await?;
+        let names = entries
             .iter()
-            .map(|e| (e.name.first().map_or(0, |c| c - b'a'), e.ino.0))
+            .map(|(name, ino)| (name[0] - b'a', ino.0))
             .collect();
-        client.record(
+        self.record(
             Object::Directory(index),
             Call::List,
             called,
             Outcome::Names(names),
         );
-        for entry in page.entries {
-            let (value, _) = client.read_content(entry.ino).await?;
-            client.check_immutable(entry.ino, value);
-        }
+        Ok(entries)
     }
-    let staging_dirs: Vec<u64> = shared.lock().staging_dirs.values().copied().collect();
-    for dir in staging_dirs {
-        for entry in dfs.readdir(InodeId(dir), b"", 4096, false).await?.entries {
-            let (value, _) = client.read_content(entry.ino).await?;
-            client.check_immutable(entry.ino, value);
-        }
+
+    async fn lookup(&mut self) -> Result<(), Error> {
+        let (object, dir) = self.directory();
+        let name = self.name();
+        let called = now();
+        let result = self.mount.fs.lookup(dir, &[b'a' + name], CALLER).await;
+        let outcome = result
+            .as_ref()
+            .map_or_else(outcome_of, |found| Outcome::Found(found.attr.ino.0));
+        self.record(object, Call::Lookup { name }, called, outcome);
+        // This fails if the file was replaced or removed in the meantime.
+        self.check_immutable(result?.attr.ino).await
     }
-    check_pinned_version_readable(&dfs, shared).await?;
-    dfs.close().await;
-    Ok(())
+
+    // Range files
+
+    /// Commits a write, together with another write, a truncate, a hole or a clone.
+    async fn write_ranges(&mut self, index: usize) -> Result<(), Error> {
+        let locks = self.locks.clone();
+        let _exclusive = locks.range_files[index].write().await;
+        let ino = self.shared.lock().range_files[index];
+        let handle = self.mount.open(ino, libc::O_RDWR).await?;
+        let stale = match self.defect {
+            Some(Defect::WholeFileWritten) => self.mount.read_open_file(ino, handle).await.ok(),
+            _ => None,
+        };
+        // Other mounts commit in the meantime.
+        self.pause(200).await;
+        if let Some(stale) = stale {
+            // A failure is sticky, so the next write reports it.
+            let _ = self.mount.write_at(handle, 0, &stale.bytes).await;
+        }
+        let called = now();
+        let mut edits = Vec::new();
+        let written = self.edit_ranges(ino, handle, &mut edits).await;
+        if edits.is_empty() {
+            return self.finish(handle, written).await;
+        }
+        trace(&format!(
+            "{} commits {edits:?} to range file {index}",
+            self.name
+        ));
+        let position = self.record_range_call(index, RangeCall::Commit(edits), called, Ns::MAX);
+        self.finish(handle, written).await?;
+        self.shared.lock().range_histories[index][position].returned = now();
+        trace(&format!("{} has committed range file {index}", self.name));
+        Ok(())
+    }
+
+    /// Changes a file, and adds each change to `edits`. No time passes after the first change, so
+    /// that no background commit separates them.
+    async fn edit_ranges(
+        &mut self,
+        ino: InodeId,
+        handle: u64,
+        edits: &mut Vec<CellEdit>,
+    ) -> Result<(), Error> {
+        let kind = self.rng.below(8);
+        match kind {
+            0 => {
+                let length = self.index_below(CELLS + 1);
+                let size = Some(cell_offset(length));
+                self.mount
+                    .fs
+                    .setattr(ino, Some(handle), size, SetAttr::default(), CALLER)
+                    .await?;
+                edits.push(CellEdit::Truncate(length));
+            }
+            1 | 2 => edits.extend(self.clone_cells(handle).await?),
+            3 | 4 => {
+                self.write_cells(handle, edits).await?;
+            }
+            _ => {}
+        }
+        let written = self.write_cells(handle, edits).await?;
+        // A hole ends at the size that the mount knows, so it must precede the written cells.
+        if kind == 5 && written > 0 {
+            let first = self.index_below(written);
+            let end = written.min(first + 2);
+            let length = cell_offset(end - first);
+            let fs = &self.mount.fs;
+            fs.allocate(
+                handle,
+                cell_offset(first),
+                length,
+                FallocateMode::Punch,
+                CALLER,
+            )
+            .await?;
+            edits.push(CellEdit::PunchHole(first..end));
+        }
+        Ok(())
+    }
+
+    /// Writes new values to some adjacent cells, and returns the index of the first one.
+    async fn write_cells(
+        &mut self,
+        handle: u64,
+        edits: &mut Vec<CellEdit>,
+    ) -> Result<usize, Error> {
+        let count = 1 + self.index_below(4);
+        let first = self.index_below(CELLS - count + 1);
+        let values: Vec<u64> = (0..count).map(|_| self.shared.next_value()).collect();
+        self.mount
+            .write_at(handle, cell_offset(first), &ranges::encode(&values))
+            .await?;
+        edits.push(CellEdit::Write { first, values });
+        Ok(first)
+    }
+
+    /// Clones some cells of the latest clone, if there is one, to another position.
+    async fn clone_cells(&mut self, handle: u64) -> Result<Option<CellEdit>, Error> {
+        let Some((ino, cells)) = self.shared.lock().clones.last().cloned() else {
+            return Ok(None);
+        };
+        let from = self.index_below(cells.len());
+        let count = 1 + self.index_below((cells.len() - from).min(4));
+        let first = self.index_below(CELLS - count + 1);
+        let source = self.mount.open(ino, libc::O_RDONLY).await?;
+        let fs = &self.mount.fs;
+        let to = (handle, cell_offset(first));
+        let copied = fs
+            .copy_range((source, cell_offset(from)), to, cell_offset(count), CALLER)
+            .await;
+        fs.release(source).await;
+        if copied? != cell_offset(count) {
+            self.record_violation(&format!("the clone of inode {ino} is short"));
+        }
+        let values = cells[from..from + count].to_vec();
+        Ok(Some(CellEdit::Write { first, values }))
+    }
+
+    /// Adds an operation to the history of a range file, and returns its position.
+    fn record_range_call(&self, index: usize, call: RangeCall, called: Ns, returned: Ns) -> usize {
+        let history = &mut self.shared.lock().range_histories[index];
+        history.push(RangeOperation {
+            call,
+            called,
+            returned,
+        });
+        history.len() - 1
+    }
+
+    /// Returns the cells in the content of a range file, or records a violation.
+    fn decode_cells(&self, index: usize, bytes: &[u8]) -> Option<Vec<u64>> {
+        self.shared.lock().reads += 1;
+        let cells = ranges::decode(bytes);
+        trace(&format!(
+            "{} reads {cells:?} from range file {index}",
+            self.name
+        ));
+        cells
+            .inspect_err(|why| self.record_violation(&format!("range file {index}: {why}")))
+            .ok()
+    }
+
+    async fn read_ranges(&self, index: usize) -> Result<(), Error> {
+        let _exclusive = self.locks.range_files[index].write().await;
+        let ino = self.shared.lock().range_files[index];
+        let called = now();
+        let content = self.mount.read_file(ino).await?;
+        let version = content.version;
+        if version.is_some()
+            && let Some(cells) = self.decode_cells(index, &content.bytes)
+        {
+            self.record_range_call(index, RangeCall::Read { cells, version }, called, now());
+        }
+        Ok(())
+    }
+
+    /// Clones a range file to a new file, which must keep the content from the time of the call.
+    async fn clone_ranges(&mut self, index: usize) -> Result<(), Error> {
+        let name = self.unique_name();
+        let (ino, handle) = self.mount.create(self.staging_dir, &name).await?;
+        let called = now();
+        let copied = self.clone_whole_file(index, handle).await;
+        let returned = now();
+        // The source is overwritten and compacted in the meantime.
+        self.pause(500).await;
+        self.finish(handle, copied).await?;
+        let bytes = self.mount.read_file(ino).await?.bytes;
+        let Some(cells) = self
+            .decode_cells(index, &bytes)
+            .filter(|cells| !cells.is_empty())
+        else {
+            return Ok(());
+        };
+        self.shared
+            .lock()
+            .immutable_checksums
+            .insert(ino, digest(&bytes));
+        self.shared.lock().clones.push((ino, cells.clone()));
+        let version = None;
+        self.record_range_call(index, RangeCall::Read { cells, version }, called, returned);
+        Ok(())
+    }
+
+    async fn clone_whole_file(&self, index: usize, target: u64) -> Result<(), Error> {
+        let _exclusive = self.locks.range_files[index].write().await;
+        let ino = self.shared.lock().range_files[index];
+        let source = self.mount.open(ino, libc::O_RDONLY).await?;
+        let fs = &self.mount.fs;
+        let copied = fs
+            .copy_range((source, 0), (target, 0), FILE_BYTES_MAX as u64, CALLER)
+            .await;
+        fs.release(source).await;
+        copied.map(drop)
+    }
+
+    /// The first half of [`Defect::CompactionUnchecked`]: copies a cell into a new chunk.
+    async fn copy_cell(&mut self, index: usize) -> Result<(), Error> {
+        let locks = self.locks.clone();
+        let exclusive = locks.range_files[index].write().await;
+        let original = self.shared.lock().range_files[index];
+        let bytes = self.mount.read_file(original).await?.bytes;
+        drop(exclusive);
+        let cell_index = self.index_below(CELLS);
+        if let Some(cell) = bytes.chunks_exact(CELL_BYTES).nth(cell_index) {
+            let (_, copy) = self.new_file(cell).await?;
+            let offset = cell_offset(cell_index);
+            self.shared.lock().cell_copies.push(CellCopy {
+                original,
+                offset,
+                copy,
+            });
+        }
+        Ok(())
+    }
+
+    // Logs
+
+    async fn append(&mut self, index: usize) -> Result<(), Error> {
+        let locks = self.locks.clone();
+        let _shared = locks.logs[index].read().await;
+        let ino = self.shared.lock().logs[index];
+        let handle = self
+            .mount
+            .open(ino, libc::O_WRONLY | libc::O_APPEND)
+            .await?;
+        let ids: Vec<u64> = (0..self.rng.range(1, 4))
+            .map(|_| self.shared.next_value())
+            .collect();
+        trace(&format!("{} appends {ids:?} to log {index}", self.name));
+        let position = {
+            let appends = &mut self.shared.lock().log_histories[index].appends;
+            appends.push(LogAppend {
+                ids: ids.clone(),
+                called: now(),
+                returned: Ns::MAX,
+            });
+            appends.len() - 1
+        };
+        let written = self.write_records(ino, handle, &ids).await;
+        self.finish(handle, written).await?;
+        self.shared.lock().log_histories[index].appends[position].returned = now();
+        trace(&format!("{} has appended {ids:?}", self.name));
+        Ok(())
+    }
+
+    async fn write_records(&mut self, ino: InodeId, handle: u64, ids: &[u64]) -> Result<(), Error> {
+        for id in ids {
+            let expected = self.mount.fs.getattr(ino).await?.attr.size;
+            let offset = match self.defect {
+                Some(Defect::AppendAtKnownSize) => WriteOffset::At(expected),
+                _ => WriteOffset::End { expected },
+            };
+            self.mount
+                .fs
+                .write(handle, offset, &logs::encode(*id))
+                .await?;
+            // Other handles and the background task commit in the meantime.
+            self.pause(100).await;
+        }
+        Ok(())
+    }
+
+    async fn read_log(&self, index: usize) -> Result<(), Error> {
+        let _exclusive = self.locks.logs[index].write().await;
+        let ino = self.shared.lock().logs[index];
+        let called = now();
+        let content = self.mount.read_file(ino).await?;
+        self.shared.lock().reads += 1;
+        match logs::decode(&content.bytes) {
+            Ok(ids) => {
+                trace(&format!("{} reads {ids:?} from log {index}", self.name));
+                self.shared.lock().log_histories[index]
+                    .reads
+                    .push(LogRead { ids, called });
+            }
+            Err(why) => self.record_violation(&format!("log {index}: {why}")),
+        }
+        Ok(())
+    }
+
+    // Exclusive names
+
+    fn claims_dir(&self) -> InodeId {
+        self.shared.lock().claims_dir.expect("`prepare` has run")
+    }
+
+    /// Creates a name for which all clients compete, and keeps it uncommitted for a while.
+    async fn claim(&mut self) -> Result<(), Error> {
+        // Also recent names, whose owners may have outlasted a leader.
+        let number = (now() / CLAIM_PERIOD).saturating_sub(self.rng.below(2));
+        let name = number.to_string().into_bytes();
+        let position = {
+            let claims = &mut self.shared.lock().claims;
+            claims.push(Claim {
+                name: name.clone(),
+                called: now(),
+                held_until: Ns::MAX,
+                state: ClaimState::Requested,
+            });
+            claims.len() - 1
+        };
+        let exclusive = self.locks.claims_dir.write().await;
+        let created = self.mount.create(self.claims_dir(), &name).await;
+        drop(exclusive);
+        let at = now();
+        let (ino, handle) = created.inspect_err(|error| {
+            if error.errno() == libc::EEXIST {
+                self.update_claim(position, ClaimState::Refused { at });
+            }
+        })?;
+        self.update_claim(position, ClaimState::Granted { at, ino });
+        let bytes = pattern(self.shared.next_value(), 100);
+        let written = self.fill(ino, handle, &bytes).await;
+        self.pause(3000).await;
+        self.shared.lock().claims[position].held_until = now();
+        self.finish(handle, written).await?;
+        self.update_claim(position, ClaimState::Committed { at, ino });
+        Ok(())
+    }
+
+    fn update_claim(&self, position: usize, state: ClaimState) {
+        let claim = &mut self.shared.lock().claims[position];
+        claim.state = state;
+        trace(&format!(
+            "{} claims {}: {state:?}",
+            self.name,
+            claim.name.escape_ascii()
+        ));
+    }
+
+    // Final checks
+
+    async fn read_everything(&self) -> Result<(), Error> {
+        for index in 0..REGISTERS {
+            self.read_register(index).await?;
+        }
+        for index in 0..RANGE_FILES {
+            self.read_ranges(index).await?;
+        }
+        for index in 0..LOGS {
+            self.read_log(index).await?;
+        }
+        let mut files = self.mount.list(self.claims_dir()).await?;
+        self.shared.lock().claimed_names = Some(files.iter().cloned().collect());
+        for index in 0..DIRECTORIES {
+            files.extend(self.list(index).await?);
+        }
+        let staging_dirs: Vec<InodeId> =
+            self.shared.lock().staging_dirs.values().copied().collect();
+        for dir in staging_dirs {
+            files.extend(self.mount.list(dir).await?);
+        }
+        for (_, ino) in files {
+            self.check_immutable(ino).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that an open file stays readable after it was unlinked, for longer than the trash
+    /// retention and the GC grace period.
+    async fn check_unlinked_file_readable(&mut self) -> Result<(), Error> {
+        let bytes = pattern(self.shared.next_value(), 3000);
+        let (name, ino) = self.new_file(&bytes).await?;
+        let handle = self.mount.open(ino, libc::O_RDONLY).await?;
+        self.mount.fs.unlink(self.staging_dir, &name).await?;
+        sleep(Duration::from_secs(20)).await;
+        match self.mount.read_open_file(ino, handle).await {
+            Ok(content) if content.bytes == bytes => {}
+            Ok(_) => self.record_violation("an open unlinked file has changed"),
+            Err(error) => self.record_violation(&format!("an open unlinked file is lost: {error}")),
+        }
+        self.mount.close(handle).await
+    }
 }
 
-/// Checks that an open version stays readable after it was replaced, for longer than the GC grace
-/// period.
-async fn check_pinned_version_readable(
-    dfs: &Client,
-    shared: &Arc<WorkloadState>,
-) -> Result<(), Error> {
-    let ino = InodeId(shared.lock().registers[0]);
-    let write = async |bytes: &[u8]| {
-        let writer = dfs.open_writer(ino, true).await?;
-        writer.write_at(0, bytes).await?;
-        writer.commit_and_finish(SetAttr::default()).await
+/// Reads everything once more after the recovery. Any failure counts.
+pub(crate) async fn audit(meta: &[String], shared: &Arc<WorkloadState>) -> Result<(), Error> {
+    let mut client = WorkloadClient {
+        mount: Mount::connect(meta, "auditor").await?,
+        locks: Arc::default(),
+        name: "auditor".into(),
+        staging_dir: InodeId::ROOT,
+        shared: shared.clone(),
+        defect: None,
+        rng: Rng::new(0, 0),
     };
-    let old = vec![0x5a; 3000];
-    write(&old).await?;
-    let reader = dfs.open_reader(ino).await?;
-    write(b"new").await?;
-    sleep(Duration::from_secs(20)).await;
-    match reader.read_at(0, old.len()).await {
-        Ok(bytes) if bytes.concat() == old => Ok(()),
-        Ok(_) => {
-            shared.record_violation("an open version changed its bytes".into());
-            Ok(())
-        }
-        Err(error) => {
-            shared.record_violation(format!("an open version lost its bytes: {error}"));
-            Ok(())
-        }
-    }
+    client.read_everything().await?;
+    client.check_unlinked_file_readable().await?;
+    client.mount.unmount().await
 }

@@ -43,7 +43,10 @@ fn same_seed_produces_same_trace() {
 #[test]
 fn guarantees_hold_under_faults() {
     let output = sim(&["10", "--from", "1000", "--verbose"]);
-    assert!(output.status.success(), "{}", text(&output));
+    let report = text(&output);
+    assert!(output.status.success(), "{report}");
+    let totals = report.lines().last().expect("there is a summary");
+    assert!(!totals.contains(" 0 compactions"), "{totals}");
 }
 
 /// Bugs that these seeds found:
@@ -66,6 +69,11 @@ fn regression_seeds_pass() {
 /// Runs seeds until the injected defect is detected. `first` is a seed that detected it when this
 /// test was written. The rarest defect shows in two of a hundred seeds.
 fn assert_detected(defect: &str, first: u32) {
+    assert_detected_by(defect, first, "");
+}
+
+/// As [`assert_detected`], and the description of the violation must contain `check`.
+fn assert_detected_by(defect: &str, first: u32, check: &str) {
     // A failure of the simulation itself, or a panic, says nothing about its checks.
     let is_violation =
         |line: &str| line.contains("VIOLATION: ") && !line.contains("VIOLATION: panic");
@@ -77,7 +85,9 @@ fn assert_detected(defect: &str, first: u32) {
             Some(if is_detected { 3 } else { 0 }),
             "{output:?}"
         );
-        is_detected
+        text(&output)
+            .lines()
+            .any(|line| is_violation(line) && line.contains(check))
     };
     assert!(
         (first..first + 400).step_by(4).any(batch),
@@ -118,4 +128,19 @@ fn detects_stuck_repair() {
 #[test]
 fn detects_leaked_orphan_chunks() {
     assert_detected("orphans-kept", 1);
+}
+
+#[test]
+fn detects_lost_range_writes() {
+    assert_detected_by("whole-file-written", 1, "is not linearizable: no order");
+}
+
+#[test]
+fn detects_overwritten_appends() {
+    assert_detected_by("append-at-known-size", 1, "log ");
+}
+
+#[test]
+fn detects_bytes_resurrected_by_compaction() {
+    assert_detected_by("compaction-unchecked", 1, "is not linearizable: no order");
 }

@@ -1,0 +1,129 @@
+//! A mount without a kernel: the sequences of [`FileSystem`] calls that system calls cause.
+
+use std::{sync::Arc, time::Duration};
+
+use dfs_client::{Client, Options};
+use dfs_common::InodeId;
+use dfs_rpc::backoff::BackoffPolicy;
+use dfs_vfs::{Caller, CheckpointLog, Error, FileSystem, MountOptions, OpenMode, WriteOffset};
+
+/// The process that makes all requests.
+pub(crate) const CALLER: Caller = Caller {
+    uid: 0,
+    gid: 0,
+    pid: 0,
+};
+/// No file of the workload is larger, in bytes.
+pub(crate) const FILE_BYTES_MAX: usize = 8 << 20;
+
+/// The result of reading a whole file.
+pub(crate) struct FileContent {
+    pub(crate) bytes: Vec<u8>,
+    /// The data version of `bytes`. `None` if the file changed during the read, which may then
+    /// have returned parts of several versions.
+    pub(crate) version: Option<u64>,
+}
+
+/// A file system and its connection to the cluster.
+#[derive(Clone)]
+pub(crate) struct Mount {
+    client: Client,
+    pub(crate) fs: Arc<FileSystem>,
+}
+
+impl Mount {
+    /// Connects to the cluster, with timeouts that suit the simulation.
+    pub(crate) async fn connect(meta: &[String], name: &str) -> Result<Self, Error> {
+        let options = Options {
+            description: name.to_owned(),
+            deadline: Duration::from_secs(8),
+            rpc_timeout: Duration::from_secs(2),
+            connect_timeout: Duration::from_secs(1),
+            retry: BackoffPolicy {
+                initial: Duration::from_millis(100),
+                max: Duration::from_secs(1),
+            },
+            memory_bytes: 16 << 20,
+            ..Options::new(meta.to_vec())
+        };
+        let client = Client::connect(options).await?;
+        let options = MountOptions {
+            commit_interval: Duration::from_millis(500),
+            ..MountOptions::default()
+        };
+        let fs = FileSystem::new(client.clone(), options, CheckpointLog::default());
+        fs.start();
+        Ok(Self { client, fs })
+    }
+
+    pub(crate) async fn unmount(self) -> Result<(), Error> {
+        let outcome = self.fs.shutdown().await;
+        self.client.close().await;
+        outcome
+    }
+
+    /// Opens a file with `O_*` flags, and returns the handle.
+    pub(crate) async fn open(&self, ino: InodeId, flags: i32) -> Result<u64, Error> {
+        let mode = OpenMode::from_flags(flags);
+        Ok(self.fs.open(ino, mode, CALLER).await?.handle)
+    }
+
+    /// Creates a file with `O_EXCL`, and returns its inode and handle.
+    pub(crate) async fn create(&self, dir: InodeId, name: &[u8]) -> Result<(InodeId, u64), Error> {
+        let mode = OpenMode::from_flags(libc::O_RDWR | libc::O_EXCL);
+        let (created, opened) = self.fs.create(dir, name, 0o644, mode, CALLER).await?;
+        Ok((created.attr.ino, opened.handle))
+    }
+
+    pub(crate) async fn write_at(
+        &self,
+        handle: u64,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Result<(), Error> {
+        self.fs.write(handle, WriteOffset::At(offset), bytes).await
+    }
+
+    /// Closes a handle, which commits what was written through it.
+    pub(crate) async fn close(&self, handle: u64) -> Result<(), Error> {
+        let outcome = self.fs.flush(handle, 0, CALLER).await;
+        self.fs.release(handle).await;
+        outcome
+    }
+
+    /// Opens a file, reads all of it and closes it.
+    pub(crate) async fn read_file(&self, ino: InodeId) -> Result<FileContent, Error> {
+        let handle = self.open(ino, libc::O_RDONLY).await?;
+        let content = self.read_open_file(ino, handle).await;
+        self.fs.release(handle).await;
+        content
+    }
+
+    pub(crate) async fn read_open_file(
+        &self,
+        ino: InodeId,
+        handle: u64,
+    ) -> Result<FileContent, Error> {
+        let before = self.fs.getattr(ino).await?.attr.data_version;
+        let bytes = self.fs.read(handle, 0, FILE_BYTES_MAX).await?.concat();
+        let after = self.fs.getattr(ino).await?.attr.data_version;
+        let version = (before == after).then_some(after);
+        Ok(FileContent { bytes, version })
+    }
+
+    /// Returns the entries of a directory without `.` and `..`. If they fit into one page, they are
+    /// from one point in time.
+    pub(crate) async fn list(&self, dir: InodeId) -> Result<Vec<(Vec<u8>, InodeId)>, Error> {
+        let (handle, _) = self.fs.opendir(dir)?;
+        let mut entries = Vec::new();
+        let listed = self.fs.readdir(handle, 0, false, |entry| {
+            if entry.name != b"." && entry.name != b".." {
+                entries.push((entry.name.to_vec(), entry.ino));
+            }
+            false
+        });
+        let outcome = listed.await;
+        self.fs.releasedir(handle);
+        outcome.map(|()| entries)
+    }
+}

@@ -128,18 +128,13 @@ fn a_write_changes_the_modification_time() -> Result<()> {
 }
 
 #[test]
-fn extreme_times_are_clamped() -> Result<()> {
+fn distant_times_are_kept() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let path = mount.join("f");
     files::write(&path, b"x")?;
-    // Times are stored as 64-bit nanoseconds, which covers about 292 years before and after 1970.
-    // Other times are clamped.
-    for (seconds, clamped_seconds) in [
-        (i64::MIN, i64::MIN / 1_000_000_000 - 1),
-        (i64::MAX, i64::MAX / 1_000_000_000),
-        (-7, -7),
-    ] {
+    // The second value is in the year 2300, beyond 64-bit nanoseconds.
+    for seconds in [-7, 10_413_792_000, i64::MIN, i64::MAX] {
         let time = libc::timespec {
             tv_sec: seconds,
             tv_nsec: 0,
@@ -151,10 +146,7 @@ fn extreme_times_are_clamped() -> Result<()> {
             unsafe { libc::utimensat(libc::AT_FDCWD, name.as_ptr(), [time, time].as_ptr(), 0) };
         ensure!(code == 0, "{seconds}: {}", std::io::Error::last_os_error());
         let found = fs::metadata(&path)?.mtime();
-        ensure!(
-            found == clamped_seconds,
-            "{found} seconds instead of {clamped_seconds}"
-        );
+        ensure!(found == seconds, "{found} seconds instead of {seconds}");
     }
     cluster.finish([mount])
 }

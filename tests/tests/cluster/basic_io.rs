@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     io::{Read, Seek, SeekFrom, Write},
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, MetadataExt},
 };
 
 use anyhow::{Result, ensure};
@@ -185,6 +185,27 @@ fn holes_read_as_zeros() -> Result<()> {
     expected[3 * CHUNK + 500..].copy_from_slice(b"end");
     ensure!(fs::read(&path)? == expected);
     cluster.finish([mount])
+}
+
+#[test]
+fn one_byte_at_a_huge_offset_takes_one_block() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let writer = cluster.mount()?;
+    let reader = cluster.mount()?;
+    for offset in [1 << 30, 2 << 40, i64::MAX as u64 - 10_000] {
+        let name = offset.to_string();
+        let file = File::create(writer.join(&name))?;
+        file.write_all_at(b"x", offset)?;
+        files::close(file)?;
+        let file = File::open(reader.join(&name))?;
+        let attr = file.metadata()?;
+        ensure!((attr.len(), attr.blocks()) == (offset + 1, 1), "{attr:?}");
+        let mut tail = [1; 3];
+        file.read_exact_at(&mut tail, offset - 2)?;
+        ensure!(tail == *b"\0\0x", "at {offset}: {tail:?}");
+        ensure!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(0))? == offset);
+    }
+    cluster.finish([writer, reader])
 }
 
 #[test]

@@ -2,20 +2,20 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    os::fd::AsRawFd,
+    os::{fd::AsRawFd, unix::fs::MetadataExt as _},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
     Cluster,
     files::{self, CHUNK},
 };
 
-/// Number of chunk files once every chunk has three replicas. The number changes only if data was
-/// copied.
-fn settled_chunk_file_count(cluster: &Cluster) -> Result<usize> {
-    cluster.wait_healthy()?;
-    cluster.count_replicas()
+/// Number of chunks in the cluster. It grows only if data was copied.
+fn chunk_count(cluster: &Cluster) -> Result<u64> {
+    cluster.status()?["chunks"]["total"]
+        .as_u64()
+        .context("a count of chunks")
 }
 
 fn copy_range(
@@ -62,16 +62,13 @@ fn cp_within_the_mount_moves_no_data() -> Result<()> {
     let mount = cluster.mount()?;
     let content = files::noise(1, 5 * CHUNK + 1234);
     files::write(&mount.join("a"), &content)?;
-    let before = settled_chunk_file_count(&cluster)?;
+    let before = chunk_count(&cluster)?;
     files::sh(
         "cp -a \"$1/a\" \"$1/b\" && cp \"$1/b\" \"$1/c\"",
         &[mount.path()],
     )?;
     ensure!(fs::read(mount.join("b"))? == content && fs::read(mount.join("c"))? == content);
-    ensure!(
-        settled_chunk_file_count(&cluster)? == before,
-        "a copy stored chunks"
-    );
+    ensure!(chunk_count(&cluster)? == before, "a copy stored chunks");
 
     // A change of one copy does not affect the others.
     let mut changed = content.clone();
@@ -144,12 +141,14 @@ fn holes_are_punched_found_and_take_no_space() -> Result<()> {
     ensure!(fs::read(&path)? == expected);
     let file = File::open(&path)?;
     let chunk = CHUNK as i64;
+    ensure!(seek(&file, 0, libc::SEEK_HOLE)? == 4_190_000);
+    ensure!(seek(&file, chunk + 5, libc::SEEK_DATA)? == 8_490_000);
+    ensure!(seek(&file, 8_490_000, libc::SEEK_HOLE)? == 4 * chunk);
+    let blocks = file.metadata()?.blocks();
     ensure!(
-        seek(&file, 0, libc::SEEK_HOLE)? == chunk,
-        "the second chunk is a hole now"
+        blocks == (4 * CHUNK as u64 - 4_300_000).div_ceil(512),
+        "{blocks} blocks"
     );
-    ensure!(seek(&file, chunk + 5, libc::SEEK_DATA)? == 2 * chunk);
-    ensure!(seek(&file, 2 * chunk, libc::SEEK_HOLE)? == 4 * chunk);
     ensure!(files::errno(seek(&file, 4 * chunk, libc::SEEK_DATA)) == libc::ENXIO);
     let rejected = files::sh(
         "fallocate --collapse-range --offset 0 --length 4096 \"$1\" 2>&1",
@@ -194,18 +193,14 @@ fn a_tree_is_cloned_by_dfsctl() -> Result<()> {
         "cd \"$1\" && ln -s sub/f1 link && mkfifo pipe && chmod 640 sub/f3 && touch -d @1234567890 sub/f4 sub",
         &[&tree],
     )?;
-    let before = settled_chunk_file_count(&cluster)?;
+    let before = chunk_count(&cluster)?;
     let summary = cluster.dfsctl_ok(&["clone", "-r", "/tree", "/copy", "--json"])?;
     let summary: serde_json::Value = serde_json::from_str(&summary)?;
     ensure!(
         summary["files"] == 102 && summary["directories"] == 3 && summary["others"] == 2,
         "{summary}"
     );
-    ensure!(summary["copied_bytes"] == 0, "{summary}");
-    ensure!(
-        settled_chunk_file_count(&cluster)? == before,
-        "a clone stored chunks"
-    );
+    ensure!(chunk_count(&cluster)? == before, "a clone stored chunks");
     let other = cluster.mount()?;
     files::sh(
         "diff -r --no-dereference --exclude pipe \"$1/tree\" \"$1/copy\" && test -p \"$1/copy/pipe\"",

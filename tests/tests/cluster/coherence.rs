@@ -409,27 +409,20 @@ fn short_and_zero_attribute_timeouts_are_honored() -> Result<()> {
     cluster.finish([mount])
 }
 
-/// Kills a process that is writing a new file. The file disappears without a notification to the
-/// kernel, which therefore has to look up all names again.
-fn kill_writer(path: &Path) -> Result<()> {
-    let mut writer = Command::new("sh")
-        .args(["-c", "exec cat /dev/zero > \"$1\"", "sh"])
-        .arg(path)
-        .spawn()?;
-    wait::until("the writer has written 1 MiB", || {
-        fs::metadata(path).is_ok_and(|path| path.len() > 1 << 20)
-    })?;
-    writer.kill()?;
-    writer.wait()?;
-    wait::until("the writer's file is discarded", || {
-        fs::metadata(path).is_err()
-    })
+/// Makes the commit of a new file fail, after which `mount` invalidates all names in the kernel.
+fn fail_commit(mount: &Mount, other: &Mount, name: &str) -> Result<()> {
+    let file = fs::File::create_new(mount.join(name))?;
+    files::write(&other.join("winner"), b"x")?;
+    fs::rename(other.join("winner"), other.join(name))?;
+    ensure!(files::errno(files::close(file)) == libc::EEXIST);
+    Ok(())
 }
 
 #[test]
 fn submount_survives_full_invalidation() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
-    let mount = cluster.mount_with("timeout=8s,killed=discard")?;
+    let mount = cluster.mount_with("timeout=8s")?;
+    let other = cluster.mount()?;
     wait_leased(&mount)?;
     let inner = mount.join("inner");
     fs::create_dir(&inner)?;
@@ -438,7 +431,7 @@ fn submount_survives_full_invalidation() -> Result<()> {
     let mut check_submount = || -> Result<()> {
         files::write(&inner.join("kept"), b"in memory")?;
         for round in 0..3 {
-            kill_writer(&mount.join(format!("left{round}")))?;
+            fail_commit(&mount, &other, &format!("left{round}"))?;
             ensure!(
                 fs::read(inner.join("kept"))? == b"in memory",
                 "round {round}"
@@ -464,13 +457,16 @@ fn submount_survives_full_invalidation() -> Result<()> {
         files::names(&inner)?.is_empty(),
         "no file was written to the covered directory"
     );
-    cluster.finish([mount])
+    cluster.finish([mount, other])
 }
 
 #[test]
 fn submount_in_other_namespace_survives_invalidation() -> Result<()> {
-    let mut cluster = Cluster::builder().start()?;
-    let mount = cluster.mount_with("killed=discard")?;
+    let mut cluster = Cluster::builder()
+        .expect_log("cannot commit a file")
+        .start()?;
+    let mount = cluster.mount()?;
+    let other = cluster.mount()?;
     wait_leased(&mount)?;
     let inner = mount.join("inner");
     fs::create_dir(&inner)?;
@@ -496,7 +492,7 @@ fn submount_in_other_namespace_survives_invalidation() -> Result<()> {
     wait::until("the mount detects the inner mount", || {
         report(&mount).is_ok_and(|report| report["cache"] == "brief")
     })?;
-    kill_writer(&mount.join("left"))?;
+    fail_commit(&mount, &other, "left")?;
     container
         .stdin
         .take()
@@ -506,5 +502,5 @@ fn submount_in_other_namespace_survives_invalidation() -> Result<()> {
     output_text.read_line(&mut line)?;
     container.wait()?;
     ensure!(line == "here\n", "{line}");
-    cluster.finish([mount])
+    cluster.finish([mount, other])
 }

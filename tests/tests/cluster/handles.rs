@@ -3,7 +3,10 @@
 use std::{
     fs::{self, File},
     io::{Read, Write},
-    os::{fd::AsRawFd, unix::process::CommandExt as _},
+    os::{
+        fd::AsRawFd,
+        unix::{fs::MetadataExt as _, process::CommandExt as _},
+    },
     path::Path,
     process::{Child, ChildStdin, Command, Stdio},
     sync::atomic::{AtomicUsize, Ordering},
@@ -125,47 +128,19 @@ fn exit_without_close_commits() -> Result<()> {
 }
 
 #[test]
-fn killed_discard_commits_nothing() -> Result<()> {
+fn write_once_moves_file_of_killed_writer_to_trash() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let mut mount = cluster.mount_with("killed=discard")?;
-    files::write(&mount.join("old"), b"whole old content")?;
-    for (name, signal) in [
-        ("new", libc::SIGKILL),
-        ("old", libc::SIGKILL),
-        ("terminated", libc::SIGTERM),
-    ] {
-        write_until_killed(
-            ">",
-            &mount.join(name),
-            &files::noise(1, CHUNK + 100_000),
-            signal,
-        )?;
-    }
-    // The file is released only after the process has died.
-    wait::until("no new name appears", || {
-        files::names(mount.path()).is_ok_and(|names| names == ["old"])
-    })?;
-    ensure!(fs::read(mount.join("old"))? == b"whole old content");
-    mount.remount()?;
-    ensure!(files::names(mount.path())? == ["old"]);
-    ensure!(fs::read(mount.join("old"))? == b"whole old content");
-    cluster.finish([mount])
-}
-
-#[test]
-fn killed_discard_commits_nothing_for_threads() -> Result<()> {
-    let mut cluster = Cluster::builder().start()?;
-    let mut mount = cluster.mount_with("killed=discard")?;
-    // The last thread to end closes the file.
+    let mount = cluster.mount_with("write_once")?;
+    // The last thread to exit closes the file.
     let script = "import os, sys, threading\n\
                   os.write(os.open(sys.argv[1], os.O_CREAT | os.O_WRONLY), b'half')\n\
                   for _ in range(8): threading.Thread(target=threading.Event().wait).start()\n\
                   print(flush=True)";
-    for round in 0..5 {
+    for signal in [libc::SIGKILL, libc::SIGTERM] {
         let mut python = Command::new("python3");
         python
             .args(["-c", script])
-            .arg(mount.join(format!("f{round}")))
+            .arg(mount.join("f"))
             .stdout(Stdio::piped());
         let mut program = python.spawn()?;
         program
@@ -173,41 +148,37 @@ fn killed_discard_commits_nothing_for_threads() -> Result<()> {
             .as_mut()
             .context("stdout")?
             .read_exact(&mut [0])?;
-        dfs_tests::process::send(program.id(), libc::SIGKILL)?;
+        dfs_tests::process::send(program.id(), signal)?;
         program.wait()?;
+        // The kernel releases the file in the background.
+        wait::within("the name is free", wait::SEEN_WITHIN, || {
+            !mount.join("f").exists()
+        })?;
+        ensure!(files::names(mount.path())?.is_empty());
     }
-    mount.remount()?;
-    ensure!(files::names(mount.path())?.is_empty());
+    cluster.dfsctl_ok(&["trash", "restore", "/f", "--to", "/restored"])?;
+    ensure!(fs::read(mount.join("restored"))? == b"half");
     cluster.finish([mount])
 }
 
 #[test]
-fn killed_discard_keeps_appended_data() -> Result<()> {
+fn output_of_killed_process_is_kept() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let mount = cluster.mount_with("killed=discard")?;
+    let mount = cluster.mount_with("commit_interval=0")?;
     let other = cluster.mount()?;
-    let mut lines = String::new();
     for signal in [libc::SIGTERM, libc::SIGKILL] {
-        let line = format!("before signal {signal}\n");
-        write_until_killed(">>", &mount.join("log"), line.as_bytes(), signal)?;
-        lines.push_str(&line);
-        wait::until("the other mount sees the line", || {
-            fs::read(other.join("log")).is_ok_and(|log| log == lines.as_bytes())
-        })?;
+        for (redirection, expected) in [
+            (">", "new"),
+            (">>", "old contentnew"),
+            ("1<>", "new content"),
+        ] {
+            files::write(&mount.join("f"), b"old content")?;
+            write_until_killed(redirection, &mount.join("f"), b"new", signal)?;
+            wait::within(expected, wait::SEEN_WITHIN, || {
+                fs::read(other.join("f")).is_ok_and(|content| content == expected.as_bytes())
+            })?;
+        }
     }
-    cluster.finish([mount, other])
-}
-
-#[test]
-fn data_of_killed_process_is_kept_by_default() -> Result<()> {
-    let mut cluster = Cluster::builder().start()?;
-    let mount = cluster.mount()?;
-    let other = cluster.mount()?;
-    files::write(&mount.join("f"), b"old content")?;
-    write_until_killed("1<>", &mount.join("f"), b"new", libc::SIGKILL)?;
-    wait::until("the other mount sees the write", || {
-        fs::read(other.join("f")).is_ok_and(|content| content == b"new content")
-    })?;
     cluster.finish([mount, other])
 }
 
@@ -240,37 +211,38 @@ fn written(pid: u32) -> u64 {
 }
 
 #[test]
-fn reader_keeps_version_after_replace_or_unlink() -> Result<()> {
+fn reader_keeps_content_after_remote_unlink_or_rename_over() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--gc-grace", "1s")
         .meta_flag("--trash-retention", "0")
         .start()?;
     let mount = cluster.mount()?;
-    let writer = cluster.mount()?;
-    let old = files::noise(1, 3 * CHUNK);
-    for name in ["unlinked", "replaced", "truncated"] {
-        files::write(&mount.join(name), &old)?;
+    let other = cluster.mount()?;
+    let old = files::noise(1, 2 * CHUNK);
+    for name in ["unlinked", "replaced", "closed"] {
+        files::write(&other.join(name), &old)?;
     }
-    let mut open: Vec<_> = ["unlinked", "replaced", "truncated"]
-        .map(|name| File::open(mount.join(name)))
-        .into_iter()
-        .collect::<Result<_, _>>()?;
-    let mut start = [0; 1000];
-    for file in &mut open {
-        file.read_exact(&mut start)?;
+    let readers = [
+        File::open(mount.join("unlinked"))?,
+        File::open(mount.join("replaced"))?,
+    ];
+    files::write(&other.join("tmp"), b"new")?;
+    fs::remove_file(other.join("unlinked"))?;
+    fs::rename(other.join("tmp"), other.join("replaced"))?;
+    fs::remove_file(other.join("closed"))?;
+    wait::until("the file that is not open is collected", || {
+        cluster
+            .status()
+            .is_ok_and(|status| status["chunks"]["total"] == 5)
+    })?;
+    for mut reader in readers {
+        let mut content = Vec::new();
+        reader.read_to_end(&mut content)?;
+        ensure!(content == old);
+        ensure!(reader.metadata()?.nlink() == 0);
     }
-    files::write(&writer.join("tmp"), b"new")?;
-    fs::remove_file(writer.join("unlinked"))?;
-    fs::rename(writer.join("tmp"), writer.join("replaced"))?;
-    files::write(&writer.join("truncated"), b"short")?;
-    for (index, mut file) in open.into_iter().enumerate() {
-        let mut rest = Vec::new();
-        file.read_to_end(&mut rest)?;
-        ensure!(rest == old[1000..], "reader {index} keeps its version");
-    }
-    ensure!(fs::read(writer.join("replaced"))? == b"new");
-    ensure!(fs::read(writer.join("truncated"))? == b"short");
-    cluster.finish([mount, writer])
+    ensure!(fs::read(mount.join("replaced"))? == b"new");
+    cluster.finish([mount, other])
 }
 
 #[test]
@@ -406,11 +378,8 @@ fn appends_continue_while_storage_is_down() -> Result<()> {
         cluster.kill(&format!("storage-{node}"))?;
     }
     log.write_all(b"two ")?;
-    let has_failed = || {
-        fs::read_to_string(mount.process().log())
-            .is_ok_and(|log| log.contains("background commit failed"))
-    };
-    wait::until("the commit has failed", has_failed)?;
+    // Several commit intervals pass until the nodes are declared dead.
+    cluster.wait_alive(0)?;
     cluster.start_all()?;
     cluster.wait_alive(3)?;
     log.write_all(b"three")?;
@@ -427,14 +396,16 @@ fn appends_continue_after_failed_append() -> Result<()> {
     let path = mount.join("log");
     files::write(&path, b"one ")?;
     let mut log = fs::OpenOptions::new().append(true).open(&path)?;
-    cluster.kill("meta-1")?;
-    ensure!(files::errno(log.write(b"lost ")) == libc::EIO);
-    ensure!(
-        files::errno(log.sync_all()) == libc::EIO,
-        "fsync reports the failed append"
-    );
-    cluster.start("meta-1")?;
-    wait::until("the mount works again", || fs::metadata(&path).is_ok())?;
+    for node in 1..=3 {
+        cluster.kill(&format!("storage-{node}"))?;
+    }
+    log.write_all(b"lost ")?;
+    let errno = files::errno(log.sync_all());
+    ensure!(errno == libc::EIO || errno == libc::ENOSPC, "errno {errno}");
+    // write(2) and close(2) each report the loss once, too.
+    ensure!(files::errno(log.write(b"rejected ")) == errno);
+    ensure!(files::errno(files::close(log.try_clone()?)) == errno);
+    cluster.start_all()?;
     log.write_all(b"two")?;
     log.sync_all()?;
     files::close(log)?;
@@ -468,4 +439,69 @@ fn write_error_is_sticky() -> Result<()> {
     files::write(&mount.join("f"), b"again")?;
     ensure!(fs::read(mount.join("f"))? == b"again");
     cluster.finish([mount])
+}
+
+#[test]
+fn exclusive_create_holds_across_leader_change() -> Result<()> {
+    let mut cluster = Cluster::builder().metas(3).faults().start()?;
+    let one = cluster.mount()?;
+    let other = cluster.mount()?;
+    let leader = cluster.leader()?;
+    // Only the old leader's memory has the reservation.
+    let mut file = File::create_new(one.join("lock"))?;
+    file.write_all(b"mine")?;
+    cluster.kill(&leader)?;
+    ensure!(files::errno(File::create_new(other.join("lock"))) == libc::EEXIST);
+    files::close(file)?;
+    ensure!(fs::read(one.join("lock"))? == b"mine");
+    cluster.start(&leader)?;
+    cluster.finish([one, other])
+}
+
+#[test]
+fn async_close_commits_in_the_background_at_fsync_and_at_unmount() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mut mount = cluster.mount_with("async_close")?;
+    let other = cluster.mount()?;
+    files::write(&mount.join("background"), b"x")?;
+    wait::within("the file is committed", wait::SEEN_WITHIN, || {
+        fs::read(other.join("background")).is_ok_and(|content| content == b"x")
+    })?;
+    for barrier in ["fsync", "unmount"] {
+        let names: Vec<_> = (0..100)
+            .map(|number| format!("{barrier}-{number}"))
+            .collect();
+        for name in &names {
+            files::write(&mount.join(name), name.as_bytes())?;
+            ensure!(fs::read(mount.join(name))? == name.as_bytes());
+        }
+        if barrier == "fsync" {
+            File::open(mount.path())?.sync_all()?;
+            mount.kill()?;
+            mount.start_again()?;
+        } else {
+            mount.stop()?;
+        }
+        for name in &names {
+            ensure!(fs::read(other.join(name))? == name.as_bytes(), "{name}");
+        }
+    }
+    cluster.finish([other])
+}
+
+#[test]
+fn async_close_does_not_wait_for_storage() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    let mount = cluster.mount_with("async_close")?;
+    let other = cluster.mount()?;
+    for node in 1..=3 {
+        cluster.kill(&format!("storage-{node}"))?;
+    }
+    files::write(&mount.join("f"), b"queued")?;
+    ensure!(fs::read(mount.join("f"))? == b"queued");
+    ensure!(files::names(other.path())?.is_empty());
+    cluster.start_all()?;
+    File::open(mount.path())?.sync_all()?;
+    ensure!(fs::read(other.join("f"))? == b"queued");
+    cluster.finish([mount, other])
 }

@@ -6,6 +6,7 @@ use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
     path::Path,
     process::{Child, Command, Stdio},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -211,12 +212,12 @@ fn operations_end_while_storage_is_killed() -> Result<()> {
 }
 
 /// Checks that every waiting program can be killed immediately.
-fn check_processes_are_killable(role: &str) -> Result<()> {
+fn check_processes_are_killable(role: &str, options: &str) -> Result<()> {
     let mut cluster = Cluster::builder()
         .faults()
         .meta_flag("--session-lease", "60s")
         .start()?;
-    let mut mount = cluster.mount_with(&format!("timeout={LONG_TIMEOUT},attr_timeout=none"))?;
+    let mut mount = cluster.mount_with(&format!("{options},attr_timeout=none"))?;
     prepare(&mount)?;
     mount.remount()?;
     let mut programs = programs(&mount)?;
@@ -247,12 +248,12 @@ fn check_processes_are_killable(role: &str) -> Result<()> {
 
 #[test]
 fn blocked_processes_are_killable_while_metadata_is_down() -> Result<()> {
-    check_processes_are_killable("meta")
+    check_processes_are_killable("meta", "hard")
 }
 
 #[test]
 fn blocked_processes_are_killable_while_storage_is_down() -> Result<()> {
-    check_processes_are_killable("storage")
+    check_processes_are_killable("storage", &format!("timeout={LONG_TIMEOUT}"))
 }
 
 #[test]
@@ -458,4 +459,46 @@ fn hung_or_dead_mount_is_reported_and_detached() -> Result<()> {
     wait_result.with_context(|| last_stderr)?;
     mount.kill()?;
     cluster.finish([])
+}
+
+#[test]
+fn open_files_survive_metadata_outage_and_hard_mount_waits() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    let soft = cluster.mount_with(&format!("timeout={}s", TIMEOUT.as_secs()))?;
+    let hard = cluster.mount_with("hard,timeout=2s")?;
+    let content = files::noise(1, 6 * CHUNK);
+    files::write(&hard.join("big"), &content)?;
+    let mut reader = fs::File::open(soft.join("big"))?;
+    reader.read_exact(&mut [0])?;
+    let mut soft_writer = fs::File::create(soft.join("soft"))?;
+    let mut hard_writer = fs::File::create(hard.join("hard"))?;
+    soft_writer.write_all(b"before ")?;
+    hard_writer.write_all(b"synced")?;
+
+    signal(&mut cluster, "meta", libc::SIGSTOP)?;
+    let dir = hard.join("d");
+    let waiting = [
+        thread::spawn(move || hard_writer.sync_all()),
+        thread::spawn(move || fs::create_dir(dir)),
+    ];
+    // This takes a whole timeout of the soft mount, which is four of the hard one.
+    ensure!(files::errno(fs::metadata(soft.join("absent"))) == libc::EIO);
+    let mut rest = Vec::new();
+    reader.read_to_end(&mut rest)?;
+    ensure!(rest == content[1..]);
+    soft_writer.write_all(b"during")?;
+    ensure!(
+        !waiting.iter().any(thread::JoinHandle::is_finished),
+        "a hard mount gave up"
+    );
+
+    signal(&mut cluster, "meta", libc::SIGCONT)?;
+    for call in waiting {
+        call.join().expect("does not panic")?;
+    }
+    files::close(soft_writer)?;
+    drop(reader);
+    ensure!(fs::read(hard.join("soft"))? == b"before during");
+    ensure!(fs::read(soft.join("hard"))? == b"synced" && soft.join("d").is_dir());
+    cluster.finish([soft, hard])
 }

@@ -139,23 +139,7 @@ fn concurrent_create_and_lock_has_one_winner() -> Result<()> {
                 locked.iter().filter(|locked| **locked).count() == 1,
                 "{name}: {locked:?}"
             );
-            // The loser closes its file, which must leave no trace.
-            let [(winner, _), (loser, mount)] = match created_files {
-                [first, second] if locked[0] => [(first, &mounts[0]), (second, &mounts[1])],
-                [first, second] => [(second, &mounts[1]), (first, &mounts[0])],
-            };
-            drop(loser);
-            let third = wait::until_some("the loser opens the winner's file", || {
-                let third = open_or_create(mount, &name).ok()?;
-                (third.metadata().ok()?.ino() == winner.metadata().ok()?.ino()).then_some(third)
-            })?;
-            ensure!(
-                matches!(
-                    files::errno(lock(&third, use_flock)),
-                    libc::EAGAIN | libc::EACCES
-                ),
-                "{name}"
-            );
+            ensure!(created_files[0].metadata()?.ino() == created_files[1].metadata()?.ino());
         }
     }
     cluster.finish(mounts)

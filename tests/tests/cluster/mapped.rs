@@ -48,7 +48,6 @@ for name, lengthen in ways.items():
     mapped = mmap.mmap(writer, size)
     mapped[500000] = 90
     for _ in range(3):
-        # On one mount it may see what the mapping has.
         assert len(os.pread(reader, 10, 0)) == 10, name
         assert mapped[500000] == 90, name
         mapped[0] = 98
@@ -75,28 +74,65 @@ for name, lengthen in ways.items():
 }
 
 #[test]
-fn old_version_reader_does_not_see_mapped_stores() -> Result<()> {
+fn stores_and_pwrites_to_the_same_pages_are_all_kept() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
+    let other = cluster.mount()?;
     let program = "
 import mmap, os, sys
-path, size = sys.argv[1], 1 << 20
-with open(path, 'wb') as f:
-    f.write(b'1' * size)
-old = os.open(path, os.O_RDONLY)
-assert os.pread(old, 3, 0) == b'111'
-with open(path, 'wb') as f:
-    f.write(b'2' * size)
-new = os.open(path, os.O_RDONLY)
-mapped = mmap.mmap(new, size, prot=mmap.PROT_READ)
-for at in range(0, size, 100000):
-    assert os.pread(old, 3, at) == b'111', at
-    mapped[at]
-    assert os.pread(old, 3, at) == b'111', at
-    assert os.pread(new, 3, at) == b'222', at
+pages = 64
+for number in range(20):
+    here, there = (f'{path}{number}' for path in sys.argv[1:])
+    fd = os.open(here, os.O_CREAT | os.O_RDWR | os.O_EXCL)
+    os.ftruncate(fd, pages * 4096)
+    mapped = mmap.mmap(fd, pages * 4096)
+    progress = mmap.mmap(-1, 1)
+    if os.fork() == 0:
+        for page in range(pages):
+            progress[0] = page + 1
+            os.pwrite(fd, b'W', page * 4096 + 1024)
+        os._exit(0)
+    for page in range(pages):
+        while progress[0] <= page:
+            os.sched_yield()
+        mapped[page * 4096 + 2048] = ord('M')
+    os.wait()
+    mapped.close()
+    os.close(fd)
+    for path in here, there:
+        with open(path, 'rb') as f:
+            data = f.read()
+        assert data[1024::4096] == b'W' * pages, path
+        assert data[2048::4096] == b'M' * pages, path
 ";
-    python(program, &[&mount.join("f")])?;
-    cluster.finish([mount])
+    python(program, &[&mount.join("f"), &other.join("f")])?;
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn rewritten_file_is_mapped_anew_while_an_old_mapping_exists() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount()?;
+    let other = cluster.mount()?;
+    let program = "
+import mmap, sys
+here, there = sys.argv[1:]
+def rewrite(path, byte):
+    with open(path, 'wb') as f:
+        f.write(byte * (1 << 20))
+def mapped():
+    with open(here, 'rb') as f:
+        return mmap.mmap(f.fileno(), 0, prot=mmap.PROT_READ)
+rewrite(there, b'1')
+old = mapped()
+assert set(old[:]) == set(b'1')
+for path, byte in (there, b'2'), (here, b'3'):
+    rewrite(path, byte)
+    assert set(mapped()[:]) == set(byte), path
+    assert set(old[:]) == set(byte), path
+";
+    python(program, &[&mount.join("f"), &other.join("f")])?;
+    cluster.finish([mount, other])
 }
 
 #[test]
@@ -106,11 +142,11 @@ fn mapped_stores_survive_page_fills_by_other_handles() -> Result<()> {
     let program = "
 import mmap, os, sys
 path, size = sys.argv[1], 1 << 20
-def published(content):
+def rewrite(content):
     with open(path, 'wb') as f:
         f.write(content)
-# Another reader maps the file while it has unpublished changes.
-published(b'a' * 8192)
+# Another reader maps the file while it has uncommitted changes.
+rewrite(b'a' * 8192)
 writer = os.open(path, os.O_RDWR)
 os.pwrite(writer, b'X', 0)
 mapped = mmap.mmap(writer, 8192)
@@ -126,11 +162,11 @@ with open(path, 'rb') as f:
     assert f.read(3) == b'XYa'
 seen.close()
 os.close(reader)
-# A reader of a shorter version, and a mapping without any write before.
-published(b'a' * 5000)
+# A reader that opened the file when it was shorter, and a mapping without any write before.
+rewrite(b'a' * 5000)
 reader = os.open(path, os.O_RDONLY)
 os.pread(reader, 10, 0)
-published(b'b' * size)
+rewrite(b'b' * size)
 writer = os.open(path, os.O_RDWR)
 mapped = mmap.mmap(writer, size)
 mapped[500000] = ord('Z')

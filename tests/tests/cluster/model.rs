@@ -4,14 +4,20 @@
 //! sizes and contents. If a case fails, proptest reduces it and stores its seed in
 //! `proptest-regressions/model.txt`. Later runs begin with the stored seeds. `DFS_TEST_CASES=1000`
 //! runs more cases.
+//!
+//! Concurrent writes from two mounts have no single expected result, so they are checked against
+//! the set of results that F4 allows.
 
 use std::{
     cell::Cell,
     collections::BTreeMap,
     fs::{self, File},
     io::{self, Read as _, Seek as _, SeekFrom, Write as _},
-    os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _, symlink},
+    os::unix::fs::{
+        FileExt as _, FileTypeExt as _, MetadataExt as _, PermissionsExt as _, symlink,
+    },
     path::{Path, PathBuf},
+    thread,
 };
 
 use anyhow::{Result, ensure};
@@ -22,7 +28,7 @@ use proptest::{
 };
 
 /// Number of cases per test. Each has about 40 operations.
-const CASES: u32 = 60;
+const CASES: u32 = 50;
 /// Few names, so that operations often hit the same ones: four in each of four directories.
 const DIRS: [&str; 4] = ["", "a", "b", "a/d"];
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
@@ -172,9 +178,7 @@ fn ensure_plain(kind: fs::FileType) -> io::Result<()> {
     }
 }
 
-/// Runs the cases. Each operation is applied through one of the mounts, and all mounts must show
-/// its effect.
-fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
+fn config() -> Config {
     let cases = std::env::var("DFS_TEST_CASES")
         .ok()
         .and_then(|text| text.parse().ok())
@@ -183,15 +187,20 @@ fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
         env!("CARGO_MANIFEST_DIR"),
         "/proptest-regressions/model.txt"
     );
-    let config = Config {
+    Config {
         cases,
         failure_persistence: Some(Box::new(FileFailurePersistence::Direct(seed_file))),
         max_shrink_iters: 200,
         ..Config::default()
-    };
+    }
+}
+
+/// Runs the cases. Each operation is applied through one of the mounts, and all mounts must show
+/// its effect.
+fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
     let number = Cell::new(0);
     let steps = proptest::collection::vec((op(), 0..mounts.len()), 1..40);
-    let outcome = TestRunner::new(config).run(&steps, |steps| {
+    let outcome = TestRunner::new(config()).run(&steps, |steps| {
         number.set(number.get() + 1);
         let name = format!("case-{}", number.get());
         let local = scratch.join(&name);
@@ -273,4 +282,135 @@ fn two_mounts_match_local_directory() -> Result<()> {
     let scratch = cluster.scratch()?;
     check(&[one.path(), other.path()], &scratch)?;
     cluster.finish([one, other])
+}
+
+/// A step of one of two concurrent writers.
+#[derive(Clone, Copy, Debug)]
+enum WriterStep {
+    /// Writes to the file `ranges`.
+    WriteAt {
+        offset: usize,
+        length: usize,
+    },
+    /// Appends to the file `log` with one write(2).
+    Append {
+        length: usize,
+    },
+    Sync,
+}
+
+fn writer_step() -> impl Strategy<Value = WriterStep> {
+    let length = prop_oneof![1..200usize, 4000..9000usize, 100_000..300_000usize];
+    let offset = prop_oneof![0..10_000usize, 0..500_000usize];
+    prop_oneof![
+        2 => (offset, length.clone()).prop_map(|(offset, length)| WriterStep::WriteAt { offset, length }),
+        2 => length.prop_map(|length| WriterStep::Append { length }),
+        1 => Just(WriterStep::Sync),
+    ]
+}
+
+/// The byte that fills the data of a step. It identifies the writer and the step, and is not zero.
+fn step_byte(writer: usize, step: usize) -> u8 {
+    u8::try_from(1 + writer + 2 * step).expect("few steps")
+}
+
+fn run_writer(dir: &Path, writer: usize, steps: &[WriterStep]) -> io::Result<()> {
+    let mut options = File::options();
+    options.create(true).truncate(false).write(true);
+    let ranges = options.open(dir.join("ranges"))?;
+    let mut log = options.append(true).open(dir.join("log"))?;
+    for (index, step) in steps.iter().enumerate() {
+        let byte = step_byte(writer, index);
+        match *step {
+            WriterStep::WriteAt { offset, length } => {
+                ranges.write_all_at(&vec![byte; length], offset as u64)?;
+            }
+            WriterStep::Append { length } => log.write_all(&vec![byte; length])?,
+            WriterStep::Sync => {
+                ranges.sync_all()?;
+                log.sync_all()?;
+            }
+        }
+    }
+    files::close(ranges)?;
+    files::close(log)
+}
+
+/// Checks that each byte of `ranges` is the last one that either writer put there, and that `log`
+/// interleaves the whole records of both writers in their order.
+fn check_merged(ranges: &[u8], log: &[u8], writers: &[Vec<WriterStep>; 2]) -> Result<()> {
+    let records: Vec<_> = log
+        .chunk_by(u8::eq)
+        .map(|run| (run[0], run.len()))
+        .collect();
+    let mut images = [Vec::new(), Vec::new()];
+    for (writer, image) in images.iter_mut().enumerate() {
+        let mut appended = Vec::new();
+        for (index, step) in writers[writer].iter().enumerate() {
+            let byte = step_byte(writer, index);
+            match *step {
+                WriterStep::WriteAt { offset, length } => {
+                    image.resize(image.len().max(offset + length), 0);
+                    image[offset..offset + length].fill(byte);
+                }
+                WriterStep::Append { length } => appended.push((byte, length)),
+                WriterStep::Sync => {}
+            }
+        }
+        let own = records
+            .iter()
+            .filter(|(byte, _)| byte % 2 == step_byte(writer, 0) % 2);
+        ensure!(
+            own.eq(&appended),
+            "the log has {records:?}, but writer {writer} appended {appended:?}"
+        );
+    }
+    ensure!(
+        ranges.len() == images[0].len().max(images[1].len()),
+        "{} bytes",
+        ranges.len()
+    );
+    for (offset, found) in ranges.iter().enumerate() {
+        let allowed = images
+            .each_ref()
+            .map(|image| image.get(offset).copied().unwrap_or(0));
+        ensure!(
+            allowed.contains(found) && (*found != 0 || allowed == [0, 0]),
+            "{found} at offset {offset} instead of one of {allowed:?}"
+        );
+    }
+    Ok(())
+}
+
+fn check_concurrent_writers(dirs: &[PathBuf; 2], writers: &[Vec<WriterStep>; 2]) -> Result<()> {
+    fs::create_dir(&dirs[0])?;
+    thread::scope(|scope| {
+        let second = scope.spawn(|| run_writer(&dirs[1], 1, &writers[1]));
+        run_writer(&dirs[0], 0, &writers[0])?;
+        second.join().expect("does not panic")
+    })?;
+    let ranges = fs::read(dirs[0].join("ranges"))?;
+    let log = fs::read(dirs[0].join("log"))?;
+    check_merged(&ranges, &log, writers)?;
+    ensure!(
+        fs::read(dirs[1].join("ranges"))? == ranges && fs::read(dirs[1].join("log"))? == log,
+        "the mounts disagree"
+    );
+    Ok(())
+}
+
+#[test]
+fn concurrent_range_writes_and_appends_merge() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mounts = [cluster.mount()?, cluster.mount()?];
+    let steps = || proptest::collection::vec(writer_step(), 1..20);
+    let number = Cell::new(0);
+    TestRunner::new(config()).run(&[steps(), steps()], |writers| {
+        number.set(number.get() + 1);
+        let dirs = mounts
+            .each_ref()
+            .map(|mount| mount.join(number.get().to_string()));
+        check_concurrent_writers(&dirs, &writers).map_err(fail)
+    })?;
+    cluster.finish(mounts)
 }

@@ -6,6 +6,7 @@ mod copy_file_range;
 mod create;
 mod destroy;
 mod fallocate;
+mod flock;
 mod flush;
 mod forget;
 mod fsync;
@@ -14,6 +15,7 @@ mod getattr;
 mod getlk;
 mod getxattr;
 mod init;
+mod interrupt;
 mod ioctl;
 mod link;
 mod listxattr;
@@ -37,7 +39,9 @@ mod setattr;
 mod setlk;
 mod setxattr;
 mod statfs;
+mod statx;
 mod symlink;
+mod syncfs;
 mod tmpfile;
 mod unlink;
 mod write;
@@ -60,10 +64,10 @@ use rustix::{
 /// A user and group id other than those of root and of the owner.
 const OTHER_USER_ID: u32 = 4711;
 
-/// A cluster with one mount.
+/// A cluster with one mount. It makes no background commits, so tests decide when data is committed.
 fn start_with_mount() -> Result<(Cluster, Mount)> {
     let mut cluster = Cluster::builder().start()?;
-    let mount = cluster.mount()?;
+    let mount = cluster.mount_with("commit_interval=0")?;
     Ok((cluster, mount))
 }
 

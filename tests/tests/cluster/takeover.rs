@@ -30,8 +30,8 @@ use rustix::{
 /// Log messages about a server killed by a test, and about what was lost with it.
 const CRASH_LOG_LINES: [&str; 4] = [
     "the FUSE server died; restarting it",
-    "data was lost when the FUSE server died",
-    "uncommitted data was lost:",
+    "uncommitted data was lost with the previous server",
+    "uncommitted data of the file was lost",
     "the previous FUSE server died during this request",
 ];
 
@@ -255,16 +255,9 @@ fn open_files_survive_crash_except_uncommitted_data() -> Result<()> {
     }
     append.write_all(b"two\n")?;
     files::close(append)?;
-    for file in [lost, changed] {
-        let mut file = file;
+    for mut file in [lost, changed] {
         ensure!(errno(file.write_all(b"more")) == libc::EIO);
         ensure!(errno(file.sync_all()) == libc::EIO);
-        ensure!(
-            errno(
-                file.seek(SeekFrom::Start(0))
-                    .and_then(|_| file.read(&mut [0; 10]))
-            ) == libc::EIO
-        );
         ensure!(
             errno(files::close(file)) == libc::EIO,
             "close must report the error"
@@ -487,6 +480,7 @@ fn appends_continue_after_crash_with_dirty_data() -> Result<()> {
     process::send(old_pid, libc::SIGKILL)?;
     // Once the next process has responded, no request is pending on the dead one.
     ensure!(errno(fs::metadata(mount.join("absent"))) == libc::ENOENT);
+    ensure!(errno(log.write(b"rejected\n")) == libc::EIO);
     log.write_all(b"two\n")?;
     ensure!(
         errno(log.sync_all()) == libc::EIO,
@@ -494,7 +488,10 @@ fn appends_continue_after_crash_with_dirty_data() -> Result<()> {
     );
     log.write_all(b"three\n")?;
     log.sync_all()?;
-    files::close(log)?;
+    ensure!(
+        errno(files::close(log)) == libc::EIO,
+        "close reports it too"
+    );
     ensure!(fs::read(mount.join("log"))? == b"one\ntwo\nthree\n");
     mount.unmount()?;
     cluster.finish([])
@@ -571,18 +568,15 @@ fn lossy_upgrade_is_rejected() -> Result<()> {
     temporary.read_to_string(&mut content)?;
     ensure!(content == "only here");
     drop(temporary);
-    // The same applies to a committed file that has not been written since it was opened.
-    files::write(&path, b"published")?;
-    let unwritten = OpenOptions::new().write(true).open(&path)?;
+    // An unlinked file that was committed is in the cluster, so it survives.
+    files::write(&path, b"committed")?;
+    let mut unlinked = OpenOptions::new().read(true).write(true).open(&path)?;
     fs::remove_file(&path)?;
-    let rejected = upgrade(mount.path())?;
-    ensure!(
-        rejected.code != 0 && rejected.stderr.contains("an unlinked file is open"),
-        "{rejected:?}"
-    );
-    drop(unwritten);
+    unlinked.write_all(b"C")?;
     let done = upgrade(mount.path())?;
     ensure!(done.code == 0, "{done:?}");
+    unlinked.seek(SeekFrom::Start(0))?;
+    ensure!(io::read_to_string(unlinked)? == "Committed");
     let foreground = cluster.mount()?;
     let rejected = upgrade(foreground.path())?;
     ensure!(

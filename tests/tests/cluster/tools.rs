@@ -288,3 +288,35 @@ P
     ensure!(output_text == "True 5242880\n", "{output_text}");
     cluster.finish([mount])
 }
+
+#[test]
+fn sqlite_wal_keeps_rows_of_concurrent_and_killed_writers() -> Result<()> {
+    let Some((mut cluster, mount)) = start(&["sqlite3", "python3"])? else {
+        return Ok(());
+    };
+    let other = cluster.mount()?;
+    bash(
+        &mount,
+        r#"
+        cd "$1" && cat > writer.py <<'P'
+import os, signal, sqlite3, sys
+db = sqlite3.connect("db", timeout=100, isolation_level=None)
+db.execute("pragma synchronous=normal")
+for n in range(100):
+    db.execute("insert into t values (?, randomblob(300))", (sys.argv[1],))
+    if n == 50: db.execute("pragma wal_checkpoint(truncate)")
+if sys.argv[1] == "killed": os.kill(os.getpid(), signal.SIGTERM)
+P
+        sqlite3 db 'pragma journal_mode=wal; create table t (writer, data)'
+        for writer in 1 2 3; do python3 writer.py $writer & done; wait
+        python3 writer.py killed || true
+        "#,
+    )?;
+    let query = "select count(*) from t group by writer; pragma integrity_check";
+    let output_text = bash(
+        &other,
+        &format!("sqlite3 -cmd '.timeout 20000' \"$1\"/db '{query}'"),
+    )?;
+    ensure!(output_text == "100\n100\n100\n100\nok\n", "{output_text}");
+    cluster.finish([mount, other])
+}

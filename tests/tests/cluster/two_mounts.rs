@@ -1,12 +1,12 @@
-//! Changes made through one mount as seen through another: always complete versions.
+//! Changes made through one mount as seen through another.
 
 use std::{
     fs::{self, File},
-    io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Write},
-    os::unix::fs::FileExt as _,
+    io::{BufRead as _, BufReader, Read as _, Write},
+    os::unix::fs::{FileExt as _, MetadataExt as _},
     path::Path,
     process::{Command, Stdio},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::Barrier,
     thread,
 };
 
@@ -81,40 +81,32 @@ fn directory_with_uncommitted_file_is_not_removed() -> Result<()> {
 }
 
 #[test]
-fn a_reader_sees_the_old_version_or_the_new_one() -> Result<()> {
+fn partial_rewrite_is_never_visible() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let writer = cluster.mount()?;
     let reader = cluster.mount()?;
-    // Version n consists of n % 3 + 1 chunks filled with the byte n, so that any mixture is
-    // detected.
-    let version = |n: u8| vec![n; (usize::from(n) % 3 + 1) * CHUNK];
-    files::write(&writer.join("f"), &version(0))?;
-    ensure!(fs::read(reader.join("f"))? == version(0));
-    let done = AtomicBool::new(false);
+    // The size identifies the content. No prefix that the writer passes through has such a size.
+    let content = |n: u8| vec![n; CHUNK + 1 + usize::from(n)];
+    let replace = |n: u8| {
+        files::write(&writer.join("rewritten"), &content(n))?;
+        files::write(&writer.join("tmp"), &content(n))?;
+        fs::rename(writer.join("tmp"), writer.join("renamed"))
+    };
+    replace(0)?;
     thread::scope(|scope| -> Result<()> {
-        let rewriting = scope.spawn(|| -> std::io::Result<()> {
-            let outcome = (1..12).try_for_each(|n| files::write(&writer.join("f"), &version(n)));
-            done.store(true, Ordering::Relaxed);
-            outcome
-        });
-        let mut last = 0;
-        while !done.load(Ordering::Relaxed) {
-            let seen = fs::read(reader.join("f"))?;
-            let n = *seen.first().unwrap_or(&255);
-            ensure!(
-                seen == version(n),
-                "{} bytes that begin with {n} are no version",
-                seen.len()
-            );
-            ensure!(n >= last, "version {n} after version {last}");
-            last = n;
+        let replacing = scope.spawn(|| (1..8).try_for_each(replace));
+        let mut last_size = CHUNK as u64 + 1;
+        while !replacing.is_finished() {
+            // An open descriptor follows a rewrite, so only a single call sees a single commit.
+            let size = File::open(reader.join("rewritten"))?.metadata()?.len();
+            ensure!(size >= last_size, "{size} bytes after {last_size}");
+            last_size = size;
+            let seen = fs::read(reader.join("renamed"))?;
+            ensure!(seen == content(seen[0]), "{} mixed bytes", seen.len());
         }
-        rewriting.join().expect("writer does not panic")?;
-        Ok(())
+        Ok(replacing.join().expect("writer does not panic")?)
     })?;
-    wait::within("the last version is visible", wait::SEEN_WITHIN, || {
-        fs::read(reader.join("f")).is_ok_and(|b| b == version(11))
-    })?;
+    ensure!(fs::read(reader.join("rewritten"))? == content(7));
     cluster.finish([writer, reader])
 }
 
@@ -214,54 +206,188 @@ fn close_to_open_consistency_for_writers() -> Result<()> {
 }
 
 #[test]
-fn overwrite_after_stale_read_fails() -> Result<()> {
-    let mut cluster = Cluster::builder()
-        .expect_log("another mount committed the file")
-        .start()?;
-    let here = cluster.mount()?;
-    let there = cluster.mount()?;
-    let open_read_write = || {
-        File::options()
+fn writes_to_different_ranges_merge() -> Result<()> {
+    // Not a multiple of the page size, so neighbors share a page.
+    const PART: usize = (1 << 20) + 100;
+    let mut cluster = Cluster::builder().start()?;
+    let mounts = [cluster.mount()?, cluster.mount()?];
+    File::create(mounts[0].join("f"))?.set_len(4 * PART as u64)?;
+    let parts: Vec<_> = (0..4).map(|rank| files::noise(rank, PART)).collect();
+    // All ranks write before any commits.
+    let mut ranks = Vec::new();
+    for (rank, part) in parts.iter().enumerate() {
+        let file = File::options()
             .read(true)
             .write(true)
-            .open(here.join("log"))
-    };
-    let append = |mount: &Mount, line: &str| -> Result<()> {
-        let mut log = File::options().append(true).open(mount.join("log"))?;
-        log.write_all(line.as_bytes())?;
+            .open(mounts[rank % 2].join("f"))?;
+        file.write_all_at(part, (rank * PART) as u64)?;
+        ranks.push(file);
+    }
+    ranks.into_iter().try_for_each(files::close)?;
+    for mount in &mounts {
+        ensure!(fs::read(mount.join("f"))? == parts.concat());
+    }
+    cluster.finish(mounts)
+}
+
+#[test]
+fn concurrent_appends_lose_and_tear_no_record() -> Result<()> {
+    const RECORDS: u8 = 40;
+    let mut cluster = Cluster::builder().start()?;
+    let mounts = [cluster.mount()?, cluster.mount()?];
+    // A record consists of its number. Up to 1 MiB is atomic, even if the kernel splits the write.
+    let record =
+        |number: u8| vec![number; [200, 4096, 7, 70_000, 1 << 20][usize::from(number % 5)]];
+    let start = Barrier::new(3);
+    let append = |mount: &Mount, first: u8| -> Result<()> {
+        start.wait();
+        let open = || {
+            File::options()
+                .create(true)
+                .append(true)
+                .open(mount.join("log"))
+        };
+        let mut log = open()?;
+        for number in first..first + RECORDS {
+            log.write_all(&record(number))?;
+            match number % 3 {
+                0 => log.sync_all()?,
+                1 => files::close(std::mem::replace(&mut log, open()?))?,
+                _ => {}
+            }
+        }
         Ok(files::close(log)?)
     };
-    let read = |mut file: &File| -> Result<String> {
-        let mut all = String::new();
-        file.seek(SeekFrom::Start(0))?;
-        file.read_to_string(&mut all)?;
-        Ok(all)
-    };
-    files::write(&here.join("log"), b"a\n")?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || {
-        fs::metadata(there.join("log")).is_ok()
+    thread::scope(|scope| {
+        let writers = [
+            scope.spawn(|| append(&mounts[0], 0)),
+            scope.spawn(|| append(&mounts[1], RECORDS)),
+            scope.spawn(|| append(&mounts[0], 2 * RECORDS)),
+        ];
+        writers
+            .into_iter()
+            .try_for_each(|writer| writer.join().expect("does not panic"))
     })?;
-    // One program has written, synced and read the file, another one has only read it.
-    let daemon = open_read_write()?;
-    let reader = open_read_write()?;
-    daemon.write_all_at(b"A", 0)?;
-    daemon.sync_all()?;
-    ensure!(read(&daemon)? == "A\n" && read(&reader)? == "A\n");
-    append(&there, "b\n")?;
-    append(&here, "c\n")?;
-    ensure!(fs::read_to_string(there.join("log"))? == "A\nb\nc\n");
-    for file in [daemon, reader] {
-        ensure!(files::errno(file.write_all_at(b"x", 0)) == libc::ESTALE);
-        ensure!(
-            files::errno(file.sync_all()) == libc::ESTALE,
-            "the next sync reports it too"
-        );
-        ensure!(read(&file)? == "A\nb\nc\n");
-        file.write_all_at(b"A", 0)?;
-        files::close(file)?;
+    for mount in &mounts {
+        let log = fs::read(mount.join("log"))?;
+        let mut runs: Vec<_> = log
+            .chunk_by(u8::eq)
+            .map(|run| (run[0], run.len()))
+            .collect();
+        // The sort is stable, so each writer's records stay in the order of the log.
+        runs.sort_by_key(|(number, _)| number / RECORDS);
+        let expected = (0..3 * RECORDS).map(|number| (number, record(number).len()));
+        ensure!(expected.eq(runs.iter().copied()), "{runs:?}");
     }
-    ensure!(fs::read_to_string(there.join("log"))? == "A\nb\nc\n");
-    cluster.finish([here, there])
+    cluster.finish(mounts)
+}
+
+#[test]
+fn concurrent_creators_share_one_inode() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mounts = [cluster.mount()?, cluster.mount()?];
+    let mut options = File::options();
+    options.create(true).truncate(false).write(true);
+    let first = options.open(mounts[0].join("f"))?;
+    let second = options.open(mounts[1].join("f"))?;
+    ensure!(first.metadata()?.ino() == second.metadata()?.ino());
+    first.write_all_at(b"first ", 0)?;
+    second.write_all_at(b"second", 6)?;
+    files::close(second)?;
+    files::close(first)?;
+    for mount in &mounts {
+        ensure!(fs::read(mount.join("f"))? == b"first second");
+    }
+    cluster.finish(mounts)
+}
+
+/// Whether `file` begins with `expected`.
+fn starts_with(file: &File, expected: &[u8]) -> bool {
+    let mut found = vec![0; expected.len()];
+    file.read_exact_at(&mut found, 0).is_ok() && found == expected
+}
+
+/// A database overwrites a preallocated log, and its replication processes keep that open.
+#[test]
+fn open_readers_follow_overwrites() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let one = cluster.mount()?;
+    let other = cluster.mount()?;
+    files::write(&one.join("wal"), &vec![0; 1 << 20])?;
+    let local = File::open(one.join("wal"))?;
+    let remote = File::open(other.join("wal"))?;
+    let writer = File::options().write(true).open(one.join("wal"))?;
+    let mut written = Vec::new();
+    for number in 0..20 {
+        let record = files::noise(number, 300);
+        writer.write_all_at(&record, written.len() as u64)?;
+        written.extend(record);
+        ensure!(starts_with(&local, &written), "record {number}");
+        writer.sync_data()?;
+        wait::within("the remote reader follows", wait::SEEN_WITHIN, || {
+            starts_with(&remote, &written)
+        })?;
+    }
+    drop((local, remote, writer));
+    cluster.finish([one, other])
+}
+
+#[test]
+fn output_of_redirected_job_is_visible_while_it_runs() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let one = cluster.mount_with("commit_interval=1")?;
+    let other = cluster.mount()?;
+    files::write(&one.join("again.log"), b"earlier run\n")?;
+    for name in ["new.log", "again.log"] {
+        let mut job = Command::new("sh")
+            .args(["-c", "exec cat > \"$1\"", "sh"])
+            .arg(one.join(name))
+            .stdin(Stdio::piped())
+            .spawn()?;
+        let mut input = job.stdin.take().context("a pipe")?;
+        // The shell has closed a duplicate of the descriptor, which committed the empty file.
+        wait::within("the log is empty", wait::SEEN_WITHIN, || {
+            fs::read(other.join(name)).is_ok_and(|log| log.is_empty())
+        })?;
+        let readers = [File::open(one.join(name))?, File::open(other.join(name))?];
+        input.write_all(b"this run\n")?;
+        wait::within("the readers see the output", wait::SEEN_WITHIN, || {
+            readers
+                .iter()
+                .all(|reader| starts_with(reader, b"this run\n"))
+        })?;
+        drop(input);
+        ensure!(job.wait()?.success());
+    }
+    cluster.finish([one, other])
+}
+
+#[test]
+fn only_live_visibility_commits_new_files_in_the_background() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let default = cluster.mount_with("commit_interval=1")?;
+    let write_once = cluster.mount_with("commit_interval=1,write_once")?;
+    let live = cluster.mount_with("commit_interval=1,visibility=live")?;
+    let mut private = File::create(default.join("private"))?;
+    let mut log = File::options()
+        .create(true)
+        .append(true)
+        .open(write_once.join("log"))?;
+    let mut shared = File::create(live.join("shared"))?;
+    private.write_all(b"x")?;
+    log.write_all(b"x")?;
+    // Two commits, so that a whole interval passes on every mount.
+    for expected in ["x", "xx"] {
+        shared.write_all(b"x")?;
+        wait::within("the open file is committed", wait::SEEN_WITHIN, || {
+            fs::read(default.join("shared")).is_ok_and(|seen| seen == expected.as_bytes())
+        })?;
+    }
+    ensure!(files::names(live.path())? == ["shared"]);
+    [private, log, shared]
+        .into_iter()
+        .try_for_each(files::close)?;
+    cluster.finish([default, write_once, live])
 }
 
 #[test]
@@ -413,7 +539,7 @@ fn reads_at_eof_during_appends_are_correct() -> Result<()> {
 }
 
 #[test]
-fn last_commit_wins_atomically() -> Result<()> {
+fn last_rewrite_wins_and_appends_follow_commit_order() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let one = cluster.mount()?;
     let two = cluster.mount()?;
@@ -431,7 +557,6 @@ fn last_commit_wins_atomically() -> Result<()> {
             fs::read(mount.join("f")).is_ok_and(|seen| seen == a)
         })?;
     }
-    // The same applies to appends, with or without a sync.
     let append = |mount: &Path| File::options().append(true).open(mount.join("f"));
     let mut first = append(one.path())?;
     let mut second = append(two.path())?;
@@ -440,11 +565,9 @@ fn last_commit_wins_atomically() -> Result<()> {
     second.sync_all()?;
     files::close(second)?;
     files::close(first)?;
-    let expected = [&a[..], b"first"].concat();
+    let expected = [&a[..], b"secondfirst"].concat();
     for mount in [&one, &two] {
-        wait::within("the last commit wins", wait::SEEN_WITHIN, || {
-            fs::read(mount.join("f")).is_ok_and(|seen| seen == expected)
-        })?;
+        ensure!(fs::read(mount.join("f"))? == expected);
     }
     cluster.finish([one, two])
 }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use dfs_tests::wait;
+use dfs_tests::{files, wait};
 use rustix::{
     fs::{CWD, RenameFlags, renameat_with, stat},
     io::Errno,
@@ -79,5 +79,31 @@ fn replaced_name_resolves_to_new_inode() -> Result<()> {
         (inode("a"), inode("b")) == (Ok(b), Ok(a))
     })?;
     ensure!(fs::read(mount.join("a"))? == b"b");
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn file_handle_opens_on_a_mount_that_never_saw_the_name() -> Result<()> {
+    let (mut cluster, mount) = start_with_mount()?;
+    let other = cluster.mount()?;
+    fs::create_dir_all(mount.join("a/b"))?;
+    write_file(&mount.join("a/b/f"), b"content")?;
+    write_file(&mount.join("removed"), b"x")?;
+    let script = "python3 -c '
+import ctypes, errno, os, struct, sys
+libc = ctypes.CDLL(None, use_errno=True)
+here, there = (os.open(path, os.O_RDONLY) for path in sys.argv[1:])
+def handle_of(name):
+    handle = ctypes.create_string_buffer(struct.pack(\"I\", 128), 136)
+    assert libc.name_to_handle_at(here, name, handle, ctypes.byref(ctypes.c_int()), 0) == 0
+    return handle
+file, directory, removed = map(handle_of, [b\"a/b/f\", b\"a/b\", b\"removed\"])
+os.unlink(\"removed\", dir_fd=here)
+print(os.read(libc.open_by_handle_at(there, file, 0), 100))
+print(os.listdir(libc.open_by_handle_at(there, directory, 0)))
+print(libc.open_by_handle_at(there, removed, 0), errno.errorcode.get(ctypes.get_errno()))
+' \"$1\" \"$2\"";
+    let stdout = files::sh(script, &[mount.path(), other.path()])?;
+    ensure!(stdout == "b'content'\n['f']\n-1 ESTALE\n", "{stdout}");
     cluster.finish([mount, other])
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use dfs_tests::Mount;
+use dfs_tests::{Mount, wait};
 use rustix::{
     fs::{CWD, FileType, Mode, OFlags, fstat, mknodat},
     io::Errno,
@@ -78,10 +78,9 @@ fn o_trunc_is_visible_locally_at_once_and_remotely_at_close() -> Result<()> {
     write_all(&writer, b"new", 0)?;
     drop(writer);
     ensure!(fs::read(other.join("f"))? == b"new");
-    ensure!(
-        read_content(&reader)? == b"old content",
-        "an earlier reader keeps its version"
-    );
+    wait::within("the earlier reader follows", wait::SEEN_WITHIN, || {
+        read_content(&reader).is_ok_and(|content| content == b"new")
+    })?;
     // Truncated by open and closed without a write.
     drop(open(&path, OFlags::WRONLY | OFlags::TRUNC)?);
     ensure!(fs::read(&path)?.is_empty() && fs::read(other.join("f"))?.is_empty());

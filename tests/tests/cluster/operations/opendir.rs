@@ -30,7 +30,7 @@ fn non_directory_or_unreadable_directory_fails() -> Result<()> {
 }
 
 #[test]
-fn directory_handle_survives_rename_and_is_stale_after_rmdir() -> Result<()> {
+fn directory_handle_survives_rename_and_rmdir() -> Result<()> {
     let (cluster, mount) = start_with_mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
@@ -48,14 +48,17 @@ fn directory_handle_survives_rename_and_is_stale_after_rmdir() -> Result<()> {
     };
     ensure!(names(&handle)? == ["f"]);
     fs::remove_dir_all(mount.join("moved"))?;
-    ensure_errno(Errno::STALE, fstat(&handle))?;
-    // Linux 7.3 handles this itself, as for a local directory. Linux 6.18 first requests the
-    // directory's attributes.
-    let opened = openat(&handle, "f", OFlags::RDONLY, Mode::empty());
-    ensure!(
-        matches!(opened, Err(Errno::NOENT | Errno::STALE)),
-        "{opened:?}"
-    );
+    ensure!(fstat(&handle)?.st_nlink == 0);
+    ensure_errno(
+        Errno::NOENT,
+        openat(&handle, "f", OFlags::RDONLY, Mode::empty()),
+    )?;
     ensure!(names(&handle).unwrap_or_default().is_empty());
+    // A directory that is replaced by a rename.
+    fs::create_dir(&dir)?;
+    fs::create_dir(mount.join("new"))?;
+    let replaced = open(&dir, DIRECTORY)?;
+    fs::rename(mount.join("new"), &dir)?;
+    ensure!(fstat(&replaced)?.st_nlink == 0);
     cluster.finish([mount])
 }

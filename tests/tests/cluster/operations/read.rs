@@ -89,11 +89,11 @@ fn read_during_write_or_truncate_by_another_handle() -> Result<()> {
         at(&read_write)? == b"012AB5\0\0",
         "the truncated range reads as zeros"
     );
-    drop(read_write);
     ensure!(
-        at(&reader)? == b"0123456789",
-        "an earlier reader keeps its version"
+        at(&reader)? == b"012AB5\0\0",
+        "so does every other descriptor of the mount"
     );
+    drop(read_write);
     ensure!(at(&open(&path, OFlags::RDONLY)?)? == b"012AB5\0\0");
     cluster.finish([mount])
 }

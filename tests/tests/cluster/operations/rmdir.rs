@@ -64,6 +64,6 @@ fn uncommitted_file_blocks_rmdir_but_open_handle_does_not() -> Result<()> {
     fs::remove_file(dir.join("f"))?;
     let handle = open(&dir, OFlags::RDONLY)?;
     rmdir(&dir)?;
-    ensure_errno(Errno::STALE, rustix::fs::fstat(&handle))?;
+    ensure!(rustix::fs::fstat(&handle)?.st_nlink == 0);
     cluster.finish([mount])
 }

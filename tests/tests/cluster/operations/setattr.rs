@@ -150,8 +150,8 @@ fn sizes_by_path_and_by_descriptor() -> Result<()> {
     ensure_errno(Errno::ISDIR, truncate(mount.path(), 0))?;
     ensure_errno(Errno::NOENT, truncate(&mount.join("missing"), 0))?;
     ensure_errno(Errno::INVAL, ftruncate(open(&path, OFlags::RDONLY)?, 3))?;
-    let too_large = truncate(&path, i64::MAX);
-    ensure!(matches!(too_large, Err(Errno::FBIG)), "{too_large:?}");
+    truncate(&path, i64::MAX)?;
+    ensure!(stat(&path)?.st_size == i64::MAX);
     truncate(&path, 5)?;
     ensure!(fs::read(&path)? == b"01234");
     // Truncate by name while the file is open for writing. Both must affect the same file.
@@ -162,5 +162,24 @@ fn sizes_by_path_and_by_descriptor() -> Result<()> {
     write_all(&writer, b"C", 7)?;
     drop(writer);
     ensure!(fs::read(&path)? == b"01234A\0C");
+    cluster.finish([mount])
+}
+
+#[test]
+fn change_by_user_outside_the_group_clears_set_group_id() -> Result<()> {
+    let (cluster, mount) = start_with_mount()?;
+    let path = mount.join("f");
+    write_file(&path, b"xx")?;
+    for script in [
+        "echo y >> \"$1\"",
+        "truncate -s 1 \"$1\"",
+        "fallocate -l 9999 \"$1\"",
+        ": > \"$1\"",
+    ] {
+        fs::set_permissions(&path, Permissions::from_mode(0o2666))?;
+        let output = as_other_user(script, &path)?;
+        ensure!(output.status.success(), "{output:?}");
+        ensure!(fs::metadata(&path)?.mode() & 0o7777 == 0o666, "{script}");
+    }
     cluster.finish([mount])
 }

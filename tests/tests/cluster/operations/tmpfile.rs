@@ -1,26 +1,30 @@
-//! open(2) with O_TMPFILE fails as not supported, so that applications fall back to a named file.
+//! open(2) with O_TMPFILE.
+
+use std::{fs, os::fd::AsRawFd as _};
 
 use anyhow::{Result, ensure};
 use dfs_tests::files;
-use rustix::{fs::OFlags, io::Errno};
+use rustix::fs::{AtFlags, CWD, OFlags, fstat, fsync, linkat};
 
-use super::{ensure_errno, open, start_with_mount};
+use super::{open, read_content, start_with_mount, write_all};
 
 #[test]
-fn is_unsupported_and_applications_fall_back() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
-    ensure_errno(
-        Errno::OPNOTSUPP,
-        open(mount.path(), OFlags::TMPFILE | OFlags::RDWR),
-    )?;
-    let script = "python3 -c '
-import sys, tempfile
-with tempfile.TemporaryFile(dir=sys.argv[1]) as file:
-    file.write(b\"kept\")
-    file.seek(0)
-    print(file.read())
-' \"$1\"";
-    ensure!(files::sh(script, &[mount.path()])?.trim() == "b'kept'");
-    ensure!(files::names(mount.path())?.is_empty(), "nothing is left");
-    cluster.finish([mount])
+fn unnamed_file_is_invisible_until_linked() -> Result<()> {
+    let (mut cluster, mount) = start_with_mount()?;
+    let other = cluster.mount()?;
+    let dropped = open(mount.path(), OFlags::TMPFILE | OFlags::RDWR)?;
+    let linked = open(mount.path(), OFlags::TMPFILE | OFlags::RDWR)?;
+    for file in [&dropped, &linked] {
+        write_all(file, b"content", 0)?;
+        fsync(file)?;
+        ensure!(read_content(file)? == b"content" && fstat(file)?.st_nlink == 0);
+    }
+    ensure!(files::names(mount.path())?.is_empty());
+    let source = format!("/proc/self/fd/{}", linked.as_raw_fd());
+    linkat(CWD, source, CWD, mount.join("f"), AtFlags::SYMLINK_FOLLOW)?;
+    ensure!(fstat(&linked)?.st_nlink == 1);
+    drop((dropped, linked));
+    ensure!(files::names(other.path())? == ["f"]);
+    ensure!(fs::read(other.join("f"))? == b"content");
+    cluster.finish([mount, other])
 }

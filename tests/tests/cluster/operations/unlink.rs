@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use dfs_tests::wait;
 use rustix::{
     fs::{CWD, FileType, Mode, OFlags, mknodat, stat, unlink},
     io::Errno,
@@ -115,20 +116,20 @@ fn unlinked_committed_file_stays_writable() -> Result<()> {
 }
 
 #[test]
-fn remote_unlink_before_first_write_is_harmless() -> Result<()> {
+fn file_unlinked_on_another_mount_stays_writable() -> Result<()> {
     let (mut cluster, mount) = start_with_mount()?;
     let other = cluster.mount()?;
-    // Created on the other mount, because this mount would keep the file for a moment after it is
-    // closed.
     write_file(&other.join("f"), b"content")?;
     let writer = open(&mount.join("f"), OFlags::WRONLY)?;
+    let reader = open(&other.join("f"), OFlags::RDONLY)?;
     unlink(other.join("f"))?;
-    for name in ["g", "h"] {
-        write_file(&mount.join(name), b"x")?;
-        unlink(mount.join(name))?;
-    }
-    ensure_errno(Errno::NOENT, rustix::io::pwrite(&writer, b"C", 0))?;
-    drop(writer);
+    write_all(&writer, b"C", 0)?;
+    rustix::fs::fsync(&writer)?;
+    wait::within("the reader sees the write", wait::SEEN_WITHIN, || {
+        read_content(&reader).is_ok_and(|content| content == b"Content")
+    })?;
+    drop((writer, reader));
+    ensure!(dfs_tests::files::names(other.path())?.is_empty());
     cluster.finish([mount, other])
 }
 

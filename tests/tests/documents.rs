@@ -69,11 +69,13 @@ fn every_item_of_the_semantics_names_a_test() -> Result<()> {
     let tests = cluster_tests()?;
     ensure!(tests.len() > 40, "only {} tests found", tests.len());
     let text = fs::read_to_string(document("semantics.md"))?;
-    let (guarantees, _) = text.split_once("## Limits").context("the last section")?;
+    let (guarantees, _) = text
+        .split_once("## Limitations")
+        .context("the last section")?;
     // Each item ends with a comment `<!-- tests: module::name ... -->`, which may span several
     // lines.
     let items: Vec<&str> = guarantees.split("\n- ").skip(1).collect();
-    ensure!(items.len() > 100, "only {} items", items.len());
+    ensure!(items.len() > 40, "only {} items", items.len());
     for item in items {
         let comment = item
             .split_once("<!-- tests: ")

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The benchmark: dfs with three replicas, the local file system and optionally a peer, in one run, because only
-# ratios within one run are meaningful.
+# ratios within one run are meaningful. A second table compares dfs with async_close to the peer's default settings.
 #
 #   scripts/bench.sh [--peer moosefs] [--ram] [--smoke]
 #
@@ -28,6 +28,7 @@ done
 need_toolchain
 can_mount || die "the benchmark needs FUSE"
 need_pkg mkfs.ext4 e2fsprogs
+need_pkg sqlite3 sqlite3
 build_all
 
 base=$(mktemp -d -p /var/tmp --suffix=.dfs-bench)
@@ -41,7 +42,12 @@ trap cleanup EXIT
 
 # Each system gets its own disk. For a smoke test, a plain directory is enough.
 fresh() {
-    if [ -n "$smoke" ]; then mkdir -p "$base/fs"; else fresh_disk "$base/fs" 14 "$place"; fi
+    if [ -n "$smoke" ]; then
+        rm -rf --one-file-system "$base/fs"
+        mkdir "$base/fs"
+    else
+        fresh_disk "$base/fs" 14 "$place"
+    fi
 }
 
 measure() {
@@ -51,30 +57,51 @@ measure() {
     "$BIN/dfs-bench" run --name "$name" $smoke "$@" | tee "$base/$name.json"
 }
 
-fresh
-ctl="$BIN/dfsctl"
-"$ctl" dev up -m 1 -s 3 --dir "$base/fs/dfs" --mount "$base/fs/mnt" >/dev/null
-measure dfs --dir "$base/fs/mnt" --procs dfs-meta,dfs-storage,mount.dfs \
-    --remount "'$ctl' dev stop mount --dir '$base/fs/dfs' && '$ctl' dev start mount --dir '$base/fs/dfs'"
-"$ctl" dev down --dir "$base/fs/dfs" >/dev/null
+# measure_dfs NAME MOUNT_OPTIONS [OPTION...]: the remaining options are for dfs-bench.
+measure_dfs() {
+    local name=$1 options=$2 ctl=$BIN/dfsctl
+    shift 2
+    fresh
+    "$ctl" dev up -m 1 -s 3 --dir "$base/fs/dfs" --mount "$base/fs/mnt" --mount-opt "$options" >/dev/null
+    measure "$name" --dir "$base/fs/mnt" --procs dfs-meta,dfs-storage,mount.dfs \
+        --remount "'$ctl' dev stop mount --dir '$base/fs/dfs' && '$ctl' dev start mount --dir '$base/fs/dfs'" "$@"
+    "$ctl" dev down --dir "$base/fs/dfs" >/dev/null
+}
+
+# measure_peer NAME yes|no [OPTION...]: the second argument says whether the peer syncs at close.
+measure_peer() {
+    local name=$1 sync=$2
+    shift 2
+    fresh
+    PEER_SYNC=$sync scripts/peers/moosefs.sh start "$base/fs/peer"
+    measure "$name" --dir "$base/fs/peer/mnt" --procs mfsmaster,mfschunkserver,mfsmount \
+        --remount "'$ROOT/scripts/peers/moosefs.sh' remount '$base/fs/peer'" "$@"
+    scripts/peers/moosefs.sh stop "$base/fs/peer"
+}
+
+measure_dfs dfs rw
+measure_dfs dfs-async-close async_close --tree-only
+durable=("$base/dfs.json")
+relaxed=("$base/dfs-async-close.json" "$base/dfs.json")
 
 if [ -n "$peer" ]; then
-    fresh
-    scripts/peers/moosefs.sh start "$base/fs/peer"
-    measure moosefs --dir "$base/fs/peer/mnt" --procs mfsmaster,mfschunkserver,mfsmount \
-        --remount "'$ROOT/scripts/peers/moosefs.sh' remount '$base/fs/peer'"
-    scripts/peers/moosefs.sh stop "$base/fs/peer"
+    measure_peer moosefs yes
+    measure_peer moosefs-default no --tree-only
+    durable+=("$base/moosefs.json")
+    relaxed+=("$base/moosefs-default.json")
 fi
 
 fresh
 mkdir "$base/fs/local"
 measure ext4 --dir "$base/fs/local"
+durable+=("$base/ext4.json")
 
-tables=("$base/dfs.json")
-[ -z "$peer" ] || tables+=("$base/moosefs.json")
-tables+=("$base/ext4.json")
-say "Comparison (ratio: dfs divided by the other)"
-"$BIN/dfs-bench" table "${tables[@]}" | tee "$base/table.md"
+say "Comparison (ratio: the first column divided by the other)"
+{
+    "$BIN/dfs-bench" table "${durable[@]}"
+    echo
+    "$BIN/dfs-bench" table "${relaxed[@]}"
+} | tee "$base/table.md"
 
 if [ -z "$smoke" ]; then
     {

@@ -1,29 +1,51 @@
 //! `dfs-bench`: runs the same workload on any directory and prints tables of the results. Used by
 //! scripts/bench.sh.
 //!
-//! `dfs-bench run --name NAME --dir DIR [--procs A,B] [--remount CMD] [--smoke]` prints one line of
-//! JSON for each measurement: the median of three runs, and the CPU time that the processes named
-//! by `--procs` spent in it. "Cold" means that the page cache was dropped and the remount command
-//! was run. `dfs-bench table FILE...` prints a Markdown table with one column for each file, in the
-//! given order.
+//! `dfs-bench run --name NAME --dir DIR [--procs A,B] [--remount CMD] [--tree-only] [--smoke]`
+//! prints one line of JSON for each measurement: the median of three runs, and the CPU time that
+//! the processes named by `--procs` spent in it. "Cold" means that the page cache was dropped and
+//! the remount command was run. `--tree-only` measures only the extraction and removal of a tree.
+//! `dfs-bench table FILE...` prints a Markdown table with one column for each file, in the given
+//! order.
 
 use std::{
     collections::HashMap,
     ffi::OsString,
     fs::{self, File},
     io::{Read, Write},
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use dfs_tests::files;
+use dfs_tests::{files, rng::Rng};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 const MIB: usize = 1 << 20;
+const PAGE: usize = 4096;
 const RUNS: usize = 3;
+/// Number of files in each directory of the tree.
+const TREE_DIRECTORY_FILES: usize = 10;
+
+/// The workloads to run.
+#[derive(Clone, Copy)]
+enum Workloads {
+    All,
+    TreeOnly,
+}
+
+/// The amount of work in one measurement.
+#[derive(Clone, Copy)]
+enum Work {
+    Bytes(usize),
+    Files(usize),
+    Entries(usize),
+    Operations(usize),
+}
 
 struct Settings {
     name: String,
@@ -33,6 +55,14 @@ struct Settings {
     size_mib: usize,
     small_files: usize,
     entries: usize,
+    /// Size of the file that is overwritten in place, MiB.
+    image_mib: usize,
+    /// Number of synced writes or transactions in one measurement.
+    updates: usize,
+    /// Number of rows in the SQLite table, each of about 1 KB.
+    rows: u64,
+    tree_directories: usize,
+    workloads: Workloads,
 }
 
 /// One result: the amount of work, its unit, and the time it took.
@@ -52,7 +82,8 @@ fn main() -> Result<()> {
         Some("table") => table(&args[1..]),
         _ => {
             bail!(
-                "usage: dfs-bench run --name NAME --dir DIR [--procs A,B] [--remount CMD] [--smoke] | table FILE..."
+                "usage: dfs-bench run --name NAME --dir DIR [--procs A,B] [--remount CMD] \
+                 [--tree-only] [--smoke] | table FILE..."
             )
         }
     }
@@ -67,6 +98,11 @@ fn settings(args: &[String]) -> Result<Settings> {
         size_mib: 1024,
         small_files: 2000,
         entries: 10_000,
+        image_mib: 64,
+        updates: 300,
+        rows: 20_000,
+        tree_directories: 200,
+        workloads: Workloads::All,
     };
     let mut args = args.iter();
     while let Some(flag) = args.next() {
@@ -74,6 +110,14 @@ fn settings(args: &[String]) -> Result<Settings> {
             settings.size_mib = 64;
             settings.small_files = 100;
             settings.entries = 500;
+            settings.image_mib = 4;
+            settings.updates = 10;
+            settings.rows = 200;
+            settings.tree_directories = 5;
+            continue;
+        }
+        if flag == "--tree-only" {
+            settings.workloads = Workloads::TreeOnly;
             continue;
         }
         let value = args
@@ -136,22 +180,21 @@ impl Settings {
     fn measure(
         &self,
         test: &'static str,
-        unit: &'static str,
-        amount: usize,
-        is_data: bool,
-        work: impl FnOnce() -> Result<()>,
+        work: Work,
+        workload: impl FnOnce() -> Result<()>,
     ) -> Result<Measurement> {
         let before = cpu_ticks_by_process(&self.procs);
         let start_time = Instant::now();
-        work().with_context(|| test.to_owned())?;
+        workload().with_context(|| test.to_owned())?;
         let wall = start_time.elapsed();
         #[expect(clippy::cast_precision_loss, reason = "amounts are far below 2^52")]
-        let amount = if is_data {
-            amount as f64 / 1e6
-        } else {
-            amount as f64
+        let (amount, unit) = match work {
+            Work::Bytes(bytes) => (bytes as f64 / 1e6, "MB/s"),
+            Work::Files(count) => (count as f64, "files/s"),
+            Work::Entries(count) => (count as f64, "entries/s"),
+            Work::Operations(count) => (count as f64, "ops/s"),
         };
-        let gigabytes = is_data.then_some(amount / 1e3);
+        let gigabytes = matches!(work, Work::Bytes(_)).then_some(amount / 1e3);
         Ok(Measurement {
             test,
             unit,
@@ -173,13 +216,24 @@ impl Settings {
 
 fn run(settings: &Settings) -> Result<()> {
     let root = settings.dir.join("bench");
+    let archive = TreeArchive::create(settings.tree_directories)?;
     let mut all: Vec<Vec<Measurement>> = Vec::new();
     for round in 0..RUNS {
         let dir = root.join(format!("run-{round}"));
         fs::create_dir_all(&dir)?;
-        let mut measurements = bench_small_files(settings, &dir)?;
-        measurements.extend(bench_directory_ops(settings, &dir)?);
-        measurements.extend(bench_large_file(settings, &dir)?);
+        let mut measurements = Vec::new();
+        match settings.workloads {
+            Workloads::All => {
+                measurements.extend(bench_small_files(settings, &dir)?);
+                measurements.extend(bench_directory_ops(settings, &dir)?);
+                measurements.extend(bench_tree(settings, &dir, &archive)?);
+                measurements.extend(bench_overwrites(settings, &dir)?);
+                measurements.push(bench_appends(settings, &dir)?);
+                measurements.push(bench_sqlite(settings, &dir)?);
+                measurements.extend(bench_large_file(settings, &dir)?);
+            }
+            Workloads::TreeOnly => measurements.extend(bench_tree(settings, &dir, &archive)?),
+        }
         all.push(measurements);
     }
     fs::remove_dir_all(&root)?;
@@ -208,7 +262,7 @@ fn bench_large_file(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>>
     let size = settings.size_mib * MIB;
     let noise = files::noise(7, 64 * MIB);
     let path = dir.join("large");
-    let write = settings.measure("sequential write", "MB/s", size, true, || {
+    let write = settings.measure("sequential write", Work::Bytes(size), || {
         let mut file = File::create(&path)?;
         for part in noise.chunks(MIB).cycle().take(settings.size_mib) {
             file.write_all(part)?;
@@ -217,10 +271,10 @@ fn bench_large_file(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>>
         Ok(files::close(file)?)
     })?;
     settings.drop_caches()?;
-    let cold = settings.measure("sequential read, cold", "MB/s", size, true, || {
+    let cold = settings.measure("sequential read, cold", Work::Bytes(size), || {
         read_all(&path, size)
     })?;
-    let warm = settings.measure("sequential read, warm", "MB/s", size, true, || {
+    let warm = settings.measure("sequential read, warm", Work::Bytes(size), || {
         read_all(&path, size)
     })?;
     fs::remove_file(&path)?;
@@ -287,11 +341,11 @@ fn bench_small_files(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>
         let paths: Vec<_> = (0..settings.small_files)
             .map(|i| sub.join(format!("file-{i:06}")))
             .collect();
-        measurements.push(settings.measure(create, "files/s", paths.len(), false, || {
+        measurements.push(settings.measure(create, Work::Files(paths.len()), || {
             for_each_parallel(threads, &paths, |path| Ok(files::write(path, &bytes)?))
         })?);
         settings.drop_caches()?;
-        measurements.push(settings.measure(read, "files/s", paths.len(), false, || {
+        measurements.push(settings.measure(read, Work::Files(paths.len()), || {
             for_each_parallel(threads, &paths, |path| {
                 ensure!(fs::read(path)?.len() == 4096, "{}", path.display());
                 Ok(())
@@ -309,30 +363,27 @@ fn bench_directory_ops(settings: &Settings, dir: &Path) -> Result<Vec<Measuremen
         .collect();
     let create = settings.measure(
         "create empty files, 1 writer",
-        "files/s",
-        paths.len(),
-        false,
+        Work::Files(paths.len()),
         || for_each_parallel(1, &paths, |path| Ok(files::close(File::create_new(path)?)?)),
     )?;
     settings.drop_caches()?;
-    let cold = settings.measure(
-        "list and stat, cold",
-        "entries/s",
-        paths.len(),
-        false,
-        || scan(&sub, paths.len()),
-    )?;
-    let warm = settings.measure(
-        "list and stat, warm",
-        "entries/s",
-        paths.len(),
-        false,
-        || scan(&sub, paths.len()),
-    )?;
-    let delete = settings.measure("delete, 1 process", "files/s", paths.len(), false, || {
-        for_each_parallel(1, &paths, |path| Ok(fs::remove_file(path)?))
+    let cold = settings.measure("list and stat, cold", Work::Entries(paths.len()), || {
+        scan(&sub, paths.len())
     })?;
-    Ok(vec![create, cold, warm, delete])
+    let warm = settings.measure("list and stat, warm", Work::Entries(paths.len()), || {
+        scan(&sub, paths.len())
+    })?;
+    let rename = settings.measure("rename, 1 process", Work::Files(paths.len()), || {
+        for_each_parallel(1, &paths, |path| Ok(fs::rename(path, renamed(path))?))
+    })?;
+    let delete = settings.measure("delete, 1 process", Work::Files(paths.len()), || {
+        for_each_parallel(1, &paths, |path| Ok(fs::remove_file(renamed(path))?))
+    })?;
+    Ok(vec![create, cold, warm, rename, delete])
+}
+
+fn renamed(path: &Path) -> PathBuf {
+    path.with_extension("new")
 }
 
 fn scan(dir: &Path, entries: usize) -> Result<()> {
@@ -343,6 +394,156 @@ fn scan(dir: &Path, entries: usize) -> Result<()> {
     }
     ensure!(count == entries, "{count} entries instead of {entries}");
     Ok(())
+}
+
+/// A tar archive that resembles a source tree. It is the same in every run.
+struct TreeArchive {
+    path: PathBuf,
+    /// Number of files and directories.
+    entries: usize,
+    _scratch: TempDir,
+}
+
+impl TreeArchive {
+    /// Generates `directories` directories of files whose sizes range from 256 bytes to 64 KiB,
+    /// with about as many files in each power of two.
+    fn create(directories: usize) -> Result<Self> {
+        let scratch = tempfile::tempdir()?;
+        let tree = scratch.path().join("tree");
+        let noise = files::noise(2, 64 << 10);
+        let mut rng = Rng::new(1, 0);
+        for directory in 0..directories {
+            let dir = tree.join(format!("dir-{directory:04}"));
+            fs::create_dir_all(&dir)?;
+            for file in 0..TREE_DIRECTORY_FILES {
+                let least = 256_u64 << rng.below(8);
+                let size = usize::try_from(rng.range(least, 2 * least))?;
+                fs::write(dir.join(format!("file-{file:02}.c")), &noise[..size])?;
+            }
+        }
+        let path = scratch.path().join("tree.tar");
+        files::sh(r#"tar -C "$1" -cf "$2" tree"#, &[scratch.path(), &path])?;
+        Ok(Self {
+            path,
+            entries: 1 + directories * (1 + TREE_DIRECTORY_FILES),
+            _scratch: scratch,
+        })
+    }
+}
+
+fn bench_tree(settings: &Settings, dir: &Path, archive: &TreeArchive) -> Result<Vec<Measurement>> {
+    let work = Work::Entries(archive.entries);
+    let extract = settings.measure("tar x of a source tree", work, || {
+        files::sh(r#"tar -C "$1" -xf "$2""#, &[dir, &archive.path])?;
+        // With `async_close`, this waits until all files are committed.
+        Ok(File::open(dir)?.sync_all()?)
+    })?;
+    let remove = settings.measure("rm -r of a source tree", work, || {
+        files::sh(r#"rm -r "$1/tree""#, &[dir])?;
+        Ok(())
+    })?;
+    Ok(vec![extract, remove])
+}
+
+/// Overwrites random pages of an existing file, as a database or a virtual machine does.
+fn bench_overwrites(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
+    let path = dir.join("image");
+    let size = settings.image_mib * MIB;
+    files::write(&path, &files::noise(3, size))?;
+    let file = File::options().write(true).open(&path)?;
+    file.sync_all()?;
+
+    let page = files::noise(4, PAGE);
+    let mut rng = Rng::new(2, 0);
+    let synced = settings.measure(
+        "overwrite 4 KiB, fsync each",
+        Work::Operations(settings.updates),
+        || {
+            for _ in 0..settings.updates {
+                file.write_all_at(&page, random_page_offset(&mut rng, size))?;
+                file.sync_data()?;
+            }
+            Ok(())
+        },
+    )?;
+    let writes = 5 * settings.updates;
+    let batched = settings.measure(
+        "overwrite 4 KiB, one fsync",
+        Work::Operations(writes),
+        || {
+            for _ in 0..writes {
+                file.write_all_at(&page, random_page_offset(&mut rng, size))?;
+            }
+            Ok(file.sync_all()?)
+        },
+    )?;
+    files::close(file)?;
+    // Otherwise its compaction would run during later measurements.
+    fs::remove_file(&path)?;
+    Ok(vec![synced, batched])
+}
+
+/// The offset of a random page in a file of `size` bytes.
+fn random_page_offset(rng: &mut Rng, size: usize) -> u64 {
+    rng.below((size / PAGE) as u64) * PAGE as u64
+}
+
+fn bench_appends(settings: &Settings, dir: &Path) -> Result<Measurement> {
+    let path = dir.join("log");
+    // The cost of an append may depend on how much of the last chunk is filled.
+    files::write(&path, &files::noise(5, 2 * MIB))?;
+    let mut file = File::options().append(true).open(&path)?;
+    file.sync_all()?;
+
+    let record = files::noise(6, 200);
+    let measurement = settings.measure(
+        "append 200 bytes, fsync each",
+        Work::Operations(settings.updates),
+        || {
+            for _ in 0..settings.updates {
+                file.write_all(&record)?;
+                file.sync_data()?;
+            }
+            Ok(())
+        },
+    )?;
+    files::close(file)?;
+    fs::remove_file(&path)?;
+    Ok(measurement)
+}
+
+/// Updates random rows, one per transaction, with SQLite's default rollback journal.
+fn bench_sqlite(settings: &Settings, dir: &Path) -> Result<Measurement> {
+    let path = dir.join("items.sqlite");
+    let rows = settings.rows;
+    let populate = format!(
+        "CREATE TABLE items (id INTEGER PRIMARY KEY, payload BLOB);
+         WITH RECURSIVE ids (id) AS (VALUES (0) UNION ALL SELECT id + 1 FROM ids LIMIT {rows})
+         INSERT INTO items SELECT id, randomblob(900) FROM ids;"
+    );
+    run_sqlite(&path, &populate)?;
+
+    let mut rng = Rng::new(3, 0);
+    let mut script = String::new();
+    for _ in 0..settings.updates {
+        let id = rng.below(rows);
+        script += &format!("UPDATE items SET payload = randomblob(900) WHERE id = {id};");
+    }
+    script += "SELECT total_changes();";
+    let work = Work::Operations(settings.updates);
+    let measurement = settings.measure("SQLite, update one row", work, || {
+        let changes: usize = run_sqlite(&path, &script)?.trim().parse()?;
+        ensure!(changes == settings.updates, "{changes} rows were updated");
+        Ok(())
+    })?;
+    fs::remove_file(&path)?;
+    Ok(measurement)
+}
+
+/// Runs SQL statements, ignoring the user's `.sqliterc`, and returns their output.
+fn run_sqlite(database: &Path, sql: &str) -> Result<String> {
+    let database = database.to_str().context("the path is not UTF-8")?;
+    files::run("sqlite3", &["-bail", "-init", "/dev/null", database, sql])
 }
 
 /// Prints a table with a row for each test, a column for each file, and the ratio of the first

@@ -64,6 +64,31 @@ pub fn start_writer(path: &Path) -> Result<Child> {
         .context("tee")
 }
 
+/// Gives the calling thread its own descriptor table, with only the standard streams.
+///
+/// Programs that other threads start then do not inherit its files. Otherwise they would commit
+/// these files in execve(2), and a server that is needed for the commit could not be restarted.
+///
+/// # Safety
+/// The thread must not use or drop a descriptor of another thread afterwards, or pass one to it.
+///
+/// # Errors
+/// Those of close_range(2).
+pub unsafe fn unshare_descriptors() -> std::io::Result<()> {
+    // SAFETY: only this thread's copies are closed, and the caller does not use them.
+    match unsafe {
+        libc::syscall(
+            libc::SYS_close_range,
+            3,
+            u32::MAX,
+            libc::CLOSE_RANGE_UNSHARE,
+        )
+    } {
+        0 => Ok(()),
+        _ => Err(std::io::Error::last_os_error()),
+    }
+}
+
 /// Writes `length` bytes of noise to a new file, closes it, and returns the SHA-256 of its content.
 ///
 /// # Errors

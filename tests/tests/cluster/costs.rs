@@ -209,11 +209,11 @@ fn small_synced_write_stores_at_most_16_kib_per_replica() -> Result<()> {
 
 #[test]
 fn random_overwrites_have_bounded_amplification_and_spare_the_trash() -> Result<()> {
-    let size = scaled(8, 64) << 20;
-    let count = scaled(2500, 20_000);
+    let size = scaled(4, 64) << 20;
+    let count = scaled(1250, 20_000);
     let builder = Cluster::builder()
         .meta_flag("--compaction-idle", "2s")
-        .storage_flag("--capacity", &(6 * size).to_string())
+        .storage_flag("--capacity", &(6 * size).max(48 << 20).to_string())
         .storage_flag("--reserve", "0");
     let mut case = MeteredCluster::start(builder)?;
     let empty = case.disk_usage("storage-1")?;

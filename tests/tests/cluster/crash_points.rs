@@ -133,6 +133,8 @@ impl CrashFixture {
         let Self { cluster, mount, .. } = self;
         let (crashed, next) = thread::scope(|scope| {
             let writer = scope.spawn(|| -> Result<u64> {
+                // SAFETY: this thread uses only the files that it opens.
+                unsafe { files::unshare_descriptors() }?;
                 let mut next = first;
                 while !stop.load(Ordering::Relaxed) {
                     write(mount, next)?;

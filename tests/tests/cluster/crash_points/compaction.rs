@@ -33,6 +33,8 @@ fn compaction_survives_each_crash_point() -> Result<()> {
         let stop = AtomicBool::new(false);
         thread::scope(|scope| {
             let writer = scope.spawn(|| -> Result<()> {
+                // SAFETY: this thread uses only the files that it opens.
+                unsafe { files::unshare_descriptors() }?;
                 let file = File::options().write(true).open(&path)?;
                 while !stop.load(Ordering::Relaxed) {
                     let offset = usize::try_from(rng.next())? % BLOCKS * BLOCK;

@@ -420,8 +420,9 @@ impl Run {
         }
         let meta = self.cluster.meta_addresses();
         let shared = self.cluster.shared.clone();
+        let seed = self.settings.seed;
         let audited = self.on_client(world, AUDIT_TIMEOUT, async move {
-            workload::audit(&meta, &shared).await
+            workload::audit(&meta, seed, &shared).await
         });
         if let Err(error) = audited {
             self.violations

@@ -353,11 +353,14 @@ struct WorkloadClient {
 impl WorkloadClient {
     async fn work(mut self) {
         while !self.shared.stopped() {
-            self.pause(400).await;
+            self.pause(500).await;
             let register = self.rng.below(u64::from(REGISTERS)) as u32;
             let range_file = self.index_below(RANGE_FILES);
             let log = self.index_below(LOGS);
             let (operation, outcome) = match self.rng.below(26) {
+                0..=7 if self.defect == Some(Defect::CompactionUnchecked) => {
+                    ("copy cell", self.copy_cell(range_file).await)
+                }
                 0 | 1 => ("write register", self.write_register(register).await),
                 2 | 3 => ("read register", self.read_register(register).await),
                 4 | 5 => ("put", self.put().await),
@@ -371,9 +374,6 @@ impl WorkloadClient {
                 10 | 11 => ("look up", self.lookup().await),
                 12..=15 => ("write ranges", self.write_ranges(range_file).await),
                 16 | 17 => ("read ranges", self.read_ranges(range_file).await),
-                18 if self.defect == Some(Defect::CompactionUnchecked) => {
-                    ("copy cell", self.copy_cell(range_file).await)
-                }
                 18 => ("clone", self.clone_ranges(range_file).await),
                 19..=22 => ("append", self.append(log).await),
                 23 => ("read log", self.read_log(log).await),
@@ -396,8 +396,8 @@ impl WorkloadClient {
     fn new_content(&mut self) -> Vec<u8> {
         let length = match self.rng.below(20) {
             // Too large for a segment, unless the chunk size splits it.
-            0 | 1 => self.rng.range(263_000, 280_000),
-            2..6 => self.rng.range(2_000, 70_000),
+            0 => self.rng.range(263_000, 280_000),
+            1..5 => self.rng.range(2_000, 70_000),
             _ => self.rng.range(20, 2_000),
         };
         pattern(self.shared.next_value(), length as usize)
@@ -668,7 +668,7 @@ impl WorkloadClient {
 
     // Range files
 
-    /// Commits a write, together with another write, a truncate, a hole or a clone.
+    /// Commits a write, together with another write, a hole or a clone, and sometimes a truncate.
     async fn write_ranges(&mut self, index: usize) -> Result<(), Error> {
         let locks = self.locks.clone();
         let _exclusive = locks.range_files[index].write().await;
@@ -686,15 +686,26 @@ impl WorkloadClient {
         }
         let called = now();
         let mut edits = Vec::new();
-        let written = self.edit_ranges(ino, handle, &mut edits).await;
+        let mut written = self.edit_ranges(handle, &mut edits).await;
         if edits.is_empty() {
             return self.finish(handle, written).await;
         }
+        // A truncate comes last, because its reply may wait for a refresh of the attributes.
+        let length = (written.is_ok() && self.rng.once_in(6)).then(|| self.index_below(CELLS + 1));
+        edits.extend(length.map(CellEdit::Truncate));
         trace(&format!(
             "{} commits {edits:?} to range file {index}",
             self.name
         ));
         let position = self.record_range_call(index, RangeCall::Commit(edits), called, Ns::MAX);
+        if let Some(length) = length {
+            let size = Some(cell_offset(length));
+            let fs = &self.mount.fs;
+            written = fs
+                .setattr(ino, Some(handle), size, SetAttr::default(), CALLER)
+                .await
+                .map(drop);
+        }
         self.finish(handle, written).await?;
         self.shared.lock().range_histories[index][position].returned = now();
         trace(&format!("{} has committed range file {index}", self.name));
@@ -703,32 +714,18 @@ impl WorkloadClient {
 
     /// Changes a file, and adds each change to `edits`. No time passes after the first change, so
     /// that no background commit separates them.
-    async fn edit_ranges(
-        &mut self,
-        ino: InodeId,
-        handle: u64,
-        edits: &mut Vec<CellEdit>,
-    ) -> Result<(), Error> {
-        let kind = self.rng.below(8);
+    async fn edit_ranges(&mut self, handle: u64, edits: &mut Vec<CellEdit>) -> Result<(), Error> {
+        let kind = self.rng.below(7);
         match kind {
-            0 => {
-                let length = self.index_below(CELLS + 1);
-                let size = Some(cell_offset(length));
-                self.mount
-                    .fs
-                    .setattr(ino, Some(handle), size, SetAttr::default(), CALLER)
-                    .await?;
-                edits.push(CellEdit::Truncate(length));
-            }
-            1 | 2 => edits.extend(self.clone_cells(handle).await?),
-            3 | 4 => {
+            0 | 1 => edits.extend(self.clone_cells(handle).await?),
+            2 | 3 => {
                 self.write_cells(handle, edits).await?;
             }
             _ => {}
         }
         let written = self.write_cells(handle, edits).await?;
         // A hole ends at the size that the mount knows, so it must precede the written cells.
-        if kind == 5 && written > 0 {
+        if kind == 4 && written > 0 {
             let first = self.index_below(written);
             let end = written.min(first + 2);
             let length = cell_offset(end - first);
@@ -1042,7 +1039,11 @@ impl WorkloadClient {
 }
 
 /// Reads everything once more after the recovery. Any failure counts.
-pub(crate) async fn audit(meta: &[String], shared: &Arc<WorkloadState>) -> Result<(), Error> {
+pub(crate) async fn audit(
+    meta: &[String],
+    seed: u64,
+    shared: &Arc<WorkloadState>,
+) -> Result<(), Error> {
     let mut client = WorkloadClient {
         mount: Mount::connect(meta, "auditor").await?,
         locks: Arc::default(),
@@ -1053,6 +1054,9 @@ pub(crate) async fn audit(meta: &[String], shared: &Arc<WorkloadState>) -> Resul
         rng: Rng::new(0, 0),
     };
     client.read_everything().await?;
-    client.check_unlinked_file_readable().await?;
+    // The check takes long and does not depend on the faults, so a quarter of the seeds run it.
+    if seed % 8 < 2 {
+        client.check_unlinked_file_readable().await?;
+    }
     client.mount.unmount().await
 }

@@ -498,6 +498,7 @@ const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
 fn tolerant_cluster() -> Builder {
     let builder = Cluster::builder().faults().expect_log("disk");
     builder
+        .meta_flag("--log", "info,dfs_meta::leader::heartbeat=debug")
         .meta_flag("--suspect-timeout", "60s")
         .meta_flag("--dead-timeout", "120s")
 }
@@ -508,8 +509,10 @@ fn leader_logged_losses(cluster: &Cluster, start: usize) -> Result<bool> {
     let log = fs::read_to_string(cluster.log(&cluster.leader()?))?;
     let log = log.get(start..).unwrap_or_default();
     let has_loss_line = |node: u32| {
-        log.lines()
-            .any(|line| line.contains("are lost") && line.contains(&format!("node={node} ")))
+        log.lines().any(|line| {
+            line.contains("unreferenced chunks are missing")
+                && line.contains(&format!("node={node} "))
+        })
     };
     Ok((1..=3).all(has_loss_line))
 }

@@ -117,7 +117,7 @@ struct ChangeTracker {
     has_submounts: bool,
     /// Inodes whose invalidation is to be repeated.
     repeat_attrs: VecDeque<(Instant, Vec<InodeId>)>,
-    /// Dentries whose invalidation is to be repeated, and targets of local renames.
+    /// Dentries whose invalidation is to be repeated, or was scheduled after a local change.
     repeat_entries: VecDeque<(Instant, Vec<Dentry>)>,
     /// Sequence number of the last remote change of each name, and the highest number evicted.
     names: LruCache<Dentry, u64>,
@@ -298,9 +298,8 @@ impl CacheLease {
         })
     }
 
-    /// Schedules the invalidation of a local rename's target. If another mount replaced the source
-    /// just before, the kernel has moved the stale inode to this name.
-    pub(crate) fn record_local_rename(&self, dir: InodeId, name: &[u8]) {
+    /// Schedules the invalidation of a dentry after a local change, which the change feed omits.
+    pub(crate) fn invalidate_entry_later(&self, dir: InodeId, name: &[u8]) {
         let mut state = self.state.lock();
         // Without a lease names are cached only briefly.
         if state.leased_until.is_some() {

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    cache_lease::{CacheLease, ChangeSeq},
+    cache_lease::{CacheLease, ChangeSeq, Dentry},
     close_queue::CloseQueue,
     error::Error,
     open_inode::OpenInode,
@@ -149,11 +149,11 @@ impl MountContext {
         }
     }
 
-    /// Removes a file from the overlay of uncommitted names, and returns its directory.
-    pub(crate) fn remove_uncommitted_name(&self, ino: InodeId) -> Option<InodeId> {
+    /// Removes a file from the overlay of uncommitted names, and returns its directory and name.
+    pub(crate) fn remove_uncommitted_name(&self, ino: InodeId) -> Option<Dentry> {
         let (dir, name) = self.uncommitted_names.lock().remove(ino)?;
         self.cache.record_listing_change(dir);
         self.readdir_cache.evict(dir, &name);
-        Some(dir)
+        Some((dir, name))
     }
 }

@@ -729,9 +729,10 @@ impl FileSystem {
             .boxed()
             .await?;
         self.record_namespace_change(seq, &[from, to], &change);
-        self.cache().record_local_rename(to.0, to.1);
+        // If another mount replaced the source just before, the kernel has moved a stale inode.
+        self.cache().invalidate_entry_later(to.0, to.1);
         if flags.exchange {
-            self.cache().record_local_rename(from.0, from.1);
+            self.cache().invalidate_entry_later(from.0, from.1);
         }
         if let Some(replaced) = target {
             replaced.unlink_new().await?;

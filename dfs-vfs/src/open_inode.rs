@@ -392,11 +392,11 @@ impl OpenInode {
         self.apply(&mut inner, FileEvent::Fail);
         self.recover(&mut inner);
         drop(inner);
-        let dir = self.mount.remove_uncommitted_name(self.ino);
+        let dentry = self.mount.remove_uncommitted_name(self.ino);
         // A commit that was interrupted may still take effect.
         self.mount.cache.invalidate_all(&OpenInodeSet {
             files: vec![self.ino],
-            dirs: dir.into_iter().collect(),
+            dirs: dentry.into_iter().map(|(dir, _)| dir).collect(),
         });
         self.mount.cache.invalidate_attr(self.ino);
         self.mark_outdated();
@@ -604,14 +604,20 @@ impl OpenInode {
             self.mount.pages.replace_attr(&outcome.attr);
         }
         cache.invalidate_attr(self.ino);
-        let named_in = self.mount.remove_uncommitted_name(self.ino);
-        match (outcome.parent, named_in) {
+        let dentry = self.mount.remove_uncommitted_name(self.ino);
+        // The file went to the trash, but the kernel still has its name.
+        if let Some((dir, name)) = &dentry
+            && outcome.attr.nlink == 0
+        {
+            cache.invalidate_entry_later(*dir, name);
+        }
+        match (outcome.parent, dentry) {
             (Some(parent), _) => {
                 let dir = parent.ino;
                 cache.record_local_attr(seq, parent);
                 cache.invalidate_attr(dir);
             }
-            (None, Some(dir)) => cache.record_and_invalidate_attr(dir),
+            (None, Some((dir, _))) => cache.record_and_invalidate_attr(dir),
             (None, None) => {}
         }
         self.invalidate_stale_pages();

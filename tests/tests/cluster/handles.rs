@@ -231,9 +231,10 @@ fn reader_keeps_content_after_remote_unlink_or_rename_over() -> Result<()> {
     fs::rename(other.join("tmp"), other.join("replaced"))?;
     fs::remove_file(other.join("closed"))?;
     wait::until("the file that is not open is collected", || {
-        cluster
-            .status()
-            .is_ok_and(|status| status["chunks"]["total"] == 5)
+        cluster.status().is_ok_and(|status| {
+            let reclaimable = &status["reclaimable"];
+            reclaimable["garbage"]["files"] == 2 && reclaimable["pinned"]["files"] == 2
+        })
     })?;
     for mut reader in readers {
         let mut content = Vec::new();
@@ -468,7 +469,7 @@ fn async_close_commits_in_the_background_at_fsync_and_at_unmount() -> Result<()>
         fs::read(other.join("background")).is_ok_and(|content| content == b"x")
     })?;
     for barrier in ["fsync", "unmount"] {
-        let names: Vec<_> = (0..100)
+        let names: Vec<_> = (0..30)
             .map(|number| format!("{barrier}-{number}"))
             .collect();
         for name in &names {

@@ -97,7 +97,7 @@ fn assert_detected_by(defect: &str, first: u32, check: &str) {
 
 #[test]
 fn detects_unsynced_chunks() {
-    assert_detected("chunks-not-synced", 3);
+    assert_detected("chunks-not-synced", 1);
 }
 
 #[test]
@@ -107,17 +107,17 @@ fn detects_unsynced_log() {
 
 #[test]
 fn detects_unsynced_directory_entries() {
-    assert_detected("names-not-synced", 19);
+    assert_detected("names-not-synced", 4);
 }
 
 #[test]
 fn detects_write_quorum_of_one() {
-    assert_detected("quorum-of-one", 17);
+    assert_detected("quorum-of-one", 6);
 }
 
 #[test]
 fn detects_stale_reads_after_lease_expiry() {
-    assert_detected("slow-clock", 2);
+    assert_detected("slow-clock", 1);
 }
 
 #[test]

@@ -26,7 +26,7 @@ use crate::{
 /// Maximum number of sessions listed for one file.
 const USERS_MAX: usize = 1000;
 
-/// Approximate size of the footer of a large chunk on disk.
+/// Approximate overhead of a replica on disk, without its block checksums.
 const FOOTER_BYTES: u64 = 512;
 
 pub(super) async fn handle_cluster_status(
@@ -399,7 +399,7 @@ fn reclaimable_to_wire(
 }
 
 /// Returns the bytes that storage nodes use beyond their recorded replicas, as of their last
-/// heartbeats.
+/// heartbeats. This includes the unused parts of segments.
 fn untracked_bytes(
     nodes: &[StorageNode],
     stats: &[NodeStats],
@@ -410,7 +410,8 @@ fn untracked_bytes(
             .iter()
             .find(|(id, _)| *id == node.id)
             .map_or(0, |(_, delete_stats)| delete_stats.bytes);
-        let footers = stats.chunk_count * FOOTER_BYTES;
+        let checksums = stats.used_bytes / dfs_common::checksum::BLOCK_BYTES as u64 * 4;
+        let footers = stats.chunk_count * FOOTER_BYTES + checksums;
         stats
             .used_bytes
             .saturating_sub(node.chunk_bytes)

@@ -135,8 +135,8 @@ impl ReclaimableSpace {
     pub(super) fn describe_uncommitted(&self) -> Option<String> {
         (self.uncommitted_bytes >= UNCOMMITTED_BYTES_MIN).then(|| {
             format!(
-                "{} on storage nodes belongs to no file (uploads in progress, or data of \
-                 crashed writers that is deleted after the grace period)",
+                "{} on storage nodes belongs to no file (uploads in progress, unused space in \
+                 segments, or data of crashed writers that is deleted after the grace period)",
                 bytes(self.uncommitted_bytes)
             )
         })

@@ -165,7 +165,11 @@ fn metrics_agree_with_status() -> Result<()> {
     let mount = cluster.mount_with(&format!("metrics_listen={mount_address}"))?;
     let content = noise(1, 2 * CHUNK);
     files::write(&mount.join("f"), &content)?;
-    ensure!(fs::read(mount.join("f"))? == content);
+    // Direct I/O, because the written data is still in the page cache.
+    files::sh(
+        "dd if=\"$1\" of=/dev/null bs=1M iflag=direct",
+        &[&mount.join("f")],
+    )?;
     fs::create_dir(mount.join("d"))?;
     files::write(&mount.join("d/f"), b"x")?;
     ensure!(errno(fs::remove_dir(mount.join("d"))) == libc::ENOTEMPTY);

@@ -254,7 +254,7 @@ impl FileSystem {
         } else {
             ino
         };
-        let mut found = self.getattr(target).await?;
+        let mut found = self.current_attr(target).await?;
         self.check_reachable(&found.attr)?;
         if found.attr.kind == FileKind::Directory && root != InodeId::ROOT {
             let mut ancestor = target;
@@ -284,7 +284,20 @@ impl FileSystem {
     }
 
     /// Returns the attributes of an inode.
+    ///
+    /// A file that another mount has unlinked, and that is not open here, shows one link. The
+    /// caller has most likely reached it through a stale dentry. With no links, the kernel would
+    /// fail link(2) with ENOENT, instead of sending a request that makes it look the name up again.
     pub async fn getattr(&self, ino: InodeId) -> Result<AttrReply, Error> {
+        let mut found = self.current_attr(ino).await?;
+        if self.check_reachable(&found.attr).is_err() && self.cache().cached_attr(ino).is_none() {
+            found.attr.nlink = 1;
+            found.ttl = Duration::ZERO;
+        }
+        Ok(found)
+    }
+
+    async fn current_attr(&self, ino: InodeId) -> Result<AttrReply, Error> {
         if let Some(inode) = self.mount.open_inode(ino) {
             return inode.getattr().await;
         }
@@ -1087,7 +1100,19 @@ impl FileSystem {
     /// Writes all of `data`.
     pub async fn write(&self, handle: u64, offset: WriteOffset, data: &[u8]) -> Result<(), Error> {
         let open = self.writable(handle)?;
-        let inode = &open.inode;
+        let outcome = Self::write_inode(&open.inode, handle, offset, data).await;
+        if outcome.is_err() {
+            open.inode.drop_rejected_write();
+        }
+        outcome
+    }
+
+    async fn write_inode(
+        inode: &Arc<OpenInode>,
+        handle: u64,
+        offset: WriteOffset,
+        data: &[u8],
+    ) -> Result<(), Error> {
         let on_behalf_of = match offset {
             WriteOffset::Mapped(_) if inode.has_working_writer() => None,
             _ => Some(handle),

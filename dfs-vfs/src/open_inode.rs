@@ -779,6 +779,13 @@ impl OpenInode {
         self.inner.lock().page_epoch_offset += 1;
     }
 
+    /// Invalidates the pages after a write has failed. The kernel copies the data into its page
+    /// cache before it sends the request, and may leave it there.
+    pub(crate) fn drop_rejected_write(self: &Arc<Self>) {
+        self.mark_pages_stale();
+        self.invalidate_stale_pages();
+    }
+
     /// Invalidates the kernel's pages and attributes in the background if the pages are stale.
     pub(crate) fn invalidate_stale_pages(self: &Arc<Self>) {
         let mut inner = self.inner.lock();

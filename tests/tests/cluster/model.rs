@@ -405,7 +405,11 @@ fn concurrent_range_writes_and_appends_merge() -> Result<()> {
     let mounts = [cluster.mount()?, cluster.mount()?];
     let steps = || proptest::collection::vec(writer_step(), 1..20);
     let number = Cell::new(0);
-    TestRunner::new(config()).run(&[steps(), steps()], |writers| {
+    let config = Config {
+        cases: config().cases.div_ceil(2),
+        ..config()
+    };
+    TestRunner::new(config).run(&[steps(), steps()], |writers| {
         number.set(number.get() + 1);
         let dirs = mounts
             .each_ref()

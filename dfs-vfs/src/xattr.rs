@@ -16,7 +16,7 @@ use crate::error::Error;
 pub(crate) const VIRTUAL_PREFIX: &[u8] = b"user.dfs.";
 /// Largest value that the kernel accepts (XATTR_SIZE_MAX), bytes.
 const VALUE_MAX: usize = 64 << 10;
-/// Number of file versions whose partial or complete SHA-256 is cached. Each takes a few hundred
+/// Number of files whose partial or complete SHA-256 is cached. Each takes a few hundred
 /// bytes.
 const SHA256S_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 /// Number of extents that are fetched for `user.dfs.replicas`; about as many as fit into its value.

@@ -238,11 +238,11 @@ event_kinds! {
     /// Every chunk of a data directory was verified.
     ScrubPass "scrub-pass" { node: NodeId, disk: String, chunks: u64, bytes: u64, corrupt: u64, took_s: u64 }
     /// Trash was emptied by an administrator.
-    TrashEmptied "trash-emptied" { versions: u64, bytes: u64 }
+    TrashEmptied "trash-emptied" { files: u64, bytes: u64 }
     /// Something was restored from the trash.
     TrashRestored "trash-restored" { name: String, bytes: u64 }
     /// Trash was evicted early because space ran low.
-    TrashEvicted "trash-evicted" { versions: u64, bytes: u64, reason: String }
+    TrashEvicted "trash-evicted" { files: u64, bytes: u64, reason: String }
     /// Another metadata node became the leader.
     LeaderChanged "leader-changed" { raft_id: u64, name: String, term: u64 }
     /// A metadata node was added.

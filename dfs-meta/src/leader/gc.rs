@@ -252,7 +252,7 @@ impl GarbageCollector {
                 self.status
                     .send_modify(|status| status.trash_evicted += files);
                 self.events.record(EventKind::TrashEvicted {
-                    versions: files,
+                    files,
                     bytes,
                     reason: "space was low".to_owned(),
                 });

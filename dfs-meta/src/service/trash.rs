@@ -77,10 +77,9 @@ pub(super) async fn handle_empty_trash(
         .await?
     {
         CommandReply::TrashDropped { files, bytes } => {
-            service.controller.record_event(EventKind::TrashEmptied {
-                versions: files,
-                bytes,
-            });
+            service
+                .controller
+                .record_event(EventKind::TrashEmptied { files, bytes });
             Ok(v1::EmptyTrashResponse { files, bytes, next })
         }
         other => Err(RpcError::new(

@@ -248,7 +248,7 @@ fn the_trash_is_emptied_on_demand_and_by_its_retention() -> Result<()> {
     );
     let emptied = event(&cluster, "trash-emptied")?;
     ensure!(
-        emptied["fields"]["versions"] == 1 && emptied["fields"]["bytes"] == CHUNK,
+        emptied["fields"]["files"] == 1 && emptied["fields"]["bytes"] == CHUNK,
         "{emptied}"
     );
     trash(&cluster, 0, &["retention", "1s", "--yes"])?;

@@ -395,10 +395,10 @@ impl EventKind {
                     text::bytes(*bytes)
                 )
             }
-            Self::TrashEmptied { versions, bytes } => {
+            Self::TrashEmptied { files, bytes } => {
                 format!(
                     "deleted {} ({}) from the trash",
-                    pluralize(*versions, "version"),
+                    pluralize(*files, "file"),
                     text::bytes(*bytes)
                 )
             }
@@ -409,11 +409,11 @@ impl EventKind {
                 )
             }
             Self::TrashEvicted {
-                versions,
+                files,
                 bytes,
                 reason,
             } => {
-                let freed = pluralize(*versions, "version");
+                let freed = pluralize(*files, "file");
                 format!(
                     "evicted {freed} ({}) from the trash early: {reason}",
                     text::bytes(*bytes)
@@ -576,29 +576,29 @@ impl EventKind {
                 Ok(())
             }
             (
-                Self::TrashEmptied { versions, bytes },
+                Self::TrashEmptied { files, bytes },
                 Self::TrashEmptied {
-                    versions: more,
+                    files: more,
                     bytes: more_bytes,
                 },
             ) => {
-                *versions += more;
+                *files += more;
                 *bytes += more_bytes;
                 Ok(())
             }
             (
                 Self::TrashEvicted {
-                    versions,
+                    files,
                     bytes,
                     reason,
                 },
                 Self::TrashEvicted {
-                    versions: more,
+                    files: more,
                     bytes: more_bytes,
                     reason: why,
                 },
             ) if *reason == why => {
-                *versions += more;
+                *files += more;
                 *bytes += more_bytes;
                 Ok(())
             }

@@ -55,6 +55,9 @@ pub enum Error {
     /// EPERM: a `write_once` mount does not modify existing files.
     #[error("the file exists and the mount is write_once")]
     WriteOnce,
+    /// ETXTBSY: a running program cannot be truncated.
+    #[error("a program is running from the file")]
+    TextBusy,
     /// EFBIG: the end of a range overflows.
     #[error("the range exceeds the maximum file size")]
     FileTooLarge,
@@ -109,6 +112,7 @@ impl Error {
             Self::NotExecutable | Self::AccessDenied => libc::EACCES,
             Self::AlreadyExists => libc::EEXIST,
             Self::WriteOnce | Self::ReadOnlyXattr => libc::EPERM,
+            Self::TextBusy => libc::ETXTBSY,
             Self::FileTooLarge => libc::EFBIG,
             Self::SeekOutOfRange => libc::ENXIO,
             Self::NoXattr => libc::ENODATA,

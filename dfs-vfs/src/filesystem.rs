@@ -89,6 +89,8 @@ struct FileHandle {
     inode: Arc<OpenInode>,
     access: Access,
     origin: Origin,
+    /// Whether execve(2) opened the file. The handle then stays open while the program runs.
+    executes: bool,
     /// Holds the read-ahead state. Created by the first read.
     reader: OnceLock<FileReader>,
     /// The inode's page epoch when it was opened. Any request with this handle proves that the
@@ -982,6 +984,10 @@ impl FileSystem {
         mut origin: Origin,
         caller: Caller,
     ) -> Result<OpenReply, Error> {
+        // For `O_RDONLY | O_TRUNC`, the kernel checks for a running program only after this call.
+        if mode.truncates() && !mode.writes() && self.is_executing(inode.ino()) {
+            return Err(Error::TextBusy);
+        }
         if mode.truncates() {
             if origin == Origin::Unchanged && caller.uid != 0 {
                 self.clear_set_id(inode.ino(), caller).await?;
@@ -1003,6 +1009,7 @@ impl FileSystem {
             inode: Arc::clone(inode),
             access,
             origin,
+            executes: mode.executes(),
             reader: OnceLock::new(),
             page_epoch,
         };
@@ -1013,6 +1020,14 @@ impl FileSystem {
             caching,
             needs_flush: access != Access::Read,
         })
+    }
+
+    /// Whether a program on this mount is running from the file.
+    fn is_executing(&self, ino: InodeId) -> bool {
+        self.files
+            .all()
+            .iter()
+            .any(|open| open.executes && open.inode.ino() == ino)
     }
 
     /// Rejects a modification of an existing file on a `write_once` mount (F7).
@@ -1508,6 +1523,7 @@ impl FileSystem {
                 inode: OpenInode::inherit(&self.mount, ino, state),
                 access: descriptor.access(),
                 origin: Origin::Unchanged,
+                executes: false,
                 reader: OnceLock::new(),
                 page_epoch: 0,
             };

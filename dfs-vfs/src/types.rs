@@ -92,6 +92,12 @@ impl OpenMode {
         self.0 & libc::O_TRUNC != 0
     }
 
+    /// Whether execve(2) opens the file, which the kernel marks with `__FMODE_EXEC`.
+    pub(crate) fn executes(self) -> bool {
+        const FMODE_EXEC: i32 = 0x20;
+        self.0 & FMODE_EXEC != 0
+    }
+
     pub(crate) fn is_exclusive(self) -> bool {
         self.0 & libc::O_EXCL != 0
     }

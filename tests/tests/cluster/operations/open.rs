@@ -136,6 +136,11 @@ fn programs_run_from_the_mount_and_are_busy_meanwhile() -> Result<()> {
     fs::copy("/bin/sleep", &program)?;
     let mut child = Command::new(&program).arg("60").spawn()?;
     ensure_errno(Errno::TXTBSY, open(&program, OFlags::WRONLY))?;
+    ensure_errno(
+        Errno::TXTBSY,
+        open(&program, OFlags::RDONLY | OFlags::TRUNC),
+    )?;
+    ensure!(fs::read(&program)? == fs::read("/bin/sleep")?);
     child.kill()?;
     child.wait()?;
     drop(open(&program, OFlags::WRONLY)?);

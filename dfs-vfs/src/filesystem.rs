@@ -1370,7 +1370,7 @@ impl FileSystem {
         let open = self.handle(handle)?;
         // A lock survives a crash of this process, but a name reservation does not. Another mount
         // could then create the name again and lock a different inode.
-        if open.inode.is_new() {
+        if open.access != Access::Read && open.inode.is_new() {
             open.inode
                 .commit(FileEvent::Sync, Some(handle), StallPolicy::Fail)
                 .await?;

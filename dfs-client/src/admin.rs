@@ -149,10 +149,7 @@ impl AdminClient {
                 |c, q| async move { admin_service(c).trash_retention(q).await },
             )
             .await?;
-        Ok((
-            Duration::from_millis(response.retention_ms),
-            response.files,
-        ))
+        Ok((Duration::from_millis(response.retention_ms), response.files))
     }
 
     /// Restores the trash entry `id` as the new file `name` in `parent`.
@@ -363,16 +360,11 @@ impl AdminClient {
     ///
     /// # Errors
     /// The deadline expired.
-    pub async fn list_open_clients(
-        &self,
-        ino: InodeId,
-    ) -> Result<v1::FileUsersResponse, Error> {
+    pub async fn list_open_clients(&self, ino: InodeId) -> Result<v1::FileUsersResponse, Error> {
         self.meta
             .call(
                 &format!("list the users of inode {ino}"),
-                v1::FileUsersRequest {
-                    ino: ino.0,
-                },
+                v1::FileUsersRequest { ino: ino.0 },
                 |c, q| async move { admin_service(c).file_users(q).await },
             )
             .await

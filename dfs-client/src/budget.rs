@@ -182,7 +182,9 @@ impl WriteBuffer {
     /// Makes the buffer immutable, for uploading. It is released with the last clone of the result.
     pub(crate) fn seal(mut self) -> Bytes {
         self.state = BufferState::Sealed;
-        self.memory.open_bytes.fetch_sub(self.capacity as u64, SeqCst);
+        self.memory
+            .open_bytes
+            .fetch_sub(self.capacity as u64, SeqCst);
         Bytes::from_owner(self)
     }
 }

@@ -10,7 +10,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{Attr, ChunkId, ClusterId, ErrorCode, InodeId, Layout, SetAttr, commit::NameReservation, id::Pin, name};
+use dfs_common::{
+    Attr, ChunkId, ClusterId, ErrorCode, InodeId, Layout, SetAttr, commit::NameReservation,
+    id::Pin, name,
+};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, NodeAddress},
@@ -282,9 +285,7 @@ impl Client {
     /// # Errors
     /// `NotFound`, or the deadline expired.
     pub async fn getattr(&self, ino: InodeId) -> Result<Attr, Error> {
-        let request = v1::GetAttrRequest {
-            ino: ino.0,
-        };
+        let request = v1::GetAttrRequest { ino: ino.0 };
         required_attr(
             self.inner
                 .meta
@@ -427,7 +428,12 @@ impl Client {
     /// # Errors
     /// `AlreadyExists` (if exclusive), `NotFound`, `NotDirectory`, `NameTooLong`, or the deadline
     /// expired.
-    pub async fn create_file(&self, parent: InodeId, name: &[u8], file: NewFile) -> Result<CreateOutcome, Error> {
+    pub async fn create_file(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        file: NewFile,
+    ) -> Result<CreateOutcome, Error> {
         check_name("create", parent, name)?;
         match self.reserve_file(parent, name, file).await {
             Err(error) if error.code() == ErrorCode::SessionExpired => {
@@ -437,7 +443,12 @@ impl Client {
         }
     }
 
-    async fn reserve_file(&self, parent: InodeId, name: &[u8], file: NewFile) -> Result<CreateOutcome, Error> {
+    async fn reserve_file(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        file: NewFile,
+    ) -> Result<CreateOutcome, Error> {
         let meta = &self.inner.meta;
         let (session, own_ino) = meta.allocate_inode().await?;
         let request = NameReservation {
@@ -448,7 +459,11 @@ impl Client {
             uid: file.uid,
             gid: file.gid,
         };
-        let mode = if file.exclusive { ReserveMode::Exclusive } else { ReserveMode::Shared };
+        let mode = if file.exclusive {
+            ReserveMode::Exclusive
+        } else {
+            ReserveMode::Shared
+        };
         let reservation = match meta.reserve_name(&session, request, mode).await? {
             ReserveOutcome::Reserved(reservation) => reservation,
             ReserveOutcome::Exists(attr) => return Ok(CreateOutcome::Exists(attr)),
@@ -456,7 +471,11 @@ impl Client {
         failpoint::hit(Failpoint::CreateAcknowledged);
         let ino = reservation.get().ino;
         let file = ClusterFile::new_uncreated(&self.inner, session, ino, file, Some(reservation));
-        Ok(if ino == own_ino { CreateOutcome::Created(file) } else { CreateOutcome::Joined(file) })
+        Ok(if ino == own_ino {
+            CreateOutcome::Created(file)
+        } else {
+            CreateOutcome::Joined(file)
+        })
     }
 
     /// Returns a new file without a name, like `O_TMPFILE`. See [`ClusterFile::set_name`].
@@ -465,7 +484,13 @@ impl Client {
     /// The deadline expired.
     pub async fn create_unnamed(&self, file: NewFile) -> Result<ClusterFile, Error> {
         let (session, ino) = self.inner.meta.allocate_inode().await?;
-        Ok(ClusterFile::new_uncreated(&self.inner, session, ino, file, None))
+        Ok(ClusterFile::new_uncreated(
+            &self.inner,
+            session,
+            ino,
+            file,
+            None,
+        ))
     }
 
     /// Opens a regular file for reading and writing. Two files that are opened separately see each
@@ -480,7 +505,11 @@ impl Client {
     /// Commits several files, and returns one result for each. Their data is uploaded concurrently.
     /// The commits are applied in order, up to about a thousand per request, and each succeeds or
     /// fails on its own. See [`ClusterFile::commit`].
-    pub async fn commit_files(&self, files: &[ClusterFile], mode: CommitMode) -> Vec<Result<CommitOutcome, Error>> {
+    pub async fn commit_files(
+        &self,
+        files: &[ClusterFile],
+        mode: CommitMode,
+    ) -> Vec<Result<CommitOutcome, Error>> {
         ClusterFile::commit_all(&self.inner, files, mode).await
     }
 
@@ -510,7 +539,8 @@ impl Client {
             uid,
             gid,
         });
-        self.change_namespace(format!("create directory {}", EntryName(parent, name)), op).await
+        self.change_namespace(format!("create directory {}", EntryName(parent, name)), op)
+            .await
     }
 
     /// Creates a symbolic link.
@@ -534,9 +564,10 @@ impl Client {
             gid,
         });
         self.change_namespace(
-                format!("create symbolic link {}", EntryName(parent, name)),
-                op,
-            ).await
+            format!("create symbolic link {}", EntryName(parent, name)),
+            op,
+        )
+        .await
     }
 
     /// Creates a FIFO, socket, device node or empty file.
@@ -559,14 +590,20 @@ impl Client {
             gid: node.gid,
             rdev: node.rdev,
         });
-        self.change_namespace(format!("create node {}", EntryName(parent, name)), op).await
+        self.change_namespace(format!("create node {}", EntryName(parent, name)), op)
+            .await
     }
 
     /// Creates a hard link.
     ///
     /// # Errors
     /// Same as [`Client::mkdir`]; also `NotPermitted` if `ino` is a directory.
-    pub async fn link(&self, ino: InodeId, parent: InodeId, name: &[u8]) -> Result<NamespaceChange, Error> {
+    pub async fn link(
+        &self,
+        ino: InodeId,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<NamespaceChange, Error> {
         check_name("link", parent, name)?;
         let op = Op::Link(v1::Link {
             ino: ino.0,
@@ -574,26 +611,24 @@ impl Client {
             name: bytes(name),
         });
         self.change_namespace(
-                format!("link inode {ino} as {}", EntryName(parent, name)),
-                op,
-            ).await
+            format!("link inode {ino} as {}", EntryName(parent, name)),
+            op,
+        )
+        .await
     }
 
     /// Removes a non-directory entry. A file without links stays usable wherever it is open.
     ///
     /// # Errors
     /// `NotFound`, `IsDirectory`, or the deadline expired.
-    pub async fn unlink(
-        &self,
-        parent: InodeId,
-        name: &[u8],
-    ) -> Result<NamespaceChange, Error> {
+    pub async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<NamespaceChange, Error> {
         check_name("remove", parent, name)?;
         let op = Op::Unlink(v1::Unlink {
             parent: parent.0,
             name: bytes(name),
         });
-        self.change_namespace(format!("remove {}", EntryName(parent, name)), op).await
+        self.change_namespace(format!("remove {}", EntryName(parent, name)), op)
+            .await
     }
 
     /// Removes an empty directory.
@@ -646,7 +681,8 @@ impl Client {
     /// `NotFound`, or the deadline expired.
     pub async fn setattr(&self, ino: InodeId, change: SetAttr) -> Result<Attr, Error> {
         let op = Op::SetAttr(convert::set_attr_to_wire(ino, &change));
-        self.change_inode(format!("set the attributes of inode {ino}"), op).await
+        self.change_inode(format!("set the attributes of inode {ino}"), op)
+            .await
     }
 
     /// Sets an extended attribute.
@@ -761,7 +797,12 @@ impl Client {
     ///
     /// # Errors
     /// Same as [`Client::open_file`].
-    pub async fn layout(&self, ino: InodeId, offset: u64, limit: u32) -> Result<(Attr, Layout, Vec<NodeAddress>), Error> {
+    pub async fn layout(
+        &self,
+        ino: InodeId,
+        offset: u64,
+        limit: u32,
+    ) -> Result<(Attr, Layout, Vec<NodeAddress>), Error> {
         let page = self.inner.get_layout(ino, offset, limit, None).await?;
         let layout = page.layout.ok_or(Error::MissingField { field: "layout" })?;
         Ok((page.attr, layout, page.nodes))
@@ -849,9 +890,11 @@ impl ClientInner {
         };
         let response = self
             .meta
-            .call(&format!("get the layout of inode {ino}"), request, |c, q| async move {
-                metadata_service(c).get_layout(q).await
-            })
+            .call(
+                &format!("get the layout of inode {ino}"),
+                request,
+                |c, q| async move { metadata_service(c).get_layout(q).await },
+            )
             .await?;
         let attr = required_attr(response.attr)?;
         if unless_data_version == Some(attr.data_version) {
@@ -884,7 +927,11 @@ impl ClientInner {
             return Some(output);
         }
         loop {
-            match self.stall_timeout(self.options.deadline).wait(&mut work).await {
+            match self
+                .stall_timeout(self.options.deadline)
+                .wait(&mut work)
+                .await
+            {
                 Ok(output) => return Some(output),
                 Err(_) if self.meta.waits_past_deadline() => {}
                 Err(_) => return None,

@@ -226,10 +226,14 @@ impl Error {
             | Self::WritesLost { .. }
             | Self::ChangesDiscarded { .. } => ErrorCode::Io,
             Self::Endpoints(_) | Self::Address(_) => ErrorCode::InvalidArgument,
-            Self::Stalled { cause, .. } if matches!(cause.code, ErrorCode::NoSpace | ErrorCode::NoSpaceYet) => ErrorCode::NoSpace,
-            Self::SessionTimeout { .. }
-            | Self::MutationBacklog { .. }
-            | Self::Stalled { .. } => ErrorCode::TimedOut,
+            Self::Stalled { cause, .. }
+                if matches!(cause.code, ErrorCode::NoSpace | ErrorCode::NoSpaceYet) =>
+            {
+                ErrorCode::NoSpace
+            }
+            Self::SessionTimeout { .. } | Self::MutationBacklog { .. } | Self::Stalled { .. } => {
+                ErrorCode::TimedOut
+            }
             Self::WrongCluster { .. } => ErrorCode::WrongCluster,
             Self::UnsupportedChunkSize { .. } => ErrorCode::Incompatible,
             Self::ChunkUnavailable { .. } => ErrorCode::Unavailable,
@@ -253,7 +257,9 @@ impl Error {
     pub(crate) fn is_upload_outage(&self) -> bool {
         match self {
             Self::ChunkUpload { .. } | Self::UploadBacklog { .. } => self.code() == ErrorCode::Io,
-            Self::Placement { .. } => self.code().is_retryable() || self.code() == ErrorCode::SessionExpired,
+            Self::Placement { .. } => {
+                self.code().is_retryable() || self.code() == ErrorCode::SessionExpired
+            }
             _ => false,
         }
     }

@@ -249,7 +249,11 @@ impl ClusterFile {
             xattrs: Vec::new(),
         };
         if let Some(reserved) = reservation.as_ref().map(Reservation::get) {
-            inode.link = if file.exclusive { NewLink::Exclusive } else { NewLink::Shared };
+            inode.link = if file.exclusive {
+                NewLink::Exclusive
+            } else {
+                NewLink::Shared
+            };
             inode.parent = reserved.parent;
             inode.name.clone_from(&reserved.name);
             inode.mode = reserved.mode;
@@ -304,7 +308,10 @@ impl ClusterFile {
     }
 
     /// Waits until `poll` returns a value or the file fails.
-    async fn wait_for<T>(&self, mut poll: impl FnMut(&mut FileState) -> Option<T>) -> Result<T, Error> {
+    async fn wait_for<T>(
+        &self,
+        mut poll: impl FnMut(&mut FileState) -> Option<T>,
+    ) -> Result<T, Error> {
         loop {
             let changed = self.inner.changed.notified();
             if let Some(value) = poll(&mut *self.checked_state()?) {
@@ -327,7 +334,9 @@ impl ClusterFile {
     }
 
     fn stalled(&self, verb: &str) -> Error {
-        self.shared().meta.stalled(format!("{verb} inode {}", self.ino()))
+        self.shared()
+            .meta
+            .stalled(format!("{verb} inode {}", self.ino()))
     }
 
     /// Returns the inode number.
@@ -403,7 +412,9 @@ impl ClusterFile {
             Error::rejected(ErrorCode::SessionExpired, operation)
         })?;
         state.set_session(session);
-        state.dirty(shared).set_attr(change, shared.meta.clock.now());
+        state
+            .dirty(shared)
+            .set_attr(change, shared.meta.clock.now());
         Ok(state.attr())
     }
 
@@ -501,7 +512,9 @@ impl ClusterFile {
         let mut offset = range.start;
         while offset < range.end {
             let needed = range.clone();
-            offset = self.fetch_layout(LayoutRequest::Page { offset, needed }).await?;
+            offset = self
+                .fetch_layout(LayoutRequest::Page { offset, needed })
+                .await?;
         }
         Ok(())
     }
@@ -552,7 +565,8 @@ impl ClusterFile {
             };
             let Some((staging, range)) = staged else {
                 let needed = at..at;
-                self.fetch_layout(LayoutRequest::Page { offset: at, needed }).await?;
+                self.fetch_layout(LayoutRequest::Page { offset: at, needed })
+                    .await?;
                 continue;
             };
             match Box::pin(staging.seek(range.start, whence)).await? {
@@ -593,7 +607,8 @@ impl ClusterFile {
             self.checked_end(self.size(), data.len() as u64)?;
         }
         for piece in data.chunks(ATOMIC_WRITE_BYTES) {
-            self.within_deadline("write", self.wait_for_capacity(piece.len())).await?;
+            self.within_deadline("write", self.wait_for_capacity(piece.len()))
+                .await?;
             self.buffer(position, piece)?;
             if let WritePosition::At(offset) = &mut position {
                 *offset += piece.len() as u64;
@@ -617,10 +632,11 @@ impl ClusterFile {
 
     fn checked_end(&self, offset: u64, length: u64) -> Result<u64, Error> {
         let end = offset.checked_add(length);
-        end.filter(|end| *end <= FILE_SIZE_MAX).ok_or(Error::FileTooLarge {
-            ino: self.ino(),
-            limit: FILE_SIZE_MAX,
-        })
+        end.filter(|end| *end <= FILE_SIZE_MAX)
+            .ok_or(Error::FileTooLarge {
+                ino: self.ino(),
+                limit: FILE_SIZE_MAX,
+            })
     }
 
     /// Takes the write lock for a change of the bytes before the offset `reach`.
@@ -702,17 +718,25 @@ impl ClusterFile {
     fn spawn_upload(&self, uploads: Arc<UploadGroup>, chunk: SealedChunk) {
         // The task must not keep the file open: dropping the file cancels the upload.
         let file = Arc::downgrade(&self.inner);
-        self.shared().meta.tasks.spawn(request_id::propagate(async move {
-            let index = chunk.index;
-            if let Some(result) = uploads.upload(chunk).await
-                && let Some(inner) = file.upgrade()
-            {
-                Self { inner }.finish_upload(&uploads, index, result);
-            }
-        }));
+        self.shared()
+            .meta
+            .tasks
+            .spawn(request_id::propagate(async move {
+                let index = chunk.index;
+                if let Some(result) = uploads.upload(chunk).await
+                    && let Some(inner) = file.upgrade()
+                {
+                    Self { inner }.finish_upload(&uploads, index, result);
+                }
+            }));
     }
 
-    fn finish_upload(&self, uploads: &Arc<UploadGroup>, index: u32, result: Result<ChunkRef, Error>) {
+    fn finish_upload(
+        &self,
+        uploads: &Arc<UploadGroup>,
+        index: u32,
+        result: Result<ChunkRef, Error>,
+    ) {
         self.state().finish_upload(uploads, index, result);
         self.inner.changed.notify_waiters();
     }
@@ -734,7 +758,8 @@ impl ClusterFile {
     /// Same as [`ClusterFile::write_at`].
     pub async fn truncate(&self, size: u64) -> Result<(), Error> {
         self.checked_end(size, 0)?;
-        self.change(size, |transaction| transaction.changes.truncate(size)).await
+        self.change(size, |transaction| transaction.changes.truncate(size))
+            .await
     }
 
     /// Sets the size to `size` bytes, unless the file is already at least that large.
@@ -746,7 +771,8 @@ impl ClusterFile {
         if size <= self.checked_state()?.size() {
             return Ok(());
         }
-        self.change(size, |transaction| transaction.changes.extend(size)).await
+        self.change(size, |transaction| transaction.changes.extend(size))
+            .await
     }
 
     /// Turns `length` bytes at `offset` into a hole, without changing the size.
@@ -754,11 +780,16 @@ impl ClusterFile {
     /// # Errors
     /// Same as [`ClusterFile::write_at`].
     pub async fn punch_hole(&self, offset: u64, length: u64) -> Result<(), Error> {
-        let end = offset.saturating_add(length).min(self.checked_state()?.size());
+        let end = offset
+            .saturating_add(length)
+            .min(self.checked_state()?.size());
         if offset >= end {
             return Ok(());
         }
-        self.change(end, |transaction| transaction.changes.punch_hole(offset..end)).await
+        self.change(end, |transaction| {
+            transaction.changes.punch_hole(offset..end)
+        })
+        .await
     }
 
     /// Empties the file, like `O_TRUNC`. The next commit moves the old content to the trash.
@@ -766,7 +797,8 @@ impl ClusterFile {
     /// # Errors
     /// Same as [`ClusterFile::write_at`].
     pub async fn replace_content(&self) -> Result<(), Error> {
-        self.change(0, |transaction| transaction.changes.replace()).await
+        self.change(0, |transaction| transaction.changes.replace())
+            .await
     }
 
     /// Clones `length` bytes at `source_offset` of `source`, which may be this file, to `offset`.
@@ -794,8 +826,10 @@ impl ClusterFile {
         let cloned = staging.size();
         if cloned > 0 {
             let end = self.checked_end(offset, cloned)?;
-            self.change(end, |transaction| transaction.insert_staged(offset, staging, cloned))
-                .await?;
+            self.change(end, |transaction| {
+                transaction.insert_staged(offset, staging, cloned)
+            })
+            .await?;
         }
         Ok(Some(cloned))
     }
@@ -856,7 +890,14 @@ impl ClusterFile {
         let commit = async {
             let mut guards = Vec::with_capacity(distinct.len());
             for index in index_by_serial.values() {
-                guards.push(distinct[*index].inner.commit_lock.clone().lock_owned().await);
+                guards.push(
+                    distinct[*index]
+                        .inner
+                        .commit_lock
+                        .clone()
+                        .lock_owned()
+                        .await,
+                );
             }
             let commit = Self::commit_locked(shared.clone(), distinct, guards, mode);
             shared.meta.run_to_completion(commit).await
@@ -948,7 +989,8 @@ impl ClusterFile {
                 self.finish_upload(&uploads, index, result);
             }
         }
-        self.wait_for(|state| (!state.is_commit_uploading()).then_some(())).await?;
+        self.wait_for(|state| (!state.is_commit_uploading()).then_some(()))
+            .await?;
         Ok(Some(uploads))
     }
 
@@ -1017,12 +1059,20 @@ impl ClusterFile {
             gid: attr.gid,
         };
         let meta = &self.shared().meta;
-        let outcome = meta.reserve_name(&session, request, ReserveMode::Exclusive).await?;
+        let outcome = meta
+            .reserve_name(&session, request, ReserveMode::Exclusive)
+            .await?;
         let ReserveOutcome::Reserved(reservation) = outcome else {
-            return Err(Error::rejected(ErrorCode::AlreadyExists, format!("name inode {}", attr.ino)));
+            return Err(Error::rejected(
+                ErrorCode::AlreadyExists,
+                format!("name inode {}", attr.ino),
+            ));
         };
         let mut state = self.checked_state()?;
-        Ok(state.pending_inode().map(|pending| pending.set_name(reservation)).is_some())
+        Ok(state
+            .pending_inode()
+            .map(|pending| pending.set_name(reservation))
+            .is_some())
     }
 
     /// Removes the name of a file that is not created yet. Returns false without doing anything if
@@ -1031,7 +1081,10 @@ impl ClusterFile {
     /// # Errors
     /// [`Error::Stalled`] if a commit in flight does not finish before the deadline.
     pub async fn drop_name(&self) -> Result<bool, Error> {
-        Ok(self.change_uncreated(PendingInode::drop_name).await?.is_some())
+        Ok(self
+            .change_uncreated(PendingInode::drop_name)
+            .await?
+            .is_some())
     }
 
     /// Makes the first commit put the file into the trash instead of its directory. Returns false
@@ -1040,7 +1093,10 @@ impl ClusterFile {
     /// # Errors
     /// Same as [`ClusterFile::drop_name`].
     pub async fn send_to_trash(&self) -> Result<bool, Error> {
-        Ok(self.change_uncreated(PendingInode::send_to_trash).await?.is_some())
+        Ok(self
+            .change_uncreated(PendingInode::send_to_trash)
+            .await?
+            .is_some())
     }
 
     /// Like [`Client::getxattr`], but also works before the first commit.
@@ -1048,7 +1104,10 @@ impl ClusterFile {
     /// # Errors
     /// Same as [`Client::getxattr`].
     pub async fn getxattr(&self, name: &[u8]) -> Result<Vec<u8>, Error> {
-        let local = self.state().pending_inode().map(|pending| pending.getxattr(name));
+        let local = self
+            .state()
+            .pending_inode()
+            .map(|pending| pending.getxattr(name));
         match local {
             Some(result) => result.map_err(|code| self.xattr_error("get", name, code)),
             None => self.client().getxattr(self.ino(), name).await,
@@ -1060,7 +1119,10 @@ impl ClusterFile {
     /// # Errors
     /// Same as [`Client::listxattr`].
     pub async fn listxattr(&self) -> Result<Vec<Vec<u8>>, Error> {
-        let local = self.state().pending_inode().map(|pending| pending.listxattr());
+        let local = self
+            .state()
+            .pending_inode()
+            .map(|pending| pending.listxattr());
         match local {
             Some(names) => Ok(names),
             None => self.client().listxattr(self.ino()).await,
@@ -1076,7 +1138,12 @@ impl ClusterFile {
         if let Some(result) = local.await? {
             return result.map_err(|code| self.xattr_error("set", name, code));
         }
-        self.update_attr(&self.client().setxattr(self.ino(), name, value, mode).await?);
+        self.update_attr(
+            &self
+                .client()
+                .setxattr(self.ino(), name, value, mode)
+                .await?,
+        );
         Ok(())
     }
 
@@ -1085,7 +1152,10 @@ impl ClusterFile {
     /// # Errors
     /// Same as [`Client::removexattr`].
     pub async fn removexattr(&self, name: &[u8]) -> Result<(), Error> {
-        if let Some(result) = self.change_uncreated(|pending| pending.removexattr(name)).await? {
+        if let Some(result) = self
+            .change_uncreated(|pending| pending.removexattr(name))
+            .await?
+        {
             return result.map_err(|code| self.xattr_error("remove", name, code));
         }
         self.update_attr(&self.client().removexattr(self.ino(), name).await?);
@@ -1094,7 +1164,10 @@ impl ClusterFile {
 
     fn xattr_error(&self, verb: &str, name: &[u8], code: ErrorCode) -> Error {
         let name = name.escape_ascii();
-        Error::rejected(code, format!("{verb} attribute \"{name}\" of inode {}", self.ino()))
+        Error::rejected(
+            code,
+            format!("{verb} attribute \"{name}\" of inode {}", self.ino()),
+        )
     }
 }
 
@@ -1128,7 +1201,11 @@ fn plan_cached(state: &FileState, range: Range<u64>) -> Result<ReadPlan, u64> {
                 continue;
             }
         };
-        plan.spans.push(Span { offset, length, data });
+        plan.spans.push(Span {
+            offset,
+            length,
+            data,
+        });
     }
     Ok(plan)
 }

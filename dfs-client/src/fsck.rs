@@ -403,7 +403,10 @@ impl Fsck {
     ///
     /// # Errors
     /// The leader does not respond before the deadline.
-    pub async fn read_latencies(&self, chunks: &[ChunkRef]) -> Result<Vec<(NodeId, Duration)>, Error> {
+    pub async fn read_latencies(
+        &self,
+        chunks: &[ChunkRef],
+    ) -> Result<Vec<(NodeId, Duration)>, Error> {
         let shared = &self.dfs.inner;
         let (cluster_id, _) = shared.cluster_info().await?;
         let list = self.list();
@@ -599,23 +602,37 @@ impl Fsck {
     }
 
     /// Returns `file_chunks` with their current replica lists, omitting deleted chunks.
-    async fn refresh_chunks(&self, mut file_chunks: Vec<FileChunk>) -> Result<Vec<FileChunk>, Error> {
+    async fn refresh_chunks(
+        &self,
+        mut file_chunks: Vec<FileChunk>,
+    ) -> Result<Vec<FileChunk>, Error> {
         let current = self.locate(&file_chunks).await?;
         file_chunks.retain_mut(|file_chunk| {
             let chunk = current.get(&file_chunk.chunk.id);
-            chunk.map(|chunk| file_chunk.chunk.clone_from(chunk)).is_some()
+            chunk
+                .map(|chunk| file_chunk.chunk.clone_from(chunk))
+                .is_some()
         });
         Ok(file_chunks)
     }
 
     /// Omits the chunks that have been deleted, or whose replicas have moved, since `file_chunks`
     /// was fetched.
-    async fn retain_recorded(&self, mut file_chunks: Vec<FileChunk>) -> Result<Vec<FileChunk>, Error> {
+    async fn retain_recorded(
+        &self,
+        mut file_chunks: Vec<FileChunk>,
+    ) -> Result<Vec<FileChunk>, Error> {
         let current = self.locate(&file_chunks).await?;
         file_chunks.retain(|FileChunk { chunk, .. }| {
             current.get(&chunk.id).is_some_and(|now| {
-                let has_lost = chunk.replicas.iter().any(|node| !now.replicas.contains(node));
-                let has_gained = now.replicas.iter().any(|node| !chunk.replicas.contains(node));
+                let has_lost = chunk
+                    .replicas
+                    .iter()
+                    .any(|node| !now.replicas.contains(node));
+                let has_gained = now
+                    .replicas
+                    .iter()
+                    .any(|node| !chunk.replicas.contains(node));
                 !(has_lost && has_gained)
             })
         });
@@ -652,8 +669,7 @@ impl Fsck {
             .map(|file_chunk| (file_chunk.chunk.id, file_chunk.chunk.sha256))
             .collect();
         let responses =
-            future::join_all(list.nodes.iter().map(|node| self.query_node(node, &chunks)))
-                .await;
+            future::join_all(list.nodes.iter().map(|node| self.query_node(node, &chunks))).await;
         // Replicas on replaced nodes are neither present nor missing: they stay recorded until the
         // node is removed, but were re-replicated long ago.
         let replaced: BTreeSet<NodeId> = list.replaced.iter().copied().collect();

@@ -67,7 +67,7 @@ pub use options::{ClusterSettings, Options};
 pub use read::FileReader;
 pub use session_resume::{RESERVED_RECORD_KINDS, SavedSession};
 pub use types::{
-    CreateOutcome, NamespaceChange, XattrMode, DirEntry, DirPage, FilePage, ListedFile, MknodOptions, NewFile, RenameFlags,
-    StatFs,
+    CreateOutcome, DirEntry, DirPage, FilePage, ListedFile, MknodOptions, NamespaceChange, NewFile,
+    RenameFlags, StatFs, XattrMode,
 };
 pub use watch::{ChangeSet, WatchCursor};

@@ -20,7 +20,11 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{Attr, ErrorCode, FileId, InodeId, SessionId, commit::{INODE_LEASE_MAX, NameReservation}, id::Pin};
+use dfs_common::{
+    Attr, ErrorCode, FileId, InodeId, SessionId,
+    commit::{INODE_LEASE_MAX, NameReservation},
+    id::Pin,
+};
 use dfs_daemon::clock::boot_now_ns;
 use dfs_proto::{
     convert,
@@ -49,13 +53,13 @@ use crate::{
     locks::HeldLocks,
     session_resume::{SavedLocks, SavedSession, SessionCheckpoint},
 };
+use completion::RunToCompletion;
 use pins::PinSet;
 use request_ids::RequestIds;
-use completion::RunToCompletion;
 
 pub use pins::PinGuard;
-pub(crate) use session::{ClusterInfo, Session};
 pub(crate) use reservations::Reservation;
+pub(crate) use session::{ClusterInfo, Session};
 
 /// Interval at which a request without a response triggers a probe for a new leader. Longer than
 /// any healthy response takes, and short enough that a frozen leader costs less than a second.
@@ -198,7 +202,8 @@ impl MetaClient {
         F: Fn(Channel, Q) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.call_with_retry(Retry::UntilDeadline, operation, request, method).await
+        self.call_with_retry(Retry::UntilDeadline, operation, request, method)
+            .await
     }
 
     async fn call_with_retry<Q, R, F, Fut>(
@@ -216,7 +221,11 @@ impl MetaClient {
         let now = Instant::now();
         let deadline = now + self.options.deadline;
         let is_bounded = retry == Retry::UntilDeadline && !self.options.hard;
-        let limit = if is_bounded { deadline } else { now + NO_DEADLINE };
+        let limit = if is_bounded {
+            deadline
+        } else {
+            now + NO_DEADLINE
+        };
         self.call_until(limit, operation, request, |channel, request| {
             let gives_up = !is_bounded && Instant::now() >= deadline && !self.keeps_retrying(retry);
             let attempt = (!gives_up).then(|| method(channel, request));
@@ -245,7 +254,11 @@ impl MetaClient {
     }
 
     /// Awaits `work`, which waits for other requests. Returns `None` if the deadline ends the wait.
-    async fn wait_within_deadline<T>(&self, retry: Retry, work: impl Future<Output = T>) -> Option<T> {
+    async fn wait_within_deadline<T>(
+        &self,
+        retry: Retry,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
         let mut work = std::pin::pin!(work);
         loop {
             match tokio::time::timeout(self.options.deadline, &mut work).await {
@@ -460,7 +473,9 @@ impl MetaClient {
     async fn renewal_due(&self, due: Instant) {
         loop {
             let session = self.sessions.live_session();
-            let Some(session) = session.filter(|session| session.has_leased_inodes.load(Ordering::Relaxed)) else {
+            let Some(session) =
+                session.filter(|session| session.has_leased_inodes.load(Ordering::Relaxed))
+            else {
                 return tokio::time::sleep_until(due).await;
             };
             let next_check = due.min(Instant::now() + RESERVATION_RENEWAL_INTERVAL);
@@ -505,7 +520,10 @@ impl MetaClient {
     pub(crate) async fn report_pins(&self, pins: &[Pin]) -> Result<(), Error> {
         let mut renewals = self.sessions.renewals.subscribe();
         let acknowledged = async {
-            while !pins.iter().all(|pin| self.sessions.pins.is_acknowledged(*pin)) {
+            while !pins
+                .iter()
+                .all(|pin| self.sessions.pins.is_acknowledged(*pin))
+            {
                 self.sessions.renew_now.notify_one();
                 renewals.changed().await.ok()?;
             }
@@ -655,13 +673,21 @@ impl MetaClient {
 
     /// Runs a mutation that does not depend on a session's state. If the session expired before the
     /// mutation was applied, retries it in a new session.
-    pub(crate) async fn mutate(self: &Arc<Self>, operation: String, op: Op) -> Result<MutateResponse, Error> {
+    pub(crate) async fn mutate(
+        self: &Arc<Self>,
+        operation: String,
+        op: Op,
+    ) -> Result<MutateResponse, Error> {
         let meta = self.clone();
         let retry = Retry::UntilDeadline;
         self.run_to_completion(async move {
             let session = meta.session().await?;
-            match meta.mutate_in_session(&session, retry, &operation, op.clone()).await {
-                Err(error) if error.code() == ErrorCode::SessionExpired && !error.is_ambiguous() => {}
+            match meta
+                .mutate_in_session(&session, retry, &operation, op.clone())
+                .await
+            {
+                Err(error)
+                    if error.code() == ErrorCode::SessionExpired && !error.is_ambiguous() => {}
                 result => return result,
             }
             let session = meta.session().await?;
@@ -678,7 +704,10 @@ impl MetaClient {
         operation: &str,
         op: Op,
     ) -> Result<MutateResponse, Error> {
-        if session.reservations.has_abandoned(|reservation| may_block(reservation, &op)) {
+        if session
+            .reservations
+            .has_abandoned(|reservation| may_block(reservation, &op))
+        {
             Box::pin(self.send_abandon(session)).await?;
         }
         let admission = async {
@@ -699,21 +728,36 @@ impl MetaClient {
         let sent_ns = boot_now_ns();
         let replicas_missing_since = &OnceLock::new();
         let response = self
-            .call_with_retry(retry, operation, request, |channel, request: MutateRequest| async move {
-                if request.op.as_ref().is_some_and(is_destructive) && cancellation::is_cancelled() {
-                    let message = "the caller has cancelled the operation";
-                    return Err(RpcError::new(ErrorCode::NotPermitted, message).into());
-                }
-                metadata_service(channel).mutate(request).await.map_err(|status| {
-                    // All replicas of an uploaded chunk are gone. That may be permanent, and a
-                    // sequence number that stays open would eventually block all other mutations.
-                    let error = RpcError::from(status.clone());
-                    let is_final = error.code == ErrorCode::NotEnoughNodes
-                        && !self.options.hard
-                        && replicas_missing_since.get_or_init(Instant::now).elapsed() >= self.options.deadline;
-                    if is_final { RpcError::new(ErrorCode::Io, error.message).into() } else { status }
-                })
-            })
+            .call_with_retry(
+                retry,
+                operation,
+                request,
+                |channel, request: MutateRequest| async move {
+                    if request.op.as_ref().is_some_and(is_destructive)
+                        && cancellation::is_cancelled()
+                    {
+                        let message = "the caller has cancelled the operation";
+                        return Err(RpcError::new(ErrorCode::NotPermitted, message).into());
+                    }
+                    metadata_service(channel)
+                        .mutate(request)
+                        .await
+                        .map_err(|status| {
+                            // All replicas of an uploaded chunk are gone. That may be permanent, and a
+                            // sequence number that stays open would eventually block all other mutations.
+                            let error = RpcError::from(status.clone());
+                            let is_final = error.code == ErrorCode::NotEnoughNodes
+                                && !self.options.hard
+                                && replicas_missing_since.get_or_init(Instant::now).elapsed()
+                                    >= self.options.deadline;
+                            if is_final {
+                                RpcError::new(ErrorCode::Io, error.message).into()
+                            } else {
+                                status
+                            }
+                        })
+                },
+            )
             .await
             .inspect_err(|error| self.check_expiry(session, error))?;
         self.clock.observe(sent_ns, response.now_ns);
@@ -733,9 +777,15 @@ impl MetaClient {
 
     /// Returns an unused inode number. Leased ranges are never checkpointed, so a process that
     /// resumes the session cannot reuse a number.
-    pub(crate) async fn allocate_inode_in(&self, session: &Arc<Session>, retry: Retry) -> Result<InodeId, Error> {
+    pub(crate) async fn allocate_inode_in(
+        &self,
+        session: &Arc<Session>,
+        retry: Retry,
+    ) -> Result<InodeId, Error> {
         let operation = "lease inode numbers";
-        let lease = self.wait_within_deadline(retry, session.inodes.lock()).await;
+        let lease = self
+            .wait_within_deadline(retry, session.inodes.lock())
+            .await;
         let mut lease = lease.ok_or_else(|| self.stalled(operation.to_owned()))?;
         loop {
             if let Some(ino) = lease.unused.next() {
@@ -747,7 +797,9 @@ impl MetaClient {
             }
             let count = (lease.count * 2).clamp(INODE_LEASE_MIN, INODE_LEASE_MAX);
             let op = Op::LeaseInodes(v1::LeaseInodes { count });
-            let first = Box::pin(self.mutate_in_session(session, retry, operation, op)).await?.first_ino;
+            let first = Box::pin(self.mutate_in_session(session, retry, operation, op))
+                .await?
+                .first_ino;
             if first == 0 {
                 return Err(Error::MissingField { field: "first_ino" });
             }
@@ -821,7 +873,11 @@ impl MetaClient {
         let meta = self.clone();
         let session = session.clone();
         let abandon = async move {
-            if let Some(Err(error)) = meta.stop.run_until_cancelled(meta.send_abandon(&session)).await {
+            if let Some(Err(error)) = meta
+                .stop
+                .run_until_cancelled(meta.send_abandon(&session))
+                .await
+            {
                 // Renewals end the reservations too, and the chunks become orphans.
                 tracing::debug!(%error, "cannot report abandoned files");
             }
@@ -832,7 +888,9 @@ impl MetaClient {
     /// Reports all abandoned reservations and uploads of `session` to the leader.
     async fn send_abandon(&self, session: &Arc<Session>) -> Result<(), Error> {
         let operation = "release abandoned files";
-        let guard = self.wait_within_deadline(Retry::UntilDeadline, session.abandon_lock.lock()).await;
+        let guard = self
+            .wait_within_deadline(Retry::UntilDeadline, session.abandon_lock.lock())
+            .await;
         let _guard = guard.ok_or_else(|| self.stalled(operation.to_owned()))?;
         let Some(request) = session.reservations.abandon_request(session.id.0) else {
             return Ok(());

@@ -77,7 +77,10 @@ impl FileReader {
             let lost_chunk = match &error {
                 Error::ChunkLost { chunk, .. } => Some(*chunk),
                 _ if error.code() == ErrorCode::Unavailable
-                    && self.file.shared().meta.waits_past_deadline() => None,
+                    && self.file.shared().meta.waits_past_deadline() =>
+                {
+                    None
+                }
                 _ => return Err(error),
             };
             // Usually the chunk was overwritten or compacted after its extent was cached.
@@ -98,7 +101,9 @@ impl FileReader {
             match batch.wait().await {
                 Ok(ranges) => fetched.push(ranges),
                 // This read has already waited for a whole deadline.
-                Err(error) if error.code() == ErrorCode::Unavailable && !batch.started_before(started) => {
+                Err(error)
+                    if error.code() == ErrorCode::Unavailable && !batch.started_before(started) =>
+                {
                     return Err(error);
                 }
                 // The error may concern other bytes of the batch. If not, the fetch below repeats it.

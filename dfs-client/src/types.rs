@@ -62,7 +62,11 @@ impl TryFrom<v1::MutateResponse> for NamespaceChange {
     fn try_from(response: v1::MutateResponse) -> Result<Self, Error> {
         Ok(Self {
             attr: required_attr(response.attr)?,
-            dirs: response.dirs.into_iter().map(Attr::try_from).collect::<Result<_, _>>()?,
+            dirs: response
+                .dirs
+                .into_iter()
+                .map(Attr::try_from)
+                .collect::<Result<_, _>>()?,
             replaced: response.replaced.map(Attr::try_from).transpose()?,
         })
     }

@@ -130,8 +130,13 @@ impl FuseAdapter {
                 tracing::debug!(%error, "cannot commit before releasing an abandoned lock");
             }
         };
-        self.dispatcher
-            .run_with_cleanup(request, stop_waiting, work, cleanup, replies::empty(reply));
+        self.dispatcher.run_with_cleanup(
+            request,
+            stop_waiting,
+            work,
+            cleanup,
+            replies::empty(reply),
+        );
     }
 
     /// Runs `work`, which creates and opens a file.
@@ -194,9 +199,7 @@ impl Filesystem for FuseAdapter {
         config
             .set_max_write(WRITE_BYTES_MAX)
             .expect("within fuser's limits");
-        config
-            .set_max_background(BACKGROUND_MAX)
-            .expect("not zero");
+        config.set_max_background(BACKGROUND_MAX).expect("not zero");
         Ok(())
     }
 
@@ -328,7 +331,10 @@ impl Filesystem for FuseAdapter {
         let handle = fh.map(|fh| fh.0);
         self.dispatcher.run(
             RequestContext::new(Operation::Setattr, ino, req),
-            async move { fs.setattr(fs.inode(ino.0), handle, size, change, caller).await },
+            async move {
+                fs.setattr(fs.inode(ino.0), handle, size, change, caller)
+                    .await
+            },
             replies::attr(reply),
         );
     }
@@ -545,7 +551,10 @@ impl Filesystem for FuseAdapter {
         let caller = convert::caller(req);
         self.run_create(
             RequestContext::new(Operation::Create, parent, req),
-            async move { fs.create(fs.inode(parent.0), &entry, mode, open, caller).await },
+            async move {
+                fs.create(fs.inode(parent.0), &entry, mode, open, caller)
+                    .await
+            },
             reply,
         );
     }
@@ -729,7 +738,11 @@ impl Filesystem for FuseAdapter {
             end,
             pid,
         };
-        let wait = if sleep { LockWait::Block } else { LockWait::Fail };
+        let wait = if sleep {
+            LockWait::Block
+        } else {
+            LockWait::Fail
+        };
         let request = RequestContext::new(lock_operation(typ, wait), ino, req);
         self.change_lock(request, fh, lock, reply);
     }
@@ -753,7 +766,11 @@ impl Filesystem for FuseAdapter {
             end: LOCK_RANGE_END,
             pid,
         };
-        let wait = if sleep { LockWait::Block } else { LockWait::Fail };
+        let wait = if sleep {
+            LockWait::Block
+        } else {
+            LockWait::Fail
+        };
         let request = RequestContext::new(lock_operation(typ, wait), ino, req);
         self.change_lock(request, fh, lock, reply);
     }
@@ -1025,7 +1042,8 @@ impl Filesystem for FuseAdapter {
         let work = async move {
             let fallocate_mode =
                 FallocateMode::from_mode(mode).ok_or(Error::Unsupported("this fallocate mode"))?;
-            fs.allocate(fh.0, offset, length, fallocate_mode, caller).await
+            fs.allocate(fh.0, offset, length, fallocate_mode, caller)
+                .await
         };
         self.dispatcher.run(
             RequestContext::new(Operation::Fallocate, ino, req),

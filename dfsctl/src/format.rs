@@ -177,9 +177,15 @@ mod tests {
     fn distant_file_times_are_exact() {
         let time = |seconds| Timestamp::new(seconds, 5).expect("valid");
         assert_eq!(format_file_time(time(-1)), "1969-12-31 23:59:59");
-        assert_eq!(format_file_time(time(32_503_680_000)), "3000-01-01 00:00:00");
+        assert_eq!(
+            format_file_time(time(32_503_680_000)),
+            "3000-01-01 00:00:00"
+        );
         assert_eq!(format_file_time(time(i64::MAX)), format!("@{}", i64::MAX));
-        assert_eq!(file_time_ns(time(32_503_680_000)), 32_503_680_000_000_000_005);
+        assert_eq!(
+            file_time_ns(time(32_503_680_000)),
+            32_503_680_000_000_000_005
+        );
     }
 
     #[test]

@@ -116,16 +116,7 @@ mod tests {
             assert!(parse(line).is_ok(), "{line:?}");
         }
         assert!(parse(&["delete"]).is_err());
-        assert!(
-            parse(&[
-                "delete",
-                "--name",
-                "N",
-                "--id",
-                "1027"
-            ])
-            .is_err()
-        );
+        assert!(parse(&["delete", "--name", "N", "--id", "1027"]).is_err());
         assert!(parse(&["delete", "--id", "xyz"]).is_err());
     }
 

@@ -166,7 +166,10 @@ impl Changes {
         match self.buffered.get(position) {
             Lookup::Mapped(range) => {
                 let buffer = self.buffer.as_ref().expect("buffered ranges have a buffer");
-                return (Location::Buffered(buffer.as_ref(), range.offset), range.length);
+                return (
+                    Location::Buffered(buffer.as_ref(), range.offset),
+                    range.length,
+                );
             }
             Lookup::Gap(gap) => length = length.min(gap),
         }
@@ -301,8 +304,13 @@ impl Changes {
             Some(buffer) if buffer.len() + buffer.remaining() >= length => buffer,
             smaller => {
                 // A file that has filled a chunk will probably fill the next one too.
-                let is_streaming = !self.chunks.is_empty() && !self.memory.has_excess_open_buffers();
-                let expected = if is_streaming { self.chunk_size } else { length };
+                let is_streaming =
+                    !self.chunks.is_empty() && !self.memory.has_excess_open_buffers();
+                let expected = if is_streaming {
+                    self.chunk_size
+                } else {
+                    length
+                };
                 let mut buffer = self.allocate(expected);
                 if let Some(smaller) = smaller {
                     buffer.append(smaller.as_ref());
@@ -325,7 +333,11 @@ impl Changes {
     fn pack(&mut self) {
         let Some(buffer) = &self.buffer else { return };
         let is_packed = self.buffered.bytes() == buffer.len() as u64
-            && self.buffered.iter().map(|(_, range)| range.offset).is_sorted();
+            && self
+                .buffered
+                .iter()
+                .map(|(_, range)| range.offset)
+                .is_sorted();
         if is_packed {
             return;
         }
@@ -518,7 +530,8 @@ mod tests {
                     Location::Buffered(buffer, offset) => (buffer, offset),
                     Location::Uploading(data, offset) => (data, offset),
                     Location::Stored(chunk, offset) => {
-                        let index = u32::from_le_bytes(chunk.id.0[..4].try_into().expect("4 bytes"));
+                        let index =
+                            u32::from_le_bytes(chunk.id.0[..4].try_into().expect("4 bytes"));
                         (&self.chunks[index as usize], offset)
                     }
                     Location::Staged(_, offset) => (STAGED, offset),
@@ -534,11 +547,19 @@ mod tests {
             self.seal();
             self.finish_uploads();
             let commit = self.changes.to_commit(InodeId(2));
-            let mut content = if commit.replace { vec![] } else { base.to_vec() };
+            let mut content = if commit.replace {
+                vec![]
+            } else {
+                base.to_vec()
+            };
             for edit in commit.edits {
                 match edit {
                     Edit::Write(extent) => {
-                        overwrite(&mut content, extent.offset as usize, self.slice(extent.data));
+                        overwrite(
+                            &mut content,
+                            extent.offset as usize,
+                            self.slice(extent.data),
+                        );
                     }
                     Edit::Append(data) => content.extend_from_slice(self.slice(data)),
                     Edit::Truncate { size } => content.resize(size as usize, 0),
@@ -547,7 +568,12 @@ mod tests {
                         let hole = content.iter_mut().skip(offset as usize);
                         hole.take(length as usize).for_each(|byte| *byte = 0);
                     }
-                    Edit::Copy { source_offset, offset, length, .. } => {
+                    Edit::Copy {
+                        source_offset,
+                        offset,
+                        length,
+                        ..
+                    } => {
                         let data = &STAGED[source_offset as usize..][..length as usize];
                         overwrite(&mut content, offset as usize, data);
                     }

@@ -132,14 +132,16 @@ impl LayoutCache {
 
     fn update_count(&mut self) {
         let previous = std::mem::replace(&mut self.counted_ranges, self.ranges.len());
-        self.client_ranges.fetch_add(self.counted_ranges, Ordering::Relaxed);
+        self.client_ranges
+            .fetch_add(self.counted_ranges, Ordering::Relaxed);
         self.client_ranges.fetch_sub(previous, Ordering::Relaxed);
     }
 }
 
 impl Drop for LayoutCache {
     fn drop(&mut self) {
-        self.client_ranges.fetch_sub(self.counted_ranges, Ordering::Relaxed);
+        self.client_ranges
+            .fetch_sub(self.counted_ranges, Ordering::Relaxed);
     }
 }
 
@@ -160,7 +162,10 @@ mod tests {
         Layout {
             start,
             end,
-            extents: (start..end).step_by(2).map(|offset| Extent { offset, data }).collect(),
+            extents: (start..end)
+                .step_by(2)
+                .map(|offset| Extent { offset, data })
+                .collect(),
             chunks: vec![ChunkRef {
                 id: ChunkId([1; 32]),
                 length: 1,

@@ -70,10 +70,19 @@ impl PendingInode {
     }
 
     pub(super) fn listxattr(&self) -> Vec<Vec<u8>> {
-        self.inode.xattrs.iter().map(|(name, _)| name.clone()).collect()
+        self.inode
+            .xattrs
+            .iter()
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
-    pub(super) fn setxattr(&mut self, name: &[u8], value: &[u8], mode: XattrMode) -> Result<(), ErrorCode> {
+    pub(super) fn setxattr(
+        &mut self,
+        name: &[u8],
+        value: &[u8],
+        mode: XattrMode,
+    ) -> Result<(), ErrorCode> {
         if name.len() > XATTR_NAME_BYTES_MAX {
             return Err(ErrorCode::NameTooLong);
         }
@@ -96,7 +105,10 @@ impl PendingInode {
                 return Err(ErrorCode::NoSpace);
             }
             (Ok(index), _) => self.inode.xattrs[index].1 = value.to_vec(),
-            (Err(index), _) => self.inode.xattrs.insert(index, (name.to_vec(), value.to_vec())),
+            (Err(index), _) => self
+                .inode
+                .xattrs
+                .insert(index, (name.to_vec(), value.to_vec())),
         }
         Ok(())
     }

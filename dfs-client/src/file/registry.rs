@@ -39,7 +39,9 @@ impl FileRegistry {
 
     /// Records that `file` has allocated a write buffer.
     pub(super) fn add_buffering(&self, file: &Arc<FileInner>) {
-        self.buffering.lock().insert(file.serial, Arc::downgrade(file));
+        self.buffering
+            .lock()
+            .insert(file.serial, Arc::downgrade(file));
         self.registered.notify_waiters();
     }
 

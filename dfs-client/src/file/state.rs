@@ -71,7 +71,10 @@ impl FileState {
     }
 
     fn transactions_mut(&mut self) -> impl Iterator<Item = &mut Transaction> {
-        let committing = self.committing.iter_mut().map(|(transaction, _)| transaction);
+        let committing = self
+            .committing
+            .iter_mut()
+            .map(|(transaction, _)| transaction);
         committing.chain(&mut self.dirty)
     }
 
@@ -98,7 +101,9 @@ impl FileState {
 
     pub(super) fn size(&self) -> u64 {
         self.transactions()
-            .fold(self.attr.size, |size, transaction| transaction.changes.size(size))
+            .fold(self.attr.size, |size, transaction| {
+                transaction.changes.size(size)
+            })
     }
 
     pub(super) fn data_version(&self) -> u64 {
@@ -114,7 +119,10 @@ impl FileState {
     }
 
     pub(super) fn is_dirty(&self) -> bool {
-        let link = self.pending_inode.as_ref().map(|pending| pending.inode().link);
+        let link = self
+            .pending_inode
+            .as_ref()
+            .map(|pending| pending.inode().link);
         self.transactions().next().is_some() || link.is_some_and(|link| link != NewLink::None)
     }
 
@@ -170,7 +178,9 @@ impl FileState {
             }
             size = transaction.changes.size(size);
         }
-        self.dirty.as_mut().is_some_and(|dirty| dirty.changes.is_oversized())
+        self.dirty
+            .as_mut()
+            .is_some_and(|dirty| dirty.changes.is_oversized())
     }
 
     pub(super) fn has_capacity_for(&self, length: usize) -> bool {
@@ -191,10 +201,15 @@ impl FileState {
         let snapshot_size = committing.map_or(self.attr.size, |transaction| {
             transaction.changes.size(self.attr.size)
         });
-        let layers = [(self.dirty.as_ref(), snapshot_size), (committing, self.attr.size)];
+        let layers = [
+            (self.dirty.as_ref(), snapshot_size),
+            (committing, self.attr.size),
+        ];
         let mut limit = self.size() - at;
         for (transaction, base_size) in layers {
-            let Some(transaction) = transaction else { continue };
+            let Some(transaction) = transaction else {
+                continue;
+            };
             let (location, length) = transaction.changes.locate(at, base_size);
             limit = limit.min(length);
             if !matches!(location, Location::Unknown) {
@@ -297,7 +312,10 @@ impl FileState {
         let transaction = self.dirty(shared);
         let last_chunk = transaction.changes.seal();
         let uploads = transaction.uploads().clone();
-        self.committing = self.dirty.take().map(|snapshot| (snapshot, CommitPhase::Uploading));
+        self.committing = self
+            .dirty
+            .take()
+            .map(|snapshot| (snapshot, CommitPhase::Uploading));
         Some((uploads, last_chunk))
     }
 
@@ -311,10 +329,16 @@ impl FileState {
     pub(super) fn send_commit(&mut self) -> Result<FileCommit, Error> {
         self.check()?;
         let ino = self.attr.ino;
-        let (snapshot, phase) = self.committing.as_mut().ok_or(Error::ChangesDiscarded { ino })?;
+        let (snapshot, phase) = self
+            .committing
+            .as_mut()
+            .ok_or(Error::ChangesDiscarded { ino })?;
         *phase = CommitPhase::Sent;
         snapshot.uploads().set_cleanup(Cleanup::None);
-        let create = self.pending_inode.as_ref().map(|pending| pending.inode().clone());
+        let create = self
+            .pending_inode
+            .as_ref()
+            .map(|pending| pending.inode().clone());
         Ok(snapshot.to_commit(ino, create))
     }
 

@@ -91,7 +91,9 @@ impl Transaction {
 
     /// Changes `attr` as the commit will.
     pub(super) fn apply_to(&self, attr: &mut Attr) {
-        attr.allocated_bytes = self.changes.allocated_bytes(attr.size, attr.allocated_bytes);
+        attr.allocated_bytes = self
+            .changes
+            .allocated_bytes(attr.size, attr.allocated_bytes);
         attr.size = self.changes.size(attr.size);
         attr.mode = self.attrs.mode.map_or(attr.mode, |mode| mode & 0o7777);
         attr.uid = self.attrs.uid.unwrap_or(attr.uid);

@@ -47,7 +47,9 @@ impl<'a> LayoutPager<'a> {
         };
         let (_, layout, nodes) = self.dfs.layout(self.ino, offset, PAGE_EXTENTS).await?;
         if layout.end <= offset {
-            return Err(Error::Internal("a layout does not cover the requested offset"));
+            return Err(Error::Internal(
+                "a layout does not cover the requested offset",
+            ));
         }
         self.offset = Some(layout.end).filter(|end| *end != u64::MAX);
         Ok(Some(LayoutPage { layout, nodes }))

@@ -54,7 +54,11 @@ impl ReservationTable {
         let uploads = state.abandoned_uploads.iter();
         Some(v1::AbandonRequest {
             session_id,
-            reservations: state.abandoned_names.iter().map(|name| name.ino.0).collect(),
+            reservations: state
+                .abandoned_names
+                .iter()
+                .map(|name| name.ino.0)
+                .collect(),
             uploads: uploads.map(|id| convert::id_bytes(id.as_bytes())).collect(),
         })
     }
@@ -86,7 +90,11 @@ enum ReservationState {
 }
 
 impl Reservation {
-    pub(super) fn requested(meta: Arc<MetaClient>, session: Arc<Session>, name: NameReservation) -> Self {
+    pub(super) fn requested(
+        meta: Arc<MetaClient>,
+        session: Arc<Session>,
+        name: NameReservation,
+    ) -> Self {
         Self {
             meta,
             session,
@@ -129,7 +137,11 @@ impl Drop for Reservation {
         if let Some(serial) = self.serial {
             table.held.remove(&(ino, serial));
         }
-        let is_shared = table.held.range((ino, 0)..=(ino, u64::MAX)).next().is_some();
+        let is_shared = table
+            .held
+            .range((ino, 0)..=(ino, u64::MAX))
+            .next()
+            .is_some();
         if self.state == ReservationState::Active && !is_shared {
             table.abandoned_names.push(self.name.clone());
             drop(table);

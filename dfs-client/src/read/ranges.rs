@@ -36,13 +36,21 @@ impl FetchedRanges {
         reserved_bytes: u64,
     ) -> Result<Self, Error> {
         let requests = plan_requests(&spans);
-        let bytes: u64 = requests.iter().map(|(_, range)| range.end - range.start).sum();
-        let memory = shared.budget.acquire_for_read(bytes.saturating_sub(reserved_bytes));
+        let bytes: u64 = requests
+            .iter()
+            .map(|(_, range)| range.end - range.start)
+            .sum();
+        let memory = shared
+            .budget
+            .acquire_for_read(bytes.saturating_sub(reserved_bytes));
         let fetches: Vec<_> = requests
             .into_iter()
             .map(|(chunk, range)| fetch_range(shared, chunk, range))
             .collect();
-        let ranges = stream::iter(fetches).buffer_unordered(REQUESTS_MAX).try_collect().await?;
+        let ranges = stream::iter(fetches)
+            .buffer_unordered(REQUESTS_MAX)
+            .try_collect()
+            .await?;
         Ok(Self {
             ranges,
             _memory: memory,
@@ -51,8 +59,16 @@ impl FetchedRanges {
 
     /// Appends the leading bytes of `range` of a chunk to `out`, and returns their number. Returns
     /// `None` if the first byte was not fetched.
-    pub(super) fn append_prefix(&self, chunk: ChunkId, range: Range<u64>, out: &mut Vec<Bytes>) -> Option<u64> {
-        let ((_, start), data) = self.ranges.range((chunk, 0)..=(chunk, range.start)).next_back()?;
+    pub(super) fn append_prefix(
+        &self,
+        chunk: ChunkId,
+        range: Range<u64>,
+        out: &mut Vec<Bytes>,
+    ) -> Option<u64> {
+        let ((_, start), data) = self
+            .ranges
+            .range((chunk, 0)..=(chunk, range.start))
+            .next_back()?;
         let end = range.end.min(start + data.len() as u64);
         let length = end.checked_sub(range.start).filter(|length| *length > 0)?;
         data.slice((range.start - start) as usize, length as usize, out);

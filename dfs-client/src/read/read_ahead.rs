@@ -58,9 +58,13 @@ impl Batch {
     ) -> Arc<Self> {
         let (sender, result) = watch::channel(None);
         let fetch = fetch_batch(file.clone(), range.clone(), queue);
-        let task = file.shared().meta.tasks.spawn(request_id::propagate(async move {
-            sender.send_replace(Some(fetch.await));
-        }));
+        let task = file
+            .shared()
+            .meta
+            .tasks
+            .spawn(request_id::propagate(async move {
+                sender.send_replace(Some(fetch.await));
+            }));
         Arc::new(Self {
             range,
             started: Instant::now(),
@@ -88,7 +92,9 @@ impl Batch {
         let mut receiver = self.result.clone();
         let result = receiver.wait_for(Option::is_some).await.ok();
         let result = result.and_then(|result| result.clone());
-        result.unwrap_or(Err(Error::Internal("a read-ahead task has ended without a result")))
+        result.unwrap_or(Err(Error::Internal(
+            "a read-ahead task has ended without a result",
+        )))
     }
 }
 
@@ -98,7 +104,11 @@ impl Drop for Batch {
     }
 }
 
-async fn fetch_batch(file: ClusterFile, range: Range<u64>, queue: Option<Arc<Semaphore>>) -> BatchResult {
+async fn fetch_batch(
+    file: ClusterFile,
+    range: Range<u64>,
+    queue: Option<Arc<Semaphore>>,
+) -> BatchResult {
     let _permit = match queue {
         Some(queue) => queue.acquire_owned().await.ok(),
         None => None,
@@ -106,7 +116,8 @@ async fn fetch_batch(file: ClusterFile, range: Range<u64>, queue: Option<Arc<Sem
     let reserved_bytes = range.end - range.start;
     let mut spans = file.resolve(range).await?;
     spans.retain(is_remote);
-    let ranges = FetchedRanges::fetch(file.shared(), spans.iter().collect(), reserved_bytes).await?;
+    let ranges =
+        FetchedRanges::fetch(file.shared(), spans.iter().collect(), reserved_bytes).await?;
     Ok(Arc::new(ranges))
 }
 
@@ -139,7 +150,11 @@ impl ReadAhead {
     pub(crate) fn prune(&self) {
         let mut state = self.state.lock();
         // A read in progress holds references to its batches, and may wait for a long time.
-        if state.batches.values().any(|batch| Arc::strong_count(batch) > 1) {
+        if state
+            .batches
+            .values()
+            .any(|batch| Arc::strong_count(batch) > 1)
+        {
             state.last_read_at = Instant::now();
         } else if state.last_read_at.elapsed() >= IDLE_TIMEOUT {
             state.batches.clear();
@@ -234,7 +249,12 @@ impl ReadAheadState {
     }
 
     /// Starts a batch at the beginning of `needed`, for which a read is waiting.
-    fn fetch_on_demand(&mut self, file: &ClusterFile, needed: Range<u64>, pattern: AccessPattern) -> Arc<Batch> {
+    fn fetch_on_demand(
+        &mut self,
+        file: &ClusterFile,
+        needed: Range<u64>,
+        pattern: AccessPattern,
+    ) -> Arc<Batch> {
         let budget = &file.shared().budget;
         let stream = self.streams.current();
         // A demand fetch always gets its memory, so keep it small if the budget is far exceeded.

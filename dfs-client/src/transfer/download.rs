@@ -144,7 +144,11 @@ impl ContentSink {
     async fn set_len(&self, size: u64) -> Result<(), Error> {
         let file = Arc::clone(&self.file);
         let path = self.path.clone();
-        run_blocking(move || file.set_len(size).map_err(|e| local_io_error("write", &path, e))).await
+        run_blocking(move || {
+            file.set_len(size)
+                .map_err(|e| local_io_error("write", &path, e))
+        })
+        .await
     }
 }
 
@@ -337,7 +341,10 @@ pub async fn download(
     let out = out.to_owned();
     let mode = attr.mode;
     let mut destination = run_blocking(move || DownloadTarget::open(&out, mode)).await?;
-    let attr = destination.sink().receive(&source, remote, progress).await?;
+    let attr = destination
+        .sink()
+        .receive(&source, remote, progress)
+        .await?;
     run_blocking(destination.completion()).await?;
     destination.target = None;
     Ok(attr)

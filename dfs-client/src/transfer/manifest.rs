@@ -18,7 +18,10 @@ use std::{
 use dfs_common::{ChunkId, ChunkRef, FileId, NodeId, Timestamp, checksum};
 use serde::{Deserialize, Serialize};
 
-use super::{UploadMode, local_io_error, source::{SourceFile, mtime}};
+use super::{
+    UploadMode, local_io_error,
+    source::{SourceFile, mtime},
+};
 use crate::{Error, TransferError};
 
 /// Version of the format. A manifest of another version is not resumed.
@@ -83,13 +86,23 @@ impl ManifestHeader {
     }
 
     /// Describes the upload of `source` to `remote`.
-    pub(super) fn new(source: &SourceFile, remote: &[u8], cluster_id: String, chunk_size: u32) -> Self {
+    pub(super) fn new(
+        source: &SourceFile,
+        remote: &[u8],
+        cluster_id: String,
+        chunk_size: u32,
+    ) -> Self {
         use std::os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _};
         let metadata = source.metadata();
         Self {
             version: FORMAT_VERSION,
             local: source.path().to_owned(),
-            local_text: source.path().as_os_str().as_bytes().escape_ascii().to_string(),
+            local_text: source
+                .path()
+                .as_os_str()
+                .as_bytes()
+                .escape_ascii()
+                .to_string(),
             size: metadata.len(),
             mtime: mtime(metadata),
             inode: metadata.ino(),
@@ -299,10 +312,7 @@ fn read(path: &Path, header: &ManifestHeader) -> Result<ResumeState, Error> {
             changes.join(", ")
         )
     });
-    Ok(ResumeState {
-        stored,
-        notice,
-    })
+    Ok(ResumeState { stored, notice })
 }
 
 fn parse(line: &str) -> Option<(u64, (FileId, ChunkRef))> {
@@ -331,14 +341,21 @@ mod tests {
 
     fn stored(chunks: &[(u64, ChunkRef)]) -> BTreeMap<u64, (FileId, ChunkRef)> {
         let entries = chunks.iter().cloned();
-        entries.map(|(index, chunk)| (index, (FileId([1; 16]), chunk))).collect()
+        entries
+            .map(|(index, chunk)| (index, (FileId([1; 16]), chunk)))
+            .collect()
     }
 
     fn setup() -> (tempfile::TempDir, PathBuf, ManifestHeader) {
         let dir = tempfile::tempdir().expect("tmp");
         let source = dir.path().join("f");
         fs::write(&source, vec![0; 250]).expect("write");
-        let header = ManifestHeader::new(&SourceFile::open(&source).expect("exists"), b"a b\xff", "c".into(), 100);
+        let header = ManifestHeader::new(
+            &SourceFile::open(&source).expect("exists"),
+            b"a b\xff",
+            "c".into(),
+            100,
+        );
         let path = path(&dir.path().join("m"), &source, b"a b\xff");
         (dir, path, header)
     }
@@ -349,11 +366,18 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let source = dir.path().join(std::ffi::OsStr::from_bytes(b"caf\xe9"));
         fs::write(&source, vec![0; 250]).expect("write");
-        let header = ManifestHeader::new(&SourceFile::open(&source).expect("exists"), b"a", "c".into(), 100);
+        let header = ManifestHeader::new(
+            &SourceFile::open(&source).expect("exists"),
+            b"a",
+            "c".into(),
+            100,
+        );
         let path = path(&dir.path().join("m"), &source, b"a");
-        let (mut manifest, _) = UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
+        let (mut manifest, _) =
+            UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
-        let (manifest, previous) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
+        let (manifest, previous) =
+            UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert_eq!(
             (previous.stored, previous.notice),
             (stored(&[(0, chunk(1, 100))]), None)
@@ -367,7 +391,8 @@ mod tests {
     #[test]
     fn torn_line_loses_one_chunk() {
         let (_dir, path, header) = setup();
-        let (mut manifest, before) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
+        let (mut manifest, before) =
+            UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert!(!lists_chunks(&path));
         assert!(
             before.stored.is_empty()
@@ -381,12 +406,14 @@ mod tests {
         assert!(lists_chunks(&path));
         let text = fs::read(&path).expect("read");
         fs::write(&path, &text[..text.len() - 9]).expect("write");
-        let (manifest, previous) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
+        let (manifest, previous) =
+            UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert_eq!(
             (previous.stored, previous.notice),
             (stored(&[(0, chunk(1, 100)), (2, chunk(2, 50))]), None)
         );
-        let (_, previous) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
+        let (_, previous) =
+            UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert_eq!(
             previous.stored,
             stored(&[(0, chunk(1, 100)), (2, chunk(2, 50))]),
@@ -398,7 +425,8 @@ mod tests {
     #[test]
     fn full_disk_only_disables_manifest() {
         let (_dir, path, header) = setup();
-        let (mut manifest, _) = UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
+        let (mut manifest, _) =
+            UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         let file = manifest.file.replace(
             OpenOptions::new()
@@ -409,14 +437,16 @@ mod tests {
         manifest.add(1, FileId([1; 16]), &chunk(2, 100));
         assert!(manifest.file.is_none() && file.is_some());
         manifest.add(2, FileId([1; 16]), &chunk(3, 50));
-        let (_, previous) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
+        let (_, previous) =
+            UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert_eq!(previous.stored, stored(&[(0, chunk(1, 100))]));
     }
 
     #[test]
     fn changed_file_is_reported() {
         let (_dir, path, header) = setup();
-        let (mut manifest, _) = UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
+        let (mut manifest, _) =
+            UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         manifest.add(0, FileId([1; 16]), &chunk(2, 99));
         let changed = ManifestHeader {
@@ -425,7 +455,8 @@ mod tests {
             size: 260,
             ..header.clone()
         };
-        let (_, previous) = UploadManifest::open(&path, &changed, UploadMode::Resume).expect("opens");
+        let (_, previous) =
+            UploadManifest::open(&path, &changed, UploadMode::Resume).expect("opens");
         assert_eq!(
             previous.stored,
             stored(&[(0, chunk(2, 99))]),
@@ -444,7 +475,8 @@ mod tests {
     #[test]
     fn manifest_of_another_cluster_is_rejected_and_kept() {
         let (_dir, path, header) = setup();
-        let (mut manifest, _) = UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
+        let (mut manifest, _) =
+            UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         let elsewhere = ManifestHeader {
             cluster_id: "d".into(),
@@ -480,7 +512,8 @@ mod tests {
         ] {
             fs::create_dir_all(path.parent().expect("a directory")).expect("made");
             fs::write(&path, text).expect("write");
-            let (_, previous) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
+            let (_, previous) =
+                UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
             assert!(previous.stored.is_empty());
             let notice = previous.notice.expect("has a notice");
             assert!(
@@ -499,7 +532,8 @@ mod tests {
             )
             .expect("opens"),
         );
-        let (_, previous) = UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
+        let (_, previous) =
+            UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert!(
             previous
                 .notice

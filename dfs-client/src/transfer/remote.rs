@@ -36,9 +36,14 @@ pub(super) async fn ensure_directory(
 ) -> Result<InodeId, Error> {
     let found = match lookup_optional(dfs, parent, name).await? {
         Some(found) => found,
-        None => match dfs.mkdir(parent, name, mode, owner.uid(), owner.gid()).await {
+        None => match dfs
+            .mkdir(parent, name, mode, owner.uid(), owner.gid())
+            .await
+        {
             // Another client has created it in the meantime.
-            Err(error) if error.code() == ErrorCode::AlreadyExists => dfs.lookup(parent, name).await?,
+            Err(error) if error.code() == ErrorCode::AlreadyExists => {
+                dfs.lookup(parent, name).await?
+            }
             created => created?.attr,
         },
     };
@@ -79,7 +84,10 @@ pub(super) fn check_replaceable(existing: &Attr, name: &[u8]) -> Result<(), Erro
         FileKind::Directory => ErrorCode::IsDirectory,
         _ => ErrorCode::AlreadyExists,
     };
-    Err(Error::rejected(code, format!("upload to \"{}\"", name.escape_ascii())))
+    Err(Error::rejected(
+        code,
+        format!("upload to \"{}\"", name.escape_ascii()),
+    ))
 }
 
 /// The file whose content one commit replaces.
@@ -161,8 +169,11 @@ impl Destination {
             commit.create = Some(inode);
             reservation = Some(reserved);
         }
-        let mut results = write::send_commits(&dfs.inner, session, vec![commit], Retry::UntilDeadline).await;
-        let committed = results.pop().ok_or(Error::Internal("a commit has no result"))??;
+        let mut results =
+            write::send_commits(&dfs.inner, session, vec![commit], Retry::UntilDeadline).await;
+        let committed = results
+            .pop()
+            .ok_or(Error::Internal("a commit has no result"))??;
         if let Some(reservation) = reservation {
             reservation.committed();
         }

@@ -51,11 +51,14 @@ impl SourceFile {
     /// Opens `path`, which must not be a symbolic link. Blocks.
     pub(super) fn open(path: &Path) -> Result<Self, Error> {
         // Without NONBLOCK, opening a FIFO would wait for a writer.
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let flags =
+            OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let file = rustix::fs::open(path, flags, Mode::empty())
             .map(File::from)
             .map_err(|e| local_io_error("open", path, e))?;
-        let metadata = file.metadata().map_err(|e| local_io_error("read", path, e))?;
+        let metadata = file
+            .metadata()
+            .map_err(|e| local_io_error("read", path, e))?;
         if !metadata.is_file() {
             return Err(LocalFileError::NotRegularFile {
                 path: path.to_owned(),
@@ -93,10 +96,14 @@ impl SourceFile {
         }
         let source = Arc::clone(self);
         let frame_bytes = options.frame_bytes.max(1);
-        run_blocking(move || match source.read_window(offset, window_bytes.into(), frame_bytes) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(source.modified_error()),
-            window => window.map_err(|e| local_io_error("read", &source.path, e)),
-        })
+        run_blocking(
+            move || match source.read_window(offset, window_bytes.into(), frame_bytes) {
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    Err(source.modified_error())
+                }
+                window => window.map_err(|e| local_io_error("read", &source.path, e)),
+            },
+        )
         .await
     }
 

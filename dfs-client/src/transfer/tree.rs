@@ -124,7 +124,10 @@ impl<'a> TransferLedger<'a> {
             Err(error) if is_fatal(&error) => Err(error),
             Err(error) => {
                 self.stats.lock().failed += 1;
-                (self.on_event)(TreeEvent::Failed { path, error: &error });
+                (self.on_event)(TreeEvent::Failed {
+                    path,
+                    error: &error,
+                });
                 Ok(None)
             }
         }

@@ -105,7 +105,8 @@ pub async fn upload(
     let chunk_size = dfs.settings().chunk_size;
     let header = ManifestHeader::new(&source, remote, dfs.cluster_id().to_string(), chunk_size);
     let path = manifest::path(manifest_dir, source.path(), remote);
-    let (manifest, previous) = run_blocking(move || UploadManifest::open(&path, &header, mode)).await?;
+    let (manifest, previous) =
+        run_blocking(move || UploadManifest::open(&path, &header, mode)).await?;
 
     // Each run has its own id, because it may store different bytes for the same window. A new file
     // has no inode number yet.
@@ -134,7 +135,9 @@ pub async fn upload(
     };
     let recorded = previous.stored.into_iter();
     let recorded = recorded.map(|(index, (_, chunk))| (index, chunk)).collect();
-    upload.run(recorded, previous.notice.into_iter().collect()).await
+    upload
+        .run(recorded, previous.notice.into_iter().collect())
+        .await
 }
 
 /// Returns the parent directory of `remote`, which is created if necessary, and the last name.
@@ -201,7 +204,8 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         }
         let mut windows = BTreeMap::new();
         for _ in 0..ATTEMPTS_MAX {
-            self.store_missing(&mut windows, &std::mem::take(&mut reusable)).await?;
+            self.store_missing(&mut windows, &std::mem::take(&mut reusable))
+                .await?;
             // The pins do not stop a deletion that the leader had already ordered.
             if !self.recheck_reused(&mut windows).await? {
                 continue;
@@ -243,7 +247,10 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         let finished: BTreeSet<u64> = windows.keys().copied().collect();
         let finished = &finished;
         let stored = stream::try_unfold(0, |offset| async move {
-            let window = self.source.next_window(offset, self.chunk_size, options).await?;
+            let window = self
+                .source
+                .next_window(offset, self.chunk_size, options)
+                .await?;
             Ok(window.map(|window| {
                 let end = window.end;
                 ((window, end - offset), end)
@@ -285,13 +292,24 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             let data = window.data.clone();
             let sha256 = run_blocking(move || Ok(checksum::sha256(&data))).await?;
             if sha256 == previous.sha256 && window.data.len() == previous.length as usize {
-                return Ok(StoredWindow::new(window, previous.clone(), ChunkOrigin::Reused));
+                return Ok(StoredWindow::new(
+                    window,
+                    previous.clone(),
+                    ChunkOrigin::Reused,
+                ));
             }
             origin = ChunkOrigin::Changed;
         }
         let index = window.index;
         let upload_id = self.upload_id;
-        let chunk = write::store(&self.dfs.inner, upload_id, index, &self.attempts, &window.data).await?;
+        let chunk = write::store(
+            &self.dfs.inner,
+            upload_id,
+            index,
+            &self.attempts,
+            &window.data,
+        )
+        .await?;
         failpoint::hit(Failpoint::UploadStored);
         let manifest = Arc::clone(&self.manifest);
         let chunk = run_blocking(move || {
@@ -320,7 +338,9 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         let file = remote::new_file_like(metadata);
         let destination = Destination::claim(self.dfs, parent, name, file).await?;
         let mut commit = FileCommit {
-            edits: vec![Edit::Truncate { size: metadata.len() }],
+            edits: vec![Edit::Truncate {
+                size: metadata.len(),
+            }],
             attrs: SetAttr {
                 mtime: Some(SetTime::At(mtime(metadata))),
                 ..SetAttr::default()
@@ -339,7 +359,10 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
 
     /// Removes the reused chunks that no longer exist, and updates the replica lists of the others.
     /// Returns whether all still exist.
-    async fn recheck_reused(&self, windows: &mut BTreeMap<u64, StoredWindow>) -> Result<bool, Error> {
+    async fn recheck_reused(
+        &self,
+        windows: &mut BTreeMap<u64, StoredWindow>,
+    ) -> Result<bool, Error> {
         let reused = windows.iter().filter(|(_, window)| window.is_reused());
         let reused = reused.map(|(index, window)| (*index, window.chunk.clone()));
         let mut present = self.filter_present(reused.collect()).await?;
@@ -363,7 +386,10 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             return Ok(chunks);
         }
         let status = self.dfs.admin().cluster_status().await?;
-        let queries = status.nodes.iter().map(|node| self.present_on(node, &chunks));
+        let queries = status
+            .nodes
+            .iter()
+            .map(|node| self.present_on(node, &chunks));
         let responses = future::join_all(queries).await;
         let mut nodes_by_index: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
         for (node, indices) in status.nodes.iter().zip(responses) {
@@ -374,7 +400,9 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         // The write quorum may have changed since the session was opened.
         let quorum = status
             .detector
-            .map_or(self.dfs.settings().write_quorum, |settings| settings.write_quorum);
+            .map_or(self.dfs.settings().write_quorum, |settings| {
+                settings.write_quorum
+            });
         chunks.retain(|index, chunk| {
             chunk.replicas = convert::replicas(&nodes_by_index.remove(index).unwrap_or_default());
             chunk.replicas.len() >= quorum as usize
@@ -383,15 +411,26 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
     }
 
     /// Returns the indices of the chunks that `node` has. An unresponsive node has none.
-    async fn present_on(&self, node: &v1::NodeStatus, chunks: &BTreeMap<u64, ChunkRef>) -> Vec<u64> {
+    async fn present_on(
+        &self,
+        node: &v1::NodeStatus,
+        chunks: &BTreeMap<u64, ChunkRef>,
+    ) -> Vec<u64> {
         let expected: Vec<(&u64, &ChunkRef)> = chunks
             .iter()
             .filter(|(_, chunk)| chunk.replicas.iter().any(|id| id.0 == node.node_id))
             .collect();
         let mut indices = Vec::new();
         for batch in expected.chunks(CHUNKS_PER_RPC_MAX) {
-            let ids = batch.iter().map(|(_, chunk)| convert::id_bytes(chunk.id.as_bytes()));
-            match self.dfs.admin().stat_chunks(&node.address, ids.collect()).await {
+            let ids = batch
+                .iter()
+                .map(|(_, chunk)| convert::id_bytes(chunk.id.as_bytes()));
+            match self
+                .dfs
+                .admin()
+                .stat_chunks(&node.address, ids.collect())
+                .await
+            {
                 Ok(present) => {
                     let found = batch.iter().zip(present).filter(|(_, present)| *present);
                     indices.extend(found.map(|((index, _), _)| **index));
@@ -411,7 +450,9 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         windows: &BTreeMap<u64, StoredWindow>,
         mut notices: Vec<String>,
     ) -> UploadSummary {
-        let changed = windows.values().filter(|window| window.origin == ChunkOrigin::Changed);
+        let changed = windows
+            .values()
+            .filter(|window| window.origin == ChunkOrigin::Changed);
         if let count @ 1.. = changed.count() {
             notices.push(format!(
                 "uploaded {} of {} again: the content changed since the previous upload",

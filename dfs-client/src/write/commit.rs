@@ -113,7 +113,10 @@ impl CommitSender<'_> {
             files: batch.iter().map(Into::into).collect(),
         });
         let meta = &self.shared.meta;
-        let response = match meta.mutate_in_session(self.session, self.retry, &operation, op).await {
+        let response = match meta
+            .mutate_in_session(self.session, self.retry, &operation, op)
+            .await
+        {
             Ok(response) => response,
             Err(error) => return vec![Err(error); batch.len()],
         };
@@ -206,12 +209,14 @@ fn split(mut commit: FileCommit, staging: InodeId) -> (Vec<FileCommit>, FileComm
 
     // The copies come first, because a copy that spans gaps would erase the other edits.
     let gap_max = if commit.replace { u64::MAX } else { 0 };
-    let copies = merge_ranges(staged_ranges, gap_max).into_iter().map(|range| Edit::Copy {
-        source: staging,
-        source_offset: range.start,
-        offset: range.start,
-        length: range.end - range.start,
-    });
+    let copies = merge_ranges(staged_ranges, gap_max)
+        .into_iter()
+        .map(|range| Edit::Copy {
+            source: staging,
+            source_offset: range.start,
+            offset: range.start,
+            length: range.end - range.start,
+        });
     let position = first_range_edit.unwrap_or(0);
     commit.edits.splice(position..position, copies);
 
@@ -220,7 +225,10 @@ fn split(mut commit: FileCommit, staging: InodeId) -> (Vec<FileCommit>, FileComm
         if kept_index[index].is_some() {
             continue;
         }
-        if parts.last().is_none_or(|part| weight(part) + extents.len() >= REQUEST_WEIGHT_MAX) {
+        if parts
+            .last()
+            .is_none_or(|part| weight(part) + extents.len() >= REQUEST_WEIGHT_MAX)
+        {
             parts.push(FileCommit::new(staging));
         }
         let part = parts.last_mut().expect("pushed above");

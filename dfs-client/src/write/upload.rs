@@ -17,8 +17,7 @@ use dfs_rpc::{backoff::Backoff, stall_timeout::StallTimeout};
 
 use crate::{
     Error, chunk, client::ClientInner, error::is_permanent_upload_error, hash::ChunkChecksums,
-    meta_client::Retry,
-    placement::Placement,
+    meta_client::Retry, placement::Placement,
 };
 
 /// Time added to the timeout of an attempt, so that a primary whose secondary hangs can time out
@@ -233,7 +232,11 @@ impl ChunkUpload<'_> {
         stall_timeout: &mut StallTimeout<'_>,
     ) -> Result<(), Error> {
         let is_permanent = is_permanent_upload_error(error.code);
-        let code = if self.no_space { ErrorCode::NoSpace } else { error.code };
+        let code = if self.no_space {
+            ErrorCode::NoSpace
+        } else {
+            error.code
+        };
         let message = format!("{}{}", error.message, self.tried);
         self.shared.meta.record_retry(RpcError::new(code, message));
         self.attempts_left -= 1;

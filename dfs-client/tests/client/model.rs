@@ -27,7 +27,11 @@ impl Change {
             Self::Truncate(size) => content.resize(*size, None),
             Self::Extend(size) => content.resize(content.len().max(*size), None),
             Self::Punch(start, end) => {
-                content.iter_mut().take(*end).skip(*start).for_each(|byte| *byte = None);
+                content
+                    .iter_mut()
+                    .take(*end)
+                    .skip(*start)
+                    .for_each(|byte| *byte = None);
             }
         }
     }
@@ -43,7 +47,12 @@ struct ModelClient {
 
 impl ModelClient {
     fn new(file: ClusterFile) -> Self {
-        Self { reader: file.reader(), file, changes: Vec::new(), appended_bytes: 0 }
+        Self {
+            reader: file.reader(),
+            file,
+            changes: Vec::new(),
+            appended_bytes: 0,
+        }
     }
 
     /// Returns the content that the client should see, given the content of each data version.
@@ -54,9 +63,14 @@ impl ModelClient {
     /// Appends are applied last, because the other changes never reach them.
     fn apply_to(&self, base: &Content) -> Content {
         let mut content = base.clone();
-        let (appends, others): (Vec<_>, Vec<_>) =
-            self.changes.iter().partition(|change| matches!(change, Change::Append(_)));
-        others.iter().chain(&appends).for_each(|change| change.apply(&mut content));
+        let (appends, others): (Vec<_>, Vec<_>) = self
+            .changes
+            .iter()
+            .partition(|change| matches!(change, Change::Append(_)));
+        others
+            .iter()
+            .chain(&appends)
+            .for_each(|change| change.apply(&mut content));
         content
     }
 
@@ -68,8 +82,16 @@ impl ModelClient {
         }
         let content = self.apply_to(versions.last().expect("the file is created"));
         assert_eq!(
-            (outcome.attr.size, outcome.attr.allocated_bytes, outcome.intervened),
-            (content.len() as u64, content.iter().flatten().count() as u64, is_stale)
+            (
+                outcome.attr.size,
+                outcome.attr.allocated_bytes,
+                outcome.intervened
+            ),
+            (
+                content.len() as u64,
+                content.iter().flatten().count() as u64,
+                is_stale
+            )
         );
         versions.push(content);
         self.changes.clear();
@@ -96,16 +118,18 @@ impl ModelClient {
         let change = match kind {
             0..=3 => return self.commit(versions).await,
             4 => {
-file.refresh().await.expect("refreshed");
-return;
-}
+                file.refresh().await.expect("refreshed");
+                return;
+            }
             5 => {
                 file.discard();
                 self.appended_bytes = 0;
                 return self.changes.clear();
             }
             6..=8 => {
-                file.append(&data, AppendEnd::Complete).await.expect("appended");
+                file.append(&data, AppendEnd::Complete)
+                    .await
+                    .expect("appended");
                 self.appended_bytes += length;
                 Change::Append(bytes)
             }
@@ -118,14 +142,18 @@ return;
                 Change::Extend(offset)
             }
             11 | 12 if offset < size => {
-                file.punch_hole(offset as u64, length as u64).await.expect("punched");
+                file.punch_hole(offset as u64, length as u64)
+                    .await
+                    .expect("punched");
                 Change::Punch(offset, size.min(offset + length))
             }
             13..=15 if self.changes.is_empty() => {
                 let source = versions.last().expect("the file is created");
                 let start = rng.random_range(0..=source.len());
                 let expected = source[start..source.len().min(start + length)].to_vec();
-                let cloned = file.copy_from(file, start as u64, offset as u64, length as u64).await;
+                let cloned = file
+                    .copy_from(file, start as u64, offset as u64, length as u64)
+                    .await;
                 assert_eq!(cloned.expect("cloned"), Some(expected.len() as u64));
                 if expected.is_empty() {
                     return;
@@ -144,9 +172,18 @@ return;
         let at = rng.random_range(0..4 * CHUNK);
         let length = rng.random_range(1..3 * CHUNK);
         // A read or seek may move the file to a newer version, so the view is taken afterwards.
-        let found = self.reader.read_at(at as u64, length).await.expect("reads").concat();
+        let found = self
+            .reader
+            .read_at(at as u64, length)
+            .await
+            .expect("reads")
+            .concat();
         let view = self.view(versions);
-        let expected = view.iter().skip(at).take(length).map(|byte| byte.unwrap_or(0));
+        let expected = view
+            .iter()
+            .skip(at)
+            .take(length)
+            .map(|byte| byte.unwrap_or(0));
         assert!(found.into_iter().eq(expected), "{length} bytes at {at}");
         assert_eq!(self.file.size(), view.len() as u64);
 
@@ -156,7 +193,11 @@ return;
         if self.file.content_epoch() == epoch {
             let next = (at..view.len()).find(|at| view[*at].is_some() == (whence == Seek::Data));
             let end = (whence == Seek::Hole && at < view.len()).then_some(view.len());
-            assert_eq!(found, next.or(end).map(|at| at as u64), "{whence:?} from {at}");
+            assert_eq!(
+                found,
+                next.or(end).map(|at| at as u64),
+                "{whence:?} from {at}"
+            );
         }
     }
 }

@@ -60,7 +60,9 @@ impl Proxy {
     /// Returns the address of the proxy for the node at `listen`, starting it if necessary.
     pub(crate) fn advertise(listen: &str) -> String {
         let mut proxies = PROXIES.lock();
-        let proxy = proxies.entry(listen.to_owned()).or_insert_with(|| Self::start(listen));
+        let proxy = proxies
+            .entry(listen.to_owned())
+            .or_insert_with(|| Self::start(listen));
         proxy.address.clone()
     }
 
@@ -70,7 +72,9 @@ impl Proxy {
 
     fn start(listen: &str) -> Arc<Self> {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("loopback");
-        listener.set_nonblocking(true).expect("a socket can be non-blocking");
+        listener
+            .set_nonblocking(true)
+            .expect("a socket can be non-blocking");
         let proxy = Arc::new(Self {
             address: listener.local_addr().expect("bound").to_string(),
             node: transport::connect(listen, Duration::from_secs(5)).expect("a valid address"),
@@ -83,15 +87,23 @@ impl Proxy {
         let served = proxy.clone();
         let service = tower::service_fn(move |request| {
             let proxy = served.clone();
-            async move { Ok::<_, Infallible>(proxy.serve(request).await.unwrap_or_else(Status::into_http)) }
+            async move {
+                Ok::<_, Infallible>(proxy.serve(request).await.unwrap_or_else(Status::into_http))
+            }
         });
-        tokio::spawn(transport::server().serve_with_incoming(service, transport::incoming(listener)));
+        tokio::spawn(
+            transport::server().serve_with_incoming(service, transport::incoming(listener)),
+        );
         proxy
     }
 
     /// Applies `fault` to the next `count` requests of `method`.
     pub(crate) fn inject(&self, method: &'static str, fault: Fault, count: usize) {
-        self.rules.lock().push(Rule { method, fault, remaining: count });
+        self.rules.lock().push(Rule {
+            method,
+            fault,
+            remaining: count,
+        });
     }
 
     /// Removes all faults, and releases the held requests and responses.
@@ -106,13 +118,19 @@ impl Proxy {
     }
 
     pub(crate) fn calls(&self, method: &str) -> usize {
-        self.requests.lock().iter().filter(|(called, _)| called == method).count()
+        self.requests
+            .lock()
+            .iter()
+            .filter(|(called, _)| called == method)
+            .count()
     }
 
     pub(crate) fn requests<M: prost::Message + Default>(&self, method: &str) -> Vec<M> {
         let requests = self.requests.lock();
         let matching = requests.iter().filter(|(called, _)| called == method);
-        matching.map(|(_, message)| M::decode(&message[..]).expect("a valid request")).collect()
+        matching
+            .map(|(_, message)| M::decode(&message[..]).expect("a valid request"))
+            .collect()
     }
 
     fn take_fault(&self, method: &str) -> Option<Fault> {
@@ -144,7 +162,9 @@ impl Proxy {
             Some(Fault::HoldRequest) => healed.changed().await.expect("the proxy exists"),
             _ => {}
         }
-        let response = self.forward(http::Request::from_parts(head, buffered(data, None))).await?;
+        let response = self
+            .forward(http::Request::from_parts(head, buffered(data, None)))
+            .await?;
         match fault {
             Some(Fault::LoseResponse) => return Err(Status::unknown("connection reset")),
             Some(Fault::HoldResponse) => {
@@ -194,7 +214,10 @@ impl http_body::Body for BufferedBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         Poll::Ready(self.0.pop_front().map(Ok))
     }
 }

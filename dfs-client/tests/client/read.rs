@@ -1,14 +1,13 @@
 //! The read path: access patterns, replica failures, corruption and memory use.
 
-
-
 use dfs_client::{Client, FileReader, Options};
 use dfs_common::ErrorCode;
 use dfs_proto::v1;
 use tokio::time::timeout;
 
 use crate::{
-    ALWAYS, CHUNK, Cluster, LONG_TIMEOUT, SHORT_DEADLINE, TEST_TIMEOUT, commit, content, eventually, pattern,
+    ALWAYS, CHUNK, Cluster, LONG_TIMEOUT, SHORT_DEADLINE, TEST_TIMEOUT, commit, content,
+    eventually, pattern,
     proxy::{ANY_METHOD, Fault},
     put, read_all,
 };
@@ -20,8 +19,15 @@ async fn cluster_with_big_chunks() -> Cluster {
 }
 
 async fn check(reader: &FileReader, data: &[u8], at: usize, len: usize) {
-    let found = reader.read_at(at as u64, len).await.expect("reads").concat();
-    assert!(found == data[at..data.len().min(at + len)], "{len} bytes at {at}");
+    let found = reader
+        .read_at(at as u64, len)
+        .await
+        .expect("reads")
+        .concat();
+    assert!(
+        found == data[at..data.len().min(at + len)],
+        "{len} bytes at {at}"
+    );
 }
 
 #[tokio::test]
@@ -47,19 +53,29 @@ async fn sequential_and_random_reads_return_written_data() {
 #[tokio::test]
 async fn reordered_and_interleaved_reads_keep_their_read_ahead() {
     let cluster = cluster_with_big_chunks().await;
-    let dfs = Client::connect(Options { read_ahead_max_bytes: 2 << 20, ..cluster.options() }).await.expect("connects");
+    let dfs = Client::connect(Options {
+        read_ahead_max_bytes: 2 << 20,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let data = pattern(16 * BIG, 6);
     let reader = put(&dfs, "f", &data).await.reader();
     let step = 128 << 10;
     for at in (0..8 * BIG).step_by(2 * step) {
         for at in [at, at + 8 * BIG] {
-            tokio::join!(check(&reader, &data, at + step, step), check(&reader, &data, at, step));
+            tokio::join!(
+                check(&reader, &data, at + step, step),
+                check(&reader, &data, at, step)
+            );
         }
     }
     // Each stream starts with a few small fetches.
     let ranges = cluster.fetched_ranges();
     assert!(ranges.len() <= 16 + 12, "{ranges:?}");
-    let whole = ranges.iter().filter(|(_, _, length)| *length as usize == BIG);
+    let whole = ranges
+        .iter()
+        .filter(|(_, _, length)| *length as usize == BIG);
     assert!(whole.count() >= 12, "{ranges:?}");
 }
 
@@ -70,7 +86,11 @@ async fn small_reads_transfer_little() {
     let data = pattern(4 * BIG, 6);
     let file = put(&dfs, "f", &data).await;
     let lengths = || {
-        let mut lengths: Vec<_> = cluster.fetched_ranges().iter().map(|range| range.2).collect();
+        let mut lengths: Vec<_> = cluster
+            .fetched_ranges()
+            .iter()
+            .map(|range| range.2)
+            .collect();
         lengths.sort_unstable();
         lengths
     };
@@ -95,8 +115,15 @@ async fn fragmented_file_is_read_ahead_in_few_requests() {
     for at in (0..data.len()).step_by(4096) {
         check(&reader, &data, at, 4096).await;
     }
-    assert!(cluster.meta().calls("GetLayout") >= 4, "the layout has several pages");
-    assert!(cluster.fetched_ranges().len() <= 48, "{}", cluster.fetched_ranges().len());
+    assert!(
+        cluster.meta().calls("GetLayout") >= 4,
+        "the layout has several pages"
+    );
+    assert!(
+        cluster.fetched_ranges().len() <= 48,
+        "{}",
+        cluster.fetched_ranges().len()
+    );
 }
 
 #[tokio::test]
@@ -109,7 +136,10 @@ async fn deleted_chunk_leads_to_a_layout_refetch() {
     eventually("all replicas are stored", || cluster.replica_count() == 6).await;
     writer.truncate(0).await.expect("truncated");
     commit(&writer).await;
-    eventually("the old chunks are deleted", || cluster.replica_count() == 0).await;
+    eventually("the old chunks are deleted", || {
+        cluster.replica_count() == 0
+    })
+    .await;
     writer.write_at(0, b"new").await.expect("written");
     commit(&writer).await;
     assert_eq!(read_all(&stale).await, b"new");
@@ -123,8 +153,13 @@ async fn open_file_is_readable_without_metadata_nodes() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect_impatient().await;
     let data = pattern(5 * CHUNK, 9);
-    let file = dfs.open_file(put(&dfs, "f", &data).await.ino()).await.expect("opens");
-    cluster.meta().inject(ANY_METHOD, Fault::Reject(ErrorCode::Unavailable), ALWAYS);
+    let file = dfs
+        .open_file(put(&dfs, "f", &data).await.ino())
+        .await
+        .expect("opens");
+    cluster
+        .meta()
+        .inject(ANY_METHOD, Fault::Reject(ErrorCode::Unavailable), ALWAYS);
     file.refresh().await.expect_err("no leader");
     assert!(read_all(&file).await == data);
 }
@@ -134,16 +169,27 @@ async fn read_skips_dead_replicas_and_only_a_hard_client_waits_for_the_last() {
     let cluster = Cluster::start(1, 3).await;
     let data = pattern(3 * CHUNK, 7);
     let ino = put(&cluster.connect().await, "f", &data).await.ino();
-    let options = Options { deadline: SHORT_DEADLINE, ..cluster.options() };
+    let options = Options {
+        deadline: SHORT_DEADLINE,
+        ..cluster.options()
+    };
     let soft = Client::connect(options.clone()).await.expect("connects");
-    let hard = Client::connect(Options { hard: true, ..options }).await.expect("connects");
+    let hard = Client::connect(Options {
+        hard: true,
+        ..options
+    })
+    .await
+    .expect("connects");
     let down = Fault::Reject(ErrorCode::Unavailable);
     cluster.storage[0].inject("GetChunk", down, ALWAYS);
     assert!(content(&cluster.connect().await, ino).await == data);
     cluster.inject_storage("GetChunk", down);
     let outage = async {
         let reader = soft.open_file(ino).await.expect("opens").reader();
-        let error = reader.read_at(0, data.len()).await.expect_err("no replica is reachable");
+        let error = reader
+            .read_at(0, data.len())
+            .await
+            .expect_err("no replica is reachable");
         assert_eq!(error.errno(), 5);
         assert!(error.to_string().contains("(tried "), "{error}");
         tokio::time::sleep(SHORT_DEADLINE).await;
@@ -154,15 +200,28 @@ async fn read_skips_dead_replicas_and_only_a_hard_client_waits_for_the_last() {
 
 #[tokio::test]
 async fn corrupt_or_missing_replicas_are_reported_and_never_returned() {
-    for fault in [Fault::CorruptResponse, Fault::Reject(ErrorCode::ChunkMissing)] {
+    for fault in [
+        Fault::CorruptResponse,
+        Fault::Reject(ErrorCode::ChunkMissing),
+    ] {
         let cluster = Cluster::start(1, 3).await;
         // The leader must keep listing the replicas.
-        cluster.meta().inject("ReportCorruption", Fault::HoldRequest, ALWAYS);
-        let dfs = Client::connect(Options { deadline: LONG_TIMEOUT, ..cluster.options() }).await.expect("connects");
+        cluster
+            .meta()
+            .inject("ReportCorruption", Fault::HoldRequest, ALWAYS);
+        let dfs = Client::connect(Options {
+            deadline: LONG_TIMEOUT,
+            ..cluster.options()
+        })
+        .await
+        .expect("connects");
         let data = pattern(2 * CHUNK, 8);
         let ino = put(&dfs, "f", &data).await.ino();
         eventually("the leader knows all replicas", || {
-            let layout = cluster.state(|state| state.layout(ino, 0, 2)).expect("exists").layout;
+            let layout = cluster
+                .state(|state| state.layout(ino, 0, 2))
+                .expect("exists")
+                .layout;
             layout.chunks.iter().all(|chunk| chunk.replicas.len() == 3)
         })
         .await;
@@ -172,10 +231,21 @@ async fn corrupt_or_missing_replicas_are_reported_and_never_returned() {
         for (at, len) in [(0, CHUNK), (CHUNK + 5000, 100)] {
             let reader = file.reader();
             let read = timeout(TEST_TIMEOUT, reader.read_at(at as u64, len)).await;
-            assert_eq!(read.expect("ends early").expect_err("no good replica").code(), ErrorCode::Io);
+            assert_eq!(
+                read.expect("ends early")
+                    .expect_err("no good replica")
+                    .code(),
+                ErrorCode::Io
+            );
         }
-        eventually("the replicas are reported", || cluster.meta().calls("ReportCorruption") >= 6).await;
-        for report in cluster.meta().requests::<v1::ReportCorruptionRequest>("ReportCorruption") {
+        eventually("the replicas are reported", || {
+            cluster.meta().calls("ReportCorruption") >= 6
+        })
+        .await;
+        for report in cluster
+            .meta()
+            .requests::<v1::ReportCorruptionRequest>("ReportCorruption")
+        {
             assert_eq!(report.missing, matches!(fault, Fault::Reject(_)));
         }
         cluster.storage[2].heal();
@@ -191,7 +261,10 @@ async fn replica_that_the_layout_lacks_is_found_through_the_leader() {
     let file = put(&dfs, "f", b"moved").await;
     cluster.nodes.start_storage(2).await;
     eventually("the chunk is repaired", || {
-        let layout = cluster.state(|state| state.layout(file.ino(), 0, 1)).expect("exists").layout;
+        let layout = cluster
+            .state(|state| state.layout(file.ino(), 0, 1))
+            .expect("exists")
+            .layout;
         layout.chunks[0].replicas.len() == 3
     })
     .await;
@@ -204,7 +277,11 @@ async fn replica_that_the_layout_lacks_is_found_through_the_leader() {
 #[tokio::test]
 async fn unresponsive_replica_is_hedged() {
     let cluster = Cluster::start(1, 3).await;
-    let options = Options { deadline: LONG_TIMEOUT, rpc_timeout: LONG_TIMEOUT, ..cluster.options() };
+    let options = Options {
+        deadline: LONG_TIMEOUT,
+        rpc_timeout: LONG_TIMEOUT,
+        ..cluster.options()
+    };
     let data = pattern(12 * CHUNK, 9);
     let ino = put(&cluster.connect().await, "f", &data).await.ino();
     let dfs = Client::connect(options).await.expect("connects");
@@ -221,16 +298,25 @@ async fn memory_does_not_grow_with_the_number_of_readers() {
     let memory = 2 << 20;
     let data = pattern(4 * BIG, 11);
     let ino = put(&cluster.connect().await, "f", &data).await.ino();
-    let dfs = Client::connect(Options { memory_bytes: memory, ..cluster.options() }).await.expect("connects");
+    let dfs = Client::connect(Options {
+        memory_bytes: memory,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let file = dfs.open_file(ino).await.expect("opens");
     let readers: Vec<_> = (0..READERS).map(|_| file.reader()).collect();
     // The readers advance in lockstep, so all are active at the same time.
     let step = 128 << 10;
     for at in (0..data.len()).step_by(step) {
-        futures::future::join_all(readers.iter().map(|reader| check(reader, &data, at, step))).await;
+        futures::future::join_all(readers.iter().map(|reader| check(reader, &data, at, step)))
+            .await;
     }
     let (_, peak) = dfs.memory_usage();
-    assert!(peak <= 2 * memory + BIG as u64 + READERS * (512 << 10), "{peak}");
+    assert!(
+        peak <= 2 * memory + BIG as u64 + READERS * (512 << 10),
+        "{peak}"
+    );
     drop(readers);
     eventually("all memory is released", || dfs.memory_usage().0 == 0).await;
 }

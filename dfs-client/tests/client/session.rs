@@ -9,7 +9,9 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{Client, CommitMode, Error, LockRequest, NewFile, Options, SavedSession, cancellation};
+use dfs_client::{
+    Client, CommitMode, Error, LockRequest, NewFile, Options, SavedSession, cancellation,
+};
 use dfs_common::{
     ErrorCode,
     lock::{LockClass, LockMode},
@@ -22,7 +24,8 @@ use tokio::{
 };
 
 use crate::{
-    ALWAYS, Cluster, LONG_TIMEOUT, ROOT, SHORT_DEADLINE, TEST_TIMEOUT, commit, content, create, eventually,
+    ALWAYS, Cluster, LONG_TIMEOUT, ROOT, SHORT_DEADLINE, TEST_TIMEOUT, commit, content, create,
+    eventually,
     proxy::{ANY_METHOD, Fault},
     put,
 };
@@ -30,7 +33,9 @@ use crate::{
 const UNAVAILABLE: Fault = Fault::Reject(ErrorCode::Unavailable);
 
 async fn mkdir(dfs: &Client, name: &str) -> Result<(), Error> {
-    dfs.mkdir(ROOT, name.as_bytes(), 0o755, 0, 0).await.map(drop)
+    dfs.mkdir(ROOT, name.as_bytes(), 0o755, 0, 0)
+        .await
+        .map(drop)
 }
 
 #[tokio::test]
@@ -41,11 +46,20 @@ async fn namespace_changes_return_the_changed_attributes() {
     assert_eq!(made.dirs, [dfs.getattr(ROOT).await.expect("exists")]);
     let moved = put(&dfs, "a", b"").await.ino();
     let replaced = put(&dfs, "b", b"").await.ino();
-    let renamed = dfs.rename(ROOT, b"a", ROOT, b"b", Default::default()).await.expect("renamed");
+    let renamed = dfs
+        .rename(ROOT, b"a", ROOT, b"b", Default::default())
+        .await
+        .expect("renamed");
     assert_eq!(renamed.attr.ino, moved);
-    assert_eq!(renamed.replaced.map(|attr| (attr.ino, attr.nlink)), Some((replaced, 0)));
+    assert_eq!(
+        renamed.replaced.map(|attr| (attr.ino, attr.nlink)),
+        Some((replaced, 0))
+    );
     assert_eq!(dfs.unlink(ROOT, b"b").await.expect("removed").attr.nlink, 0);
-    assert_eq!(dfs.rmdir(ROOT, b"d").await.expect("removed").attr.ino, made.attr.ino);
+    assert_eq!(
+        dfs.rmdir(ROOT, b"d").await.expect("removed").attr.ino,
+        made.attr.ino
+    );
     dfs.close().await;
     assert_eq!(cluster.state(|state| state.sessions().count()), 0);
 }
@@ -62,7 +76,10 @@ async fn concurrent_mutations_apply_once_across_failover() {
         // If a retry were applied again, it would fail with `AlreadyExists`.
         tasks.spawn(async move { mkdir(&dfs, &format!("d{number}")).await });
     }
-    eventually("some are applied", || cluster.state(|state| state.lookup(ROOT, b"d0").is_ok())).await;
+    eventually("some are applied", || {
+        cluster.state(|state| state.lookup(ROOT, b"d0").is_ok())
+    })
+    .await;
     cluster.nodes.stop_meta(leader).await;
     for result in tasks.join_all().await {
         result.expect("created");
@@ -72,24 +89,52 @@ async fn concurrent_mutations_apply_once_across_failover() {
 #[tokio::test]
 async fn frozen_leader_is_abandoned_and_the_new_one_learns_reservations() {
     let cluster = Cluster::start(3, 0).await;
-    let options = Options { deadline: LONG_TIMEOUT, rpc_timeout: LONG_TIMEOUT, ..cluster.options() };
+    let options = Options {
+        deadline: LONG_TIMEOUT,
+        rpc_timeout: LONG_TIMEOUT,
+        ..cluster.options()
+    };
     let owner = Client::connect(options.clone()).await.expect("connects");
     let other = Client::connect(options).await.expect("connects");
     let _reserved = create(&owner, "f").await;
-    cluster.metas[cluster.nodes.leader().expect("a leader")].inject(ANY_METHOD, Fault::HoldRequest, ALWAYS);
-    other.admin().transfer_leader(None).await.expect("transferred");
-    let result = timeout(TEST_TIMEOUT, mkdir(&other, "f")).await.expect("served by the new leader");
-    assert_eq!(result.expect_err("reserved").code(), ErrorCode::AlreadyExists);
+    cluster.metas[cluster.nodes.leader().expect("a leader")].inject(
+        ANY_METHOD,
+        Fault::HoldRequest,
+        ALWAYS,
+    );
+    other
+        .admin()
+        .transfer_leader(None)
+        .await
+        .expect("transferred");
+    let result = timeout(TEST_TIMEOUT, mkdir(&other, "f"))
+        .await
+        .expect("served by the new leader");
+    assert_eq!(
+        result.expect_err("reserved").code(),
+        ErrorCode::AlreadyExists
+    );
 }
 
 #[tokio::test]
 async fn attempts_can_be_limited_and_the_error_lists_them() {
     let cluster = Cluster::start(1, 0).await;
-    let dfs = Client::connect(Options { retry_attempts_max: Some(3), ..cluster.options() }).await.expect("connects");
+    let dfs = Client::connect(Options {
+        retry_attempts_max: Some(3),
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     cluster.meta().inject("Mutate", Fault::LoseResponse, ALWAYS);
     let error = mkdir(&dfs, "d").await.expect_err("responses are lost");
-    assert_eq!((error.code(), cluster.meta().calls("Mutate")), (ErrorCode::TimedOut, 3));
-    assert!(error.to_string().contains(&cluster.meta().address), "{error}");
+    assert_eq!(
+        (error.code(), cluster.meta().calls("Mutate")),
+        (ErrorCode::TimedOut, 3)
+    );
+    assert!(
+        error.to_string().contains(&cluster.meta().address),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -97,9 +142,16 @@ async fn mutation_continues_after_its_caller_is_dropped() {
     let cluster = Cluster::start(1, 0).await;
     let dfs = cluster.connect().await;
     cluster.meta().inject("Mutate", UNAVAILABLE, ALWAYS);
-    assert!(timeout(Duration::from_millis(100), mkdir(&dfs, "d")).await.is_err());
+    assert!(
+        timeout(Duration::from_millis(100), mkdir(&dfs, "d"))
+            .await
+            .is_err()
+    );
     cluster.heal();
-    eventually("it is applied", || cluster.state(|state| state.lookup(ROOT, b"d").is_ok())).await;
+    eventually("it is applied", || {
+        cluster.state(|state| state.lookup(ROOT, b"d").is_ok())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -113,28 +165,44 @@ async fn cancelled_rmdir_is_not_retried() {
         eventually("it is sent", || cluster.meta().calls("Mutate") > 1).await;
         cancelled.store(true, Ordering::Release);
     };
-    let (result, ()) = tokio::join!(cancellation::scope(cancelled.clone(), dfs.rmdir(ROOT, b"d")), cancel);
-    assert_eq!(result.expect_err("cancelled").code(), ErrorCode::NotPermitted);
+    let (result, ()) = tokio::join!(
+        cancellation::scope(cancelled.clone(), dfs.rmdir(ROOT, b"d")),
+        cancel
+    );
+    assert_eq!(
+        result.expect_err("cancelled").code(),
+        ErrorCode::NotPermitted
+    );
 }
 
 #[tokio::test]
 async fn hard_client_waits_until_recovery_cancellation_or_close() {
     let cluster = Cluster::start(1, 0).await;
-    let options = Options { hard: true, deadline: SHORT_DEADLINE / 4, ..cluster.options() };
+    let options = Options {
+        hard: true,
+        deadline: SHORT_DEADLINE / 4,
+        ..cluster.options()
+    };
     let dfs = Client::connect(options.clone()).await.expect("connects");
     let closing = Client::connect(options).await.expect("connects");
     cluster.meta().inject(ANY_METHOD, UNAVAILABLE, ALWAYS);
     let outage = async {
         let cancelled = Arc::new(AtomicBool::new(true));
-        cancellation::scope(cancelled, dfs.getattr(ROOT)).await.expect_err("cancelled");
+        cancellation::scope(cancelled, dfs.getattr(ROOT))
+            .await
+            .expect_err("cancelled");
         let close = async {
             sleep(SHORT_DEADLINE).await;
             closing.close().await;
         };
-        tokio::join!(closing.getattr(ROOT), close).0.expect_err("closed");
+        tokio::join!(closing.getattr(ROOT), close)
+            .0
+            .expect_err("closed");
         cluster.heal();
     };
-    tokio::join!(mkdir(&dfs, "d"), outage).0.expect("outlasts the outage");
+    tokio::join!(mkdir(&dfs, "d"), outage)
+        .0
+        .expect("outlasts the outage");
 }
 
 #[tokio::test]
@@ -147,10 +215,16 @@ async fn session_expiry_fails_only_dirty_files() {
     cluster.expire_sessions().await;
     mkdir(&dfs, "d").await.expect("retried in a new session");
     let opened: Vec<v1::OpenSessionRequest> = cluster.meta().requests("OpenSession");
-    let pins = opened.last().and_then(|open| open.pins.clone()).expect("pins are restored");
+    let pins = opened
+        .last()
+        .and_then(|open| open.pins.clone())
+        .expect("pins are restored");
     assert!(pins.inodes.contains(&clean.ino().0));
 
-    let error = dirty.commit(CommitMode::Foreground).await.expect_err("lost");
+    let error = dirty
+        .commit(CommitMode::Foreground)
+        .await
+        .expect_err("lost");
     assert!(matches!(error, Error::WritesLost { .. }), "{error}");
     dirty.discard();
     for file in [clean, dirty] {
@@ -190,14 +264,31 @@ fn next_process_resumes_the_session_without_its_leftovers() {
     };
     let (first, reserved, open) = killed_runtime.block_on(async {
         let saved = SavedSession::new(Arc::clone(&record_file), &mut Vec::new());
-        let dfs = Client::resume(cluster.options(), saved).await.expect("valid options");
+        let dfs = Client::resume(cluster.options(), saved)
+            .await
+            .expect("valid options");
         let open = put(&dfs, "open", b"").await;
         let reserved = create(&dfs, "f").await;
-        while dfs.admin().list_open_clients(open.ino()).await.expect("listed").users.is_empty() {
+        while dfs
+            .admin()
+            .list_open_clients(open.ino())
+            .await
+            .expect("listed")
+            .users
+            .is_empty()
+        {
             sleep(Duration::from_millis(50)).await;
         }
-        assert_eq!(dfs.locks().try_lock(ROOT, request, false).await.expect("locked"), None);
-        cluster.meta().inject("Lock", Fault::Reject(ErrorCode::Internal), ALWAYS);
+        assert_eq!(
+            dfs.locks()
+                .try_lock(ROOT, request, false)
+                .await
+                .expect("locked"),
+            None
+        );
+        cluster
+            .meta()
+            .inject("Lock", Fault::Reject(ErrorCode::Internal), ALWAYS);
         dfs.locks().unlock(ROOT, request).await;
         (dfs, reserved, open)
     });
@@ -207,28 +298,59 @@ fn next_process_resumes_the_session_without_its_leftovers() {
     std::mem::forget((first, reserved, open));
     cluster.heal();
     let reopen_records = || {
-        let descriptor = record_file.descriptor().try_clone_to_owned().expect("duplicated");
+        let descriptor = record_file
+            .descriptor()
+            .try_clone_to_owned()
+            .expect("duplicated");
         RecordFile::open(File::from(descriptor)).expect("record file is valid")
     };
     test_runtime.block_on(async {
         let (inherited, mut records) = reopen_records();
         inherited.take_over();
         let saved = SavedSession::new(inherited, &mut records);
-        let dfs = Client::resume(cluster.options(), saved).await.expect("valid options");
+        let dfs = Client::resume(cluster.options(), saved)
+            .await
+            .expect("valid options");
         dfs.locks().resume_unlocks();
-        let exclusive = NewFile { exclusive: true, ..NewFile::default() };
-        drop(dfs.create_file(ROOT, b"f", exclusive).await.expect("the name is free"));
+        let exclusive = NewFile {
+            exclusive: true,
+            ..NewFile::default()
+        };
+        drop(
+            dfs.create_file(ROOT, b"f", exclusive)
+                .await
+                .expect("the name is free"),
+        );
         assert!(create(&dfs, "g").await.ino() > reserved_ino);
         assert_eq!(cluster.state(|state| state.sessions().count()), 1);
 
-        eventually("only the session is recorded", || reopen_records().1.len() == 1).await;
+        eventually("only the session is recorded", || {
+            reopen_records().1.len() == 1
+        })
+        .await;
         let other = cluster.connect().await;
-        assert_eq!(other.locks().try_lock(ROOT, request, false).await.expect("locked"), None);
+        assert_eq!(
+            other
+                .locks()
+                .try_lock(ROOT, request, false)
+                .await
+                .expect("locked"),
+            None
+        );
         let unpinned = async {
-            while !dfs.admin().list_open_clients(open_ino).await.expect("listed").users.is_empty() {
+            while !dfs
+                .admin()
+                .list_open_clients(open_ino)
+                .await
+                .expect("listed")
+                .users
+                .is_empty()
+            {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(TEST_TIMEOUT, unpinned).await.expect("the old pin ends");
+        timeout(TEST_TIMEOUT, unpinned)
+            .await
+            .expect("the old pin ends");
     });
 }

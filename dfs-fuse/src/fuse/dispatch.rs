@@ -177,7 +177,8 @@ impl Dispatcher {
         C: Future<Output = ()> + Send + 'static,
     {
         // The future is large; box it so that the wrappers do not copy it.
-        let future = Arc::clone(self).execute(request, stop_waiting, Box::pin(work), cleanup, reply);
+        let future =
+            Arc::clone(self).execute(request, stop_waiting, Box::pin(work), cleanup, reply);
         let future = Box::pin(request.id.scope(future).instrument(request.span()));
         if catch_unwind(AssertUnwindSafe(|| lazy_task::start(&self.runtime, future))).is_err() {
             // Dropping the reply has sent EIO. The mount continues.
@@ -235,7 +236,10 @@ impl Dispatcher {
         self.stats.record_latency(request.operation, started);
         let error = match completion {
             Ok(outcome) => {
-                if outcome.as_ref().is_err_and(|error| error.errno() == libc::EIO) {
+                if outcome
+                    .as_ref()
+                    .is_err_and(|error| error.errno() == libc::EIO)
+                {
                     self.invalidate_after_unknown_outcome(request);
                 }
                 return reply(outcome.map_err(|error| self.stats.record_error(request, &error)));
@@ -314,7 +318,11 @@ impl Dispatcher {
         sleep(deadline).await;
         let remaining = deadline * (TRANSFER_TIME_FACTOR - 1);
         // The inner future never completes, so this returns at the timeout.
-        let _ = self.dfs.stall_timeout(remaining).wait(pending::<()>()).await;
+        let _ = self
+            .dfs
+            .stall_timeout(remaining)
+            .wait(pending::<()>())
+            .await;
         deadline + remaining
     }
 }
@@ -334,7 +342,11 @@ mod tests {
         // Nothing is sent to the cluster.
         let options = dfs_client::Options::new(vec!["127.0.0.1:1".to_owned()]);
         let dfs = Client::connect_lazy(options).await.expect("valid options");
-        let fs = FileSystem::new(dfs.clone(), MountOptions::default(), CheckpointLog::default());
+        let fs = FileSystem::new(
+            dfs.clone(),
+            MountOptions::default(),
+            CheckpointLog::default(),
+        );
         let policy = RequestPolicy {
             deadline: DEADLINE,
             outage,
@@ -406,7 +418,10 @@ mod tests {
                 unique: 1 << 63 | 2,
                 ..request(operation)
             };
-            assert_eq!(run(&dispatcher, resent, async { Ok(()) }).await, Ok(expected));
+            assert_eq!(
+                run(&dispatcher, resent, async { Ok(()) }).await,
+                Ok(expected)
+            );
         }
     }
 

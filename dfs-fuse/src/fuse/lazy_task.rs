@@ -95,7 +95,11 @@ mod tests {
             poll_fn(|context| {
                 polls += 1;
                 context.waker().wake_by_ref();
-                if polls == 1 { Poll::Pending } else { Poll::Ready(()) }
+                if polls == 1 {
+                    Poll::Pending
+                } else {
+                    Poll::Ready(())
+                }
             })
             .await;
             finish.send(()).expect("awaited");

@@ -49,7 +49,12 @@ pub(super) fn entry(
 pub(super) fn send_entry(fs: &FileSystem, attr_reply: &AttrReply, reply: ReplyEntry) {
     let attr = convert::attr(&attr_reply.attr);
     // Inode numbers are never reused, so file handles need no generation.
-    reply.entry_with_ttls(&attr_reply.ttl, &fs.cache().entry_ttl(), &attr, Generation(0));
+    reply.entry_with_ttls(
+        &attr_reply.ttl,
+        &fs.cache().entry_ttl(),
+        &attr,
+        Generation(0),
+    );
 }
 
 /// Replies with attributes.

@@ -1,11 +1,6 @@
 //! Starts the FUSE server on a new mount, or on one taken over from a previous server.
 
-use std::{
-    os::fd::AsFd as _,
-    path::Path,
-    sync::Arc,
-    time::Instant,
-};
+use std::{os::fd::AsFd as _, path::Path, sync::Arc, time::Instant};
 
 use anyhow::{Context as _, ensure};
 use dfs_client::Client;
@@ -20,7 +15,10 @@ use super::{
 };
 use crate::{
     config::{Args, Visibility},
-    fuse::{Dispatcher, FuseAdapter, KernelNotifier, LockScope, QuiesceGate, ReplayPolicy, RequestPolicy, RequestStats},
+    fuse::{
+        Dispatcher, FuseAdapter, KernelNotifier, LockScope, QuiesceGate, ReplayPolicy,
+        RequestPolicy, RequestStats,
+    },
     status::{StatusSocket, StatusSource},
 };
 
@@ -151,8 +149,7 @@ impl MountContext<'_> {
         let (session, init_reply) = sessions::start(adapter, &connection, &mount_info.init)?;
         sessions::check_init_reply(&mount_info.init_reply, &init_reply)?;
         // Must precede the first read, or the kernel would send that request twice.
-        sessions::resend(&connection)
-            .context("cannot make the kernel resend pending requests")?;
+        sessions::resend(&connection).context("cannot make the kernel resend pending requests")?;
         // Nothing can fail from here on, so this server now owns the checkpoint.
         if let Some(checkpoint) = &checkpoint {
             checkpoint.take_over();
@@ -186,11 +183,7 @@ impl MountContext<'_> {
         })
     }
 
-    fn file_system(
-        &self,
-        root: InodeId,
-        checkpoint: Option<Arc<RecordFile>>,
-    ) -> Arc<FileSystem> {
+    fn file_system(&self, root: InodeId, checkpoint: Option<Arc<RecordFile>>) -> Arc<FileSystem> {
         let options = MountOptions {
             root,
             write_once: self.args.write_once,
@@ -216,7 +209,12 @@ impl MountContext<'_> {
             replay,
         };
         let stats = Arc::clone(&self.stats);
-        Arc::new(Dispatcher::new(Arc::clone(fs), self.dfs.clone(), stats, policy))
+        Arc::new(Dispatcher::new(
+            Arc::clone(fs),
+            self.dfs.clone(),
+            stats,
+            policy,
+        ))
     }
 
     fn adapter(&self, fs: &Arc<FileSystem>, dispatcher: &Arc<Dispatcher>) -> FuseAdapter {

@@ -42,7 +42,10 @@ use super::message::{self, ListedPage};
 use crate::{
     engine::{ChunkEngine as _, SpaceUsage},
     node::StorageNode,
-    tasks::{compact::CompactionRunner, delete::DeleteQueue, repair::RepairRunner, volume_monitor::report_missing},
+    tasks::{
+        compact::CompactionRunner, delete::DeleteQueue, repair::RepairRunner,
+        volume_monitor::report_missing,
+    },
     volume::{
         dir::{NodeMembership, VolumeDirError},
         identity::NodeIdentity,

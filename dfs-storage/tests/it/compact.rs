@@ -44,11 +44,13 @@ impl Cluster {
             address,
             ..Default::default()
         });
-        let slices = slices.iter().map(|&(chunk, offset, length)| v1::ChunkSlice {
-            chunk,
-            offset,
-            length,
-        });
+        let slices = slices
+            .iter()
+            .map(|&(chunk, offset, length)| v1::ChunkSlice {
+                chunk,
+                offset,
+                length,
+            });
         v1::CompactionJob {
             job_id: 1,
             file_id: id_bytes(FILE.as_bytes()),

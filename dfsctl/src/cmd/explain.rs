@@ -30,7 +30,9 @@ use crate::{
     context::{Context, PathContext},
     error::CliError,
     format::format_duration_ms,
-    format::{Align, Table, bytes, escape, format_file_time, format_utc, pluralize, pluralize_with_verb},
+    format::{
+        Align, Table, bytes, escape, format_file_time, format_utc, pluralize, pluralize_with_verb,
+    },
     json::NameField,
     path::cluster_path,
     status::{ClusterStatus, StorageNodeStatus, state_name},
@@ -527,7 +529,10 @@ impl FileDiagnosis {
             let size = bytes(entry.size);
             let reason = trash::reason(entry);
             let at = format_utc(entry.at_ns);
-            row("trash", format!("id {}, {size}, {reason} {at} UTC", entry.id));
+            row(
+                "trash",
+                format!("id {}, {size}, {reason} {at} UTC", entry.id),
+            );
         }
         if let Some(more @ 1..) = self.trash_entries.len().checked_sub(TRASH_ENTRIES_SHOWN) {
             row(

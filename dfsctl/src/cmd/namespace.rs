@@ -320,7 +320,10 @@ pub(super) fn cat(context: &Context, args: &CatArgs) -> Result<(), CliError> {
                 ),
             ));
         }
-        let file = dfs.open_file(attr.ino).await.context("cannot read", &path)?;
+        let file = dfs
+            .open_file(attr.ino)
+            .await
+            .context("cannot read", &path)?;
         let reader = file.reader();
         let size = file.attr().size;
         let mut offset = 0;

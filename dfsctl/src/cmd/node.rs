@@ -554,9 +554,19 @@ mod tests {
             ..Default::default()
         };
         let mut response = v1::ChangeNodeResponse::default();
-        assert!(!lines(&request, &response).concat().contains("add a storage node"));
-        response.blockers.push("every chunk needs 3 replicas".into());
-        assert!(lines(&request, &response).concat().contains("add a storage node"));
+        assert!(
+            !lines(&request, &response)
+                .concat()
+                .contains("add a storage node")
+        );
+        response
+            .blockers
+            .push("every chunk needs 3 replicas".into());
+        assert!(
+            lines(&request, &response)
+                .concat()
+                .contains("add a storage node")
+        );
     }
 
     #[test]

@@ -367,10 +367,7 @@ async fn selected_chunks(dfs: &Client, target: &OsString) -> Result<Vec<ChunkId>
     if attr.kind != FileKind::File {
         return Err(CliError::from_code(
             ErrorCode::NotFound,
-            format!(
-                "cannot repair /{}: it is not a regular file",
-                escape(&path)
-            ),
+            format!("cannot repair /{}: it is not a regular file", escape(&path)),
         )
         .hint("specify a file, or run `dfsctl repair now` without a path to retry all repairs"));
     }

@@ -102,15 +102,10 @@ pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliErro
     let bar = TransferProgress::new(context.out, &args.name);
     let uploaded = context.with_client(async |dfs| {
         let progress = |done, total| bar.set(done, total);
-        Ok(dfs_client::transfer::upload(
-            dfs,
-            &args.file,
-            &remote,
-            &manifests,
-            mode,
-            progress,
+        Ok(
+            dfs_client::transfer::upload(dfs, &args.file, &remote, &manifests, mode, progress)
+                .await?,
         )
-        .await?)
     });
     bar.clear();
     let uploaded = uploaded.map_err(|error| {
@@ -172,8 +167,10 @@ pub(super) fn download(context: &Context, args: &DownloadArgs) -> Result<(), Cli
     let out = match &args.out {
         Some(out) => out.clone(),
         None if remote.is_empty() => {
-            return Err(CliError::usage("cannot download /: the root directory has no name")
-                .hint("use -r and --out DIR"));
+            return Err(
+                CliError::usage("cannot download /: the root directory has no name")
+                    .hint("use -r and --out DIR"),
+            );
         }
         None => {
             let (_, name) = parent_and_name(&args.name)?;
@@ -370,11 +367,8 @@ async fn names_of(dfs: &Client, id: InodeId) -> Result<Vec<OsString>, CliError> 
     })
     .await?;
     if found.is_empty() {
-        return Err(
-            CliError::not_found(format!("no file has the id {id}")).hint(
-                "`dfsctl list` shows the ids"
-            ),
-        );
+        return Err(CliError::not_found(format!("no file has the id {id}"))
+            .hint("`dfsctl list` shows the ids"));
     }
     Ok(found)
 }

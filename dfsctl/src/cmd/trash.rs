@@ -229,8 +229,7 @@ pub(super) async fn former_content(
     Ok(found.into_values().rev().collect())
 }
 
-const HEADING: &str =
-    "TIME (UTC)           REASON            SIZE            ID  PATH";
+const HEADING: &str = "TIME (UTC)           REASON            SIZE            ID  PATH";
 
 /// The columns have fixed widths, so that they line up across pages.
 fn entry_line(entry: &TrashEntry) -> String {
@@ -403,7 +402,10 @@ async fn find(dfs: &Client, path_or_id: &OsStr) -> Result<TrashEntry, CliError> 
             escape(path_or_id.as_bytes())
         ))
     };
-    if let Some(id) = path_or_id.to_str().and_then(|text| text.parse::<u64>().ok()) {
+    if let Some(id) = path_or_id
+        .to_str()
+        .and_then(|text| text.parse::<u64>().ok())
+    {
         let filter = TrashFilter {
             id,
             ..TrashFilter::default()

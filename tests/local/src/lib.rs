@@ -234,13 +234,10 @@ fn command_line(program: &str, defaults: &[(&str, &str)], flags: &[(&str, &str)]
         .iter()
         .filter(|(name, _)| flags.iter().all(|(flag, _)| flag != name));
     let mut args = vec![program.into()];
-    args.extend(
-        kept.chain(flags)
-            .map(|(flag, value)| match *value {
- "" => flag.into(),
- value => format!("{flag}={value}").into(),
-}),
-    );
+    args.extend(kept.chain(flags).map(|(flag, value)| match *value {
+        "" => flag.into(),
+        value => format!("{flag}={value}").into(),
+    }));
     args
 }
 

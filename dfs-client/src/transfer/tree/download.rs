@@ -86,7 +86,9 @@ impl TreeDownload<'_> {
     /// Downloads the entries of `directory` and returns its subdirectories.
     async fn visit(&self, directory: PendingDirectory) -> Result<Vec<PendingDirectory>, Error> {
         let mut subdirectories = Vec::new();
-        let result = self.download_directory(&directory, &mut subdirectories).await;
+        let result = self
+            .download_directory(&directory, &mut subdirectories)
+            .await;
         self.ledger.recover(&directory.path, result)?;
         Ok(subdirectories)
     }
@@ -109,7 +111,10 @@ impl TreeDownload<'_> {
 
         let mut after = Vec::new();
         loop {
-            let page = self.dfs.readdir(directory.attr.ino, &after, PAGE_ENTRIES, true).await?;
+            let page = self
+                .dfs
+                .readdir(directory.attr.ino, &after, PAGE_ENTRIES, true)
+                .await?;
             let last_name = page.entries.last().map(|entry| entry.name.clone());
             let local = &local;
             let mut downloaded = pin!(
@@ -133,12 +138,18 @@ impl TreeDownload<'_> {
     }
 
     /// Sets the attributes of a directory whose entries have all been created.
-    async fn finish_directory(&self, directory: &PendingDirectory, local: Arc<LocalDir>) -> Result<(), Error> {
+    async fn finish_directory(
+        &self,
+        directory: &PendingDirectory,
+        local: Arc<LocalDir>,
+    ) -> Result<(), Error> {
         let Attr { mode, mtime, .. } = directory.attr;
         let is_root = directory.path.is_empty();
         let is_deferred = !is_root && mode & 0o500 != 0o500;
         if is_deferred {
-            self.deferred_modes.lock().push((directory.path.clone(), mode));
+            self.deferred_modes
+                .lock()
+                .push((directory.path.clone(), mode));
         }
         run_blocking(move || {
             match local.set_mtime(mtime) {
@@ -177,7 +188,11 @@ impl TreeDownload<'_> {
         let name = EntryName::new(&entry.name)?;
         let attr = entry.attr.ok_or(Error::MissingField { field: "attr" })?;
         let directory = Arc::clone(directory);
-        let size = if attr.kind == FileKind::File { attr.allocated_bytes } else { 0 };
+        let size = if attr.kind == FileKind::File {
+            attr.allocated_bytes
+        } else {
+            0
+        };
         let _permit = self.ledger.admit(size).await;
         match attr.kind {
             FileKind::File => self.download_file(directory, name, path, attr).await?,

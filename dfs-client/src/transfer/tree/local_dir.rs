@@ -29,7 +29,9 @@ use crate::{
     },
 };
 
-const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY
+    .union(OFlags::DIRECTORY)
+    .union(OFlags::CLOEXEC);
 
 /// A single path component that is neither `.` nor `..`.
 #[derive(Clone, Debug)]
@@ -38,7 +40,10 @@ pub(super) struct EntryName(Vec<u8>);
 impl EntryName {
     pub(super) fn new(name: &[u8]) -> Result<Self, Error> {
         name::check(name).map_err(|code| {
-            Error::rejected(code, format!("create a local file named \"{}\"", name.escape_ascii()))
+            Error::rejected(
+                code,
+                format!("create a local file named \"{}\"", name.escape_ascii()),
+            )
         })?;
         Ok(Self(name.to_vec()))
     }
@@ -86,7 +91,10 @@ impl LocalDir {
             fd: fd.map_err(|e| local_io_error("open", &self.path, e))?,
             path: self.path.clone(),
         };
-        for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+        for name in path
+            .split(|byte| *byte == b'/')
+            .filter(|name| !name.is_empty())
+        {
             let name = EntryName::new(name)?;
             let path = directory.path_of(&name);
             let flags = DIRECTORY_FLAGS | OFlags::NOFOLLOW;
@@ -110,7 +118,8 @@ impl LocalDir {
 
     /// Gives the owner full access, which an earlier download may have taken away.
     pub(super) fn make_writable(&self) -> Result<(), Error> {
-        let stat = rustix::fs::fstat(&self.fd).map_err(|e| local_io_error("read", &self.path, e))?;
+        let stat =
+            rustix::fs::fstat(&self.fd).map_err(|e| local_io_error("read", &self.path, e))?;
         if stat.st_mode & 0o700 == 0o700 {
             return Ok(());
         }
@@ -143,13 +152,20 @@ impl LocalDir {
             FileType::RegularFile => Ok(stat.st_size as u64 == attr.size
                 && Timestamp::new(stat.st_mtime, stat.st_mtime_nsec as u32) == Some(attr.mtime)),
             // Fail now, rather than at the rename after the whole download.
-            FileType::Directory => Err(local_io_error("replace", &self.path_of(name), Errno::ISDIR)),
+            FileType::Directory => {
+                Err(local_io_error("replace", &self.path_of(name), Errno::ISDIR))
+            }
             _ => Ok(false),
         }
     }
 
     /// Makes `name` a symbolic link to `target`, replacing anything but a directory.
-    pub(super) fn put_symlink(&self, name: &EntryName, target: &[u8], mtime: Timestamp) -> Result<(), Error> {
+    pub(super) fn put_symlink(
+        &self,
+        name: &EntryName,
+        target: &[u8],
+        mtime: Timestamp,
+    ) -> Result<(), Error> {
         let put = || -> rustix::io::Result<()> {
             let existing = rustix::fs::readlinkat(&self.fd, name.as_os_str(), Vec::new());
             if !existing.is_ok_and(|existing| existing.as_bytes() == target) {
@@ -159,7 +175,12 @@ impl LocalDir {
                 }
                 rustix::fs::symlinkat(target, &self.fd, name.as_os_str())?;
             }
-            rustix::fs::utimensat(&self.fd, name.as_os_str(), &timestamps(mtime), AtFlags::SYMLINK_NOFOLLOW)
+            rustix::fs::utimensat(
+                &self.fd,
+                name.as_os_str(),
+                &timestamps(mtime),
+                AtFlags::SYMLINK_NOFOLLOW,
+            )
         };
         put().map_err(|e| local_io_error("create the symbolic link", &self.path_of(name), e))
     }
@@ -183,8 +204,13 @@ impl PartialFile {
     pub(super) fn create(directory: Arc<LocalDir>, name: EntryName) -> Result<Self, Error> {
         let temporary_name = EntryName::temporary();
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let fd = rustix::fs::openat(&directory.fd, temporary_name.as_os_str(), flags, Mode::RUSR | Mode::WUSR)
-            .map_err(|e| local_io_error("create", &directory.path_of(&name), e))?;
+        let fd = rustix::fs::openat(
+            &directory.fd,
+            temporary_name.as_os_str(),
+            flags,
+            Mode::RUSR | Mode::WUSR,
+        )
+        .map_err(|e| local_io_error("create", &directory.path_of(&name), e))?;
         Ok(Self {
             directory,
             file: Arc::new(fd.into()),
@@ -201,7 +227,10 @@ impl PartialFile {
     /// Returns a closure that gives the file the mode and modification time of `attr`, and then its
     /// name. The caller keeps `self`, so that the file is removed even if the download is
     /// interrupted during a long fsync.
-    pub(super) fn publication(&self, attr: Attr) -> impl FnOnce() -> Result<(), Error> + Send + use<> {
+    pub(super) fn publication(
+        &self,
+        attr: Attr,
+    ) -> impl FnOnce() -> Result<(), Error> + Send + use<> {
         let directory = Arc::clone(&self.directory);
         let file = Arc::clone(&self.file);
         let from = self.temporary_name.clone();
@@ -209,8 +238,13 @@ impl PartialFile {
         move || {
             // After a power loss, a file whose size and time match must also have its content.
             seal(&file, &attr).map_err(|e| local_io_error("write", &directory.path_of(&to), e))?;
-            rustix::fs::renameat(&directory.fd, from.as_os_str(), &directory.fd, to.as_os_str())
-                .map_err(|e| local_io_error("replace", &directory.path_of(&to), e))
+            rustix::fs::renameat(
+                &directory.fd,
+                from.as_os_str(),
+                &directory.fd,
+                to.as_os_str(),
+            )
+            .map_err(|e| local_io_error("replace", &directory.path_of(&to), e))
         }
     }
 }
@@ -219,7 +253,11 @@ impl Drop for PartialFile {
     fn drop(&mut self) {
         // Either the name is gone because the file was published, or the download has already
         // failed and a second error would not help.
-        let _ = rustix::fs::unlinkat(&self.directory.fd, self.temporary_name.as_os_str(), AtFlags::empty());
+        let _ = rustix::fs::unlinkat(
+            &self.directory.fd,
+            self.temporary_name.as_os_str(),
+            AtFlags::empty(),
+        );
     }
 }
 

@@ -62,8 +62,9 @@ pub async fn upload_tree(
             .map_err(|e| local_io_error("list", &root, e))
     })
     .await?;
-    let names = name::split(remote)
-        .map_err(|code| Error::rejected(code, format!("upload to \"{}\"", remote.escape_ascii())))?;
+    let names = name::split(remote).map_err(|code| {
+        Error::rejected(code, format!("upload to \"{}\"", remote.escape_ascii()))
+    })?;
     let mut ino = InodeId::ROOT;
     if let Some((name, parents)) = names.split_last() {
         let parent = remote::ensure_parents(dfs, parents, &metadata).await?;
@@ -149,7 +150,9 @@ impl TreeUpload<'_> {
         }
         let attr = self.dfs.getattr(directory.ino).await?;
         let attrs = directory.attrs;
-        if attrs.mtime != Some(SetTime::At(attr.mtime)) || attrs.mode.is_some_and(|mode| mode != attr.mode) {
+        if attrs.mtime != Some(SetTime::At(attr.mtime))
+            || attrs.mode.is_some_and(|mode| mode != attr.mode)
+        {
             self.dfs.setattr(directory.ino, attrs).await?;
         }
         self.ledger.record_directory();
@@ -162,7 +165,10 @@ impl TreeUpload<'_> {
         directory: &PendingDirectory,
         batch: Vec<LocalEntry>,
     ) -> Result<Vec<PendingDirectory>, Error> {
-        let bytes = batch.iter().map(LocalEntry::size).fold(0, u64::saturating_add);
+        let bytes = batch
+            .iter()
+            .map(LocalEntry::size)
+            .fold(0, u64::saturating_add);
         let _permit = self.ledger.admit(bytes).await;
         let mut remainders = stream::iter(batch)
             .map(|entry| async move {
@@ -201,11 +207,14 @@ impl TreeUpload<'_> {
     ) -> Result<Remainder, Error> {
         let local = self.local_path(path);
         let name = &entry.name;
-        let metadata = entry.metadata.map_err(|e| local_io_error("read", &local, e))?;
+        let metadata = entry
+            .metadata
+            .map_err(|e| local_io_error("read", &local, e))?;
         if metadata.is_file() {
             self.write_file(parent, name, local, &metadata).await
         } else if metadata.is_dir() {
-            let ino = remote::ensure_directory(self.dfs, parent, name, mode(&metadata), &metadata).await?;
+            let ino = remote::ensure_directory(self.dfs, parent, name, mode(&metadata), &metadata)
+                .await?;
             Ok(Remainder::Descend(PendingDirectory {
                 path: path.to_vec(),
                 ino,
@@ -231,7 +240,11 @@ impl TreeUpload<'_> {
         local: PathBuf,
         listed: &Metadata,
     ) -> Result<Remainder, Error> {
-        let _permit = self.open_files.acquire().await.expect("the semaphore is never closed");
+        let _permit = self
+            .open_files
+            .acquire()
+            .await
+            .expect("the semaphore is never closed");
         let Some(file) = self.open_destination(parent, name, listed).await? else {
             self.ledger.record_unchanged_file(listed.len());
             return Ok(Remainder::Nothing);
@@ -241,7 +254,10 @@ impl TreeUpload<'_> {
         let chunk_size = self.dfs.settings().chunk_size;
         file.replace_content().await?;
         let mut offset = 0;
-        while let Some(window) = source.next_window(offset, chunk_size, self.dfs.options()).await? {
+        while let Some(window) = source
+            .next_window(offset, chunk_size, self.dfs.options())
+            .await?
+        {
             for (offset, piece) in window.pieces() {
                 file.write_at(offset, &window.data[piece]).await?;
             }
@@ -264,7 +280,11 @@ impl TreeUpload<'_> {
     ) -> Result<Option<ClusterFile>, Error> {
         let new_file = remote::new_file_like(local);
         let mut outcome = self.dfs.create_file(parent, name, new_file).await?;
-        if let CreateOutcome::Exists(Attr { kind: FileKind::Symlink, .. }) = outcome {
+        if let CreateOutcome::Exists(Attr {
+            kind: FileKind::Symlink,
+            ..
+        }) = outcome
+        {
             self.dfs.unlink(parent, name).await?;
             outcome = self.dfs.create_file(parent, name, new_file).await?;
         }
@@ -287,7 +307,9 @@ impl TreeUpload<'_> {
         local: PathBuf,
         metadata: &Metadata,
     ) -> Result<(), Error> {
-        let target = run_blocking(move || fs::read_link(&local).map_err(|e| local_io_error("read", &local, e)));
+        let target = run_blocking(move || {
+            fs::read_link(&local).map_err(|e| local_io_error("read", &local, e))
+        });
         let target = target.await?.into_os_string().into_vec();
         let link = match remote::lookup_optional(self.dfs, parent, name).await? {
             Some(existing) if existing.kind == FileKind::Directory => {
@@ -295,7 +317,8 @@ impl TreeUpload<'_> {
                 return Err(Error::rejected(ErrorCode::IsDirectory, operation));
             }
             Some(existing)
-                if existing.kind == FileKind::Symlink && self.dfs.readlink(existing.ino).await? == target =>
+                if existing.kind == FileKind::Symlink
+                    && self.dfs.readlink(existing.ino).await? == target =>
             {
                 existing
             }
@@ -303,7 +326,9 @@ impl TreeUpload<'_> {
                 if existing.is_some() {
                     self.dfs.unlink(parent, name).await?;
                 }
-                let created = self.dfs.symlink(parent, name, &target, metadata.uid(), metadata.gid());
+                let created =
+                    self.dfs
+                        .symlink(parent, name, &target, metadata.uid(), metadata.gid());
                 created.await?.attr
             }
         };

@@ -239,7 +239,11 @@ impl ReservationTable {
 
     /// Ends the share of `session` in all reservations. A renewal can restore them.
     pub fn abandon_all(&mut self, session: SessionId) {
-        let holds = self.holds.get(&session).into_iter().flat_map(|holds| holds.keys());
+        let holds = self
+            .holds
+            .get(&session)
+            .into_iter()
+            .flat_map(|holds| holds.keys());
         for ino in holds.copied().collect::<Vec<_>>() {
             self.remove_hold(session, ino);
         }

@@ -31,7 +31,11 @@ use crate::{
 const JSON_ERRORS_MAX: usize = 1000;
 
 pub(super) fn upload(context: &Context, local: &Path, remote: &[u8]) -> Result<(), CliError> {
-    let reporter = Arc::new(TreeReporter::new(context.out, "upload", local.as_os_str().as_bytes()));
+    let reporter = Arc::new(TreeReporter::new(
+        context.out,
+        "upload",
+        local.as_os_str().as_bytes(),
+    ));
     let stats = context.with_client(async |dfs| {
         if context.out.shows_progress() {
             let reporter = Arc::clone(&reporter);
@@ -165,7 +169,8 @@ impl TreeReporter {
                 errors: &errors,
             })?;
         } else if !self.out.quiet {
-            self.out.line(summary(self.verb, stats, self.started.elapsed()))?;
+            self.out
+                .line(summary(self.verb, stats, self.started.elapsed()))?;
         }
         if stats.failed == 0 {
             return Ok(());
@@ -192,7 +197,10 @@ fn summary(verb: &str, stats: TreeStats, elapsed: Duration) -> String {
         elapsed.as_secs_f64()
     );
     if stats.unchanged_files > 0 {
-        text += &format!("; skipped {}", pluralize(stats.unchanged_files, "unchanged file"));
+        text += &format!(
+            "; skipped {}",
+            pluralize(stats.unchanged_files, "unchanged file")
+        );
     }
     text
 }

@@ -48,7 +48,7 @@ pub struct BackupHeader {
     pub chunks: u64,
     /// Number of storage nodes.
     pub nodes: u64,
-    /// Number of write leases, that is, files that were being written.
+    /// Number of files that were being written.
     pub pending: u64,
 }
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use dfs_tests::files;
+use dfs_tests::{files, wait};
 use rustix::fs::OFlags;
 
 use super::{open, start_with_mount, write_all, write_file};
@@ -98,6 +98,9 @@ fn listing_shows_uncommitted_size_locally() -> Result<()> {
         sizes(&other.join("d"))?
     );
     drop((old, new));
-    ensure!(files::names(&other.join("d"))?.len() == 2);
+    // The other mount has cached the listing, and learns of the commit from the change feed.
+    wait::until("the other mount lists the new file", || {
+        files::names(&other.join("d")).is_ok_and(|names| names.len() == 2)
+    })?;
     cluster.finish([mount, other])
 }

@@ -89,7 +89,7 @@ pub struct CommitOutcome {
     pub intervened: bool,
 }
 
-/// What [`ClusterFile::seek`] looks for.
+/// The target of [`ClusterFile::seek`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Seek {
     /// The next stored byte.

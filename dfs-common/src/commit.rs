@@ -44,7 +44,7 @@ impl FileCommit {
 /// A regular file that its first commit creates.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewInode {
-    /// What happens to the name.
+    /// How the file is linked into the directory.
     pub link: NewLink,
     /// Directory; unused with [`NewLink::None`].
     pub parent: InodeId,

@@ -38,7 +38,7 @@ pub enum DecodeError {
     Command {
         /// Position of the command in its batch, from 0.
         index: usize,
-        /// What is wrong with the command.
+        /// Why the command is invalid.
         source: RpcError,
     },
 }

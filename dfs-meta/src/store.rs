@@ -140,7 +140,7 @@ pub enum StoreError {
     Command {
         /// Index of the entry.
         index: u64,
-        /// What cannot be decoded.
+        /// The decoding error.
         source: dfs_fsm::codec::DecodeError,
     },
     /// An I/O error.

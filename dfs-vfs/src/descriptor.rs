@@ -2,7 +2,7 @@
 
 use crate::{error::Error, types::OpenMode};
 
-/// What a handle may do to its file.
+/// The access mode of a handle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Access {
     Read,
@@ -24,7 +24,7 @@ impl Access {
     }
 }
 
-/// What opening a handle did to its file.
+/// Whether opening a handle created or truncated its file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Origin {
     Unchanged,

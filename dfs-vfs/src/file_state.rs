@@ -61,7 +61,7 @@ pub(crate) enum FileEvent {
     Vanish,
 }
 
-/// What is still uncommitted after a commit.
+/// The changes that remain dirty after a commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Remaining {
     Nothing,
@@ -71,7 +71,7 @@ pub(crate) enum Remaining {
     Closed,
 }
 
-/// What to do after a transition.
+/// The action that follows a transition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FileAction {
     None,

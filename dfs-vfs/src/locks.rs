@@ -32,7 +32,7 @@ const RANGE_END: u64 = i64::MAX as u64;
 /// A lock owner: the file, the lock class, and the kernel's id of the process or open file.
 pub type LockOwnerKey = (InodeId, LockClass, u64);
 
-/// What a lock request does if the lock is held.
+/// Whether a lock request blocks on a conflict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LockWait {
     /// It waits.

@@ -43,7 +43,7 @@ const REFRESH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// and one may be stuck on an unresponsive storage node.
 const EXTEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What happens to dirty data if its commit does not finish within the deadline.
+/// The policy for dirty data whose commit misses its deadline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum StallPolicy {
     /// The file fails (F6).
@@ -756,7 +756,7 @@ impl OpenInode {
         inner.page_epoch_offset + self.file.get().map_or(0, ClusterFile::content_epoch)
     }
 
-    /// What the kernel must do with its pages when it opens the file, and the page epoch to pass to
+    /// The page cache mode for a new handle of the file, and the page epoch to pass to
     /// [`Self::confirm_pages`] once it has.
     pub(crate) fn cache_mode(&self) -> (CacheMode, u64) {
         let inner = self.inner.lock();

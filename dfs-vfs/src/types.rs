@@ -112,13 +112,13 @@ impl OpenMode {
 pub struct OpenReply {
     /// Identifies the open file in later calls.
     pub handle: u64,
-    /// What the kernel must do with the pages that it has cached.
+    /// Whether the kernel keeps or invalidates its cached pages.
     pub caching: CacheMode,
     /// Whether closing a descriptor of this handle commits the file.
     pub needs_flush: bool,
 }
 
-/// What happens to the cached pages of a file when it is opened.
+/// Whether opening a file keeps or invalidates its cached pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CacheMode {
     /// They are valid.

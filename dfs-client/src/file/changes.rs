@@ -35,7 +35,7 @@ const BUFFER_RANGES_MAX: usize = 8192;
 /// Number of edits, after staging, at which the changes must be committed.
 const EDITS_MAX: usize = 32 << 10;
 
-/// What happens to the content below the changes.
+/// The effect of the changes on the underlying content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum BaseContent {
     Kept,

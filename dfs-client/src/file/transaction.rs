@@ -126,7 +126,7 @@ impl Drop for Transaction {
     }
 }
 
-/// What happens to the chunks of an [`UploadGroup`] when it is dropped.
+/// The cleanup of an [`UploadGroup`]'s chunks when it is dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cleanup {
     /// There are no chunks, or a commit may have added them to the file.

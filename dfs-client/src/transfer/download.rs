@@ -31,7 +31,7 @@ pub(super) const MODE_BITS: u32 = 0o777;
 /// Maximum attempts to download a file that keeps changing.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// What a [`ContentSink`] writes to.
+/// The destination of a [`ContentSink`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SinkKind {
     /// A new regular file. Holes are skipped, and the download can restart.

@@ -39,7 +39,7 @@ const CHUNKS_PER_RPC_MAX: usize = 1024;
 /// Maximum attempts when reused chunks disappear during the upload.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// What an upload does with the manifest of an interrupted run.
+/// The policy for the manifest of an interrupted upload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum UploadMode {
     /// Ignores it and sends the whole file.

@@ -527,7 +527,7 @@ fn with_time<T>(mut within_budget: impl FnMut() -> bool) -> impl FnMut(&T) -> bo
     move |_| within_budget()
 }
 
-/// What happens to a chunk that loses a replica of this class and keeps the `others`.
+/// The impact on a chunk that loses a replica of this class and keeps the `others`.
 fn removal_effect(others: PeerReplicas, class: ReplicaClass, wanted: u32) -> RemovalEffect {
     let counted = others.counted + u32::from(class == ReplicaClass::Counted);
     match others.live {

@@ -23,7 +23,7 @@ impl DentryKey<'_> {
     }
 }
 
-/// What a rename does with an entry that has the new name.
+/// How a rename treats an existing entry at the destination.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RenameMode {
     Replace,

@@ -133,7 +133,7 @@ async fn execute(node: &Arc<StorageNode>, wire: v1::CompactionJob) -> Outcome {
     }
 }
 
-/// What a job needs from one source chunk.
+/// The part of one source chunk that a job reads.
 struct SourceRead {
     chunk: ChunkRef,
     /// The smallest block-aligned range of the chunk that contains all slices.

@@ -32,7 +32,7 @@ struct MeteredCluster {
     metrics_addresses: BTreeMap<String, String>,
 }
 
-/// What the data directory of a storage node occupies.
+/// Disk usage of a storage node's data directory.
 struct DiskUsage {
     inodes: u64,
     bytes: u64,

@@ -112,7 +112,7 @@ struct LocalEntry {
     metadata: io::Result<Metadata>,
 }
 
-/// What remains to be done for an entry.
+/// The remaining work for an entry.
 enum Remainder {
     Nothing,
     Commit(ClusterFile),

@@ -44,7 +44,7 @@ struct OverflowCount {
     last_seen: Instant,
 }
 
-/// What the leader knows about the session that has abandoned an upload.
+/// The leader's view of the session that has abandoned an upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UploadOwnership {
     /// The session had pinned the upload.
@@ -53,7 +53,7 @@ pub enum UploadOwnership {
     Unverified,
 }
 
-/// What may still happen to an orphan.
+/// The state of an orphan chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrphanStatus {
     /// Its grace period is running.
@@ -78,7 +78,7 @@ pub struct DueOrphan {
     pub upload: FileId,
     /// When it was first reported to this leader.
     pub first_seen: Instant,
-    /// What may still happen to it.
+    /// The state of the orphan chunk.
     pub status: OrphanStatus,
 }
 

@@ -63,7 +63,7 @@ pub struct MutationId {
     pub seq: u64,
 }
 
-/// What a creator does if the name is taken.
+/// The behavior of a create if the name is taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CreateMode {
     /// It fails (`O_EXCL`).
@@ -549,7 +549,7 @@ impl ReservationTable {
     }
 }
 
-/// What a mutation may do to names.
+/// The possible effect of a mutation on names.
 #[derive(Default)]
 struct NameEffects {
     targets: Vec<LockTarget>,

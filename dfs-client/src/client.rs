@@ -263,6 +263,10 @@ impl Client {
     /// `NotFound`, `NotDirectory`, `NameTooLong`, or the deadline expired.
     pub async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
         check_name("look up", parent, name)?;
+        if self.inner.meta.is_name_absent(parent, name) {
+            let operation = format!("look up {}", EntryName(parent, name));
+            return Err(Error::rejected(ErrorCode::NotFound, operation));
+        }
         let request = v1::LookupRequest {
             parent: parent.0,
             name: bytes(name),

@@ -247,6 +247,7 @@ impl ClusterFile {
             gid: file.gid,
             btime: now,
             xattrs: Vec::new(),
+            keeps_parent_mtime: false,
         };
         if let Some(reserved) = reservation.as_ref().map(Reservation::get) {
             inode.link = if file.exclusive {
@@ -1034,6 +1035,17 @@ impl ClusterFile {
     ) -> Result<Option<T>, Error> {
         let _guard = self.lock_if_uncreated().await?;
         Ok(self.state().pending_inode().map(change))
+    }
+
+    /// Prevents the first commit from changing the modification time of the file's directory. Waits
+    /// for a commit that is in flight.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn keep_parent_mtime(&self) -> Result<(), Error> {
+        self.change_uncreated(PendingInode::keep_parent_mtime)
+            .await
+            .map(drop)
     }
 
     /// Reserves a name for a file that is not created yet, in place of the name that it had.

@@ -61,7 +61,7 @@ pub use clock::ClusterClock;
 pub use dfs_rpc::stall_timeout::StallTimeout;
 pub use error::{Error, LocalFileError, TransferError};
 pub use file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, Seek};
-pub use locks::{LockClient, LockRequest};
+pub use locks::{LockClient, LockGrant, LockOutcome, LockRequest};
 pub use meta_client::PinGuard;
 pub use options::{ClusterSettings, Options};
 pub use read::FileReader;

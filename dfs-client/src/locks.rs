@@ -4,7 +4,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use dfs_common::{
-    ErrorCode, InodeId, SessionId,
+    Attr, ErrorCode, InodeId, SessionId,
     lock::{Lock, LockClass, LockMode, LockOwner, LockTable},
 };
 use dfs_daemon::failpoint::{self, Failpoint};
@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::{
-    Error,
+    Error, WatchCursor,
     meta_client::MetaClient,
     session_resume::{SavedLocks, SessionCheckpoint},
 };
@@ -82,6 +82,35 @@ impl LockRequest {
             pid,
         }
     }
+}
+
+/// The result of an attempt to acquire a lock.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum LockOutcome {
+    /// The caller holds the lock.
+    Granted(Box<LockGrant>),
+    /// Another owner holds this conflicting lock.
+    Conflict(Lock),
+}
+
+impl LockOutcome {
+    /// Returns the conflicting lock, if any.
+    #[must_use]
+    pub fn conflict(&self) -> Option<Lock> {
+        match self {
+            Self::Granted(_) => None,
+            Self::Conflict(lock) => Some(*lock),
+        }
+    }
+}
+
+/// The state of the cluster when a lock was granted, against which the holder validates its caches.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LockGrant {
+    /// The locked file; `None` if it was never committed.
+    pub attr: Option<Attr>,
+    /// A position in the change feed that is past all changes of other clients.
+    pub changes_end: WatchCursor,
 }
 
 /// The client's view of its own locks.
@@ -199,7 +228,7 @@ impl LockClient {
         ino: InodeId,
         lock: Lock,
         action: LockAction,
-    ) -> Result<Option<Lock>, Error> {
+    ) -> Result<LockOutcome, Error> {
         let request = v1::LockRequest {
             session_id: lock.owner.session.0,
             lock: Some(convert::lock_to_wire(ino, &lock)),
@@ -211,15 +240,21 @@ impl LockClient {
                 metadata_service(c).lock(q).await
             })
             .await?;
-        let conflict = response
-            .conflict
-            .map(|wire| convert::lock(NO_SESSION, &wire))
-            .transpose()?;
-        Ok(conflict.map(|(_, lock)| lock))
+        if let Some(wire) = response.conflict {
+            let (_, conflict) = convert::lock(NO_SESSION, &wire)?;
+            return Ok(LockOutcome::Conflict(conflict));
+        }
+        Ok(LockOutcome::Granted(Box::new(LockGrant {
+            attr: response.attr.map(Attr::try_from).transpose()?,
+            changes_end: WatchCursor {
+                epoch: response.changes_epoch,
+                seq: response.changes_seq,
+            },
+        })))
     }
 
-    /// Tries to acquire a lock and returns the conflicting lock, if any. With `wait`, the leader
-    /// waits up to 500 ms for the conflict to clear; call this method in a loop to block longer.
+    /// Tries to acquire a lock. With `wait`, the leader waits up to 500 ms for a conflict to clear;
+    /// call this method in a loop to block longer.
     ///
     /// # Errors
     /// The deadline expired. The leader may have granted the lock anyway, so it is released in the
@@ -229,7 +264,7 @@ impl LockClient {
         ino: InodeId,
         request: LockRequest,
         wait: bool,
-    ) -> Result<Option<Lock>, Error> {
+    ) -> Result<LockOutcome, Error> {
         let session = self.meta.session().await?;
         let lock = request.held_by(session.id);
         let action = if wait {
@@ -245,7 +280,7 @@ impl LockClient {
             .await;
         let outcome = self.send_lock_request(ino, lock, action).await;
         match &outcome {
-            Ok(None) => {
+            Ok(LockOutcome::Granted(_)) => {
                 failpoint::hit(Failpoint::LockGranted);
                 // Cannot fail: a client's own locks never conflict.
                 self.change_locks(ino, |held, releasing| {
@@ -255,12 +290,12 @@ impl LockClient {
             }
             // flock(2) releases the existing lock on conversion, even if the new lock is not
             // granted.
-            Ok(Some(_)) if request.class == LockClass::Flock => {
+            Ok(LockOutcome::Conflict(_)) if request.class == LockClass::Flock => {
                 self.change_locks(ino, |held, _| {
                     _ = held.unlock(ino, lock.class, lock.owner, 0, u64::MAX)
                 });
             }
-            Ok(Some(_)) => {}
+            Ok(LockOutcome::Conflict(_)) => {}
             Err(error) if error.code() == ErrorCode::SessionExpired => {
                 self.meta.mark_session_lost(&session)
             }
@@ -284,8 +319,8 @@ impl LockClient {
         request: LockRequest,
     ) -> Result<Option<Lock>, Error> {
         let session = self.meta.session().await?;
-        self.send_lock_request(ino, request.held_by(session.id), LockAction::Test)
-            .await
+        let outcome = self.send_lock_request(ino, request.held_by(session.id), LockAction::Test);
+        Ok(outcome.await?.conflict())
     }
 
     /// Releases the owner's locks in the range of `request`. Never fails: if the leader is

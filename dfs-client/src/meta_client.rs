@@ -7,6 +7,7 @@
 //! a response or the deadline expires, even if its caller is cancelled.
 
 mod completion;
+mod owned_dirs;
 mod pins;
 mod request_ids;
 mod reservations;
@@ -719,6 +720,8 @@ impl MetaClient {
                 operation: operation.to_owned(),
             });
         };
+        session.owned_dirs.lock().record(&op);
+        let is_mkdir = matches!(op, Op::Mkdir(_));
         let request = MutateRequest {
             session_id: session.id.0,
             seq: seq.number,
@@ -761,7 +764,22 @@ impl MetaClient {
             .await
             .inspect_err(|error| self.check_expiry(session, error))?;
         self.clock.observe(sent_ns, response.now_ns);
+        let mut owned_dirs = session.owned_dirs.lock();
+        if let Some(dir) = response.attr.as_ref().filter(|_| is_mkdir) {
+            owned_dirs.insert(InodeId(dir.ino));
+        }
+        for dir in &response.leased_dirs {
+            owned_dirs.extend_lease(InodeId(*dir), sent_ns);
+        }
         Ok(response)
+    }
+
+    /// Returns whether a directory lease proves that `name` does not exist in `dir`.
+    pub(crate) fn is_name_absent(&self, dir: InodeId, name: &[u8]) -> bool {
+        self.sessions.live_session().is_some_and(|session| {
+            let owned_dirs = session.owned_dirs.lock();
+            owned_dirs.is_absent(dir, name, boot_now_ns())
+        })
     }
 
     /// Returns the current session and an unused inode number.
@@ -826,6 +844,7 @@ impl MetaClient {
             reservation: Some((&name).into()),
             exclusive: mode == ReserveMode::Exclusive,
         };
+        let dir = name.parent;
         // Abandons the name if this future is dropped or the response is lost.
         let requested = Reservation::requested(self.clone(), session.clone(), name);
         let sent_ns = boot_now_ns();
@@ -843,6 +862,9 @@ impl MetaClient {
             }
         };
         self.clock.observe(sent_ns, response.now_ns);
+        if response.is_dir_leased {
+            session.owned_dirs.lock().extend_lease(dir, sent_ns);
+        }
         match response.result {
             Some(reserve_name_response::Result::Reserved(granted)) => {
                 Ok(ReserveOutcome::Reserved(requested.granted(granted.into())))

@@ -9,6 +9,14 @@ pub struct WatchCursor {
     pub(crate) seq: u64,
 }
 
+impl WatchCursor {
+    /// Returns whether a client at this position has received every change before `other`.
+    #[must_use]
+    pub fn has_reached(self, other: Self) -> bool {
+        self.epoch == other.epoch && self.seq >= other.seq
+    }
+}
+
 /// A batch of changes from the change feed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ChangeSet {

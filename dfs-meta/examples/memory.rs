@@ -191,6 +191,7 @@ impl Driver {
             gid: 1000,
             btime: Timestamp::from_ns(self.now_ns),
             xattrs: Vec::new(),
+            keeps_parent_mtime: false,
         };
         let first = u32::try_from(number % u64::from(NODES))?;
         let chunk = ChunkRef {

@@ -43,6 +43,8 @@ struct Ring {
     /// Sequence number of the oldest retained change.
     first_seq: u64,
     changes: VecDeque<(Option<SessionId>, Invalidation)>,
+    /// Sequence number from which all changes have the same origin as the newest one.
+    last_run_seq: u64,
 }
 
 impl Ring {
@@ -81,7 +83,12 @@ impl ChangeFeed {
     ) {
         let mut ring = self.ring();
         let old_end = ring.end();
-        ring.changes.extend(changes);
+        for (origin, change) in changes {
+            if ring.changes.back().is_none_or(|(last, _)| *last != origin) {
+                ring.last_run_seq = ring.end();
+            }
+            ring.changes.push_back((origin, change));
+        }
         let excess = ring.changes.len().saturating_sub(CAPACITY);
         ring.changes.drain(..excess);
         ring.first_seq += excess as u64;
@@ -141,6 +148,19 @@ impl ChangeFeed {
             batch.changes.push(change.clone());
         }
         batch
+    }
+
+    /// Returns the position after the newest change that was not made by `session`.
+    pub(crate) fn end_for(&self, session: SessionId) -> FeedPosition {
+        let ring = self.ring();
+        let number = match ring.changes.back() {
+            Some((origin, _)) if *origin == Some(session) => ring.last_run_seq,
+            _ => ring.end(),
+        };
+        FeedPosition {
+            epoch: ring.epoch,
+            number,
+        }
     }
 
     /// Subscribes to the sequence number of the newest change.
@@ -223,6 +243,15 @@ mod tests {
             changes.since(now, ME, 10).is_reset,
             "installing a snapshot must reset the feed"
         );
+    }
+
+    #[test]
+    fn end_for_a_session_skips_only_its_own_trailing_changes() {
+        let changes = ChangeFeed::new();
+        changes.append([change(ME.0, 1), change(1, 2), change(ME.0, 3)]);
+        changes.append([change(ME.0, 4)]);
+        assert_eq!(changes.end_for(ME).number, 2);
+        assert_eq!(changes.end_for(SessionId(1)).number, 4);
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub(crate) fn new_file(ino: InodeId, parent: InodeId, name: &[u8], link: NewLink
         gid: 0,
         btime: Timestamp::default(),
         xattrs: Vec::new(),
+        keeps_parent_mtime: false,
     };
     FileCommit {
         create: Some(create),

@@ -30,6 +30,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_client::WatchCursor;
 use dfs_common::{Attr, FileKind, InodeId};
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -112,6 +113,8 @@ struct ChangeTracker {
     /// number.
     evicted_seq: u64,
     leased_until: Option<Instant>,
+    /// All remote changes before this position have been invalidated.
+    applied: Option<WatchCursor>,
     lost_since: Option<Instant>,
     watch_own_until: Option<Instant>,
     has_submounts: bool,
@@ -146,6 +149,7 @@ impl CacheLease {
             recent: LruCache::new(RECENT_MAX),
             evicted_seq: 0,
             leased_until: None,
+            applied: None,
             lost_since: None,
             watch_own_until: None,
             has_submounts: false,
@@ -405,9 +409,18 @@ impl CacheLease {
         }
     }
 
-    /// Waits until all remote changes made before this call have been invalidated. Returns
-    /// immediately without a lease.
-    pub(crate) async fn catch_up(&self) {
+    /// Records that all remote changes before `cursor` have been invalidated.
+    pub(crate) fn set_applied(&self, cursor: WatchCursor) {
+        self.state.lock().applied = Some(cursor);
+    }
+
+    /// Waits until all remote changes made before this call have been invalidated. `changes_end` is
+    /// a position past those changes. Returns immediately without a lease.
+    pub(crate) async fn catch_up(&self, changes_end: WatchCursor) {
+        let applied = self.state.lock().applied;
+        if applied.is_some_and(|at| at.has_reached(changes_end)) && !self.watches_own_changes() {
+            return;
+        }
         let now = Instant::now();
         let mut as_of = self.as_of.subscribe();
         self.poll_now.notify_one();
@@ -814,20 +827,21 @@ mod tests {
 
     #[tokio::test]
     async fn catch_up_waits_for_a_later_poll() {
-        CacheLease::new(BOUND).catch_up().await;
+        let changes_end = WatchCursor::default();
+        CacheLease::new(BOUND).catch_up(changes_end).await;
         let (cache, _) = leased();
         let report = async {
             cache.poll_requested().await;
             cache.renew(Instant::now());
         };
         let before = Instant::now();
-        tokio::join!(cache.catch_up(), report);
+        tokio::join!(cache.catch_up(changes_end), report);
         assert!(cache.as_of.borrow().is_some_and(|as_of| as_of >= before));
         let report = async {
             cache.poll_requested().await;
             cache.expire(&OpenInodeSet::default());
         };
-        tokio::join!(cache.catch_up(), report);
+        tokio::join!(cache.catch_up(changes_end), report);
         assert!(!cache.is_leased(), "the lease has expired");
     }
 

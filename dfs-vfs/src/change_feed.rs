@@ -102,6 +102,7 @@ impl ChangeFeed {
                         self.refresh_open_files();
                     }
                     self.apply(changes, until).await;
+                    cache.set_applied(cursor);
                 }
                 Ok(Err(error)) if Instant::now() >= until => self.expire_lease(&error.to_string()),
                 Err(_) => self.expire_lease("no metadata leader responded in time"),

@@ -423,9 +423,8 @@ impl FileSystem {
         {
             return Ok(inode.attr_reply(inode.file().await?));
         }
-        // The commits of queued files would overwrite the modification time of their directory.
-        if change.mtime.is_some() && self.mount.uncommitted_names.lock().contains_dir(ino) {
-            self.drain_close_queue().await?;
+        if change.mtime.is_some() {
+            self.keep_directory_mtime(ino).await?;
         }
         let seq = self.cache().change_seq();
         let attr = self.mount.client.setattr(ino, change).boxed().await?;
@@ -433,6 +432,17 @@ impl FileSystem {
         self.mount.record_mutation(seq, &attr);
         self.check_reachable(&attr)?;
         Ok(reply)
+    }
+
+    /// Prevents the commits of new files from overwriting the modification time of `dir`.
+    async fn keep_directory_mtime(&self, dir: InodeId) -> Result<(), Error> {
+        let files = self.mount.uncommitted_names.lock().files_in(dir);
+        for ino in files {
+            if let Some(file) = self.new_file(ino).await? {
+                file.keep_parent_mtime().boxed().await?;
+            }
+        }
+        Ok(())
     }
 
     /// Sets the size in place. Without a handle there will be no close, so it commits at once.
@@ -1380,18 +1390,20 @@ impl FileSystem {
             self.commit_for_unlock(handle, &open, unlock_event(&open))
                 .await?;
         }
-        self.locks
+        let grant = self
+            .locks
             .lock(handle, ino, request, wait, cancelled)
             .boxed()
             .await?;
         // On failure the lock stays until unlock or close, because the owner may have held part of
         // the range before.
         let inode = &open.inode;
+        let catch_up = self.cache().catch_up(grant.changes_end);
         if inode.state() == FileState::Unnamed {
-            self.cache().catch_up().await;
+            catch_up.await;
             return Ok(());
         }
-        let (refreshed, ()) = tokio::join!(inode.refresh(), self.cache().catch_up());
+        let (refreshed, ()) = tokio::join!(inode.revalidate(grant.attr), catch_up);
         refreshed?;
         inode.update_kernel_attr(inode.file().await?).await;
         inode.invalidate_pages().await;

@@ -13,7 +13,7 @@ use std::{
     },
 };
 
-use dfs_client::LockRequest;
+use dfs_client::{LockGrant, LockOutcome, LockRequest};
 use dfs_common::{
     ErrorCode, InodeId,
     lock::{Lock, LockClass, LockMode},
@@ -147,7 +147,7 @@ impl LockTable {
         request: LockRequest,
         wait: LockWait,
         cancelled: &AtomicBool,
-    ) -> Result<(), Error> {
+    ) -> Result<LockGrant, Error> {
         // Record the owner first, so that the lock is always released.
         let owner = (ino, request.class, request.owner);
         self.owners
@@ -162,9 +162,9 @@ impl LockTable {
                 .try_lock(ino, request, blocks)
                 .await
             {
-                Ok(None) => return Ok(()),
-                Ok(Some(_)) if !blocks => return Err(Error::LockConflict),
-                Ok(Some(_)) => {}
+                Ok(LockOutcome::Granted(grant)) => return Ok(*grant),
+                Ok(LockOutcome::Conflict(_)) if !blocks => return Err(Error::LockConflict),
+                Ok(LockOutcome::Conflict(_)) => {}
                 // A blocking request also waits out the grace period.
                 Err(error) if blocks && error.code() == ErrorCode::Overloaded => {}
                 Err(error) => return Err(lock_error(error)),

@@ -701,6 +701,21 @@ impl OpenInode {
         Ok(())
     }
 
+    /// Like [`Self::refresh`], but sends no request if `current`, the attributes that the leader has
+    /// just reported, show that the content is unchanged.
+    pub(crate) async fn revalidate(self: &Arc<Self>, current: Option<Attr>) -> Result<(), Error> {
+        self.check_failure();
+        if !matches!(self.state(), FileState::Failed | FileState::Lost)
+            && let (Some(file), Some(attr)) = (self.file.get(), current)
+            && file.is_created()
+            && file.update_attr(&attr)
+        {
+            self.mount.cache.evict_older_attr(&attr);
+            return Ok(());
+        }
+        self.refresh().await
+    }
+
     /// Takes note of attributes from the cluster, and returns those that this mount shows.
     pub(crate) fn merge_attr(self: &Arc<Self>, attr: Attr) -> Attr {
         let Some(file) = self.file.get() else {

@@ -53,4 +53,8 @@ impl UncommittedNames {
     pub(crate) fn contains_dir(&self, dir: InodeId) -> bool {
         self.list(dir, b"").next().is_some()
     }
+
+    pub(crate) fn files_in(&self, dir: InodeId) -> Vec<InodeId> {
+        self.list(dir, b"").map(|(_, ino)| ino).collect()
+    }
 }

@@ -37,7 +37,12 @@ impl PendingInode {
         self.inode.link = NewLink::Exclusive;
         self.inode.parent = reservation.get().parent;
         self.inode.name.clone_from(&reservation.get().name);
+        self.inode.keeps_parent_mtime = false;
         self.reservation = Some(reservation);
+    }
+
+    pub(super) fn keep_parent_mtime(&mut self) {
+        self.inode.keeps_parent_mtime = true;
     }
 
     pub(super) fn drop_name(&mut self) {

@@ -11,8 +11,11 @@ use std::{
 
 use dfs_common::{ClusterId, SessionId};
 use dfs_daemon::clock::boot_now_ns;
+use parking_lot::Mutex;
 
-use super::{request_ids::RequestIds, reservations::ReservationTable};
+use super::{
+    owned_dirs::OwnedDirectories, request_ids::RequestIds, reservations::ReservationTable,
+};
 use crate::ClusterSettings;
 
 /// A session with the cluster. Uncommitted changes are bound to the session in which they began.
@@ -21,6 +24,7 @@ pub(crate) struct Session {
     pub(crate) id: SessionId,
     pub(crate) request_ids: Arc<RequestIds>,
     pub(super) reservations: ReservationTable,
+    pub(super) owned_dirs: Mutex<OwnedDirectories>,
     /// Serializes `Abandon` requests, so that none arrives after a later reservation.
     pub(super) abandon_lock: tokio::sync::Mutex<()>,
     pub(super) inodes: tokio::sync::Mutex<InodeLease>,
@@ -45,6 +49,7 @@ impl Session {
             id,
             request_ids: Arc::new(request_ids),
             reservations: ReservationTable::default(),
+            owned_dirs: Mutex::new(OwnedDirectories::new()),
             abandon_lock: tokio::sync::Mutex::default(),
             inodes: tokio::sync::Mutex::default(),
             has_leased_inodes: AtomicBool::new(false),

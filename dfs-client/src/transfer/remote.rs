@@ -137,6 +137,7 @@ impl Destination {
             gid: granted.gid,
             btime: dfs.clock().now(),
             xattrs: Vec::new(),
+            keeps_parent_mtime: false,
         };
         Ok(Self::New(reservation, inode))
     }

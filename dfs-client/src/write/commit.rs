@@ -85,6 +85,7 @@ pub(crate) fn new_staging_inode(shared: &ClientInner) -> NewInode {
         gid: 0,
         btime: shared.meta.clock.now(),
         xattrs: Vec::new(),
+        keeps_parent_mtime: false,
     }
 }
 

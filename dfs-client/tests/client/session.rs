@@ -65,6 +65,36 @@ async fn namespace_changes_return_the_changed_attributes() {
 }
 
 #[tokio::test]
+async fn lookups_in_a_leased_directory_are_local_and_never_stale() {
+    let cluster = Cluster::start(1, 0).await;
+    let owner = cluster.connect().await;
+    let other = cluster.connect().await;
+    other.mkdir(ROOT, b"x", 0o755, 0, 0).await.expect("created");
+    let mut local_lookups = 0;
+    for number in 0..20 {
+        let made = owner.mkdir(ROOT, &[b'a' + number], 0o755, 0, 0).await;
+        let dir = made.expect("created").attr.ino;
+        let own = owner.symlink(dir, b"own", b"t", 0, 0).await;
+        own.expect("created");
+        let requests = cluster.meta().calls("Lookup");
+        let missing = owner.lookup(dir, b"foreign").await.expect_err("is missing");
+        assert_eq!(missing.code(), ErrorCode::NotFound);
+        local_lookups += usize::from(cluster.meta().calls("Lookup") == requests);
+        owner.lookup(dir, b"own").await.expect("exists");
+
+        let foreign = other.symlink(dir, b"foreign", b"t", 0, 0).await;
+        foreign.expect("created");
+        owner.lookup(dir, b"foreign").await.expect("exists");
+        // The owner gets no further lease.
+        let own = owner.symlink(dir, b"later", b"t", 0, 0).await;
+        own.expect("created");
+        owner.lookup(dir, b"foreign").await.expect("exists");
+    }
+    // On a busy machine, a lease can expire before its response arrives.
+    assert!(local_lookups > 0);
+}
+
+#[tokio::test]
 async fn concurrent_mutations_apply_once_across_failover() {
     let mut cluster = Cluster::start(3, 0).await;
     let dfs = cluster.connect().await;
@@ -283,7 +313,8 @@ fn next_process_resumes_the_session_without_its_leftovers() {
             dfs.locks()
                 .try_lock(ROOT, request, false)
                 .await
-                .expect("locked"),
+                .expect("locked")
+                .conflict(),
             None
         );
         cluster
@@ -334,7 +365,8 @@ fn next_process_resumes_the_session_without_its_leftovers() {
                 .locks()
                 .try_lock(ROOT, request, false)
                 .await
-                .expect("locked"),
+                .expect("locked")
+                .conflict(),
             None
         );
         let unpinned = async {

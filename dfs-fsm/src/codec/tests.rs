@@ -60,6 +60,7 @@ fn operations() -> Vec<FsOp> {
             gid: 3,
             btime: time(4),
             xattrs: vec![(name.clone(), other.clone())],
+            keeps_parent_mtime: true,
         }),
         replace: true,
         chunks: vec![chunk_ref()],

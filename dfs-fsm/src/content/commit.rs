@@ -268,7 +268,13 @@ impl MetaState {
                     inode.nlink = 1;
                 }
                 self.insert_dentry(new.parent, EntryName::from_slice(&new.name), ino);
-                return self.entries_changed(now_ns, new.parent);
+                if new.keeps_parent_mtime {
+                    let now = Timestamp::from_ns(now_ns).into();
+                    self.touch(new.parent, |parent| parent.ctime = now);
+                } else {
+                    self.entries_changed(now_ns, new.parent);
+                }
+                return;
             }
         };
         let entry = self.new_trash_entry(now_ns, ino, new.parent, &new.name, reason);

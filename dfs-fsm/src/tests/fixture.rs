@@ -123,6 +123,7 @@ pub(super) fn creating(ino: InodeId, parent: InodeId, name: &str) -> FileCommit 
         gid: 2,
         btime: BTIME,
         xattrs: Vec::new(),
+        keeps_parent_mtime: false,
     });
     FileCommit {
         create,

@@ -213,6 +213,12 @@ impl RaftHandle {
             .since(position, session, limit)
     }
 
+    /// Returns the position in the change feed after the newest change that `session` did not make.
+    #[must_use]
+    pub fn changes_end_for(&self, session: SessionId) -> FeedPosition {
+        self.core.state_machine.changes.end_for(session)
+    }
+
     /// Subscribes to new entries in the change feed.
     #[must_use]
     pub fn newest_change(&self) -> watch::Receiver<u64> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dfs_common::SessionId;
+use dfs_common::{InodeId, SessionId, lock::Lock};
 use dfs_proto::{convert, status::RpcError, v1};
 
 use super::{MetaService, invalid};
@@ -18,19 +18,39 @@ pub(super) async fn handle_lock(
     let wire = request
         .lock
         .ok_or_else(|| invalid("the lock request has no lock"))?;
-    let (ino, lock) = convert::lock(SessionId(request.session_id), &wire)?;
+    let session = SessionId(request.session_id);
+    let (ino, lock) = convert::lock(session, &wire)?;
     let leader = service.controller.leader().await?;
     let locks = leader.locks();
-    let conflict = match convert::lock_action(request.action)? {
-        convert::LockAction::TryLock => locks.lock(ino, lock, Duration::ZERO).await?,
-        convert::LockAction::Wait => locks.lock(ino, lock, LOCK_WAIT_MAX).await?,
-        convert::LockAction::Test => locks.test(ino, lock).await?,
+    let timeout = match convert::lock_action(request.action)? {
+        convert::LockAction::TryLock => Duration::ZERO,
+        convert::LockAction::Wait => LOCK_WAIT_MAX,
+        convert::LockAction::Test => return Ok(not_granted(ino, locks.test(ino, lock).await?)),
         convert::LockAction::Unlock => {
             locks.unlock(ino, lock).await?;
-            None
+            return Ok(not_granted(ino, None));
         }
     };
-    Ok(v1::LockResponse {
+    if let Some(conflict) = locks.lock(ino, lock, timeout).await? {
+        return Ok(not_granted(ino, Some(conflict)));
+    }
+    // The new holder must see all earlier changes. If it already does, this saves it two requests.
+    let granted = service.raft.read_linearizable(|state| {
+        let changes_end = service.raft.changes_end_for(session);
+        v1::LockResponse {
+            conflict: None,
+            attr: state.getattr(ino).ok().map(|attr| (&attr).into()),
+            // The epoch as `Watch` reports it.
+            changes_epoch: changes_end.epoch ^ leader.incarnation(),
+            changes_seq: changes_end.number,
+        }
+    });
+    granted.await
+}
+
+fn not_granted(ino: InodeId, conflict: Option<Lock>) -> v1::LockResponse {
+    v1::LockResponse {
         conflict: conflict.map(|lock| convert::lock_to_wire(ino, &lock)),
-    })
+        ..v1::LockResponse::default()
+    }
 }

@@ -57,14 +57,22 @@ pub(super) async fn handle_mutate(
         written.extend(edited.map(|file| file.ino));
     }
     let dirs = changed_dirs(&op);
+    let is_mkdir = matches!(op, FsOp::Mkdir { .. });
     let applied_failpoint = match &op {
         FsOp::LeaseInodes { .. } => Some(Failpoint::InodesLeased),
         FsOp::Commit { .. } => Some(Failpoint::CommitApplied),
         FsOp::Restore { .. } => Some(Failpoint::RestoreApplied),
         _ => None,
     };
-    let reply = leader.reservations().mutate(id, request.acked, op).await?;
+    let reservations = leader.reservations();
+    let reply = reservations.mutate(id, request.acked, op).await?;
     applied_failpoint.into_iter().for_each(failpoint::hit);
+
+    let leased_dirs = dirs
+        .iter()
+        .filter(|dir| reservations.renew_directory_lease(id.session, **dir))
+        .map(|dir| dir.0)
+        .collect();
 
     // A local read suffices, because this node has just applied the mutation.
     let dirs = service.raft.read_local(|state| {
@@ -75,11 +83,15 @@ pub(super) async fn handle_mutate(
     });
     let mut response = v1::MutateResponse {
         dirs,
+        leased_dirs,
         now_ns: service.raft.now_ns(),
         ..Default::default()
     };
     match reply {
         CommandReply::Mutated { attr, replaced } => {
+            if is_mkdir && reservations.lease_new_directory(id.session, attr.ino) {
+                response.leased_dirs.push(attr.ino.0);
+            }
             response.attr = Some((&attr).into());
             response.replaced = replaced.as_deref().map(Into::into);
         }

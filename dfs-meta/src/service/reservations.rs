@@ -1,6 +1,6 @@
 //! `ReserveName` and `Abandon`: the life of a new file before its first commit.
 
-use dfs_common::{InodeId, SessionId};
+use dfs_common::{InodeId, SessionId, commit::NameReservation};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert,
@@ -18,7 +18,7 @@ pub(super) async fn handle_reserve_name(
     service: &MetaService,
     request: v1::ReserveNameRequest,
 ) -> Result<v1::ReserveNameResponse, RpcError> {
-    let reservation = request
+    let reservation: NameReservation = request
         .reservation
         .ok_or_else(|| invalid("cannot reserve a name: the request has no reservation"))?
         .into();
@@ -28,10 +28,9 @@ pub(super) async fn handle_reserve_name(
         CreateMode::Shared
     };
     let leader = service.controller.leader().await?;
-    let outcome = leader
-        .reservations()
-        .reserve(SessionId(request.session_id), &reservation, mode)
-        .await?;
+    let session = SessionId(request.session_id);
+    let reservations = leader.reservations();
+    let outcome = reservations.reserve(session, &reservation, mode).await?;
     let result = match &outcome {
         ReserveOutcome::Reserved(reservation) => {
             failpoint::hit(Failpoint::NameReserved);
@@ -42,6 +41,7 @@ pub(super) async fn handle_reserve_name(
     Ok(v1::ReserveNameResponse {
         result: Some(result),
         now_ns: service.raft.now_ns(),
+        is_dir_leased: reservations.renew_directory_lease(session, reservation.parent),
     })
 }
 

@@ -69,6 +69,7 @@ impl From<&NewInode> for v1::NewInode {
             gid: new.gid,
             btime: Some(new.btime.into()),
             xattrs: xattrs.collect(),
+            keeps_parent_mtime: new.keeps_parent_mtime,
         }
     }
 }
@@ -96,6 +97,7 @@ impl TryFrom<v1::NewInode> for NewInode {
             gid: wire.gid,
             btime: timestamp(wire.btime)?,
             xattrs: xattrs.collect(),
+            keeps_parent_mtime: wire.keeps_parent_mtime,
         })
     }
 }

@@ -519,10 +519,11 @@ async fn f8_fsync_of_another_file_reports_a_failed_close() {
 }
 
 #[tokio::test]
-async fn f8_queued_files_do_not_overwrite_the_time_of_their_directory() {
+async fn f8_queued_and_open_files_do_not_overwrite_the_time_of_their_directory() {
     let cluster = LocalCluster::start().await;
     let a = Mount::with(&cluster, async_close()).await;
     a.put("f", "data").await;
+    let open = a.file("g", libc::O_WRONLY | libc::O_CREAT).await;
     let mtime = Timestamp::from_ns(1234);
     let change = SetAttr {
         mtime: Some(SetTime::At(mtime)),
@@ -531,6 +532,12 @@ async fn f8_queued_files_do_not_overwrite_the_time_of_their_directory() {
     a.setattr(ROOT, None, None, change, ROOT_USER)
         .await
         .unwrap();
+    open.close().await.unwrap();
     a.syncfs().await.unwrap();
-    assert_eq!(a.getattr(ROOT).await.unwrap().attr.mtime, mtime);
+    let b = Mount::new(&cluster).await;
+    assert_eq!(b.cat("g").await.as_deref(), Some(""));
+    assert_eq!(b.getattr(ROOT).await.unwrap().attr.mtime, mtime);
+    a.put("h", "data").await;
+    a.syncfs().await.unwrap();
+    assert!(a.getattr(ROOT).await.unwrap().attr.mtime > mtime);
 }

@@ -46,6 +46,11 @@ const NAMES: u8 = 3;
 /// Number of concurrent operations of a client.
 const WORKERS: u64 = 3;
 
+/// Maximum number of names that a client reserves in its new directory.
+const OWN_DIRECTORY_FILES: u8 = 16;
+/// Name that clients add to the new directories of other clients.
+const MARKER: &[u8] = b"marker";
+
 const EMPTY_FILE: MknodOptions = MknodOptions {
     kind: FileKind::File,
     mode: 0o644,
@@ -86,6 +91,10 @@ pub(crate) struct WorkloadRecords {
     claimed_names: Option<BTreeMap<Vec<u8>, InodeId>>,
     /// Directory in which each client creates new files.
     staging_dirs: BTreeMap<String, InodeId>,
+    /// The directory that a client has created most recently.
+    newest_dir: Option<InodeId>,
+    /// New directories in which the creation of [`MARKER`] has been acknowledged.
+    marked_dirs: BTreeSet<InodeId>,
     /// Work for [`Defect::CompactionUnchecked`].
     pub(crate) cell_copies: Vec<CellCopy>,
     pub(crate) reads: u64,
@@ -357,7 +366,7 @@ impl WorkloadClient {
             let register = self.rng.below(u64::from(REGISTERS)) as u32;
             let range_file = self.index_below(RANGE_FILES);
             let log = self.index_below(LOGS);
-            let (operation, outcome) = match self.rng.below(26) {
+            let (operation, outcome) = match self.rng.below(28) {
                 0..=7 if self.defect == Some(Defect::CompactionUnchecked) => {
                     ("copy cell", self.copy_cell(range_file).await)
                 }
@@ -377,6 +386,8 @@ impl WorkloadClient {
                 18 => ("clone", self.clone_ranges(range_file).await),
                 19..=22 => ("append", self.append(log).await),
                 23 => ("read log", self.read_log(log).await),
+                24 => ("own directory", self.use_own_directory().await),
+                25 => ("add marker", self.add_marker().await),
                 _ => ("claim", self.claim().await),
             };
             if let Err(error) = outcome {
@@ -664,6 +675,42 @@ impl WorkloadClient {
         self.record(object, Call::Lookup { name }, called, outcome);
         // This fails if the file was replaced or removed in the meantime.
         self.check_immutable(result?.attr.ino).await
+    }
+
+    // Directory leases
+
+    /// Creates a directory and keeps its lease renewed. Lookups under the lease must find the
+    /// marker as soon as another client has added it.
+    async fn use_own_directory(&mut self) -> Result<(), Error> {
+        let name = self.unique_name();
+        let fs = Arc::clone(&self.mount.fs);
+        let created = fs.mkdir(InodeId::ROOT, &name, 0o755, CALLER).await?;
+        let dir = created.attr.ino;
+        self.shared.lock().newest_dir = Some(dir);
+        for number in 0..OWN_DIRECTORY_FILES {
+            // Reserving a name renews the lease.
+            let (_, handle) = self.mount.create(dir, &[b'a' + number]).await?;
+            self.pause(30).await;
+            let is_marked = self.shared.lock().marked_dirs.contains(&dir);
+            let found = fs.lookup(dir, MARKER, CALLER).await;
+            if is_marked && found.is_err_and(|error| error.errno() == libc::ENOENT) {
+                self.record_violation(&format!("the marker in directory {dir} is missing"));
+            }
+            fs.release_orphan_handle(handle).await;
+            if is_marked {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_marker(&self) -> Result<(), Error> {
+        let Some(dir) = self.shared.lock().newest_dir.take() else {
+            return Ok(());
+        };
+        self.mount.fs.mknod(dir, MARKER, EMPTY_FILE).await?;
+        self.shared.lock().marked_dirs.insert(dir);
+        Ok(())
     }
 
     // Range files

@@ -486,3 +486,17 @@ fn reservations_per_session_are_bounded() {
     assert_eq!(f.exclusive(A, &claim("2", 2)), granted(2), "a retry");
     assert_eq!(f.exclusive(B, &claim("more", end + 1)), granted(end + 1));
 }
+
+#[test]
+fn directory_with_an_entry_or_a_mutation_in_flight_does_not_stay_empty() {
+    let mut f = Fixture::new();
+    let other = f.make_dir("other");
+    let dir = f.make_dir("dir");
+    assert!(f.table.stays_empty(&f.metadata, dir));
+    let files = vec![new_file(InodeId(2), dir, b"f", NewLink::Shared)];
+    let in_flight = f.start(B, FsOp::Commit { files });
+    assert!(!f.table.stays_empty(&f.metadata, dir));
+    assert!(f.table.stays_empty(&f.metadata, other));
+    f.finish(in_flight).expect("commits");
+    assert!(!f.table.stays_empty(&f.metadata, dir));
+}

@@ -54,11 +54,14 @@ step_test() {
     can_mount || return 0
     # Programs that the tests need, apart from the basic ones.
     have diff || need_pkg diff diffutils
+    need_pkg rsync rsync
+    need_pkg setfacl acl
+    PATH=$PATH:/usr/sbin:/sbin need_pkg setcap libcap2-bin
     # Everyday programs that some tests run on a mount. On a developer's machine they may be missing; the tests then
     # print a message.
     if in_ci; then
         local program
-        for program in rsync git make zip unzip sqlite3 vim python3; do
+        for program in git make zip unzip sqlite3 vim python3; do
             have "$program" || need_pkg "$program" "$program"
         done
         have gcc && have ar || need_pkg gcc gcc

@@ -462,6 +462,8 @@ impl Client {
             mode: file.mode & 0o7777,
             uid: file.uid,
             gid: file.gid,
+            umask: file.umask,
+            access_acl: Vec::new(),
         };
         let mode = if file.exclusive {
             ReserveMode::Exclusive
@@ -535,11 +537,29 @@ impl Client {
         uid: u32,
         gid: u32,
     ) -> Result<NamespaceChange, Error> {
+        self.mkdir_with_umask(parent, name, mode, 0, uid, gid).await
+    }
+
+    /// Creates a directory. The bits of `umask` are cleared from `mode`, unless `parent` has a
+    /// default ACL.
+    ///
+    /// # Errors
+    /// Same as [`Client::mkdir`].
+    pub async fn mkdir_with_umask(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        mode: u32,
+        umask: u32,
+        uid: u32,
+        gid: u32,
+    ) -> Result<NamespaceChange, Error> {
         check_name("create directory", parent, name)?;
         let op = Op::Mkdir(v1::Mkdir {
             parent: parent.0,
             name: bytes(name),
             mode,
+            umask,
             uid,
             gid,
         });
@@ -590,6 +610,7 @@ impl Client {
             name: bytes(name),
             kind: convert::kind_to_wire(node.kind).into(),
             mode: node.mode,
+            umask: node.umask,
             uid: node.uid,
             gid: node.gid,
             rdev: node.rdev,
@@ -689,10 +710,11 @@ impl Client {
             .await
     }
 
-    /// Sets an extended attribute.
+    /// Sets an extended attribute. Setting an access ACL also changes the mode.
     ///
     /// # Errors
-    /// `AlreadyExists`, `NoAttribute`, `TooLarge`, or the deadline expired.
+    /// `AlreadyExists`, `NoAttribute`, `TooLarge`, `InvalidArgument` for an invalid ACL, or the
+    /// deadline expired.
     pub async fn setxattr(
         &self,
         ino: InodeId,

@@ -23,7 +23,8 @@ use std::{collections::BTreeMap, fmt, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{
-    Attr, ChunkRef, ErrorCode, FileKind, InodeId, SetAttr,
+    Attr, ChunkRef, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
+    acl::{ACCESS_ACL_XATTR, PosixAcl},
     commit::{Edit, FileCommit, NameReservation, NewInode, NewLink},
     id::Pin,
     layout::FILE_SIZE_MAX,
@@ -242,7 +243,7 @@ impl ClusterFile {
             link: NewLink::None,
             parent: InodeId::ROOT,
             name: Vec::new(),
-            mode: file.mode & 0o7777,
+            mode: file.mode & 0o7777 & !file.umask,
             uid: file.uid,
             gid: file.gid,
             btime: now,
@@ -260,6 +261,7 @@ impl ClusterFile {
             inode.mode = reserved.mode;
             inode.uid = reserved.uid;
             inode.gid = reserved.gid;
+            inode.xattrs = reserved.inherited_xattrs();
         }
         let attr = Attr {
             ino,
@@ -277,6 +279,7 @@ impl ClusterFile {
             generation: 0,
             data_version: 0,
             allocated_bytes: 0,
+            xattrs: XattrPresence::default(),
         };
         let pin = shared.meta.sessions.pin(Pin::Inode(ino));
         let pending = PendingInode::new(inode, reservation);
@@ -1069,6 +1072,8 @@ impl ClusterFile {
             mode: attr.mode,
             uid: attr.uid,
             gid: attr.gid,
+            umask: 0,
+            access_acl: Vec::new(),
         };
         let meta = &self.shared().meta;
         let outcome = meta
@@ -1111,7 +1116,8 @@ impl ClusterFile {
             .is_some())
     }
 
-    /// Like [`Client::getxattr`], but also works before the first commit.
+    /// Like [`Client::getxattr`], but also works before the first commit. An access ACL reflects
+    /// uncommitted changes of the mode.
     ///
     /// # Errors
     /// Same as [`Client::getxattr`].
@@ -1120,10 +1126,15 @@ impl ClusterFile {
             .state()
             .pending_inode()
             .map(|pending| pending.getxattr(name));
-        match local {
-            Some(result) => result.map_err(|code| self.xattr_error("get", name, code)),
-            None => self.client().getxattr(self.ino(), name).await,
+        let value = match local {
+            Some(result) => result.map_err(|code| self.xattr_error("get", name, code))?,
+            None => self.client().getxattr(self.ino(), name).await?,
+        };
+        if name != ACCESS_ACL_XATTR {
+            return Ok(value);
         }
+        let acl = PosixAcl::decode(&value).map_err(|code| self.xattr_error("get", name, code))?;
+        Ok(acl.with_mode(self.attr().mode).encode())
     }
 
     /// Like [`Client::listxattr`], but also works before the first commit.
@@ -1146,9 +1157,22 @@ impl ClusterFile {
     /// # Errors
     /// Same as [`Client::setxattr`].
     pub async fn setxattr(&self, name: &[u8], value: &[u8], mode: XattrMode) -> Result<(), Error> {
-        let local = self.change_uncreated(|pending| pending.setxattr(name, value, mode));
-        if let Some(result) = local.await? {
-            return result.map_err(|code| self.xattr_error("set", name, code));
+        if let Some(_guard) = self.lock_if_uncreated().await? {
+            let local = self
+                .state()
+                .pending_inode()
+                .map(|pending| pending.setxattr(name, value, mode));
+            if let Some(result) = local {
+                let access_acl = result.map_err(|code| self.xattr_error("set", name, code))?;
+                // Under the commit lock, so that the ACL and its mode are committed together.
+                if let Some(acl) = access_acl {
+                    self.set_attr(SetAttr {
+                        mode: Some(acl.apply_to_mode(self.attr().mode)),
+                        ..SetAttr::default()
+                    })?;
+                }
+                return Ok(());
+            }
         }
         self.update_attr(
             &self

@@ -10,6 +10,8 @@ use crate::{ClusterFile, Error};
 pub struct NewFile {
     /// Permission bits.
     pub mode: u32,
+    /// Bits to clear from `mode`, unless the directory has a default ACL.
+    pub umask: u32,
     /// User id of the owner.
     pub uid: u32,
     /// Group id.
@@ -25,6 +27,8 @@ pub struct MknodOptions {
     pub kind: FileKind,
     /// Permission bits.
     pub mode: u32,
+    /// Bits to clear from `mode`, unless the directory has a default ACL.
+    pub umask: u32,
     /// User id of the owner.
     pub uid: u32,
     /// Group id.

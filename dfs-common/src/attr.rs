@@ -2,7 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{id::InodeId, time::Timestamp};
+use crate::{
+    acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
+    id::InodeId,
+    time::Timestamp,
+};
+
+/// Name of the extended attribute that holds the capabilities of a file; see capabilities(7).
+pub const CAPABILITY_XATTR: &[u8] = b"security.capability";
 
 /// The type of an inode.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -58,6 +65,49 @@ pub struct Attr {
     pub data_version: u64,
     /// Bytes of a regular file that are not holes.
     pub allocated_bytes: u64,
+    /// Whether the inode has ACLs or file capabilities.
+    pub xattrs: XattrPresence,
+}
+
+/// Which of the extended attributes that affect permissions an inode has. The kernel requests them
+/// often, and most inodes have none.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct XattrPresence {
+    /// The inode has an access ACL that its mode does not express.
+    pub has_access_acl: bool,
+    /// The inode is a directory with a default ACL.
+    pub has_default_acl: bool,
+    /// The inode has file capabilities.
+    pub has_capability: bool,
+}
+
+impl XattrPresence {
+    /// Builds the flags from a function that says whether an extended attribute exists.
+    #[must_use]
+    pub fn from_fn(exists: impl Fn(&[u8]) -> bool) -> Self {
+        Self {
+            has_access_acl: exists(ACCESS_ACL_XATTR),
+            has_default_acl: exists(DEFAULT_ACL_XATTR),
+            has_capability: exists(CAPABILITY_XATTR),
+        }
+    }
+
+    /// Whether the flags cover the extended attribute `name`.
+    #[must_use]
+    pub fn covers(name: &[u8]) -> bool {
+        Self::default().excludes(name)
+    }
+
+    /// Whether the flags show that the extended attribute `name` does not exist.
+    #[must_use]
+    pub fn excludes(self, name: &[u8]) -> bool {
+        match name {
+            ACCESS_ACL_XATTR => !self.has_access_acl,
+            DEFAULT_ACL_XATTR => !self.has_default_acl,
+            CAPABILITY_XATTR => !self.has_capability,
+            _ => false,
+        }
+    }
 }
 
 /// The new value of a timestamp.
@@ -102,4 +152,12 @@ pub struct SetAttr {
     pub atime: Option<SetTime>,
     /// Modification time.
     pub mtime: Option<SetTime>,
+}
+
+impl SetAttr {
+    /// Whether the change sets the owner or the group.
+    #[must_use]
+    pub fn changes_owner(&self) -> bool {
+        self.uid.is_some() || self.gid.is_some()
+    }
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::{ChunkRef, ChunkSlice, Extent, InodeId, SetAttr, Timestamp};
+use crate::{ChunkRef, ChunkSlice, Extent, InodeId, SetAttr, Timestamp, acl::ACCESS_ACL_XATTR};
 
 /// Maximum number of inode numbers that a session can lease at once.
 pub const INODE_LEASE_MAX: u32 = 1 << 16;
@@ -64,7 +64,7 @@ pub struct NewInode {
     pub gid: u32,
     /// When the file was opened. Also the initial value of its other times.
     pub btime: Timestamp,
-    /// Extended attributes, as names and values.
+    /// Extended attributes, as names and values, including an inherited access ACL.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     /// The modification time of the directory was set after the file was opened, and must not
     /// change.
@@ -137,4 +137,19 @@ pub struct NameReservation {
     pub uid: u32,
     /// Group.
     pub gid: u32,
+    /// Bits that the leader clears from `mode`, unless the directory has a default ACL.
+    pub umask: u32,
+    /// The encoded access ACL that the file inherits; empty if there is none. Set by the leader.
+    pub access_acl: Vec<u8>,
+}
+
+impl NameReservation {
+    /// The extended attributes with which the file starts, as names and values.
+    #[must_use]
+    pub fn inherited_xattrs(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
+        if self.access_acl.is_empty() {
+            return Vec::new();
+        }
+        vec![(ACCESS_ACL_XATTR.to_vec(), self.access_acl.clone())]
+    }
 }

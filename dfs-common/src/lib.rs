@@ -3,6 +3,7 @@
 //!
 //! This crate does no I/O and must not depend on an async runtime, an RPC library or clap.
 
+pub mod acl;
 pub mod attr;
 pub mod checksum;
 pub mod commit;
@@ -18,7 +19,7 @@ pub mod text;
 pub mod time;
 pub mod units;
 
-pub use attr::{Attr, FileKind, SetAttr, SetTime};
+pub use attr::{Attr, FileKind, SetAttr, SetTime, XattrPresence};
 pub use error::ErrorCode;
 pub use id::{ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, Uuid};
 pub use layout::{ChunkRef, ChunkSlice, Extent, Layout};

@@ -344,6 +344,8 @@ pub enum FsOp {
         name: Vec<u8>,
         /// Permission bits.
         mode: u32,
+        /// Bits to clear from `mode`, unless the directory has a default ACL.
+        umask: u32,
         /// Owner.
         uid: u32,
         /// Group.
@@ -372,6 +374,8 @@ pub enum FsOp {
         kind: FileKind,
         /// Permission bits.
         mode: u32,
+        /// Bits to clear from `mode`, unless the directory has a default ACL.
+        umask: u32,
         /// Owner.
         uid: u32,
         /// Group.

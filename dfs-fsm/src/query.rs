@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ChunkSlice, ClusterId, ErrorCode, Extent, InodeId, Layout, NodeId,
-    SessionId, layout::Replicas,
+    SessionId,
+    acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
+    layout::Replicas,
 };
 
 use crate::{
@@ -177,12 +179,18 @@ impl MetaState {
     /// `NotFound`, `NoAttribute`.
     pub fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, ErrorCode> {
         let inode = self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?;
-        inode
-            .xattrs
-            .as_ref()
-            .and_then(|xattrs| xattrs.get(name))
-            .cloned()
-            .ok_or(ErrorCode::NoAttribute)
+        let value = inode.xattr(name).ok_or(ErrorCode::NoAttribute)?;
+        if name == ACCESS_ACL_XATTR {
+            return Ok(PosixAcl::decode(value)?.with_mode(inode.mode).encode());
+        }
+        Ok(value.to_vec())
+    }
+
+    /// The default ACL of a directory, if the directory exists and has one.
+    #[must_use]
+    pub fn default_acl(&self, dir: InodeId) -> Option<PosixAcl> {
+        // The value was validated when it was stored.
+        PosixAcl::decode(self.inodes.get(&dir)?.xattr(DEFAULT_ACL_XATTR)?).ok()
     }
 
     /// Names of the extended attributes, sorted by their bytes.

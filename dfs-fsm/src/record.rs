@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_common::{
-    Attr, FileKind, InodeId, NodeId, SessionId, SetAttr, Timestamp, Uuid,
+    Attr, FileKind, InodeId, NodeId, SessionId, SetAttr, Timestamp, Uuid, XattrPresence,
     node::{NodeLiveness, NodeState},
 };
 use imbl::OrdMap;
@@ -165,6 +165,7 @@ impl Inode {
             generation: self.generation,
             data_version: 0,
             allocated_bytes: 0,
+            xattrs: XattrPresence::from_fn(|name| self.xattr(name).is_some()),
         };
         match &self.kind {
             InodeKind::File(content) => {
@@ -188,6 +189,25 @@ impl Inode {
             }
         }
         attr
+    }
+
+    /// The stored value of an extended attribute.
+    pub(crate) fn xattr(&self, name: &[u8]) -> Option<&[u8]> {
+        self.xattrs.as_ref()?.get(name).map(Vec::as_slice)
+    }
+
+    pub(crate) fn insert_xattr(&mut self, name: &[u8], value: Vec<u8>) {
+        Arc::make_mut(self.xattrs.get_or_insert_default()).insert(name.to_vec(), value);
+    }
+
+    /// Removes an extended attribute if it exists.
+    pub(crate) fn remove_xattr(&mut self, name: &[u8]) {
+        if let Some(xattrs) = &mut self.xattrs
+            && xattrs.contains_key(name)
+        {
+            Arc::make_mut(xattrs).remove(name);
+        }
+        self.xattrs.take_if(|xattrs| xattrs.is_empty());
     }
 
     /// Changes attributes and updates the ctime.

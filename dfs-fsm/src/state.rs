@@ -359,6 +359,7 @@ impl MetaState {
                 parent,
                 name,
                 mode,
+                umask,
                 uid,
                 gid,
             } => {
@@ -366,6 +367,7 @@ impl MetaState {
                     parent: *parent,
                     name,
                     mode: *mode,
+                    umask: *umask,
                     uid: *uid,
                     gid: *gid,
                 };
@@ -382,6 +384,7 @@ impl MetaState {
                     parent: *parent,
                     name,
                     mode: 0o777,
+                    umask: 0,
                     uid: *uid,
                     gid: *gid,
                 };
@@ -392,6 +395,7 @@ impl MetaState {
                 name,
                 kind,
                 mode,
+                umask,
                 uid,
                 gid,
                 rdev,
@@ -400,6 +404,7 @@ impl MetaState {
                     parent: *parent,
                     name,
                     mode: *mode,
+                    umask: *umask,
                     uid: *uid,
                     gid: *gid,
                 };

@@ -1,6 +1,7 @@
 //! Tests of the state machine. Most files test individual rules; `properties` and `content_model`
 //! compare random histories with reference models.
 
+mod acls;
 mod admin;
 mod chunks;
 mod commits;

@@ -70,12 +70,22 @@ pub(crate) enum LockScope {
     Local,
 }
 
+/// Whether the kernel checks permissions (`default_permissions`).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum PermissionChecks {
+    /// It enforces modes and ACLs.
+    Enforced,
+    /// Only the mounting user has access, and may do everything.
+    Skipped,
+}
+
 /// The adapter between FUSE and the file system.
 pub(crate) struct FuseAdapter {
     fs: Arc<FileSystem>,
     dispatcher: Arc<Dispatcher>,
     stats: Arc<RequestStats>,
     lock_scope: LockScope,
+    permission_checks: PermissionChecks,
 }
 
 /// The lock operation that `l_type` and the blocking flag of a request select.
@@ -93,12 +103,14 @@ impl FuseAdapter {
         dispatcher: Arc<Dispatcher>,
         stats: Arc<RequestStats>,
         lock_scope: LockScope,
+        permission_checks: PermissionChecks,
     ) -> Self {
         Self {
             fs,
             dispatcher,
             stats,
             lock_scope,
+            permission_checks,
         }
     }
 
@@ -174,6 +186,8 @@ impl Filesystem for FuseAdapter {
         // size, so that a reader does not get the zeros behind the old end of the file.
         for flag in [
             InitFlags::FUSE_ATOMIC_O_TRUNC,
+            // The umask does not apply in a directory with a default ACL.
+            InitFlags::FUSE_DONT_MASK,
             InitFlags::FUSE_EXPORT_SUPPORT,
             InitFlags::FUSE_HANDLE_KILLPRIV_V2,
             InitFlags::FUSE_PARALLEL_DIROPS,
@@ -184,6 +198,12 @@ impl Filesystem for FuseAdapter {
             if config.add_capabilities(flag).is_err() {
                 tracing::debug!(?flag, "FUSE capability not supported by the kernel");
             }
+        }
+        // This flag implies `default_permissions`. Without it, ACLs are stored but not enforced.
+        if self.permission_checks == PermissionChecks::Enforced
+            && config.add_capabilities(InitFlags::FUSE_POSIX_ACL).is_err()
+        {
+            tracing::warn!("the kernel does not enforce access control lists on this mount");
         }
         if self.lock_scope == LockScope::Cluster {
             for flag in [InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS] {
@@ -357,7 +377,7 @@ impl Filesystem for FuseAdapter {
         parent: INodeNo,
         entry: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         rdev: u32,
         owner: Owner,
         reply: ReplyEntry,
@@ -373,6 +393,7 @@ impl Filesystem for FuseAdapter {
                 MknodOptions {
                     kind,
                     mode: mode & 0o7777,
+                    umask,
                     uid: owner.uid,
                     gid: owner.gid,
                     rdev,
@@ -393,13 +414,13 @@ impl Filesystem for FuseAdapter {
         parent: INodeNo,
         entry: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         _owner: Owner,
         reply: ReplyEntry,
     ) {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        let caller = convert::caller(req);
+        let caller = convert::creator(req, umask);
         self.dispatcher.run(
             RequestContext::new(Operation::Mkdir, parent, req),
             async move { fs.mkdir(fs.inode(parent.0), &entry, mode, caller).await },
@@ -539,7 +560,7 @@ impl Filesystem for FuseAdapter {
         parent: INodeNo,
         entry: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         flags: i32,
         _kill_suid_gid: bool,
         _owner: Owner,
@@ -548,7 +569,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         let open = OpenMode::from_flags(flags);
-        let caller = convert::caller(req);
+        let caller = convert::creator(req, umask);
         self.run_create(
             RequestContext::new(Operation::Create, parent, req),
             async move {
@@ -564,7 +585,7 @@ impl Filesystem for FuseAdapter {
         req: &Request,
         parent: INodeNo,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         flags: i32,
         _kill_suid_gid: bool,
         _owner: Owner,
@@ -572,7 +593,7 @@ impl Filesystem for FuseAdapter {
     ) {
         let fs = Arc::clone(&self.fs);
         let open = OpenMode::from_flags(flags);
-        let caller = convert::caller(req);
+        let caller = convert::creator(req, umask);
         self.run_create(
             RequestContext::new(Operation::Tmpfile, parent, req),
             async move { fs.tmpfile(fs.inode(parent.0), mode, open, caller).await },
@@ -963,7 +984,11 @@ impl Filesystem for FuseAdapter {
             create: flags & libc::XATTR_CREATE != 0,
             replace: flags & libc::XATTR_REPLACE != 0,
         };
-        let work = async move { fs.setxattr(fs.inode(ino.0), &key, &value, mode).await };
+        let caller = convert::caller(req);
+        let work = async move {
+            fs.setxattr(fs.inode(ino.0), &key, &value, mode, caller)
+                .await
+        };
         self.dispatcher.run(
             RequestContext::new(Operation::Setxattr, ino, req),
             work,

@@ -167,6 +167,7 @@ impl Driver {
             parent: InodeId::ROOT,
             name: format!("directory-{number:06}").into_bytes(),
             mode: 0o755,
+            umask: 0,
             uid: 1000,
             gid: 1000,
         };

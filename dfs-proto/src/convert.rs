@@ -7,7 +7,7 @@ pub mod disk;
 use bytes::Bytes;
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ChunkSlice, ErrorCode, Extent, FileId, FileKind, InodeId, Layout,
-    NodeId, SessionId, SetAttr, SetTime, Timestamp,
+    NodeId, SessionId, SetAttr, SetTime, Timestamp, XattrPresence,
     id::Pin,
     layout::Replicas,
     lock::{Lock, LockClass, LockMode, LockOwner},
@@ -273,6 +273,9 @@ impl From<&Attr> for v1::Attr {
             generation: attr.generation,
             data_version: attr.data_version,
             allocated_bytes: attr.allocated_bytes,
+            has_access_acl: attr.xattrs.has_access_acl,
+            has_default_acl: attr.xattrs.has_default_acl,
+            has_capability: attr.xattrs.has_capability,
         }
     }
 }
@@ -297,6 +300,11 @@ impl TryFrom<v1::Attr> for Attr {
             generation: wire.generation,
             data_version: wire.data_version,
             allocated_bytes: wire.allocated_bytes,
+            xattrs: XattrPresence {
+                has_access_acl: wire.has_access_acl,
+                has_default_acl: wire.has_default_acl,
+                has_capability: wire.has_capability,
+            },
         })
     }
 }

@@ -22,6 +22,7 @@ use crate::{
     takeover::CheckpointLog,
     types::{AttrReply, CommitStats, MountOptions},
     uncommitted_names::UncommittedNames,
+    xattr_presence::XattrPresenceCache,
 };
 
 /// Maximum number of open files that are refreshed concurrently in the background.
@@ -35,6 +36,7 @@ pub(crate) struct MountContext {
     pub(crate) checkpoint_log: CheckpointLog,
     pub(crate) pages: PageCacheTracker,
     pub(crate) readdir_cache: ReaddirCache,
+    pub(crate) xattr_presence: XattrPresenceCache,
     pub(crate) uncommitted_names: Mutex<UncommittedNames>,
     pub(crate) close_queue: CloseQueue,
     pub(crate) commit_stats: CommitStats,
@@ -53,6 +55,7 @@ impl MountContext {
             checkpoint_log: log,
             pages: PageCacheTracker::new(),
             readdir_cache: ReaddirCache::new(),
+            xattr_presence: XattrPresenceCache::new(),
             uncommitted_names: Mutex::default(),
             close_queue: CloseQueue::default(),
             commit_stats: CommitStats::default(),
@@ -124,6 +127,7 @@ impl MountContext {
     /// this mount on top.
     pub(crate) fn attr_reply(&self, seq: ChangeSeq, attr: Attr) -> AttrReply {
         self.cache.evict_older_attr(&attr);
+        self.xattr_presence.insert(&self.cache, seq, &attr);
         let mut reply = AttrReply {
             ttl: self.cache.ttl(seq, &[attr.ino]),
             attr,

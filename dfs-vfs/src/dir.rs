@@ -11,7 +11,7 @@ mod name_index;
 use std::{sync::Arc, time::Duration};
 
 use dfs_client::{DirEntry, DirPage};
-use dfs_common::{Attr, FileKind, InodeId, Timestamp};
+use dfs_common::{Attr, FileKind, InodeId, Timestamp, XattrPresence};
 use dfs_rpc::request_id;
 use futures::FutureExt as _;
 use tokio::sync::Mutex;
@@ -550,5 +550,6 @@ pub(crate) fn placeholder_attr(ino: InodeId) -> Attr {
         generation: 0,
         data_version: 0,
         allocated_bytes: 0,
+        xattrs: XattrPresence::default(),
     }
 }

@@ -16,10 +16,12 @@ use std::{
 use bytes::Bytes;
 use dfs_client::{
     AppendEnd, Client, ClusterFile, CreateOutcome, FileReader, LockRequest, MknodOptions,
-    NamespaceChange, NewFile, RenameFlags, Seek, StatFs,
+    NamespaceChange, NewFile, RenameFlags, Seek, StatFs, XattrMode,
 };
 use dfs_common::{
-    Attr, FileKind, InodeId, SetAttr,
+    Attr, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
+    acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, InitialPermissions, PosixAcl},
+    attr::CAPABILITY_XATTR,
     layout::FILE_SIZE_MAX,
     lock::{Lock, LockClass, LockMode},
 };
@@ -405,7 +407,7 @@ impl FileSystem {
         // chown(2) with both ids -1 arrives as an empty change. So does the kernel's notice before
         // a write to a set-id file, so it cannot be refused, and only the owner's has an effect.
         let is_empty = size.is_none() && change == SetAttr::default();
-        if change.mode.is_none() && (change.uid.is_some() || change.gid.is_some() || is_empty) {
+        if change.mode.is_none() && (change.changes_owner() || is_empty) {
             let attr = self.getattr(ino).await?.attr;
             if !is_empty || caller.uid == 0 || caller.uid == attr.uid {
                 change.mode = permissions::mode_without_set_id(&attr, caller);
@@ -503,11 +505,7 @@ impl FileSystem {
     pub async fn clear_set_id(&self, ino: InodeId, caller: Caller) -> Result<(), Error> {
         let attr = self.getattr(ino).await?.attr;
         if let Some(mode) = permissions::mode_without_set_id(&attr, caller) {
-            let change = SetAttr {
-                mode: Some(mode),
-                ..SetAttr::default()
-            };
-            self.change_attr(ino, change).await?;
+            self.change_attr(ino, mode_change(mode)).await?;
             self.cache().invalidate_attr(ino);
         }
         Ok(())
@@ -528,8 +526,34 @@ impl FileSystem {
         }
     }
 
+    /// Returns whether an inode has ACLs or capabilities, usually without an RPC.
+    ///
+    /// This does not use [`Self::getattr`], which records that the kernel receives its result.
+    async fn xattr_presence(&self, ino: InodeId) -> Result<XattrPresence, Error> {
+        if let Some(inode) = self.mount.open_inode(ino) {
+            return Ok(inode.refreshed_file().await?.attr().xattrs);
+        }
+        if let Some(presence) = self.mount.xattr_presence.get(self.cache(), ino) {
+            return Ok(presence);
+        }
+        if let Some(found) = self.cache().cached_attr(ino) {
+            return Ok(found.attr.xattrs);
+        }
+        // These directories have attributes even during an outage, or after their removal.
+        if ino == self.mount.options.root || self.dirs.contains(ino) {
+            return Ok(self.current_attr(ino).await?.attr.xattrs);
+        }
+        let seq = self.cache().change_seq();
+        let attr = self.mount.client.getattr(ino).boxed().await?;
+        self.mount.xattr_presence.insert(self.cache(), seq, &attr);
+        Ok(attr.xattrs)
+    }
+
     /// Returns the value of a stored or virtual extended attribute.
     pub async fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, Error> {
+        if XattrPresence::covers(name) && self.xattr_presence(ino).await?.excludes(name) {
+            return Err(Error::NoXattr);
+        }
         let client = &self.mount.client;
         match name {
             b"user.dfs.sha256" => {
@@ -541,8 +565,8 @@ impl FileSystem {
                 Box::pin(xattr::replicas(client, ino)).await
             }
             _ if name.starts_with(xattr::VIRTUAL_PREFIX) => Err(Error::NoXattr),
-            _ if is_stored_xattr(name) => Ok(match self.new_file(ino).await? {
-                Some(file) => file.getxattr(name).boxed().await?,
+            _ if is_stored_xattr(name) => Ok(match self.mount.open_inode(ino) {
+                Some(inode) => inode.file().await?.getxattr(name).boxed().await?,
                 None => client.getxattr(ino, name).boxed().await?,
             }),
             _ => Err(Error::Unsupported("this extended attribute")),
@@ -571,11 +595,71 @@ impl FileSystem {
         name: &[u8],
         value: &[u8],
         mode: XattrSetMode,
+        caller: Caller,
     ) -> Result<(), Error> {
         xattr::check_writable(name)?;
         let mode = mode.try_into()?;
+        if name == ACCESS_ACL_XATTR {
+            return Box::pin(self.set_access_acl(ino, value, caller)).await;
+        }
+        // A later commit of an earlier write or chown(2) would remove the capabilities again.
+        if name == CAPABILITY_XATTR
+            && let Some(inode) = self.mount.open_inode(ino)
+        {
+            self.drain_close_queue().await?;
+            inode
+                .commit(FileEvent::Sync, None, StallPolicy::Fail)
+                .await?;
+        }
+        self.store_xattr(ino, name, value, mode).await
+    }
+
+    /// Sets the access ACL of an inode, and the permission bits that correspond to it.
+    async fn set_access_acl(
+        &self,
+        ino: InodeId,
+        value: &[u8],
+        caller: Caller,
+    ) -> Result<(), Error> {
+        let acl = decode_acl(value)?;
+        let attr = self.getattr(ino).await?.attr;
+        let mut mode = attr.mode;
+        if permissions::acl_clears_set_group_id(&attr, caller) {
+            mode &= !libc::S_ISGID;
+        }
+        let change = mode_change(acl.apply_to_mode(mode));
+        if acl.is_minimal() && !attr.xattrs.has_access_acl {
+            // `cp -p` and `sed -i` set the mode of every file this way.
+            self.change_attr(ino, change).await?;
+        } else {
+            if mode != attr.mode {
+                self.change_attr(ino, mode_change(mode)).await?;
+            }
+            self.store_xattr(ino, ACCESS_ACL_XATTR, value, XattrMode::Any)
+                .await?;
+            // An uncommitted chmod(2) must not undo the new mode.
+            if let Some(inode) = self.mount.open_inode(ino)
+                && inode.file().await?.is_dirty()
+            {
+                inode.set_attr_with_commit(change).await?;
+            }
+        }
+        self.cache().invalidate_attr(ino);
+        Ok(())
+    }
+
+    async fn store_xattr(
+        &self,
+        ino: InodeId,
+        name: &[u8],
+        value: &[u8],
+        mode: XattrMode,
+    ) -> Result<(), Error> {
         if let Some(file) = self.new_file(ino).await? {
-            return Ok(file.setxattr(name, value, mode).boxed().await?);
+            file.setxattr(name, value, mode).boxed().await?;
+            // The first commit may have finished in the meantime, and cached older attributes.
+            self.cache().record_local_change(ino);
+            return Ok(());
         }
         let seq = self.cache().change_seq();
         let attr = self
@@ -591,8 +675,16 @@ impl FileSystem {
     /// Removes an extended attribute.
     pub async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Result<(), Error> {
         xattr::check_writable(name)?;
+        // `cp -a` removes the default ACL of every directory that it creates.
+        if matches!(name, ACCESS_ACL_XATTR | DEFAULT_ACL_XATTR)
+            && self.xattr_presence(ino).await?.excludes(name)
+        {
+            return Ok(());
+        }
         if let Some(file) = self.new_file(ino).await? {
-            return Ok(file.removexattr(name).boxed().await?);
+            file.removexattr(name).boxed().await?;
+            self.cache().record_local_change(ino);
+            return Ok(());
         }
         let seq = self.cache().change_seq();
         let attr = self.mount.client.removexattr(ino, name).boxed().await?;
@@ -643,7 +735,14 @@ impl FileSystem {
         let seq = self.cache().change_seq();
         let client = &self.mount.client;
         let change = client
-            .mkdir(parent, name, mode & 0o7777, caller.uid, caller.gid)
+            .mkdir_with_umask(
+                parent,
+                name,
+                mode & 0o7777,
+                caller.umask,
+                caller.uid,
+                caller.gid,
+            )
             .boxed()
             .await?;
         Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
@@ -877,6 +976,7 @@ impl FileSystem {
         let seq = self.cache().change_seq();
         let new = NewFile {
             mode: mode & 0o7777,
+            umask: caller.umask,
             uid: caller.uid,
             gid: caller.gid,
             exclusive: open.is_exclusive(),
@@ -890,7 +990,13 @@ impl FileSystem {
         {
             CreateOutcome::Created(file) => file,
             CreateOutcome::Joined(file) => {
-                if !permissions::may_open(&file.attr(), open, caller) {
+                let attr = file.attr();
+                let acl = if attr.xattrs.has_access_acl {
+                    Some(decode_acl(&file.getxattr(ACCESS_ACL_XATTR).boxed().await?)?)
+                } else {
+                    None
+                };
+                if !permissions::may_open(&attr, acl.as_ref(), open, caller) {
                     return Err(Error::AccessDenied);
                 }
                 if open.modifies() {
@@ -923,7 +1029,7 @@ impl FileSystem {
         mode: OpenMode,
         caller: Caller,
     ) -> Result<(AttrReply, OpenReply), Error> {
-        if attr.kind != FileKind::File || !permissions::may_open(attr, mode, caller) {
+        if attr.kind != FileKind::File || !permissions::may_open(attr, None, mode, caller) {
             return Err(Error::Stale(attr.ino));
         }
         if mode.modifies() {
@@ -947,8 +1053,15 @@ impl FileSystem {
         caller: Caller,
     ) -> Result<(AttrReply, OpenReply), Error> {
         let dir = self.getattr(parent).await?.attr;
+        let default_acl = match self.getxattr(parent, DEFAULT_ACL_XATTR).boxed().await {
+            Ok(value) => Some(decode_acl(&value)?),
+            Err(error) if error.errno() == libc::ENODATA => None,
+            Err(error) => return Err(error),
+        };
+        let initial = InitialPermissions::new(mode & 0o7777, caller.umask, default_acl.as_ref());
         let new = NewFile {
-            mode: mode & 0o7777,
+            mode: initial.mode,
+            umask: 0,
             uid: caller.uid,
             gid: if dir.mode & libc::S_ISGID == 0 {
                 caller.gid
@@ -962,6 +1075,11 @@ impl FileSystem {
         // No other mount can append to this file, so its appends can be positional. That avoids
         // implicit commits, after which it could not be linked.
         file.replace_content().boxed().await?;
+        if let Some(acl) = initial.access_acl {
+            file.setxattr(ACCESS_ACL_XATTR, &acl.encode(), XattrMode::Any)
+                .boxed()
+                .await?;
+        }
         let inode = OpenInode::register(&self.mount, &file, FileState::Unnamed, seq);
         let opened = self
             .add_handle(&inode, open, Origin::Emptied, caller)
@@ -1574,6 +1692,20 @@ impl Drop for FileSystem {
     fn drop(&mut self) {
         self.mount.stop();
     }
+}
+
+fn mode_change(mode: u32) -> SetAttr {
+    SetAttr {
+        mode: Some(mode),
+        ..SetAttr::default()
+    }
+}
+
+fn decode_acl(value: &[u8]) -> Result<PosixAcl, Error> {
+    PosixAcl::decode(value).map_err(|code| match code {
+        ErrorCode::NoSpace => Error::AclTooLarge,
+        _ => Error::InvalidArgument("access control list"),
+    })
 }
 
 /// The event for an unlock through `open`. A reader never publishes a private file.

@@ -51,6 +51,7 @@ mod takeover;
 mod types;
 mod uncommitted_names;
 mod xattr;
+mod xattr_presence;
 
 pub use crate::{
     cache_lease::{CacheLease, ChangeSeq, KernelCache, LeaseState},

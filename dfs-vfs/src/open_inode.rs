@@ -730,6 +730,11 @@ impl OpenInode {
     /// Returns the attributes. If they may be outdated and the cluster does not respond promptly,
     /// returns the known ones, so that open files stay usable during an outage.
     pub(crate) async fn getattr(self: &Arc<Self>) -> Result<AttrReply, Error> {
+        Ok(self.attr_reply(self.refreshed_file().await?))
+    }
+
+    /// Returns the file, after waiting briefly for a refresh if its attributes may be outdated.
+    pub(crate) async fn refreshed_file(self: &Arc<Self>) -> Result<&ClusterFile, Error> {
         let file = self.file().await?;
         let cache = &self.mount.cache;
         let has_expired = {
@@ -749,7 +754,7 @@ impl OpenInode {
             // After a timeout the inode is still outdated, and the reply is not cached.
             let _ = timeout_at(since + REFRESH_WAIT, done).await;
         }
-        Ok(self.attr_reply(file))
+        Ok(file)
     }
 
     /// Builds a reply from the known attributes of `file`, which is this inode's.

@@ -1,24 +1,47 @@
 //! The few permission rules that the kernel leaves to the file system.
 //!
 //! A request does not carry the caller's supplementary groups. Where they would matter, these rules
-//! choose the more restrictive result.
+//! choose the more restrictive result, except when an ACL is set.
 
-use dfs_common::{Attr, FileKind};
+use dfs_common::{Attr, FileKind, acl::PosixAcl};
 
-use crate::types::{Caller, OpenMode};
+use crate::{
+    procfs,
+    types::{Caller, OpenMode},
+};
 
-/// Whether the permission bits grant `mode` to `caller`, whatever its supplementary groups are.
-pub(crate) fn may_open(attr: &Attr, mode: OpenMode, caller: Caller) -> bool {
+/// Whether the permissions of an inode grant `mode` to `caller`, whatever its supplementary groups
+/// are. `acl` is the inode's access ACL, if it has one and that is known.
+pub(crate) fn may_open(
+    attr: &Attr,
+    acl: Option<&PosixAcl>,
+    mode: OpenMode,
+    caller: Caller,
+) -> bool {
+    let wanted = (u16::from(mode.reads()) << 2) | (u16::from(mode.modifies()) << 1);
     let granted = if caller.uid == 0 {
         0o7
     } else if caller.uid == attr.uid {
         attr.mode >> 6
+    } else if attr.xattrs.has_access_acl {
+        return acl.is_some_and(|acl| acl.always_grants(wanted, caller.uid, caller.gid, attr.gid));
     } else if caller.gid == attr.gid {
         attr.mode >> 3
     } else {
         (attr.mode >> 3) & attr.mode
     };
-    (!mode.reads() || granted & 0o4 != 0) && (!mode.modifies() || granted & 0o2 != 0)
+    u32::from(wanted) & !granted == 0
+}
+
+/// Whether an inode loses its set-group-id bit when `caller` sets its access ACL.
+///
+/// Shared directories typically have that bit and belong to a supplementary group of their users,
+/// so the restrictive result would be wrong too often.
+pub(crate) fn acl_clears_set_group_id(attr: &Attr, caller: Caller) -> bool {
+    attr.mode & libc::S_ISGID != 0
+        && caller.uid != 0
+        && caller.gid != attr.gid
+        && !procfs::has_supplementary_group(caller.pid, attr.gid)
 }
 
 /// The mode of an inode after `caller` has modified it or changed its owner; `None` if it stays the

@@ -1,5 +1,5 @@
-//! Tells whether a process that closes a file was killed by a signal. Only `write_once` mounts ask
-//! (F7).
+//! Facts about a caller that its request does not carry: its supplementary groups, and whether it
+//! closes a file because it was killed by a signal. Only `write_once` mounts ask the latter (F7).
 //!
 //! An exiting process still exists while its descriptors are flushed, and `/proc/PID/stat` shows
 //! PF_EXITING and its future wait status (proc(5), fields 9 and 52; PF_EXITING is defined in
@@ -18,6 +18,18 @@ pub(crate) fn is_killed(pid: u32) -> bool {
         && fs::read(format!("/proc/{pid}/statm")).is_ok_and(|statm| statm.starts_with(b"0 "))
         && fs::read(format!("/proc/{pid}/stat"))
             .is_ok_and(|stat| shows_kill(&String::from_utf8_lossy(&stat)))
+}
+
+/// Whether `gid` is a supplementary group of the thread `pid`. False if it cannot be inspected.
+pub(crate) fn has_supplementary_group(pid: u32, gid: u32) -> bool {
+    let Ok(status) = fs::read(format!("/proc/{pid}/status")) else {
+        return false;
+    };
+    String::from_utf8_lossy(&status)
+        .lines()
+        .filter_map(|line| line.strip_prefix("Groups:"))
+        .flat_map(str::split_ascii_whitespace)
+        .any(|group| group.parse() == Ok(gid))
 }
 
 fn shows_kill(stat: &str) -> bool {

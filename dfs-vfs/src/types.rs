@@ -64,6 +64,8 @@ pub struct Caller {
     pub gid: u32,
     /// Thread id; 0 if it is in another pid namespace.
     pub pid: u32,
+    /// File mode creation mask. Known only for requests that create an inode.
+    pub umask: u32,
 }
 
 /// The flags of open(2).

@@ -6,7 +6,7 @@
 use std::{fmt::Write as _, num::NonZeroUsize, sync::Arc};
 
 use dfs_client::{Client, XattrMode};
-use dfs_common::{InodeId, checksum::Sha256};
+use dfs_common::{InodeId, XattrPresence, checksum::Sha256};
 use lru::LruCache;
 use parking_lot::Mutex;
 
@@ -24,12 +24,11 @@ const EXTENTS_MAX: u32 = 4096;
 /// Bytes read at a time for a checksum.
 const HASH_STEP: usize = 1 << 20;
 
-/// Attributes that the kernel requests on its own before writes and on exec. An RPC each time would
-/// cost more than the write, so they are rejected locally. The error is EOPNOTSUPP instead of
+/// Security labels, which the kernel requests on its own. An RPC each time would cost more than
+/// the operation itself, so they are rejected locally. The error is EOPNOTSUPP instead of
 /// ENODATA so that `ls -l` stops asking for every file, which makes it three times faster on a
 /// cached tree.
-const KERNEL_NAMES: [&[u8]; 6] = [
-    b"security.capability",
+const KERNEL_NAMES: [&[u8]; 5] = [
     b"security.selinux",
     b"security.ima",
     b"security.evm",
@@ -80,10 +79,10 @@ pub(crate) fn check_writable(name: &[u8]) -> Result<(), Error> {
 
 /// Whether the cluster stores attributes with this name. All others are handled by the mount.
 pub fn is_stored_xattr(name: &[u8]) -> bool {
-    [&b"user."[..], b"trusted.", b"security."]
+    let is_in_namespace = [&b"user."[..], b"trusted.", b"security."]
         .iter()
-        .any(|prefix| name.starts_with(prefix))
-        && !KERNEL_NAMES.contains(&name)
+        .any(|prefix| name.starts_with(prefix));
+    (is_in_namespace && !KERNEL_NAMES.contains(&name)) || XattrPresence::covers(name)
 }
 
 /// An inode and a data version.

@@ -2,7 +2,8 @@
 //! extended attributes.
 
 use dfs_common::{
-    ErrorCode,
+    ErrorCode, XattrPresence,
+    acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
     commit::{NewInode, NewLink},
 };
 
@@ -69,6 +70,10 @@ impl PendingInode {
         xattrs.binary_search_by(|(other, _)| other.as_slice().cmp(name))
     }
 
+    pub(super) fn xattr_presence(&self) -> XattrPresence {
+        XattrPresence::from_fn(|name| self.xattr_index(name).is_ok())
+    }
+
     pub(super) fn getxattr(&self, name: &[u8]) -> Result<Vec<u8>, ErrorCode> {
         let index = self.xattr_index(name).map_err(|_| ErrorCode::NoAttribute)?;
         Ok(self.inode.xattrs[index].1.clone())
@@ -82,12 +87,19 @@ impl PendingInode {
             .collect()
     }
 
+    /// Sets an extended attribute. If that is the access ACL, returns the ACL, which the caller must
+    /// apply to the mode.
     pub(super) fn setxattr(
         &mut self,
         name: &[u8],
         value: &[u8],
         mode: XattrMode,
-    ) -> Result<(), ErrorCode> {
+    ) -> Result<Option<PosixAcl>, ErrorCode> {
+        let access_acl = match name {
+            ACCESS_ACL_XATTR => Some(PosixAcl::decode(value)?),
+            DEFAULT_ACL_XATTR => return Err(ErrorCode::InvalidArgument),
+            _ => None,
+        };
         if name.len() > XATTR_NAME_BYTES_MAX {
             return Err(ErrorCode::NameTooLong);
         }
@@ -115,12 +127,18 @@ impl PendingInode {
                 .xattrs
                 .insert(index, (name.to_vec(), value.to_vec())),
         }
-        Ok(())
+        if access_acl.as_ref().is_some_and(PosixAcl::is_minimal) {
+            self.removexattr(name)?;
+        }
+        Ok(access_acl)
     }
 
     pub(super) fn removexattr(&mut self, name: &[u8]) -> Result<(), ErrorCode> {
-        let index = self.xattr_index(name).map_err(|_| ErrorCode::NoAttribute)?;
-        self.inode.xattrs.remove(index);
+        match self.xattr_index(name) {
+            Ok(index) => drop(self.inode.xattrs.remove(index)),
+            Err(_) if matches!(name, ACCESS_ACL_XATTR | DEFAULT_ACL_XATTR) => {}
+            Err(_) => return Err(ErrorCode::NoAttribute),
+        }
         Ok(())
     }
 }

@@ -88,6 +88,7 @@ impl FileState {
         let mut attr = self.attr.clone();
         if let Some(pending) = &self.pending_inode {
             attr.nlink = pending.has_name().into();
+            attr.xattrs = pending.xattr_presence();
         }
         for transaction in self.transactions() {
             transaction.apply_to(&mut attr);

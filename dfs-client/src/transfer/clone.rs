@@ -7,6 +7,7 @@
 
 use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime,
+    acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
     commit::{Edit, FileCommit},
 };
 use tokio::task::JoinSet;
@@ -283,6 +284,7 @@ impl CloneSource {
                     MknodOptions {
                         kind,
                         mode,
+                        umask: 0,
                         uid,
                         gid,
                         rdev,
@@ -292,6 +294,19 @@ impl CloneSource {
             }
         };
         let created = created.attr;
+        // A clone has the permissions of its source, not those of a default ACL of `parent`.
+        for name in [ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR] {
+            if !created.xattrs.excludes(name) {
+                dfs.removexattr(created.ino, name).await?;
+            }
+        }
+        if created.mode & 0o777 != mode & 0o777 {
+            let change = SetAttr {
+                mode: Some((created.mode & !0o777) | (mode & 0o777)),
+                ..SetAttr::default()
+            };
+            dfs.setattr(created.ino, change).await?;
+        }
         for (name, value) in &self.xattrs {
             dfs.setxattr(created.ino, name, value, XattrMode::Any)
                 .await?;
@@ -323,6 +338,7 @@ impl CloneSource {
     ) -> Result<(InodeId, CloneStats), Error> {
         let file = NewFile {
             mode: self.attr.mode,
+            umask: 0,
             uid: self.attr.uid,
             gid: self.attr.gid,
             exclusive: true,
@@ -337,7 +353,11 @@ impl CloneSource {
                 offset: 0,
                 length: u64::MAX,
             }],
-            attrs: times(&self.attr),
+            attrs: SetAttr {
+                // A default ACL of `parent` may have reduced the mode of the reservation.
+                mode: Some(self.attr.mode),
+                ..times(&self.attr)
+            },
             ..FileCommit::new(destination.ino())
         };
         let attr = destination.commit(dfs, &session, commit).await?;

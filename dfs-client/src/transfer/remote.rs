@@ -71,6 +71,7 @@ pub(super) async fn ensure_parents(
 pub(super) fn new_file_like(metadata: &Metadata) -> NewFile {
     NewFile {
         mode: metadata.mode() & 0o7777,
+        umask: 0,
         uid: metadata.uid(),
         gid: metadata.gid(),
         exclusive: false,
@@ -119,6 +120,8 @@ impl Destination {
             mode: file.mode,
             uid: file.uid,
             gid: file.gid,
+            umask: file.umask,
+            access_acl: Vec::new(),
         };
         let reservation = match meta.reserve_name(&session, request, mode).await? {
             ReserveOutcome::Reserved(reservation) => reservation,
@@ -136,7 +139,7 @@ impl Destination {
             uid: granted.uid,
             gid: granted.gid,
             btime: dfs.clock().now(),
-            xattrs: Vec::new(),
+            xattrs: granted.inherited_xattrs(),
             keeps_parent_mtime: false,
         };
         Ok(Self::New(reservation, inode))
@@ -149,7 +152,8 @@ impl Destination {
         }
     }
 
-    /// Sets the extended attributes of a new file. An existing file keeps its own.
+    /// Replaces the extended attributes of a new file, including an inherited ACL. An existing file
+    /// keeps its own.
     pub(super) fn set_xattrs(&mut self, xattrs: Vec<(Vec<u8>, Vec<u8>)>) {
         if let Self::New(_, inode) = self {
             inode.xattrs = xattrs;

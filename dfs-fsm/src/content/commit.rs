@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use dfs_common::{
     Attr, ChunkRef, ChunkSlice, InodeId, SessionId, SetAttr, Timestamp,
+    attr::CAPABILITY_XATTR,
     commit::{Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
 };
 
@@ -160,7 +161,8 @@ impl MetaState {
         let kind = InodeKind::File(FileContent::new(now_ns));
         Ok(Inode {
             nlink: 0,
-            xattrs: initial_xattrs(&new.xattrs).map_err(|code| Self::inode_error(code, ino))?,
+            xattrs: initial_xattrs(&kind, &new.xattrs)
+                .map_err(|code| Self::inode_error(code, ino))?,
             ..Inode::new(kind, new.mode, new.uid, new.gid, new.btime)
         })
     }
@@ -244,6 +246,10 @@ impl MetaState {
                     inode.mtime = now.into();
                 }
                 inode.set_attrs(now, &commit.attrs);
+                // The capabilities of a new file were granted for the content of this commit.
+                if !is_new && (is_modified || commit.attrs.changes_owner()) {
+                    inode.remove_xattr(CAPABILITY_XATTR);
+                }
                 // No other change can have happened since the observed one.
                 if is_new && let Some(ctime) = observed_ctime(now, &commit.attrs) {
                     inode.ctime = ctime.into();

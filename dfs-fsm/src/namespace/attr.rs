@@ -2,11 +2,15 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use dfs_common::{ErrorCode, InodeId, SetAttr, SetTime, Timestamp};
+use dfs_common::{
+    ErrorCode, InodeId, SetAttr, SetTime, Timestamp,
+    acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
+    attr::CAPABILITY_XATTR,
+};
 
 use crate::{
     command::ApplyResult,
-    record::{Inode, Xattrs},
+    record::{Inode, InodeKind, Xattrs},
     state::MetaState,
 };
 
@@ -39,7 +43,10 @@ impl MetaState {
     pub(crate) fn set_attr(&mut self, now_ns: i64, ino: InodeId, attrs: &SetAttr) -> ApplyResult {
         self.inode(ino)?;
         self.touch(ino, |inode| {
-            inode.set_attrs(Timestamp::from_ns(now_ns), attrs)
+            inode.set_attrs(Timestamp::from_ns(now_ns), attrs);
+            if attrs.changes_owner() && !matches!(inode.kind, InodeKind::Directory { .. }) {
+                inode.remove_xattr(CAPABILITY_XATTR);
+            }
         });
         self.mutated(ino)
     }
@@ -52,25 +59,33 @@ impl MetaState {
         value: &[u8],
         mode: XattrMode,
     ) -> ApplyResult {
-        check_set_xattr(self.inode(ino)?, name, value, mode)
+        let inode = self.inode(ino)?;
+        let acl = check_set_xattr(inode, name, value, mode)
+            .and_then(|()| decode_acl(&inode.kind, name, value))
             .map_err(|code| Self::inode_error(code, ino))?;
         self.touch(ino, |inode| {
-            let xattrs = inode.xattrs.get_or_insert_default();
-            Arc::make_mut(xattrs).insert(name.to_vec(), value.to_vec());
+            inode.insert_xattr(name, value.to_vec());
+            if let Some(acl) = &acl
+                && name == ACCESS_ACL_XATTR
+            {
+                inode.mode = acl.apply_to_mode(inode.mode);
+                if acl.is_minimal() {
+                    inode.remove_xattr(name);
+                }
+            }
             inode.ctime = Timestamp::from_ns(now_ns).into();
         });
         self.mutated(ino)
     }
 
     pub(crate) fn remove_xattr(&mut self, now_ns: i64, ino: InodeId, name: &[u8]) -> ApplyResult {
-        if !has_xattr(self.inode(ino)?, name) {
+        // As on Linux, removing an ACL that does not exist is not an error.
+        let is_acl = matches!(name, ACCESS_ACL_XATTR | DEFAULT_ACL_XATTR);
+        if self.inode(ino)?.xattr(name).is_none() && !is_acl {
             return Err(Self::inode_error(ErrorCode::NoAttribute, ino));
         }
         self.touch(ino, |inode| {
-            if let Some(xattrs) = &mut inode.xattrs {
-                Arc::make_mut(xattrs).remove(name);
-            }
-            inode.xattrs.take_if(|xattrs| xattrs.is_empty());
+            inode.remove_xattr(name);
             inode.ctime = Timestamp::from_ns(now_ns).into();
         });
         self.mutated(ino)
@@ -87,18 +102,30 @@ pub(crate) fn observed_ctime(now: Timestamp, attrs: &SetAttr) -> Option<Timestam
 }
 
 /// Validates the extended attributes of a new file. Of equal names, the last one wins.
-pub(crate) fn initial_xattrs(xattrs: &[(Vec<u8>, Vec<u8>)]) -> Result<Xattrs, ErrorCode> {
+pub(crate) fn initial_xattrs(
+    kind: &InodeKind,
+    xattrs: &[(Vec<u8>, Vec<u8>)],
+) -> Result<Xattrs, ErrorCode> {
     for (name, value) in xattrs {
         check_xattr(name, value)?;
+        decode_acl(kind, name, value)?;
     }
     let xattrs: BTreeMap<_, _> = xattrs.iter().cloned().collect();
     check_totals(xattrs.iter().map(|(name, value)| (&name[..], &value[..])))?;
     Ok((!xattrs.is_empty()).then(|| Arc::new(xattrs)))
 }
 
-fn has_xattr(inode: &Inode, name: &[u8]) -> bool {
-    let xattrs = inode.xattrs.as_ref();
-    xattrs.is_some_and(|xattrs| xattrs.contains_key(name))
+/// Validates an ACL for an inode of `kind`. Returns `None` if `name` is not the name of an ACL.
+fn decode_acl(kind: &InodeKind, name: &[u8], value: &[u8]) -> Result<Option<PosixAcl>, ErrorCode> {
+    let is_allowed = match name {
+        ACCESS_ACL_XATTR => !matches!(kind, InodeKind::Symlink { .. }),
+        DEFAULT_ACL_XATTR => matches!(kind, InodeKind::Directory { .. }),
+        _ => return Ok(None),
+    };
+    if !is_allowed {
+        return Err(ErrorCode::InvalidArgument);
+    }
+    PosixAcl::decode(value).map(Some)
 }
 
 fn check_set_xattr(
@@ -108,7 +135,7 @@ fn check_set_xattr(
     mode: XattrMode,
 ) -> Result<(), ErrorCode> {
     check_xattr(name, value)?;
-    match (mode, has_xattr(inode, name)) {
+    match (mode, inode.xattr(name).is_some()) {
         (XattrMode::Create, true) => return Err(ErrorCode::AlreadyExists),
         (XattrMode::Replace, false) => return Err(ErrorCode::NoAttribute),
         _ => {}

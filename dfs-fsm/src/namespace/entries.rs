@@ -3,7 +3,11 @@
 //! Regular files are usually created by their first commit instead; see `content::commit`. Names
 //! that are reserved for such files exist only in the leader's memory.
 
-use dfs_common::{Attr, ErrorCode, FileKind, InodeId, Timestamp, name};
+use dfs_common::{
+    Attr, ErrorCode, FileKind, InodeId, Timestamp,
+    acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, InitialPermissions},
+    name,
+};
 
 use crate::{
     RefcountUnderflow,
@@ -25,6 +29,7 @@ pub(crate) struct NewEntry<'a> {
     pub(crate) parent: InodeId,
     pub(crate) name: &'a [u8],
     pub(crate) mode: u32,
+    pub(crate) umask: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
 }
@@ -73,11 +78,24 @@ impl MetaState {
 /// Creating entries.
 impl MetaState {
     /// Creates an inode and its name. In a set-group-id directory, the inode inherits the group, and
-    /// a directory also inherits the bit.
+    /// a directory also inherits the bit. A default ACL is inherited in the same way, except by
+    /// symbolic links.
     fn create(&mut self, now_ns: i64, new: &NewEntry<'_>, kind: InodeKind) -> ApplyResult {
         self.check_free(new.parent, new.name)?;
         let is_directory = matches!(kind, InodeKind::Directory { .. });
-        let mut inode = Inode::new(kind, new.mode, new.uid, new.gid, Timestamp::from_ns(now_ns));
+        let default_acl = match kind {
+            InodeKind::Symlink { .. } => None,
+            _ => self.default_acl(new.parent),
+        };
+        let permissions = InitialPermissions::new(new.mode, new.umask, default_acl.as_ref());
+        let now = Timestamp::from_ns(now_ns);
+        let mut inode = Inode::new(kind, permissions.mode, new.uid, new.gid, now);
+        if let Some(acl) = permissions.access_acl {
+            inode.insert_xattr(ACCESS_ACL_XATTR, acl.encode());
+        }
+        if is_directory && let Some(acl) = default_acl {
+            inode.insert_xattr(DEFAULT_ACL_XATTR, acl.encode());
+        }
         if let Some(parent) = self.inodes.get(&new.parent)
             && parent.mode & S_ISGID != 0
         {

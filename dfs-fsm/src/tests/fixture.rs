@@ -61,6 +61,7 @@ pub(super) fn mkdir(parent: InodeId, name: &str) -> FsOp {
         parent,
         name: name.as_bytes().to_vec(),
         mode: 0o755,
+        umask: 0,
         uid: 1,
         gid: 2,
     }

@@ -287,6 +287,7 @@ fn script() -> Vec<CommandBatch> {
             name: text("device"),
             kind,
             mode: 0o600,
+            umask: 0,
             uid: 5,
             gid: 6,
             rdev: 7,

@@ -22,6 +22,15 @@ pub(super) fn caller(req: &Request) -> Caller {
         uid: req.uid().unwrap_or(u32::MAX),
         gid: req.gid().unwrap_or(u32::MAX),
         pid: req.pid(),
+        umask: 0,
+    }
+}
+
+/// The caller of a request that creates an inode.
+pub(super) fn creator(req: &Request, umask: u32) -> Caller {
+    Caller {
+        umask,
+        ..caller(req)
     }
 }
 

@@ -16,8 +16,8 @@ use super::{
 use crate::{
     config::{Args, Visibility},
     fuse::{
-        Dispatcher, FuseAdapter, KernelNotifier, LockScope, QuiesceGate, ReplayPolicy,
-        RequestPolicy, RequestStats,
+        Dispatcher, FuseAdapter, KernelNotifier, LockScope, PermissionChecks, QuiesceGate,
+        ReplayPolicy, RequestPolicy, RequestStats,
     },
     status::{StatusSocket, StatusSource},
 };
@@ -223,11 +223,17 @@ impl MountContext<'_> {
         } else {
             LockScope::Cluster
         };
+        let permission_checks = if self.args.checks_permissions(super::device::is_root()) {
+            PermissionChecks::Enforced
+        } else {
+            PermissionChecks::Skipped
+        };
         FuseAdapter::new(
             Arc::clone(fs),
             Arc::clone(dispatcher),
             Arc::clone(&self.stats),
             lock_scope,
+            permission_checks,
         )
     }
 

@@ -601,6 +601,7 @@ mod tests {
             name: name.clone(),
             kind,
             mode: 0o644,
+            umask: 0,
             uid: 0,
             gid: 0,
             rdev: 0,

@@ -289,6 +289,7 @@ mod tests {
             name: name.into(),
             kind: FileKind::File,
             mode: 0o644,
+            umask: 0,
             uid: 0,
             gid: 0,
             rdev: 0,

@@ -158,6 +158,8 @@ impl From<&NameReservation> for v1::NameReservation {
             mode: reservation.mode,
             uid: reservation.uid,
             gid: reservation.gid,
+            umask: reservation.umask,
+            access_acl: Bytes::copy_from_slice(&reservation.access_acl),
         }
     }
 }
@@ -171,6 +173,8 @@ impl From<v1::NameReservation> for NameReservation {
             mode: wire.mode,
             uid: wire.uid,
             gid: wire.gid,
+            umask: wire.umask,
+            access_acl: wire.access_acl.into(),
         }
     }
 }

@@ -24,11 +24,13 @@ pub(crate) const ROOT_USER: Caller = Caller {
     uid: 0,
     gid: 0,
     pid: 0,
+    umask: 0,
 };
 pub(crate) const NOBODY: Caller = Caller {
     uid: 65_534,
     gid: 65_534,
     pid: 0,
+    umask: 0,
 };
 /// The client deadline of tests that wait for it to expire.
 pub(crate) const SHORT_DEADLINE: Duration = Duration::from_secs(3);

@@ -361,7 +361,9 @@ async fn attributes_after_local_changes_need_no_rpc() {
         replace: false,
     };
     assert_eq!(errno(a.getxattr(new.ino, b"user.a").await), libc::ENODATA);
-    a.setxattr(new.ino, b"user.a", b"value", any).await.unwrap();
+    a.setxattr(new.ino, b"user.a", b"value", any, ROOT_USER)
+        .await
+        .unwrap();
     assert_eq!(a.listxattr(new.ino, ROOT_USER).await.unwrap(), b"user.a\0");
     cluster.start_meta(0).await;
     let b = Mount::new(&cluster).await;

@@ -481,6 +481,7 @@ mod tests {
             btime: Timestamp::from_ns(9),
             data_version: 1,
             allocated_bytes: 3,
+            xattrs: dfs_common::XattrPresence::default(),
         }
     }
 

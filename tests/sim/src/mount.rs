@@ -12,6 +12,7 @@ pub(crate) const CALLER: Caller = Caller {
     uid: 0,
     gid: 0,
     pid: 0,
+    umask: 0,
 };
 /// No file of the workload is larger, in bytes.
 pub(crate) const FILE_BYTES_MAX: usize = 8 << 20;

@@ -54,6 +54,7 @@ const MARKER: &[u8] = b"marker";
 const EMPTY_FILE: MknodOptions = MknodOptions {
     kind: FileKind::File,
     mode: 0o644,
+    umask: 0,
     uid: 0,
     gid: 0,
     rdev: 0,

@@ -4,6 +4,7 @@
 //! `docs/semantics.md` refers to these tests for each of its statements; tests/documents.rs
 //! verifies this.
 
+mod acls;
 mod attributes;
 mod basic_io;
 mod big_directory;

@@ -70,6 +70,19 @@ impl MetricsPage {
         let found = self.values.get(series).copied();
         found.with_context(|| format!("no {series} among {:?}", self.values.keys()))
     }
+
+    /// Adds up the series of the metric `name` whose labels contain `text`.
+    pub(crate) fn sum(&self, name: &str, text: &str) -> f64 {
+        self.values
+            .iter()
+            .filter(|(series, _)| {
+                series
+                    .strip_prefix(name)
+                    .is_some_and(|labels| labels.contains(text))
+            })
+            .map(|(_, value)| value)
+            .sum()
+    }
 }
 
 /// Address for the metrics of process `number` of a cluster.

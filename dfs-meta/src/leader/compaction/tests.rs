@@ -89,6 +89,7 @@ impl Cluster {
             name: name.into(),
             kind: FileKind::File,
             mode: 0o644,
+            umask: 0,
             uid: 0,
             gid: 0,
             rdev: 0,

@@ -32,6 +32,7 @@ use std::{
 
 use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId, SessionId,
+    acl::InitialPermissions,
     commit::{FileCommit, NameReservation, NewLink},
 };
 use dfs_fsm::{ApplyError, FsOp, MetaState};
@@ -212,6 +213,13 @@ impl ReservationTable {
         if parent.mode & MODE_SETGID != 0 {
             reservation.gid = parent.gid;
         }
+        let default_acl = metadata.default_acl(request.parent);
+        let permissions =
+            InitialPermissions::new(request.mode, request.umask, default_acl.as_ref());
+        reservation.mode = permissions.mode;
+        reservation.access_acl = permissions
+            .access_acl
+            .map_or_else(Vec::new, |acl| acl.encode());
         if !is_live(metadata, request) {
             // A retry: a session that shares the reservation has committed the file since.
             return Attempt::Done(Ok(ReserveOutcome::Reserved(reservation)));

@@ -72,6 +72,7 @@ impl Tree {
                         parent,
                         name: part.to_vec(),
                         mode: 0o755,
+                        umask: 0,
                         uid: 0,
                         gid: 0,
                     };
@@ -86,6 +87,7 @@ impl Tree {
             name,
             kind,
             mode: 0o644,
+            umask: 0,
             uid: 0,
             gid: 0,
             rdev: 0,
@@ -161,6 +163,7 @@ fn empty_directories_are_walked_within_the_budget() {
             parent: InodeId::ROOT,
             name: format!("{n:03}").into_bytes(),
             mode: 0,
+            umask: 0,
             uid: 0,
             gid: 0,
         };

@@ -64,6 +64,8 @@ async fn name_of_cancelled_mutation_stays_locked_until_its_outcome_is_known() {
             mode: 0,
             uid: 0,
             gid: 0,
+            umask: 0,
+            access_acl: Vec::new(),
         };
         let id = MutationId {
             session: SessionId(a.session),
@@ -73,6 +75,7 @@ async fn name_of_cancelled_mutation_stays_locked_until_its_outcome_is_known() {
             parent: InodeId::ROOT,
             name: name.clone(),
             mode: 0,
+            umask: 0,
             uid: 0,
             gid: 0,
         };
@@ -156,6 +159,8 @@ async fn new_leader_waits_for_the_reservations_of_all_sessions() {
         mode: 0,
         uid: 0,
         gid: 0,
+        umask: 0,
+        access_acl: Vec::new(),
     };
     let deposed = old
         .reservations()

@@ -35,6 +35,7 @@ async fn clock_jump_does_not_expire_trash() {
         name: name.clone(),
         kind,
         mode: 0o644,
+        umask: 0,
         uid: 0,
         gid: 0,
         rdev: 0,

@@ -177,6 +177,8 @@ fn claim_in(parent: InodeId, name: &str, ino: u64) -> NameReservation {
         mode: 0o644,
         uid: 0,
         gid: 0,
+        umask: 0,
+        access_acl: Vec::new(),
     }
 }
 
@@ -194,6 +196,7 @@ fn mkdir(name: &str) -> FsOp {
         parent: ROOT,
         name: name.into(),
         mode: 0o2755,
+        umask: 0,
         uid: 0,
         gid: 42,
     }

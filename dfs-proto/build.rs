@@ -11,7 +11,7 @@ const SERIALIZED: &[(&str, &[&str])] = &[
     ("MembershipProgress", &["done"]),
     (
         "MetaStatusResponse",
-        &["address", "checks", "cluster_id", "leader", "members"],
+        &["address", "cluster_id", "leader", "members"],
     ),
     ("MisplacedChunks", &[]),
     ("NodeImpact", &["lost_paths", "endangered_paths"]),

@@ -127,7 +127,7 @@ dfs() {
     # shellcheck disable=SC1091 # written by dev up
     . "$base/fs/dfs/env"
     fill "$base/fs/mnt"
-    "$ctl" wait healthy --quiet --timeout 5m >/dev/null
+    "$ctl" wait replicated --quiet --timeout 5m >/dev/null
     settle '*.chunk *.seg'
     local killed=$EPOCHREALTIME
     if [ $signal = KILL ]; then

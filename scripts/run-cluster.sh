@@ -4,7 +4,7 @@
 #   scripts/run-cluster.sh [-m METAS] [-s STORAGES] [-c] up [-d] [--build]
 #   scripts/run-cluster.sh down [-v] | logs [-f] [NAME...] | status
 #
-#   -m N      metadata nodes dfs-meta-1.. (default 3)         up       start, wait until the cluster is healthy
+#   -m N      metadata nodes dfs-meta-1.. (default 3)         up       start, wait until the cluster is ready
 #   -s N      storage nodes dfs-storage-1.. (default 3)       -d       leave it running in the background
 #   -c        a container dfs-client with a mount             --build  build the programs and the image first
 #             at /mnt/dfs                                     down -v  remove the volumes with the data as well
@@ -223,9 +223,10 @@ up() {
     say "Starting $metas metadata and $storages storage containers${client:+ and a client}"
     compose up -d --remove-orphans
     wait_for 60 "$storages storage nodes are alive" all_alive
-    in_cluster wait healthy --timeout 60s
+    in_cluster wait replicated --timeout 60s
     [ -z "$client" ] || wait_for 30 "the client's mount responds" mount_responds
-    in_cluster status
+    # Exit code 9 is health WARN, which does not prevent using the cluster.
+    in_cluster status || [ $? = 9 ]
     say "The cluster is running"
     [ -z "$client" ] || note "files              docker exec -it dfs-client ls $mount_in_client"
     note "health             docker exec dfs-meta-1 dfsctl --meta $(meta_addresses) status"

@@ -43,7 +43,7 @@ client sh -c 'cp /tmp/in /mnt/dfs/after && cmp /tmp/in /mnt/dfs/after'
 docker start "dfs-$leader" >/dev/null
 
 say "Restarting the client and verifying all files"
-meta wait healthy --timeout 60s
+meta wait replicated --timeout 60s
 docker restart -t 10 dfs-client >/dev/null
 for _ in $(seq 100); do
     ! client mountpoint -q /mnt/dfs 2>/dev/null || break

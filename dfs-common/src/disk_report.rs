@@ -23,6 +23,24 @@ pub struct DiskReport {
     pub quarantined: (u64, u64),
     /// State of the disk's scrub.
     pub scrub: ScrubReport,
+    /// The file system that holds the data directory; `None` if it cannot be queried.
+    pub file_system: Option<FileSystemUsage>,
+    /// Median time to make a chunk durable in the last minutes, in milliseconds and at least 1;
+    /// 0 if there were too few writes.
+    pub sync_latency_ms: u64,
+}
+
+/// Space and inodes of a local file system, from statvfs(3).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
+pub struct FileSystemUsage {
+    /// Size in bytes.
+    pub total_bytes: u64,
+    /// Bytes available to unprivileged processes.
+    pub free_bytes: u64,
+    /// Number of inodes; 0 if the file system has no inode limit.
+    pub total_inodes: u64,
+    /// Inodes available to unprivileged processes.
+    pub free_inodes: u64,
 }
 
 /// The state of a scrub.

@@ -5,12 +5,16 @@
 //! without the directory sync: see fsync(2).
 
 use std::{
+    ffi::CString,
     fs::{self, File, OpenOptions},
     io::{self, Write},
+    mem::MaybeUninit,
+    os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
     sync::{Arc, Weak},
 };
 
+use dfs_common::disk_report::FileSystemUsage;
 use fs4::fs_std::FileExt as _;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -106,12 +110,33 @@ pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     fs4::available_space(dir)
 }
 
-/// Size of the file system of `dir` in bytes.
+/// Space and inodes of the file system of `dir`.
 ///
 /// # Errors
 /// Fails if statvfs(3) fails.
-pub fn total_bytes(dir: &Path) -> io::Result<u64> {
-    fs4::total_space(dir)
+pub fn file_system_usage(dir: &Path) -> io::Result<FileSystemUsage> {
+    let stats = statvfs(dir)?;
+    Ok(FileSystemUsage {
+        total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
+        free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
+        total_inodes: stats.f_files,
+        free_inodes: stats.f_favail,
+    })
+}
+
+/// Calls statvfs(3) on `path`.
+///
+/// # Errors
+/// Fails if the call fails or `path` contains a NUL byte.
+pub fn statvfs(path: &Path) -> io::Result<libc::statvfs> {
+    let path = CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)?;
+    let mut out = MaybeUninit::<libc::statvfs>::uninit();
+    // SAFETY: `path` is NUL-terminated and `out` is valid for writes.
+    if unsafe { libc::statvfs(path.as_ptr(), out.as_mut_ptr()) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: the call succeeded, so it initialized `out`.
+    Ok(unsafe { out.assume_init() })
 }
 
 /// Durably creates `dir` and its missing parents. The parent of an existing directory is synced

@@ -27,8 +27,7 @@
 //! | `stats` | cached risk scan | |
 //!
 //! `heartbeat`, `registration`, `reports`, `node_admin`, `replication` and `reclassify` have no
-//! state; they coordinate several components for one kind of request. `health` is a pure function
-//! of the status data.
+//! state; they coordinate several components for one kind of request.
 //!
 //! # Concurrency
 //!
@@ -51,7 +50,6 @@ mod error;
 mod events;
 pub mod excess_replicas;
 pub mod gc;
-pub(crate) mod health;
 pub mod heartbeat;
 pub mod liveness;
 mod locks;

@@ -74,9 +74,9 @@ fn collect_local(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
     );
     match raft
         .snapshot_bytes()
-        .and_then(|snapshot| Ok((snapshot, raft.disk_space()?)))
+        .and_then(|snapshot| Ok((snapshot, raft.disk_usage()?)))
     {
-        Ok((snapshot, (free, total))) => {
+        Ok((snapshot, disk)) => {
             collector.gauge(
                 "dfs_meta_snapshot_bytes",
                 "Size of the newest snapshot on disk",
@@ -85,12 +85,12 @@ fn collect_local(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
             collector.gauge(
                 "dfs_meta_disk_free_bytes",
                 "Free space in the file system of the data directory",
-                free,
+                disk.free_bytes,
             );
             collector.gauge(
                 "dfs_meta_disk_size_bytes",
                 "Size of the file system of the data directory",
-                total,
+                disk.total_bytes,
             );
         }
         Err(error) => {

@@ -38,7 +38,6 @@ pub use counters::IoCounters;
 pub use listing::scan_progress;
 pub use segment::SegmentTask;
 pub use space::SpaceUsage;
-pub(crate) use space::statvfs;
 pub use volume_engine::{PackOutcome, VolumeEngine, VolumeLimits};
 
 /// Chunks shorter than this many bytes are packed into segments.

@@ -9,6 +9,7 @@ mod health;
 pub mod identity;
 pub mod node_dirs;
 mod probe;
+mod recent_syncs;
 mod set;
 
 use std::{
@@ -32,7 +33,7 @@ pub use self::{
     probe::{ProbeError, ProbeKind, Severity},
     set::{SharedPlacement, VolumeSet},
 };
-use self::{health::VolumeHealth, probe::probe_dir};
+use self::{health::VolumeHealth, probe::probe_dir, recent_syncs::RecentSyncs};
 pub use crate::engine::VolumeLimits;
 use crate::{
     engine::{
@@ -78,6 +79,7 @@ pub struct Volume {
     calls: Mutex<Vec<(Arc<IoSlot>, Instant)>>,
     /// Latency of making a chunk durable, in seconds.
     sync_latency: Histogram,
+    recent_syncs: Mutex<RecentSyncs>,
     counters: Arc<IoCounters>,
 }
 
@@ -163,6 +165,7 @@ impl Volume {
             io_error: Notify::new(),
             calls: Mutex::default(),
             sync_latency: metrics::latency_histogram(),
+            recent_syncs: Mutex::default(),
             counters,
         }
     }
@@ -246,6 +249,18 @@ impl Volume {
         &self.sync_latency
     }
 
+    /// Returns the median time to make a chunk durable in the last minutes, or `None` if there were
+    /// too few writes.
+    #[must_use]
+    pub fn median_sync_latency(&self) -> Option<Duration> {
+        self.recent_syncs.lock().median(Instant::now())
+    }
+
+    fn record_sync(&self, latency: Duration) {
+        self.sync_latency.observe(latency.as_secs_f64());
+        self.recent_syncs.lock().record(latency, Instant::now());
+    }
+
     /// Returns the counters of physical writes and syncs.
     #[must_use]
     pub fn counters(&self) -> &IoCounters {
@@ -301,10 +316,10 @@ impl Volume {
     pub(super) fn pack(&self, chunks: &[&WholeChunk]) -> Result<Vec<PackOutcome>, EngineError> {
         let started = Instant::now();
         let outcomes = self.with_engine(|engine| engine.pack(chunks))?;
-        let seconds = started.elapsed().as_secs_f64();
+        let latency = started.elapsed();
         for outcome in &outcomes {
             if *outcome == PackOutcome::Packed(WriteOutcome::Created) {
-                self.sync_latency.observe(seconds);
+                self.record_sync(latency);
             }
         }
         Ok(outcomes)
@@ -555,7 +570,7 @@ impl ChunkWriter for MonitoredHandle<Box<dyn ChunkWriter>> {
         // write.
         let started = Instant::now();
         let outcome = volume.call(online, || inner.take().expect(PRESENT).finish())?;
-        volume.sync_latency.observe(started.elapsed().as_secs_f64());
+        volume.record_sync(started.elapsed());
         Ok(outcome)
     }
 }

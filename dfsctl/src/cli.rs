@@ -155,11 +155,11 @@ pub enum Command {
     Clone(clone::CloneArgs),
     /// Show cluster health and what is at risk
     ///
-    /// The cluster is healthy if the metadata nodes have a leader and a quorum, every chunk is
-    /// fully replicated, writes can succeed, and no storage node with chunks is suspect outside of
-    /// maintenance. A failed node that endangers no data is only a warning.
+    /// Health is OK if no check fails, WARN if the cluster serves all requests but needs attention,
+    /// and ERR if requests fail or one more failure loses data. Each failed check is listed with
+    /// its code and the next step.
     ///
-    /// Exits with 5 if the cluster is not healthy, and with 6 if no leader responds within 10
+    /// Exits with 0 for OK, 9 for WARN and 5 for ERR, or with 6 if no leader responds within 10
     /// seconds.
     #[command(after_help = examples!["dfsctl status", "dfsctl status --json --meta meta-1:4001"])]
     Status(cluster::StatusArgs),
@@ -199,8 +199,8 @@ pub enum Command {
         "dfsctl events --follow --kind node-state,repair-progress",
     ])]
     Events(events::EventsArgs),
-    /// Wait until the cluster is healthy
-    #[command(after_help = examples!["dfsctl wait healthy --timeout 10m"])]
+    /// Wait until the cluster is healthy or fully replicated
+    #[command(after_help = examples!["dfsctl wait healthy", "dfsctl wait replicated --timeout 2h"])]
     Wait(wait::WaitArgs),
     /// Inspect, add, remove and back up metadata nodes
     #[command(after_help = examples![

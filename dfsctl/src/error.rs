@@ -58,6 +58,11 @@ impl CliError {
         Self::new(ExitStatus::Unhealthy, "unhealthy", message)
     }
 
+    /// The cluster's health level is `WARN`.
+    pub fn health_warning(message: impl fmt::Display) -> Self {
+        Self::new(ExitStatus::HealthWarning, "health_warning", message)
+    }
+
     /// Some chunks have no good replica.
     pub fn damaged(message: impl fmt::Display) -> Self {
         Self::new(ExitStatus::Damaged, "damaged", message)

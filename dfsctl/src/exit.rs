@@ -9,7 +9,7 @@ use dfs_common::ErrorCode;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum ExitStatus {
-    /// Success; for `status` and `wait`, the cluster is healthy.
+    /// Success; for `status`, the health level is `OK`.
     Ok = 0,
     /// The operation failed.
     Failed = 1,
@@ -19,7 +19,7 @@ pub enum ExitStatus {
     NotFound = 3,
     /// The object to create already exists.
     AlreadyExists = 4,
-    /// The cluster responded but is not healthy.
+    /// The health level is `ERR`, `wait` timed out, or a file or process is not healthy.
     Unhealthy = 5,
     /// The cluster is unreachable or did not respond in time.
     Unreachable = 6,
@@ -27,19 +27,23 @@ pub enum ExitStatus {
     Damaged = 7,
     /// No damage was found, but some storage nodes were unreachable.
     Incomplete = 8,
+    /// The health level is `WARN`.
+    HealthWarning = 9,
 }
 
 /// The text of `dfsctl help exit-codes`.
 pub const HELP: &str = r#"Exit codes:
-  0  Success. For `status` and `wait`: the cluster is healthy.
+  0  Success. For `status`: health is OK.
   1  The operation failed.
   2  The command line, the environment or the configuration file is invalid.
   3  The object was not found.
   4  The object already exists.
-  5  The cluster (status, wait), a file (fsck, explain) or a process (dev, mount) is not healthy.
+  5  Health is ERR (status), the state was not reached (wait), or a file (fsck, explain) or
+     a process (dev, mount) is not healthy.
   6  The cluster is unreachable or did not respond in time.
   7  Some chunks have no good replica (fsck, explain).
   8  Nothing wrong was found, but some storage nodes were unreachable (fsck, explain, scrub).
+  9  Health is WARN (status).
 
 Errors are written to standard error. With --json they have this form:
   {"error":{"code":"not_found","message":"...","hint":"..."}}"#;
@@ -223,6 +227,7 @@ mod tests {
             ExitStatus::Unreachable,
             ExitStatus::Damaged,
             ExitStatus::Incomplete,
+            ExitStatus::HealthWarning,
         ] {
             assert!(HELP.contains(&format!("\n  {}  ", exit as u8)), "{exit:?}");
         }

@@ -1,40 +1,32 @@
-//! The `dfsctl status --json` document and its text form. Health is evaluated by the metadata
-//! leader; this module only prints it.
+//! The `dfsctl status --json` document and its text form. Health is evaluated in
+//! [`crate::health`].
 
 mod node;
 mod space;
 
 use dfs_proto::v1;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 pub(crate) use node::state_name;
 pub use node::{DiskStatus, FailureImpact, StorageNodeStatus};
 pub use space::ReclaimableSpace;
 
-use crate::format::{
-    bytes, format_duration_ms, format_utc, hex, percent, pluralize, pluralize_with_verb,
+use crate::{
+    format::{
+        bytes, escape, format_duration_ms, format_utc, hex, percent, pluralize, pluralize_with_verb,
+    },
+    health::{self, ClusterHealth, HealthLevel},
 };
 
 /// The document of `dfsctl status --json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ClusterStatus {
-    /// Whether `level` is `ok` or `warning`.
-    pub healthy: bool,
-    /// `ok`, `warning` or `unhealthy`.
-    #[serde(serialize_with = "serialize_level")]
-    pub level: v1::HealthLevel,
-    /// The failed health checks.
-    pub checks: Vec<HealthCheck>,
-    /// What to do if the cluster is not healthy.
-    #[serde(skip)]
-    pub next_step: String,
+    /// The fields `health`, `checks` and `replicated`.
+    #[serde(flatten)]
+    pub health: ClusterHealth,
     /// Number of storage nodes that accept new chunks.
     #[serde(skip)]
     writable_nodes: u32,
-    /// Messages of the checks that make the cluster unhealthy.
-    pub problems: Vec<String>,
-    /// Messages of the other checks.
-    pub warnings: Vec<String>,
     /// Cluster id in hexadecimal; empty if no leader responded.
     pub cluster_id: String,
     /// Metadata nodes.
@@ -62,35 +54,6 @@ pub struct ClusterStatus {
     pub files_being_written: u64,
     /// Settings of the cluster.
     pub settings: ClusterSettings,
-}
-
-/// A failed health check.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct HealthCheck {
-    /// Stable identifier, such as `chunks_missing` or `node_dead`.
-    #[serde(serialize_with = "serialize_kind")]
-    pub kind: v1::HealthCheckKind,
-    /// `warning` or `unhealthy`.
-    #[serde(serialize_with = "serialize_level")]
-    pub level: v1::HealthLevel,
-    /// Human-readable description.
-    pub message: String,
-}
-
-fn serialize_level<S: Serializer>(
-    level: &v1::HealthLevel,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    let name = level.as_str_name().trim_start_matches("HEALTH_LEVEL_");
-    serializer.serialize_str(&name.to_lowercase())
-}
-
-fn serialize_kind<S: Serializer>(
-    kind: &v1::HealthCheckKind,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    let name = kind.as_str_name().trim_start_matches("HEALTH_CHECK_KIND_");
-    serializer.serialize_str(&name.to_lowercase())
 }
 
 /// Metadata nodes.
@@ -289,11 +252,23 @@ impl From<v1::DetectorSettings> for ClusterSettings {
 }
 
 impl ClusterStatus {
-    /// Converts the leader's status response.
+    /// Converts the leader's status response. The disks and clocks of the metadata nodes remain
+    /// unknown and are not checked.
     #[must_use]
     pub fn new(wire: v1::ClusterStatusResponse) -> Self {
+        Self::with_member_status(wire, &[])
+    }
+
+    /// Converts the leader's status response and the responses of the metadata nodes about
+    /// themselves.
+    #[must_use]
+    pub fn with_member_status(
+        wire: v1::ClusterStatusResponse,
+        responses: &[v1::MetaStatusResponse],
+    ) -> Self {
+        let health = health::evaluate(Some(&wire), responses);
+        let writable_nodes = health::writable_node_count(&wire);
         let repair = RepairProgress::new(&wire);
-        let health = wire.health.unwrap_or_default();
         let chunks = wire.chunks.unwrap_or_default();
         let members: Vec<_> = wire
             .members
@@ -308,16 +283,8 @@ impl ClusterStatus {
         let mut nodes: Vec<_> = wire.nodes.into_iter().map(StorageNodeStatus::new).collect();
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
         let mut status = Self {
-            healthy: matches!(
-                health.level(),
-                v1::HealthLevel::Ok | v1::HealthLevel::Warning
-            ),
-            level: health.level(),
-            checks: vec![],
-            next_step: health.next_step,
-            writable_nodes: health.writable_nodes,
-            problems: vec![],
-            warnings: vec![],
+            health,
+            writable_nodes,
             cluster_id: hex(&wire.cluster_id),
             meta: MetaGroupStatus {
                 leader: Some(wire.leader).filter(|leader| !leader.is_empty()),
@@ -356,57 +323,27 @@ impl ClusterStatus {
             files_being_written: wire.files_being_written,
             settings: wire.detector.unwrap_or_default().into(),
         };
-        for check in health.checks {
-            status.add_check(check);
+        for member in &mut status.meta.members {
+            if let Some(response) = responses
+                .iter()
+                .find(|response| response.raft_id == member.raft_id)
+            {
+                member.record_disk_usage(response);
+            }
         }
         status
     }
 
-    fn add_check(&mut self, wire: v1::HealthCheck) {
-        let check = HealthCheck {
-            kind: wire.kind(),
-            level: wire.level(),
-            message: wire.message,
-        };
-        if check.level == v1::HealthLevel::Unhealthy {
-            self.problems.push(check.message.clone());
-        } else {
-            self.warnings.push(check.message.clone());
-        }
-        self.level = self.level.max(check.level);
-        self.healthy &= check.level != v1::HealthLevel::Unhealthy;
-        self.checks.push(check);
-    }
-
-    /// Adds the disk usage and the health checks that the metadata nodes report about themselves.
-    pub fn record_member_status(&mut self, responses: &[v1::MetaStatusResponse]) {
-        for response in responses {
-            let mut members = self.meta.members.iter_mut();
-            let Some(member) = members.find(|member| member.raft_id == response.raft_id) else {
-                continue;
-            };
-            member.record_disk_usage(response);
-            for check in &response.checks {
-                self.add_check(check.clone());
-            }
-        }
-    }
-
     /// The status when there is no leader. Contains only the state of the metadata nodes that were
-    /// queried.
+    /// queried. `responses` are from those that responded.
     #[must_use]
-    pub fn without_leader(members: Vec<MetaNodeStatus>) -> Self {
+    pub fn without_leader(
+        members: Vec<MetaNodeStatus>,
+        responses: &[v1::MetaStatusResponse],
+    ) -> Self {
         let mut status = Self::new(v1::ClusterStatusResponse::default());
-        let reachable_count = members.iter().filter(|member| member.reachable).count();
+        status.health = health::evaluate(None, responses);
         status.chunks = None;
-        status.add_check(v1::HealthCheck {
-            kind: v1::HealthCheckKind::NoLeader.into(),
-            level: v1::HealthLevel::Unhealthy.into(),
-            message: format!(
-                "there is no metadata leader; metadata nodes responding: {reachable_count} of {}",
-                members.len()
-            ),
-        });
         status.meta = MetaGroupStatus {
             leader: None,
             quorum: false,
@@ -505,25 +442,48 @@ impl ClusterStatus {
         }
     }
 
-    /// The verdict, followed by the problems and warnings.
+    /// The health level, followed by each failed check and its next step.
     #[must_use]
     pub fn summary(&self) -> Vec<String> {
         let chunks = self.chunks.unwrap_or_default();
-        let mut lines = vec![match self.healthy {
-            true if chunks.total == 0 => "healthy: no data is stored yet".to_owned(),
-            true if chunks.replicating > 0 => format!(
-                "healthy: {} still replicating, and all others are fully replicated",
+        let level = self.health.level;
+        let description = if level != HealthLevel::Ok {
+            pluralize(self.health.checks.len() as u64, "failed check")
+        } else if chunks.total == 0 {
+            "no data is stored yet".to_owned()
+        } else if chunks.replicating > 0 {
+            format!(
+                "{} still replicating, and all others are fully replicated",
                 pluralize_with_verb(chunks.replicating, "new chunk")
-            ),
-            true => format!(
-                "healthy: {} fully replicated",
+            )
+        } else {
+            format!(
+                "{} fully replicated",
                 pluralize_with_verb(chunks.total, "chunk")
-            ),
-            false => "NOT HEALTHY".to_owned(),
-        }];
-        lines.extend(self.problems.iter().map(|problem| format!("  ! {problem}")));
-        lines.extend(self.warnings.iter().map(|warning| format!("  - {warning}")));
+            )
+        };
+        let mut lines = vec![format!("health {level}: {description}")];
+        for check in &self.health.checks {
+            let message = escape(check.message.as_bytes());
+            lines.push(format!("  {:<4}  {}: {message}", check.level, check.code));
+            lines.push(format!(
+                "        next step: {}",
+                escape(check.next_step.as_bytes())
+            ));
+        }
         lines
+    }
+
+    /// The level and the messages of the failed checks, on one line.
+    #[must_use]
+    pub fn describe_health(&self) -> String {
+        let messages: Vec<String> = self
+            .health
+            .checks
+            .iter()
+            .map(|check| escape(check.message.as_bytes()))
+            .collect();
+        format!("health is {}: {}", self.health.level, messages.join("; "))
     }
 
     fn describe_storage(&self) -> String {
@@ -606,7 +566,9 @@ impl ClusterStatus {
         ));
         details.push(("trash", self.reclaimable.describe_trash()));
         let disks = || self.nodes.iter().flat_map(|node| &node.disks);
-        let quarantined = disks().map(|disk| disk.quarantined_replicas).sum::<u64>();
+        let quarantined = disks()
+            .map(|disk| disk.quarantined_replicas)
+            .fold(0, u64::saturating_add);
         if quarantined > 0 {
             let quarantined = pluralize(quarantined, "corrupt replica");
             let size = bytes(

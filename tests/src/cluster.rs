@@ -556,17 +556,18 @@ impl Cluster {
         waited.with_context(|| last)?
     }
 
-    /// Waits until every chunk is fully replicated.
+    /// Waits until every chunk is fully replicated. The health level may still be `WARN`, for
+    /// example because a node is dead.
     ///
     /// # Errors
     /// This does not happen in time.
     pub fn wait_healthy(&self) -> Result<()> {
         let timeout = format!("{}s", wait::TIMEOUT.as_secs());
-        self.dfsctl_ok(&["wait", "healthy", "--timeout", &timeout])?;
-        // Even in a healthy cluster, the last replicas of new chunks may still be in flight.
+        self.dfsctl_ok(&["wait", "replicated", "--timeout", &timeout])?;
+        // The last replicas of new chunks may still be in flight.
         wait::until("every chunk is fully replicated", || {
             self.status().is_ok_and(|status| {
-                status["healthy"] == true && status["chunks"]["under_replicated"] == 0
+                status["replicated"] == true && status["chunks"]["under_replicated"] == 0
             })
         })
     }
@@ -576,10 +577,25 @@ impl Cluster {
     /// # Errors
     /// The command fails or does not print JSON.
     pub fn status(&self) -> Result<Value> {
-        // If the cluster is unhealthy, `status` returns an error code but still prints the
+        // Unless health is OK, `status` returns an error code but still prints the
         // document.
         let output = self.dfsctl(&["status", "--json"])?;
         serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))
+    }
+
+    /// Waits until the health check `code` fails for `object`, and returns the status document.
+    ///
+    /// # Errors
+    /// This does not happen in time.
+    pub fn wait_for_check(&self, code: &str, object: &str) -> Result<Value> {
+        let mut last = Value::Null;
+        let waited = wait::until(&format!("{code} is reported for {object}"), || {
+            last = self.status().unwrap_or_default();
+            let mut checks = last["checks"].as_array().into_iter().flatten();
+            checks.any(|check| check["code"] == code && check["object"] == object)
+        });
+        waited.with_context(|| last.to_string())?;
+        Ok(last)
     }
 
     /// Waits for a metadata leader and returns its name.

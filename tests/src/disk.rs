@@ -12,6 +12,8 @@ use crate::files;
 
 /// Name of the file that fills the disk.
 const BALLAST: &str = "ballast";
+/// Name of the directory whose files use up the inodes.
+const INODE_BALLAST: &str = "inode-ballast";
 
 /// A mounted small disk. Dropping it unmounts it.
 #[derive(Debug)]
@@ -62,6 +64,28 @@ impl Disk {
             }
         }
         Ok(())
+    }
+
+    /// Uses up all free inodes with empty files.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn exhaust_inodes(&self) -> Result<()> {
+        let dir = self.mounted.join(INODE_BALLAST);
+        fs::create_dir(&dir)?;
+        let filled = (0_u64..).try_for_each(|n| File::create(dir.join(n.to_string())).map(drop));
+        match filled {
+            Err(error) if error.kind() != std::io::ErrorKind::StorageFull => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Frees the inodes taken by [`Disk::exhaust_inodes`].
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn free_inodes(&self) -> Result<()> {
+        Ok(fs::remove_dir_all(self.mounted.join(INODE_BALLAST))?)
     }
 
     /// Makes every write to the disk hang, like a broken device that does not report an error,

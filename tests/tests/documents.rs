@@ -6,6 +6,8 @@ use anyhow::{Context, Result, ensure};
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 use dfs_daemon::failpoint::Failpoint;
 use dfs_tests::bins;
+use dfsctl::health::CheckCode;
+use strum::VariantArray as _;
 
 // mount.dfs is a program without a library. All its options are in one file.
 #[expect(dead_code, reason = "only the options are needed here")]
@@ -128,6 +130,25 @@ fn first_column(text: &str, headline: &str) -> Result<BTreeSet<String>> {
         .flat_map(|cell| cell.split('`').skip(1).step_by(2))
         .map(str::to_owned)
         .collect())
+}
+
+#[test]
+fn every_health_check_is_documented_with_its_level() -> Result<()> {
+    let text = fs::read_to_string(document("operations/monitoring.md"))?;
+    let codes: BTreeSet<String> = CheckCode::VARIANTS
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    let documented = first_column(&text, "### Health checks")?;
+    ensure!(
+        documented == codes,
+        "documented: {documented:?}, codes: {codes:?}"
+    );
+    for code in CheckCode::VARIANTS {
+        let row = format!("| `{code}` | {} |", code.level());
+        ensure!(text.contains(&row), "no row starts with {row}");
+    }
+    Ok(())
 }
 
 #[test]

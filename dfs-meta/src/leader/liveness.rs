@@ -46,12 +46,25 @@ pub(super) struct NodeObservation {
     pub(super) last_seen: Duration,
     /// Whether the node was recently reported unreachable, or is flapping.
     pub(super) recently_failed: bool,
+    /// The node's clock in nanoseconds since the Unix epoch, extrapolated from its last heartbeat.
+    pub(super) clock_ns: Option<i64>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct NodeReport {
     load: NodeLoad,
     source: ReportSource,
+}
+
+impl NodeReport {
+    /// Returns the node's clock at `now`, in nanoseconds since the Unix epoch.
+    fn clock_ns(&self, now: Instant) -> Option<i64> {
+        let ReportSource::Heartbeat { clock } = self.source else {
+            return None;
+        };
+        let (clock_ns, received) = clock?;
+        Some(clock_ns.saturating_add(nanos(now.saturating_duration_since(received))))
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -276,6 +289,10 @@ impl LivenessMonitor {
                 last_seen: detector.last_seen(node.id, now),
                 recently_failed: detector.has_recent_failure_report(node.id, now)
                     || detector.is_held_down(node.id, now),
+                clock_ns: state
+                    .reports
+                    .get(&node.id)
+                    .and_then(|report| report.clock_ns(now)),
             })
             .collect()
     }
@@ -301,13 +318,10 @@ impl LivenessMonitor {
         }
         let mut offsets = Vec::new();
         for (node, report) in &state.reports {
-            if let ReportSource::Heartbeat {
-                clock: Some((clock_ns, received)),
-            } = report.source
+            if let Some(clock_ns) = report.clock_ns(now)
                 && state.detector.last_seen(*node, now) < CLOCK_REPORT_TTL
             {
-                let elapsed_ns = nanos(now.saturating_duration_since(received));
-                offsets.push(now_ns.saturating_sub(clock_ns.saturating_add(elapsed_ns)));
+                offsets.push(now_ns.saturating_sub(clock_ns));
             }
         }
         Some(offsets)

@@ -85,8 +85,8 @@ fn preview(
         });
     }
     let free_space = |c: &Candidate| {
-        let headroom_bytes =
-            c.capacity_bytes / 1000 * settings.trash_headroom_per_mille + settings.reserve_bytes;
+        let headroom_bytes = (c.capacity_bytes / 1000 * settings.trash_headroom_per_mille)
+            .saturating_add(settings.reserve_bytes);
         c.capacity_bytes
             .saturating_sub(c.used_bytes)
             .saturating_sub(headroom_bytes)

@@ -5,6 +5,7 @@ mod risk_cache;
 use std::time::Duration;
 
 use dfs_common::SessionId;
+use dfs_daemon::clock::unix_now_ns;
 use dfs_fsm::StorageNode;
 
 pub(super) use self::risk_cache::RiskCache;
@@ -36,6 +37,8 @@ pub struct NodeStats {
     pub last_seen: Duration,
     /// Whether the node has lost a volume whose replicas may still be recorded in the metadata.
     pub rescan_pending: bool,
+    /// Milliseconds by which the node's clock is ahead of the leader's wall clock; 0 if unknown.
+    pub clock_offset_ms: i64,
 }
 
 /// Returns the statistics of `nodes`, in the same order.
@@ -49,6 +52,9 @@ pub(crate) fn node_stats(leader: &Leader, nodes: &[StorageNode]) -> Vec<NodeStat
             chunk_count: observed.load.chunk_count,
             last_seen: observed.last_seen,
             rescan_pending: leader.chunk_reports.is_rescan_pending(node.id),
+            clock_offset_ms: observed.clock_ns.map_or(0, |clock_ns| {
+                clock_ns.saturating_sub(unix_now_ns()) / 1_000_000
+            }),
         })
         .collect()
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use dfs_common::{ClusterId, ErrorCode, SessionId};
+use dfs_common::{ClusterId, ErrorCode, SessionId, disk_report::FileSystemUsage};
 use dfs_daemon::atomic_file;
 use dfs_fsm::{ApplyResult, Command, MetaState};
 use dfs_proto::status::RpcError;
@@ -83,6 +83,10 @@ pub struct MemberStatus {
     pub lag: u64,
     /// Whether the member responded within the last election timeout.
     pub reachable: bool,
+    /// Shortest recent round trip to the member; `None` until there are enough samples.
+    pub round_trip: Option<Duration>,
+    /// Round-trip time above which requests start to fail.
+    pub round_trip_limit: Duration,
 }
 
 /// A handle to the local Raft node. Cheap to clone.
@@ -272,16 +276,12 @@ impl RaftHandle {
         status
     }
 
-    /// Free and total bytes of the file system that holds the data directory.
+    /// Space and inodes of the file system that holds the data directory.
     ///
     /// # Errors
     /// `statvfs` failed.
-    pub fn disk_space(&self) -> std::io::Result<(u64, u64)> {
-        let dir = &self.core.settings.data_dir;
-        Ok((
-            atomic_file::free_bytes(dir)?,
-            atomic_file::total_bytes(dir)?,
-        ))
+    pub fn disk_usage(&self) -> std::io::Result<FileSystemUsage> {
+        atomic_file::file_system_usage(&self.core.settings.data_dir)
     }
 
     /// Size of the newest snapshot in bytes; 0 if there is none.
@@ -325,6 +325,8 @@ impl RaftHandle {
                 reachable: *id == me
                     || last_seen
                         .is_some_and(|last_seen| last_seen < core.settings.election_timeout_max),
+                round_trip: core.peers.round_trip(*id),
+                round_trip_limit: core.settings.round_trip_limit(),
             }
         };
         membership.nodes().map(describe).collect()

@@ -1,9 +1,12 @@
 //! Detects a sustained high round-trip time to a peer.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 /// Consecutive samples needed to change state, so that a short pause is not reported.
 const SAMPLES: u32 = 10;
+
+/// Samples behind [`LatencyMonitor::sustained_round_trip`]. They span several seconds.
+const WINDOW: usize = 50;
 
 /// Classification of the recent round-trip times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,12 +23,25 @@ pub(super) struct LatencyMonitor {
     state: Latency,
     /// Number of consecutive samples that contradict `state`.
     streak: u32,
+    /// The last [`WINDOW`] samples, oldest first.
+    recent: VecDeque<Duration>,
 }
 
 impl LatencyMonitor {
+    /// Returns the shortest recent round trip, which scheduling delays on a busy machine hardly
+    /// affect. Returns `None` until there are enough samples.
+    pub(super) fn sustained_round_trip(&self) -> Option<Duration> {
+        let shortest = self.recent.iter().min().copied();
+        shortest.filter(|_| self.recent.len() == WINDOW)
+    }
+
     /// Records a sample and returns the new state if it changed. `limit` is the round-trip time at
     /// which the cluster stops working reliably.
     pub(super) fn record(&mut self, round_trip: Duration, limit: Duration) -> Option<Latency> {
+        if self.recent.len() == WINDOW {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(round_trip);
         // The gap between the thresholds prevents flapping.
         let observed = match self.state {
             Latency::Normal if round_trip >= limit / 2 => Latency::High,
@@ -57,6 +73,22 @@ mod tests {
         (0..count)
             .filter_map(|_| monitor.record(Duration::from_millis(millis), limit))
             .collect()
+    }
+
+    #[test]
+    fn sustained_round_trip_is_the_minimum_of_a_full_window() {
+        let mut monitor = LatencyMonitor::default();
+        record(&mut monitor, 900, 10);
+        assert_eq!(monitor.sustained_round_trip(), None);
+        for millis in [200, 1] {
+            record(&mut monitor, 900, 100);
+            record(&mut monitor, millis, 1);
+            record(&mut monitor, 900, 10);
+            assert_eq!(
+                monitor.sustained_round_trip(),
+                Some(Duration::from_millis(millis))
+            );
+        }
     }
 
     #[test]

@@ -238,6 +238,12 @@ impl Peers {
         self.known().members.get(&id)?.last_seen()
     }
 
+    /// The shortest recent round trip to the peer; `None` until there are enough samples.
+    pub(crate) fn round_trip(&self, id: RaftId) -> Option<Duration> {
+        let peer = self.known().members.get(&id)?.clone();
+        peer.latency.lock().sustained_round_trip()
+    }
+
     /// Whether any member is receiving a snapshot, or just did, and therefore needs the entries
     /// after it.
     pub(crate) fn need_log(&self) -> bool {

@@ -1,6 +1,11 @@
 //! Status RPCs. Most statistics are maintained incrementally by the state machine.
 
-use dfs_common::{ErrorCode, InodeId, NodeId, disk_report::DiskReport, node::NodeLiveness};
+use dfs_common::{
+    ErrorCode, InodeId, NodeId,
+    disk_report::{DiskReport, FileSystemUsage},
+    node::NodeLiveness,
+};
+use dfs_daemon::clock::unix_now_ns;
 use dfs_fsm::{
     AdminState, ChunkTotals, ClusterCounters, ClusterRisks, Command, NodeRisk, PendingDeleteStats,
     StorageNode,
@@ -17,7 +22,7 @@ use super::{
 };
 use crate::{
     leader::{
-        health, node_admin, repair,
+        node_admin, repair,
         stats::{self, NodeStats, ReclaimableSpace},
     },
     raft::MemberStatus,
@@ -99,7 +104,7 @@ pub(super) async fn handle_cluster_status(
     let repair = repair::admin::stats(&leader, &counters);
     let repair_active = repair.active;
     let out_of_space = leader.placement().out_of_space().unwrap_or_default();
-    let mut status = v1::ClusterStatusResponse {
+    Ok(v1::ClusterStatusResponse {
         out_of_space,
         misplaced: leader.rebalance().misplaced().map(misplaced_to_wire),
         restored: restored(service),
@@ -137,10 +142,7 @@ pub(super) async fn handle_cluster_status(
         replica_histogram: replica_histogram(&counters),
         now_ns: service.raft.now_ns(),
         gc_halted: gc_halted.unwrap_or_default(),
-        health: None,
-    };
-    status.health = Some(health::evaluate(&status));
-    Ok(status)
+    })
 }
 
 pub(super) async fn handle_meta_status(
@@ -148,15 +150,16 @@ pub(super) async fn handle_meta_status(
     _: v1::MetaStatusRequest,
 ) -> Result<v1::MetaStatusResponse, RpcError> {
     let status = service.raft.status();
-    let (disk_free_bytes, disk_bytes) = service.raft.disk_space().unwrap_or_else(|error| {
+    let disk = service.raft.disk_usage().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot determine the free space of the data directory");
-        (0, 0)
+        FileSystemUsage::default()
     });
-    let disk_check = health::check_metadata_disk(&status.me.name, disk_free_bytes, disk_bytes);
     Ok(v1::MetaStatusResponse {
-        checks: disk_check.into_iter().collect(),
-        disk_free_bytes,
-        disk_bytes,
+        disk_free_bytes: disk.free_bytes,
+        disk_bytes: disk.total_bytes,
+        disk_free_inodes: disk.free_inodes,
+        disk_inodes: disk.total_inodes,
+        clock_ns: unix_now_ns(),
         raft_id: status.me.raft_id,
         name: status.me.name,
         role: status.role.to_owned(),
@@ -269,6 +272,8 @@ fn member_to_wire(status: MemberStatus) -> v1::MetaMember {
         matched_index,
         lag,
         reachable,
+        round_trip,
+        round_trip_limit,
     } = status;
     v1::MetaMember {
         raft_id: member.raft_id,
@@ -279,6 +284,8 @@ fn member_to_wire(status: MemberStatus) -> v1::MetaMember {
         matched_index,
         lag,
         reachable,
+        round_trip_ms: round_trip.map_or(0, millis),
+        round_trip_limit_ms: millis(round_trip_limit),
     }
 }
 
@@ -319,6 +326,7 @@ pub(super) fn node_to_wire(
         maintenance_until_ns: until_ns,
         drain_remaining: Some(totals_to_wire(to_drain)),
         rescan_pending: stats.rescan_pending,
+        clock_offset_ms: stats.clock_offset_ms,
     }
 }
 
@@ -411,7 +419,10 @@ fn untracked_bytes(
             .find(|(id, _)| *id == node.id)
             .map_or(0, |(_, delete_stats)| delete_stats.bytes);
         let checksums = stats.used_bytes / dfs_common::checksum::BLOCK_BYTES as u64 * 4;
-        let footers = stats.chunk_count * FOOTER_BYTES + checksums;
+        let footers = stats
+            .chunk_count
+            .saturating_mul(FOOTER_BYTES)
+            .saturating_add(checksums);
         stats
             .used_bytes
             .saturating_sub(node.chunk_bytes)
@@ -423,7 +434,7 @@ fn untracked_bytes(
         .zip(stats)
         .filter(|(node, _)| node.health != NodeLiveness::Dead)
         .map(untracked_on_node)
-        .sum()
+        .fold(0, u64::saturating_add)
 }
 
 fn pending_deletes_to_wire(

@@ -4,8 +4,8 @@
 use dfs_common::{
     Uuid,
     disk_report::{
-        DiskEvent, DiskEventKind, DiskReport, ScrubAction, ScrubCommand, ScrubPass, ScrubReport,
-        ScrubState,
+        DiskEvent, DiskEventKind, DiskReport, FileSystemUsage, ScrubAction, ScrubCommand,
+        ScrubPass, ScrubReport, ScrubState,
     },
 };
 
@@ -47,6 +47,8 @@ impl From<&DiskReport> for v1::DiskReport {
             quarantined_replicas: report.quarantined.0,
             quarantined_bytes: report.quarantined.1,
             scrub: Some(report.scrub.into()),
+            file_system: report.file_system.map(Into::into),
+            sync_latency_ms: report.sync_latency_ms,
         }
     }
 }
@@ -68,7 +70,31 @@ impl TryFrom<v1::DiskReport> for DiskReport {
                 .map(ScrubReport::try_from)
                 .transpose()?
                 .unwrap_or_default(),
+            file_system: wire.file_system.map(Into::into),
+            sync_latency_ms: wire.sync_latency_ms,
         })
+    }
+}
+
+impl From<FileSystemUsage> for v1::FileSystemUsage {
+    fn from(usage: FileSystemUsage) -> Self {
+        Self {
+            total_bytes: usage.total_bytes,
+            free_bytes: usage.free_bytes,
+            total_inodes: usage.total_inodes,
+            free_inodes: usage.free_inodes,
+        }
+    }
+}
+
+impl From<v1::FileSystemUsage> for FileSystemUsage {
+    fn from(usage: v1::FileSystemUsage) -> Self {
+        Self {
+            total_bytes: usage.total_bytes,
+            free_bytes: usage.free_bytes,
+            total_inodes: usage.total_inodes,
+            free_inodes: usage.free_inodes,
+        }
     }
 }
 
@@ -306,6 +332,13 @@ mod tests {
                 used_bytes: 9,
                 chunk_count: 8,
                 quarantined: (1, 2),
+                file_system: Some(FileSystemUsage {
+                    total_bytes: 20,
+                    free_bytes: 11,
+                    total_inodes: 30,
+                    free_inodes: 12,
+                }),
+                sync_latency_ms: 13,
                 scrub,
             };
             assert_eq!(

@@ -6,12 +6,14 @@
 
 use std::{
     io,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
+
+use dfs_daemon::atomic_file::statvfs;
 
 use super::EngineError;
 
@@ -146,19 +148,6 @@ impl SpaceTracker {
             bytes,
         })
     }
-}
-
-/// Calls `statvfs` on `path`.
-pub(crate) fn statvfs(path: &Path) -> io::Result<libc::statvfs> {
-    use std::os::unix::ffi::OsStrExt as _;
-    let path = std::ffi::CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)?;
-    let mut out = std::mem::MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: `path` is NUL-terminated and `out` is valid for writes.
-    if unsafe { libc::statvfs(path.as_ptr(), out.as_mut_ptr()) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the call succeeded, so it initialized `out`.
-    Ok(unsafe { out.assume_init() })
 }
 
 /// Inode counts of a file system. `total` is 0 if the file system has no inode limit.

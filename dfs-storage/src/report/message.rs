@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, NodeId, disk_report::DiskReport};
-use dfs_daemon::clock::unix_now_ns;
+use dfs_daemon::{atomic_file, clock::unix_now_ns};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
@@ -12,7 +12,7 @@ use dfs_proto::{
 };
 
 use crate::{
-    engine::{ChunkEngine as _, ChunkEntry, ChunkPage, SpaceUsage},
+    engine::{ChunkEngine as _, ChunkEntry, ChunkPage, EngineError, SpaceUsage},
     node::StorageNode,
     report::chunk_report::CorruptReplica,
     tasks::scrub::Scrubber,
@@ -103,9 +103,13 @@ pub(super) fn disk_reports(scrubbers: &[Arc<Scrubber>]) -> Vec<DiskReport> {
 
 fn disk_report(scrubber: &Scrubber) -> DiskReport {
     let volume = scrubber.volume();
-    let stats = volume.with_engine(|engine| Ok((engine.usage()?, engine.quarantine_size())));
+    let stats = volume.with_engine(|engine| {
+        let file_system = atomic_file::file_system_usage(volume.path())
+            .map_err(|error| EngineError::io("query the free space of", volume.path(), error))?;
+        Ok((engine.usage()?, engine.quarantine_size(), Some(file_system)))
+    });
     // A failing volume is reported as empty for the few seconds until it goes offline.
-    let (usage, quarantined) = stats.unwrap_or_default();
+    let (usage, quarantined, file_system) = stats.unwrap_or_default();
     DiskReport {
         id: volume.id(),
         path: volume.path().display().to_string(),
@@ -115,6 +119,12 @@ fn disk_report(scrubber: &Scrubber) -> DiskReport {
         chunk_count: usage.chunks,
         quarantined,
         scrub: scrubber.report(),
+        file_system,
+        sync_latency_ms: volume.median_sync_latency().map_or(0, |latency| {
+            u64::try_from(latency.as_millis())
+                .unwrap_or(u64::MAX)
+                .max(1)
+        }),
     }
 }
 

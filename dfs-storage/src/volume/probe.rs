@@ -14,7 +14,6 @@ use dfs_daemon::{
 };
 
 use super::dir::VolumeIdentity;
-use crate::engine::statvfs;
 
 /// Rewritten by [`ProbeKind::Write`].
 pub(super) const PROBE_FILE: &str = "PROBE";
@@ -127,7 +126,7 @@ pub(super) fn probe_dir(dir: &Path, volume_id: Uuid, kind: ProbeKind) -> Result<
         Err(DataDirError::Io { source, .. }) => return Err(source.into()),
         Err(error) => return Err(ProbeError::InvalidIdentity(error)),
     }
-    if statvfs(dir)?.f_flag & libc::ST_RDONLY != 0 {
+    if atomic_file::statvfs(dir)?.f_flag & libc::ST_RDONLY != 0 {
         return Err(ProbeError::ReadOnly);
     }
     if kind == ProbeKind::Write {

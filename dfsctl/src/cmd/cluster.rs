@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use dfs_client::Client;
-use dfs_proto::v1::MetaStatusResponse;
+use dfs_proto::v1::{ClusterStatusResponse, MetaStatusResponse};
 use futures::future::join_all;
 use serde_json::json;
 use tokio::time::timeout;
@@ -20,14 +20,15 @@ use crate::{
     exit::ExitStatus,
     format::format_duration_ms,
     format::{Align, Table, bytes, escape, percent},
+    health::HealthLevel,
     status::{ClusterStatus, MetaNodeStatus, StorageNodeStatus},
 };
 
 /// How long `status` waits for a leader. An election takes less than 2 s, so a longer wait
 /// indicates a problem that the user should see.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long `status` waits for the metadata nodes to report their disk usage.
-const DISKS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long `status` waits for the metadata nodes to report on themselves.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `dfsctl status`.
 #[derive(Args, Debug)]
@@ -38,27 +39,12 @@ pub struct StatusArgs {}
 pub struct DfArgs {}
 
 /// # Errors
-/// Also fails if the cluster is not healthy, which sets the exit code.
+/// Also fails if the health level is not `OK`, which sets the exit code.
 pub(super) fn status(context: &Context) -> Result<(), CliError> {
     let (status, error) = context.with_client(async |dfs| match query_leader(dfs).await {
-        Ok(mut status) => {
-            let members = status.meta.members.iter().filter(|member| member.reachable);
-            let addresses: Vec<String> = members.map(|member| member.address.clone()).collect();
-            let requests = addresses
-                .iter()
-                .map(|address| timeout(DISKS_TIMEOUT, dfs.admin().meta_status(address)));
-            // If a node does not respond, its disk usage is left unknown.
-            let responses: Vec<_> = join_all(requests)
-                .await
-                .into_iter()
-                .flatten()
-                .flatten()
-                .collect();
-            status.record_member_status(&responses);
-            Ok((status, None))
-        }
+        Ok(wire) => Ok((complete_status(dfs, wire).await, None)),
         Err(error) if error.exit == ExitStatus::Unreachable => Ok((
-            ClusterStatus::without_leader(query_members(dfs, &context.global.client.meta).await),
+            status_without_leader(dfs, &context.global.client.meta).await,
             Some(error),
         )),
         Err(error) => Err(error),
@@ -68,20 +54,37 @@ pub(super) fn status(context: &Context) -> Result<(), CliError> {
     } else {
         context.out.lines(&status_lines(&status))?;
     }
-    match error {
-        Some(error) => Err(error),
-        None if status.healthy => Ok(()),
-        None => {
-            let message = format!("the cluster is not healthy: {}", status.problems.join("; "));
-            Err(CliError::unhealthy(message).hint(&status.next_step))
-        }
+    if let Some(error) = error {
+        return Err(error);
+    }
+    match status.health.level {
+        HealthLevel::Ok => Ok(()),
+        HealthLevel::Warn => Err(CliError::health_warning("the cluster's health is WARN")),
+        HealthLevel::Err => Err(CliError::unhealthy("the cluster's health is ERR")),
     }
 }
 
+/// Combines the leader's response with the responses of the reachable metadata nodes. The disk and
+/// clock of a node that does not respond remain unknown.
+pub(super) async fn complete_status(dfs: &Client, wire: ClusterStatusResponse) -> ClusterStatus {
+    let requests = wire
+        .members
+        .iter()
+        .filter(|member| member.reachable)
+        .map(|member| timeout(MEMBERS_TIMEOUT, dfs.admin().meta_status(&member.address)));
+    let responses: Vec<_> = join_all(requests)
+        .await
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect();
+    ClusterStatus::with_member_status(wire, &responses)
+}
+
 /// The leader's status, or an error after [`LEADER_TIMEOUT`].
-async fn query_leader(dfs: &Client) -> Result<ClusterStatus, CliError> {
+async fn query_leader(dfs: &Client) -> Result<ClusterStatusResponse, CliError> {
     match timeout(LEADER_TIMEOUT, dfs.admin().cluster_status()).await {
-        Ok(response) => Ok(ClusterStatus::new(response?)),
+        Ok(response) => Ok(response?),
         Err(_) => Err(CliError::unreachable(format!(
             "no metadata leader responded within {} s",
             LEADER_TIMEOUT.as_secs()
@@ -90,8 +93,12 @@ async fn query_leader(dfs: &Client) -> Result<ClusterStatus, CliError> {
 }
 
 /// Queries each metadata node directly. Used when there is no leader.
-async fn query_members(dfs: &Client, addresses: &[String]) -> Vec<MetaNodeStatus> {
-    let responses = probe_all(dfs, addresses).await.into_iter();
+async fn status_without_leader(dfs: &Client, addresses: &[String]) -> ClusterStatus {
+    let probes = probe_all(dfs, addresses).await;
+    let responses: Vec<_> = probes
+        .iter()
+        .filter_map(|probe| probe.result.as_ref().ok().cloned())
+        .collect();
     let member = |response: MetaProbe| {
         let address = response.address;
         let response = response.result.ok();
@@ -122,7 +129,7 @@ async fn query_members(dfs: &Client, addresses: &[String]) -> Vec<MetaNodeStatus
         member.record_disk_usage(&response);
         member
     };
-    responses.map(member).collect()
+    ClusterStatus::without_leader(probes.into_iter().map(member).collect(), &responses)
 }
 
 fn status_lines(status: &ClusterStatus) -> Vec<String> {

@@ -156,7 +156,7 @@ impl FsckTotals {
                 pluralize_with_verb(self.corrupt_replicas, "replica")
             );
             return Err(CliError::unhealthy(message)
-                .hint("repair has started; run `dfsctl wait healthy` to wait for it"));
+                .hint("repair has started; run `dfsctl wait replicated` to wait for it"));
         }
         Ok(())
     }

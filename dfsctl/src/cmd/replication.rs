@@ -129,7 +129,8 @@ fn set(context: &Context, args: &SetArgs) -> Result<(), CliError> {
     if dry_run {
         lines.push("nothing was changed".to_owned());
     } else if replicas > old_replication {
-        lines.push("run `dfsctl wait healthy` to wait until all replicas are created".to_owned());
+        lines
+            .push("run `dfsctl wait replicated` to wait until all replicas are created".to_owned());
     }
     context.out.lines(&lines)
 }

@@ -417,6 +417,8 @@ mod tests {
             used_bytes: 0,
             chunk_count: 0,
             quarantined: (2, 8 << 20),
+            file_system: None,
+            sync_latency_ms: 0,
             scrub,
         };
         let id = 1;

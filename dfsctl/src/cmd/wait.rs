@@ -8,9 +8,12 @@ use clap::{Args, ValueEnum};
 use dfs_common::units::HumanDuration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::{context::Context, error::CliError, exit::ExitStatus, status::ClusterStatus};
+use super::cluster::complete_status;
+use crate::{
+    context::Context, error::CliError, exit::ExitStatus, health::HealthLevel, status::ClusterStatus,
+};
 
-/// Interval between status requests. They are cheap for the leader and cause no disk access.
+/// Interval between status requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time without a response after which the leader counts as unreachable.
@@ -30,7 +33,7 @@ pub struct WaitArgs {
     /// What to wait for
     #[arg(value_enum)]
     pub state: TargetState,
-    /// Time until it exits with 5 (unhealthy) or 6 (unreachable)
+    /// Time until it exits with 5 (state not reached) or 6 (unreachable)
     #[arg(long, value_name = "TIME", default_value = "5m")]
     pub timeout: HumanDuration,
 }
@@ -38,14 +41,25 @@ pub struct WaitArgs {
 /// A state of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum TargetState {
-    /// The cluster is healthy, as defined by `dfsctl status`
+    /// The health level is OK: no check of `dfsctl status` fails
     Healthy,
+    /// Every chunk is fully replicated and the health level is not ERR
+    Replicated,
+}
+
+impl TargetState {
+    fn is_reached(self, status: &ClusterStatus) -> bool {
+        match self {
+            Self::Healthy => status.health.level == HealthLevel::Ok,
+            Self::Replicated => status.health.replicated,
+        }
+    }
 }
 
 /// # Errors
-/// The cluster did not become healthy, or did not respond, in time.
+/// The cluster did not reach the state, or did not respond, in time.
 pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
-    let TargetState::Healthy = args.state;
+    let target = args.state;
     let timeout = args.timeout;
     let (last_status, failure) = context.with_client(async |dfs| {
         let deadline = Instant::now() + timeout.0;
@@ -56,22 +70,22 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
         loop {
             let error = match timeout_at(deadline, dfs.admin().cluster_status()).await {
                 Ok(Ok(wire)) => {
-                    let status = ClusterStatus::new(wire);
+                    let status = complete_status(dfs, wire).await;
                     let first_response_at = *first.get_or_insert_with(Instant::now);
                     let replicating_chunks = status.chunks.unwrap_or_default().replicating;
-                    if status.healthy
+                    if target.is_reached(&status)
                         && (replicating_chunks == 0
                             || first_response_at.elapsed() >= REPLICATION_WAIT_MAX)
                     {
                         return Ok((Some(status), None));
                     }
-                    if !status.healthy
+                    if !target.is_reached(&status)
                         && last_note
                             .is_none_or(|last_note: Instant| last_note.elapsed() >= NOTE_INTERVAL)
                     {
                         context
                             .out
-                            .note(format!("waiting: {}", status.problems.join("; ")));
+                            .note(format!("waiting: {}", status.describe_health()));
                         last_note = Some(Instant::now());
                     }
                     last_status = Some(status);
@@ -91,7 +105,8 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
                     .then(|| CliError::unreachable("the metadata leader stopped responding")),
             };
             if Instant::now() + POLL_INTERVAL >= deadline {
-                let failure = error.unwrap_or_else(|| timeout_error(last_status.as_ref(), timeout));
+                let failure =
+                    error.unwrap_or_else(|| timeout_error(target, last_status.as_ref(), timeout));
                 return Ok((last_status, Some(failure)));
             }
             sleep(POLL_INTERVAL).await;
@@ -113,14 +128,18 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
     }
 }
 
-fn timeout_error(last: Option<&ClusterStatus>, timeout: HumanDuration) -> CliError {
+fn timeout_error(
+    target: TargetState,
+    last: Option<&ClusterStatus>,
+    timeout: HumanDuration,
+) -> CliError {
     match last {
-        Some(status) if status.healthy => {
+        Some(status) if target.is_reached(status) => {
             CliError::unhealthy(format!("new chunks are still replicating after {timeout}"))
         }
         Some(status) => CliError::unhealthy(format!(
-            "the cluster is still not healthy after {timeout}: {}",
-            status.problems.join("; ")
+            "timed out after {timeout}; {}",
+            status.describe_health()
         )),
         None => CliError::unreachable(format!("no metadata leader responded within {timeout}")),
     }
@@ -134,9 +153,17 @@ mod tests {
     #[test]
     fn timeout_is_unhealthy_only_if_leader_responded() {
         let timeout = HumanDuration(Duration::from_secs(1));
-        assert_eq!(timeout_error(None, timeout).exit, ExitStatus::Unreachable);
         assert_eq!(
-            timeout_error(Some(&ClusterStatus::without_leader(vec![])), timeout).exit,
+            timeout_error(TargetState::Healthy, None, timeout).exit,
+            ExitStatus::Unreachable
+        );
+        assert_eq!(
+            timeout_error(
+                TargetState::Healthy,
+                Some(&ClusterStatus::without_leader(vec![], &[])),
+                timeout
+            )
+            .exit,
             ExitStatus::Unhealthy
         );
     }

@@ -1,5 +1,6 @@
 //! A storage node as shown by `dfsctl status` and `dfsctl node list`.
 
+use dfs_common::disk_report::FileSystemUsage;
 use dfs_proto::v1;
 use serde::{Serialize, Serializer};
 
@@ -70,6 +71,11 @@ pub struct DiskStatus {
     pub quarantined_bytes: u64,
     /// Whether an administrator has paused the scrub of this disk.
     pub scrub_paused: bool,
+    /// The file system that holds the data directory; `null` if unknown.
+    pub file_system: Option<FileSystemUsage>,
+    /// Median milliseconds to make a chunk durable in the last minutes; `null` if there were too
+    /// few writes.
+    pub sync_latency_ms: Option<u64>,
 }
 
 impl From<v1::DiskReport> for DiskStatus {
@@ -84,6 +90,8 @@ impl From<v1::DiskReport> for DiskStatus {
             chunk_count: wire.chunk_count,
             quarantined_replicas: wire.quarantined_replicas,
             quarantined_bytes: wire.quarantined_bytes,
+            file_system: wire.file_system.map(Into::into),
+            sync_latency_ms: Some(wire.sync_latency_ms).filter(|ms| *ms > 0),
             scrub_paused: wire
                 .scrub
                 .is_some_and(|scrub| scrub.state() == v1::ScrubState::Paused),

@@ -39,11 +39,6 @@ fn healthy_response() -> v1::ClusterStatusResponse {
             full: 5,
             ..Default::default()
         }),
-        health: Some(v1::ClusterHealth {
-            level: v1::HealthLevel::Ok.into(),
-            writable_nodes: 4,
-            ..Default::default()
-        }),
         detector: Some(v1::DetectorSettings {
             replication: 3,
             write_quorum: 2,
@@ -54,13 +49,12 @@ fn healthy_response() -> v1::ClusterStatusResponse {
 }
 
 #[test]
-fn healthy_cluster_has_no_problems_or_warnings() {
+fn healthy_cluster_has_no_failed_checks() {
     let status = ClusterStatus::new(healthy_response());
-    assert!(
-        status.healthy && status.problems.is_empty() && status.warnings.is_empty(),
-        "{status:?}"
+    assert_eq!(
+        status.summary(),
+        ["health OK: 5 chunks are fully replicated"]
     );
-    assert_eq!(status.summary(), ["healthy: 5 chunks are fully replicated"]);
     assert!(
         status
             .describe_fault_tolerance()
@@ -185,7 +179,7 @@ fn out_of_space_repair_has_no_eta() {
 #[test]
 fn json_has_documented_fields() {
     let json = serde_json::to_value(ClusterStatus::new(healthy_response())).expect("serializes");
-    assert_eq!(json["healthy"], true);
+    assert_eq!(json["health"], "OK");
     assert_eq!(json["meta"]["leader"], "meta-1");
     for field in ["name", "address", "role", "lag", "reachable"] {
         assert!(!json["meta"]["members"][0][field].is_null(), "{field}");
@@ -214,51 +208,71 @@ fn chunk_counts_are_null_without_leader() {
         reachable: false,
         ..MetaNodeStatus::new(member(1, false, false))
     };
-    let json = serde_json::to_value(ClusterStatus::without_leader(vec![unreachable_member]))
+    let json = serde_json::to_value(ClusterStatus::without_leader(vec![unreachable_member], &[]))
         .expect("serializes");
-    assert_eq!(json["healthy"], false);
+    assert_eq!(json["health"], "ERR");
     assert!(json["meta"]["leader"].is_null() && json["chunks"].is_null());
-    assert_eq!(json["problems"].as_array().map(Vec::len), Some(1));
-}
-
-fn check(kind: v1::HealthCheckKind, level: v1::HealthLevel, message: &str) -> v1::HealthCheck {
-    v1::HealthCheck {
-        kind: kind.into(),
-        level: level.into(),
-        message: message.into(),
-    }
+    assert_eq!(json["checks"][0]["code"], "NO_LEADER");
 }
 
 #[test]
-fn leader_checks_are_printed_verbatim() {
+fn checks_lead_the_text_and_are_in_the_json() {
     let mut wire = healthy_response();
-    wire.health = Some(v1::ClusterHealth {
-        level: v1::HealthLevel::Unhealthy.into(),
-        checks: vec![
-            check(
-                v1::HealthCheckKind::ChunksMissing,
-                v1::HealthLevel::Unhealthy,
-                "a problem",
-            ),
-            check(
-                v1::HealthCheckKind::NodeDead,
-                v1::HealthLevel::Warning,
-                "a warning",
-            ),
-        ],
-        ..Default::default()
-    });
+    wire.nodes[3].set_admin(v1::AdminState::Drained);
+    wire.out_of_space = "no space".into();
     let status = ClusterStatus::new(wire);
     assert_eq!(
         status.summary(),
-        ["NOT HEALTHY", "  ! a problem", "  - a warning"]
+        [
+            "health ERR: 2 failed checks",
+            "  ERR   OUT_OF_SPACE: writes fail: no space",
+            "        next step: add storage nodes or delete files; see `dfsctl df`",
+            "  WARN  STORAGE_NODE_DRAINED: storage-4 is drained",
+            "        next step: run `dfsctl node remove storage-4` to remove it from the cluster",
+        ]
     );
     let json = serde_json::to_value(status).expect("serializes");
-    assert_eq!(json["healthy"], false);
-    assert_eq!(json["level"], "unhealthy");
+    assert_eq!(json["health"], "ERR");
     assert_eq!(
         json["checks"][1],
-        serde_json::json!({"kind": "node_dead", "level": "warning", "message": "a warning"})
+        serde_json::json!({
+            "code": "STORAGE_NODE_DRAINED",
+            "level": "WARN",
+            "object": "storage-4",
+            "message": "storage-4 is drained",
+            "next_step": "run `dfsctl node remove storage-4` to remove it from the cluster",
+        })
+    );
+}
+
+#[test]
+fn extreme_values_saturate() {
+    let mut wire = healthy_response();
+    for node in &mut wire.nodes {
+        node.capacity_bytes = u64::MAX;
+        node.used_bytes = u64::MAX;
+        node.disks = vec![v1::DiskReport {
+            capacity_bytes: u64::MAX,
+            used_bytes: u64::MAX,
+            quarantined_replicas: u64::MAX,
+            quarantined_bytes: u64::MAX,
+            sync_latency_ms: u64::MAX,
+            file_system: Some(v1::FileSystemUsage {
+                total_bytes: u64::MAX,
+                free_bytes: u64::MAX,
+                total_inodes: u64::MAX,
+                free_inodes: u64::MAX,
+            }),
+            ..Default::default()
+        }];
+    }
+    let status = ClusterStatus::new(wire);
+    assert_eq!(status.health.level, HealthLevel::Warn);
+    let details = format!("{:?}", status.details());
+    assert!(details.contains("used (100 %)"), "{details}");
+    assert!(
+        details.contains(&format!("{} corrupt replicas", u64::MAX)),
+        "{details}"
     );
 }
 
@@ -270,27 +284,20 @@ fn member_status_adds_disk_usage_and_checks() {
         disk_bytes,
         ..Default::default()
     };
-    let mut responses = [
+    let responses = [
         response(1, 10 << 30, 100 << 30),
-        response(2, 9 << 30, 100 << 30),
+        response(2, 1 << 30, 100 << 30),
         response(3, 0, 0),
     ];
-    responses[1].checks = vec![check(
-        v1::HealthCheckKind::MetadataDiskNearlyFull,
-        v1::HealthLevel::Warning,
-        "nearly full",
-    )];
-    let mut status = ClusterStatus::new(healthy_response());
-    status.record_member_status(&responses);
-    assert!(status.healthy && status.level == v1::HealthLevel::Warning);
-    assert_eq!(status.warnings, ["nearly full"]);
+    let status = ClusterStatus::with_member_status(healthy_response(), &responses);
+    assert_eq!(status.health.level, HealthLevel::Warn);
     let free: Vec<_> = status
         .meta
         .members
         .iter()
         .map(|member| member.disk_free_bytes)
         .collect();
-    assert_eq!(free, [Some(10 << 30), Some(9 << 30), None]);
+    assert_eq!(free, [Some(10 << 30), Some(1 << 30), None]);
 }
 
 #[test]
@@ -305,7 +312,7 @@ fn summary_mentions_replicating_chunks() {
     wire.replicating = 2;
     assert_eq!(
         ClusterStatus::new(wire).summary()[0],
-        "healthy: 2 new chunks are still replicating, and all others are fully replicated"
+        "health OK: 2 new chunks are still replicating, and all others are fully replicated"
     );
 }
 

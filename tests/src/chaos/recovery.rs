@@ -65,7 +65,7 @@ impl Nemesis {
             REPAIR_TIMEOUT,
             &mut detail,
             |nemesis, detail| {
-                nemesis.dfsctl_succeeds(&["wait", "healthy", "--timeout", "3s"], detail)
+                nemesis.dfsctl_succeeds(&["wait", "replicated", "--timeout", "3s"], detail)
             },
         )?;
         self.require(

@@ -146,8 +146,8 @@ fn up_use_down_up() -> Result<()> {
     let bytes = files::noise(1, 5_000_000);
     files::write(&dev.mount().join("f"), &bytes)?;
     ensure!(
-        dev.with_env("dfsctl wait healthy --timeout 20s >/dev/null && dfsctl status --json")?
-            .contains("healthy")
+        dev.with_env("dfsctl wait replicated --timeout 20s >/dev/null && dfsctl status --json")?
+            .contains("\"health\"")
     );
     ensure!(dev.run_ok("status", &[])?.contains("storage-4"));
     dev.up(3, 4)

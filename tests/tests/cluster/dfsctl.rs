@@ -392,7 +392,7 @@ fn status_shows_leader_and_chunks() -> Result<()> {
     files::write(&mount.join("f"), &files::noise(1, 3 * CHUNK))?;
     cluster.wait_healthy()?;
     let status = json(&run_expecting_code(&cluster, 0, &["status", "--json"])?)?;
-    ensure!(status["healthy"] == true, "{status}");
+    ensure!(status["health"] == "OK", "{status}");
     let leader = status["meta"]["leader"].as_str().context("leader")?;
     ensure!(["meta-1", "meta-2", "meta-3"].contains(&leader), "{leader}");
     ensure!(
@@ -468,7 +468,7 @@ fn in_flight_replica_does_not_degrade_health() -> Result<()> {
             let status = cluster.status();
             let _ = cluster.node("storage-3").signal(libc::SIGCONT);
             let is_healthy_but_under_replicated = |status: &Value| {
-                status["healthy"] == true && status["chunks"]["under_replicated"].as_u64() > Some(0)
+                status["health"] == "OK" && status["chunks"]["under_replicated"].as_u64() > Some(0)
             };
             stored.is_ok() && status.is_ok_and(|status| is_healthy_but_under_replicated(&status))
         },
@@ -479,7 +479,41 @@ fn in_flight_replica_does_not_degrade_health() -> Result<()> {
 }
 
 #[test]
-fn wait_healthy_times_out() -> Result<()> {
+fn dead_nodes_are_warnings_after_re_replication() -> Result<()> {
+    let mut cluster = Cluster::builder().metas(3).storages(4).faults().start()?;
+    let mount = cluster.mount()?;
+    files::write(&mount.join("f"), &files::noise(1, 2 * CHUNK))?;
+    cluster.wait_healthy()?;
+    for (name, code) in [
+        ("storage-1", "STORAGE_NODE_DEAD"),
+        ("meta-3", "METADATA_NODE_DOWN"),
+    ] {
+        cluster.kill(name)?;
+        cluster.wait_for_check(code, name)?;
+    }
+    cluster.wait_healthy()?;
+    wait::until("`status` exits with 9 and leads with the checks", || {
+        cluster.dfsctl(&["status"]).is_ok_and(|output| {
+            output.code == 9
+                && output.stdout.starts_with("health WARN")
+                && output
+                    .stdout
+                    .contains("STORAGE_NODE_DEAD: storage-1 is dead")
+        })
+    })?;
+    ensure!(
+        cluster
+            .dfsctl(&["wait", "healthy", "--timeout", "2s"])?
+            .code
+            != 0
+    );
+    cluster.start_all()?;
+    run_expecting_code(&cluster, 0, &["wait", "healthy", "--timeout", "2m"])?;
+    cluster.finish([mount])
+}
+
+#[test]
+fn wait_replicated_times_out() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount()?;
     files::write(&mount.join("f"), b"x")?;
@@ -490,8 +524,8 @@ fn wait_healthy_times_out() -> Result<()> {
             .status()
             .is_ok_and(|status| status["chunks"]["under_replicated"] == 1)
     })?;
-    run_expecting_code(&cluster, 5, &["wait", "healthy", "--timeout", "10s"])?;
-    run_expecting_code(&cluster, 5, &["status", "--json"])?;
+    run_expecting_code(&cluster, 5, &["wait", "replicated", "--timeout", "10s"])?;
+    run_expecting_code(&cluster, 9, &["status", "--json"])?;
     cluster.start("storage-1")?;
     cluster.wait_healthy()?;
     cluster.finish([mount])

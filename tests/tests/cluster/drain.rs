@@ -192,8 +192,9 @@ fn node_drains_under_load_and_cannot_rejoin_after_removal() -> Result<()> {
     );
     ensure!(
         cluster
-            .dfsctl_ok(&["status"])?
-            .contains("storage-1 is drained; to remove it")
+            .dfsctl(&["status"])?
+            .stdout
+            .contains("STORAGE_NODE_DRAINED: storage-1 is drained")
     );
     let done = events(&cluster, "drain-done")?;
     ensure!(
@@ -340,7 +341,8 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
     })?;
     ensure!(
         cluster
-            .dfsctl_ok(&["status"])?
+            .dfsctl(&["status"])?
+            .stdout
             .contains("storage-2 is being drained: ")
     );
 
@@ -596,8 +598,10 @@ fn maintenance_defers_repair_until_it_expires() -> Result<()> {
         down_node["state"] == "suspect" && down_node["admin"] == "maintenance",
         "{down_node}"
     );
-    // `status` exits with 0, because the node is in maintenance.
-    let stdout = cluster.dfsctl_ok(&["status"])?;
+    // Maintenance is only a warning, and the node's replicas still count.
+    cluster.dfsctl_ok(&["wait", "replicated", "--timeout", "30s"])?;
+    let stdout = cluster.dfsctl(&["status"])?.stdout;
+    ensure!(stdout.starts_with("health WARN"), "{stdout}");
     ensure!(
         stdout.contains("storage-1 is in maintenance until 2")
             && stdout.contains("SUSPECT (maintenance)"),
@@ -832,7 +836,7 @@ fn replicas_spread_to_new_racks() -> Result<()> {
     wait::until("all chunks could be in two racks", || {
         misplaced_chunks(&cluster) == Some(12)
     })?;
-    let stdout = cluster.dfsctl_ok(&["status"])?;
+    let stdout = cluster.dfsctl(&["status"])?.stdout;
     ensure!(
         stdout.contains("12 chunks share a failure domain")
             && stdout.contains("`dfsctl rebalance start`"),

@@ -1,6 +1,6 @@
 //! Full disks.
 
-use std::{fs, io::Write as _, net::TcpStream};
+use std::{fs, io::Write as _, net::TcpStream, os::unix::fs::symlink, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
@@ -58,7 +58,7 @@ fn full_storage_is_enospc_and_leaves_nothing_half_visible() -> Result<()> {
     wait::until("evicting the trash frees space", || {
         cluster
             .dfsctl(&["status"])
-            .is_ok_and(|status| status.code == 0)
+            .is_ok_and(|status| matches!(status.code, 0 | 9))
     })?;
     cluster.finish([mount])
 }
@@ -106,6 +106,98 @@ fn metadata_node_recovers_from_full_disk() -> Result<()> {
     for name in 0..file_count {
         ensure!(fs::read(mount.join(name.to_string()))? == b"acknowledged");
     }
+    cluster.finish([mount])
+}
+
+#[test]
+fn full_metadata_disks_are_an_error_and_lose_nothing() -> Result<()> {
+    const METAS: [&str; 3] = ["meta-1", "meta-2", "meta-3"];
+    let mut cluster = Cluster::builder()
+        .metas(3)
+        .faults()
+        .expect_log("No space left")
+        .expect_log("the disk is full")
+        .build()?;
+    for name in METAS {
+        cluster.small_disk(name, 64 << 20)?;
+    }
+    cluster.start_all()?;
+    let mut mount = cluster.mount_with("timeout=5s")?;
+    files::write(&mount.join("kept"), b"kept")?;
+    for name in METAS {
+        cluster.disk(name)?.fill()?;
+    }
+    for name in METAS {
+        let status = cluster.wait_for_check("METADATA_DISK_FULL", name)?;
+        ensure!(status["health"] == "ERR", "{status}");
+    }
+    ensure!(cluster.dfsctl(&["status"])?.code == 5);
+
+    // Long targets use up the preallocated part of the WAL with few entries.
+    let target = "x".repeat(2000);
+    let acknowledged = (0..2000)
+        .find(|n| symlink(&target, mount.join(format!("link{n}"))).is_err())
+        .context("the WAL never ran out of space")?;
+    ensure!(
+        acknowledged > 0,
+        "no write was acknowledged on the full disks"
+    );
+    mount.kill()?;
+    for name in METAS {
+        if cluster.node(name).pid().is_some() {
+            cluster.kill(name)?;
+        }
+        cluster.disk(name)?.free()?;
+    }
+    cluster.start_all()?;
+    mount.start_again()?;
+    ensure!(fs::read(mount.join("kept"))? == b"kept");
+    for n in 0..acknowledged {
+        ensure!(fs::read_link(mount.join(format!("link{n}")))? == Path::new(&target));
+    }
+    cluster.dfsctl_ok(&["wait", "healthy", "--timeout", "2m"])?;
+    cluster.finish([mount])
+}
+
+#[test]
+fn exhausted_inodes_are_enospc_and_named_by_status() -> Result<()> {
+    const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
+    let mut cluster = Cluster::builder()
+        .faults()
+        .storage_flag("--reserve", "0")
+        .expect_log("space")
+        .build()?;
+    for name in NODES {
+        cluster.small_disk(name, 64 << 20)?;
+    }
+    cluster.start_all()?;
+    let mount = cluster.mount_with("timeout=5s")?;
+    files::write(&mount.join("kept"), b"kept")?;
+    cluster.wait_healthy()?;
+    for name in NODES {
+        cluster.disk(name)?.exhaust_inodes()?;
+    }
+    for name in NODES {
+        let disk = format!("{name}:{}", cluster.data_dir(name).display());
+        cluster.wait_for_check("DISK_INODES_LOW", &disk)?;
+    }
+    cluster.wait_for_check("OUT_OF_SPACE", "cluster")?;
+    let text = cluster.dfsctl(&["status"])?.stdout;
+    ensure!(
+        text.contains("free inodes") && !text.contains("DISK_SPACE_LOW"),
+        "{text}"
+    );
+    let content = files::noise(1, CHUNK);
+    let errno = files::errno(files::write(&mount.join("rejected"), &content));
+    ensure!(errno == libc::ENOSPC, "errno {errno}");
+
+    for name in NODES {
+        cluster.disk(name)?.free_inodes()?;
+    }
+    wait::until("writes succeed again", || {
+        files::write(&mount.join("stored"), &content).is_ok()
+    })?;
+    cluster.dfsctl_ok(&["wait", "healthy", "--timeout", "2m"])?;
     cluster.finish([mount])
 }
 

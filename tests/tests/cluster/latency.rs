@@ -41,6 +41,11 @@ fn writes_succeed_and_high_latency_is_reported() -> Result<()> {
             line.contains("WARN") && line.contains(HIGH_LATENCY)
         }) > 0
     })?;
+    wait::until("`status` reports the latency", || {
+        cluster
+            .dfsctl(&["status"])
+            .is_ok_and(|status| status.stdout.contains("RAFT_LATENCY_HIGH"))
+    })?;
     cluster.dfsctl_ok(&["mkdir", "/after-warning"])?;
     cluster.set_meta_round_trip(Duration::ZERO);
     wait::until("the recovery is reported", || {

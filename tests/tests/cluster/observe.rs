@@ -73,7 +73,7 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
         })
     })?;
     // Two replicas are left, and there is no node for a third, so the next failure leaves one.
-    let output = run_expecting_code(&cluster, 5, &["status", "--json"])?;
+    let output = run_expecting_code(&cluster, 9, &["status", "--json"])?;
     let status = json(&output)?;
     ensure!(
         status["replicas"][2]["chunks"] == 5 && status["replicas"][3]["chunks"] == 0,
@@ -86,8 +86,8 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
     );
     let text = cluster.dfsctl(&["status"])?.stdout;
     ensure!(
-        text.starts_with("NOT HEALTHY"),
-        "the verdict comes first: {text}"
+        text.starts_with("health WARN"),
+        "the health level comes first: {text}"
     );
     ensure!(
         text.contains("storage-1 is dead since ") && text.contains("0 chunks lost, 5 endangered"),

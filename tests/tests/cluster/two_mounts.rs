@@ -646,7 +646,7 @@ fn a_crashed_mount_leaves_nothing_half_visible() -> Result<()> {
     wait::until("the orphaned session ends", || {
         cluster
             .status()
-            .is_ok_and(|status| status["healthy"] == true)
+            .is_ok_and(|status| status["replicated"] == true)
     })?;
     cluster.finish([other])
 }

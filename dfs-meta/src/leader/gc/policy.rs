@@ -192,7 +192,10 @@ pub fn bytes_to_free(
         })
         .collect();
     deficits.sort_unstable();
-    deficits.into_iter().take(replication).sum()
+    deficits
+        .into_iter()
+        .take(replication)
+        .fold(0, u64::saturating_add)
 }
 
 #[cfg(test)]

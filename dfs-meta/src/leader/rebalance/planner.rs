@@ -95,7 +95,7 @@ impl ClusterUsage {
 
     /// Returns the bytes that `node` would hold at the mean utilization.
     fn fair_share_bytes(&self, node: &NodeUsage) -> u128 {
-        self.bytes * u128::from(node.capacity_bytes) / self.capacity.max(1)
+        self.bytes.saturating_mul(u128::from(node.capacity_bytes)) / self.capacity.max(1)
     }
 
     /// Returns the bytes above (positive) or below the mean utilization.

@@ -1315,3 +1315,40 @@ async fn repair_admin_rpcs_report_and_control_repair() {
     nodes.until(&cluster, &[], full(1)).await;
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn status_survives_extreme_values_in_heartbeats() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    for (capacity_bytes, used_bytes, chunk_count) in [
+        (u64::MAX, u64::MAX, u64::MAX),
+        (u64::MAX, u64::MAX, 0),
+        (u64::MAX, 0, 0),
+        (1, u64::MAX, 0),
+    ] {
+        for node in &mut nodes.0 {
+            let request = v1::HeartbeatRequest {
+                node_id: node.id,
+                incarnation: node.incarnation,
+                capacity_bytes,
+                used_bytes,
+                chunk_count,
+                active_streams: u32::MAX,
+                now_ns: i64::MAX,
+                ..Default::default()
+            };
+            node.meta.heartbeat(request).await.expect("accepted");
+        }
+        let status = cluster.status().await;
+        assert_eq!(status.nodes.len(), 3);
+        for node in &status.nodes {
+            assert_eq!(node.capacity_bytes, capacity_bytes);
+            assert_eq!(node.used_bytes, used_bytes);
+            assert!(node.clock_offset_ms > 86_400_000, "{node:?}");
+        }
+        let space = cluster.meta().stat_fs(v1::StatFsRequest::default()).await;
+        let space = space.expect("responds").into_inner();
+        assert_eq!(space.capacity_bytes, capacity_bytes.saturating_mul(3));
+    }
+    cluster.stop().await;
+}

@@ -1,0 +1,821 @@
+//! The definition of cluster health, as a pure function of the status data.
+//!
+//! The servers report measurements, and [`evaluate`] is the only place that judges them. It runs in
+//! dfsctl because the leader knows neither the disks nor the clocks of its followers, and because
+//! a cluster without a leader has a health level too.
+
+#[cfg(test)]
+mod tests;
+
+use std::{cmp::Reverse, fmt};
+
+use dfs_common::disk_report::FileSystemUsage;
+use dfs_proto::v1::{
+    AdminState, ClusterStatusResponse, DiskReport, MetaStatusResponse, NodeState, NodeStatus,
+    ScrubState,
+};
+use serde::Serialize;
+
+use crate::format::{bytes, format_duration_ms, format_utc, pluralize, pluralize_with_verb};
+
+/// Percentage of free space or inodes below which a disk is low. The rest is needed for repairs
+/// after the loss of another node.
+const LOW_PERCENT: u64 = 10;
+/// A file system with this many free bytes is not low, however large it is.
+const AMPLE_FREE_BYTES: u64 = 5 << 30;
+/// A file system with this many free inodes is not low, however many it has.
+const AMPLE_FREE_INODES: u64 = 100_000;
+/// Free bytes below which the WAL of a metadata node is about to run out of space.
+const METADATA_FULL_BYTES: u64 = 1 << 20;
+/// Log entries by which a follower may lag. Far more than are in flight under load.
+const LAG_MAX_ENTRIES: u64 = 10_000;
+/// Tolerated clock offset. Smaller offsets cannot be told from delayed messages.
+const CLOCK_SKEW_MAX_MS: u64 = 10_000;
+/// Median sync latency from which a disk is slow even if the other disks are no faster.
+const SLOW_SYNC_MS: u64 = 2_000;
+/// Median sync latency from which a disk is slow if it is also an outlier.
+const OUTLIER_SYNC_MS: u64 = 250;
+/// Ratio to the sync latency of the other disks from which a disk is an outlier.
+const OUTLIER_FACTOR: u64 = 10;
+
+/// The `object` of checks that concern no single node or disk.
+const CLUSTER: &str = "cluster";
+
+/// Health levels, in ascending order of severity.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, strum::Display)]
+#[serde(rename_all = "UPPERCASE")]
+#[strum(serialize_all = "UPPERCASE")]
+pub enum HealthLevel {
+    /// No check fails.
+    Ok,
+    /// The cluster serves all requests, but needs attention.
+    Warn,
+    /// Requests fail, or one more failure loses data.
+    Err,
+}
+
+/// Identifies a health check. The names in `SCREAMING_SNAKE_CASE` are stable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, strum::Display, strum::VariantArray)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+pub enum CheckCode {
+    /// No metadata leader responds.
+    NoLeader,
+    /// The leader cannot reach a majority of the voters.
+    NoMetadataQuorum,
+    /// A metadata node has no free space or inodes.
+    MetadataDiskFull,
+    /// Chunks have no live replica.
+    ChunksMissing,
+    /// Chunks have live replicas only on unresponsive nodes.
+    ChunksUnreadable,
+    /// Chunks have one live replica left.
+    ChunksEndangered,
+    /// Fewer storage nodes than the write quorum accept new chunks.
+    NoWriteQuorum,
+    /// New chunks fit on too few storage nodes.
+    OutOfSpace,
+    /// Garbage collection stopped after a reference count underflow.
+    GcHalted,
+    /// A metadata node does not respond.
+    MetadataNodeDown,
+    /// A metadata node is far behind the leader's log.
+    MetadataNodeLagging,
+    /// A metadata node has little free space.
+    MetadataDiskSpaceLow,
+    /// A metadata node has few free inodes.
+    MetadataDiskInodesLow,
+    /// The round trip to a metadata node is close to the limit of the Raft timeouts.
+    RaftLatencyHigh,
+    /// The clock of a node differs from the leader's.
+    ClockSkew,
+    /// Chunks have fewer replicas than the replication factor.
+    ChunksUnderReplicated,
+    /// Replicas of a chunk share a failure domain.
+    ChunksMisplaced,
+    /// Fewer storage nodes than the replication factor accept new chunks.
+    TooFewStorageNodes,
+    /// A storage node is suspect outside of maintenance.
+    StorageNodeSuspect,
+    /// A storage node is dead.
+    StorageNodeDead,
+    /// A storage node is being drained.
+    StorageNodeDraining,
+    /// A storage node is drained but not removed yet.
+    StorageNodeDrained,
+    /// A storage node is in maintenance.
+    StorageNodeInMaintenance,
+    /// The replicas that a storage node lost with a disk are not known yet.
+    RescanPending,
+    /// A disk of a storage node is offline.
+    DiskFailed,
+    /// A disk of a storage node has little free space.
+    DiskSpaceLow,
+    /// A disk of a storage node has few free inodes.
+    DiskInodesLow,
+    /// A disk of a storage node syncs slowly.
+    DiskSlow,
+    /// An administrator has paused the scrub of a disk.
+    ScrubPaused,
+    /// A metadata restore has not been finished.
+    RestoreUnfinished,
+}
+
+impl CheckCode {
+    /// Returns the level of a failed check with this code.
+    #[must_use]
+    pub fn level(self) -> HealthLevel {
+        match self {
+            Self::NoLeader
+            | Self::NoMetadataQuorum
+            | Self::MetadataDiskFull
+            | Self::ChunksMissing
+            | Self::ChunksUnreadable
+            | Self::ChunksEndangered
+            | Self::NoWriteQuorum
+            | Self::OutOfSpace
+            | Self::GcHalted => HealthLevel::Err,
+            Self::MetadataNodeDown
+            | Self::MetadataNodeLagging
+            | Self::MetadataDiskSpaceLow
+            | Self::MetadataDiskInodesLow
+            | Self::RaftLatencyHigh
+            | Self::ClockSkew
+            | Self::ChunksUnderReplicated
+            | Self::ChunksMisplaced
+            | Self::TooFewStorageNodes
+            | Self::StorageNodeSuspect
+            | Self::StorageNodeDead
+            | Self::StorageNodeDraining
+            | Self::StorageNodeDrained
+            | Self::StorageNodeInMaintenance
+            | Self::RescanPending
+            | Self::DiskFailed
+            | Self::DiskSpaceLow
+            | Self::DiskInodesLow
+            | Self::DiskSlow
+            | Self::ScrubPaused
+            | Self::RestoreUnfinished => HealthLevel::Warn,
+        }
+    }
+}
+
+/// A failed health check.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct HealthCheck {
+    /// Stable identifier.
+    pub code: CheckCode,
+    /// `WARN` or `ERR`, as determined by `code`.
+    pub level: HealthLevel,
+    /// `cluster`, the name of a node, or `NODE:PATH` for a disk of a storage node.
+    pub object: String,
+    /// Human-readable description, which names the object.
+    pub message: String,
+    /// The recommended action.
+    pub next_step: String,
+}
+
+/// The result of [`evaluate`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct ClusterHealth {
+    /// The highest level of any check, or `OK` if none fails.
+    #[serde(rename = "health")]
+    pub level: HealthLevel,
+    /// The failed checks, errors first.
+    pub checks: Vec<HealthCheck>,
+    /// Whether there is no error and every chunk, except those just written, is known to be fully
+    /// replicated on responsive nodes or nodes in maintenance.
+    pub replicated: bool,
+}
+
+/// Collects failed checks.
+#[derive(Default)]
+struct CheckList(Vec<HealthCheck>);
+
+impl CheckList {
+    fn add(
+        &mut self,
+        code: CheckCode,
+        object: &str,
+        message: impl fmt::Display,
+        next_step: impl fmt::Display,
+    ) {
+        self.0.push(HealthCheck {
+            code,
+            level: code.level(),
+            object: object.to_owned(),
+            message: message.to_string(),
+            next_step: next_step.to_string(),
+        });
+    }
+}
+
+/// Evaluates all health checks. `status` is the leader's response, or `None` if no leader
+/// responded. `members` are the responses of the metadata nodes about themselves, requested
+/// concurrently.
+#[must_use]
+pub fn evaluate(
+    status: Option<&ClusterStatusResponse>,
+    members: &[MetaStatusResponse],
+) -> ClusterHealth {
+    let mut checks = CheckList::default();
+    match status {
+        Some(status) => {
+            check_raft_group(&mut checks, status);
+            check_metadata_clocks(&mut checks, &status.leader, members);
+            check_chunks(&mut checks, status);
+            check_writes(&mut checks, status);
+            check_garbage_collection(&mut checks, status);
+            for node in &status.nodes {
+                check_storage_node(&mut checks, status, node);
+                check_admin_state(&mut checks, status, node);
+            }
+            check_disks(&mut checks, status);
+        }
+        None => checks.add(
+            CheckCode::NoLeader,
+            CLUSTER,
+            format!(
+                "there is no metadata leader; metadata nodes responding: {}",
+                members.len()
+            ),
+            "start a majority of the metadata nodes; `dfsctl meta status` shows which respond",
+        ),
+    }
+    for member in members {
+        check_metadata_disk(&mut checks, member);
+    }
+
+    let CheckList(mut checks) = checks;
+    checks.sort_by_key(|check| Reverse(check.level));
+    let level = checks.first().map_or(HealthLevel::Ok, |check| check.level);
+    let replicated = level != HealthLevel::Err
+        && status.is_some_and(|status| {
+            under_replicated_count(status) == 0 && !status.nodes.iter().any(has_uncertain_replicas)
+        });
+    ClusterHealth {
+        level,
+        checks,
+        replicated,
+    }
+}
+
+fn check_raft_group(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let voters = status.members.iter().filter(|member| member.voter);
+    let reachable = voters
+        .clone()
+        .filter(|member| member.reachable || member.leader);
+    if reachable.count() * 2 <= voters.count() {
+        checks.add(
+            CheckCode::NoMetadataQuorum,
+            CLUSTER,
+            "the metadata leader cannot reach a majority of the metadata nodes",
+            "start the stopped metadata nodes, or repair the network between them",
+        );
+    }
+    for member in status.members.iter().filter(|member| !member.leader) {
+        let name = &member.name;
+        if !member.reachable {
+            checks.add(
+                CheckCode::MetadataNodeDown,
+                name,
+                format!("the metadata leader cannot reach {name}"),
+                format!("start dfs-meta on {name}, or replace the node; see `dfsctl meta --help`"),
+            );
+            continue;
+        }
+        if member.lag > LAG_MAX_ENTRIES {
+            checks.add(
+                CheckCode::MetadataNodeLagging,
+                name,
+                format!("{name} is {} log entries behind the leader", member.lag),
+                format!("if the lag does not shrink, check the disk, network and log of {name}"),
+            );
+        }
+        if member.round_trip_ms > 0 && member.round_trip_ms >= member.round_trip_limit_ms / 2 {
+            checks.add(
+                CheckCode::RaftLatencyHigh,
+                name,
+                format!(
+                    "the round trip from the leader to {name} takes {} ms; requests start to fail \
+                     above {} ms",
+                    member.round_trip_ms, member.round_trip_limit_ms
+                ),
+                "check the network, or raise --election-timeout-max on all metadata nodes",
+            );
+        }
+    }
+}
+
+fn check_metadata_clocks(checks: &mut CheckList, leader: &str, members: &[MetaStatusResponse]) {
+    let Some(leader) = members.iter().find(|member| member.name == leader) else {
+        return;
+    };
+    for member in members {
+        let offset_ms = member.clock_ns.saturating_sub(leader.clock_ns) / 1_000_000;
+        check_clock(checks, &member.name, offset_ms);
+    }
+}
+
+fn check_clock(checks: &mut CheckList, name: &str, offset_ms: i64) {
+    if offset_ms.unsigned_abs() <= CLOCK_SKEW_MAX_MS {
+        return;
+    }
+    let direction = if offset_ms > 0 { "ahead of" } else { "behind" };
+    checks.add(
+        CheckCode::ClockSkew,
+        name,
+        format!(
+            "the clock of {name} is {} {direction} the metadata leader's",
+            format_duration_ms(offset_ms.unsigned_abs())
+        ),
+        format!("synchronize the clocks of {name} and the leader with NTP"),
+    );
+}
+
+fn check_metadata_disk(checks: &mut CheckList, member: &MetaStatusResponse) {
+    // A size of 0 means that the node could not query its file system.
+    if member.disk_bytes == 0 {
+        return;
+    }
+    let name = &member.name;
+    let usage = FileSystemUsage {
+        total_bytes: member.disk_bytes,
+        free_bytes: member.disk_free_bytes,
+        total_inodes: member.disk_inodes,
+        free_inodes: member.disk_free_inodes,
+    };
+    if is_low(usage.free_bytes, usage.total_bytes, AMPLE_FREE_BYTES) {
+        let code = if usage.free_bytes < METADATA_FULL_BYTES {
+            CheckCode::MetadataDiskFull
+        } else {
+            CheckCode::MetadataDiskSpaceLow
+        };
+        checks.add(
+            code,
+            name,
+            format!(
+                "{name} has {} of {} free on its disk, and stops when its log cannot grow",
+                bytes(usage.free_bytes),
+                bytes(usage.total_bytes)
+            ),
+            format!("free space on the disk of {name}, or enlarge it"),
+        );
+    }
+    if is_low(usage.free_inodes, usage.total_inodes, AMPLE_FREE_INODES) {
+        let code = if usage.free_inodes == 0 {
+            CheckCode::MetadataDiskFull
+        } else {
+            CheckCode::MetadataDiskInodesLow
+        };
+        checks.add(
+            code,
+            name,
+            format!("the disk of {name} has {}", describe_inodes(usage)),
+            format!("delete other files from the disk of {name}"),
+        );
+    }
+}
+
+fn check_chunks(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let chunks = status.chunks.unwrap_or_default();
+    if chunks.missing > 0 {
+        checks.add(
+            CheckCode::ChunksMissing,
+            CLUSTER,
+            format!(
+                "{} missing (no live replica)",
+                pluralize_with_verb(chunks.missing, "chunk")
+            ),
+            "bring the failed storage nodes or disks back online; `dfsctl fsck` lists the affected \
+             files",
+        );
+    }
+    if status.unreadable > 0 {
+        checks.add(
+            CheckCode::ChunksUnreadable,
+            CLUSTER,
+            format!(
+                "{} unreadable (every live replica is on an unresponsive node)",
+                pluralize_with_verb(status.unreadable, "chunk")
+            ),
+            "bring the unresponsive storage nodes back online; see `dfsctl node list`",
+        );
+    }
+    if chunks.endangered > 0 {
+        checks.add(
+            CheckCode::ChunksEndangered,
+            CLUSTER,
+            format!(
+                "{} endangered (one live replica left)",
+                pluralize_with_verb(chunks.endangered, "chunk")
+            ),
+            repair_next_step(status),
+        );
+    }
+    let under_replicated = under_replicated_count(status);
+    if under_replicated > 0 {
+        checks.add(
+            CheckCode::ChunksUnderReplicated,
+            CLUSTER,
+            format!(
+                "{} under-replicated (replication factor {})",
+                pluralize_with_verb(under_replicated, "chunk"),
+                status.detector.unwrap_or_default().replication
+            ),
+            repair_next_step(status),
+        );
+    }
+    if let Some(misplaced) = status.misplaced.filter(|misplaced| misplaced.chunks > 0) {
+        checks.add(
+            CheckCode::ChunksMisplaced,
+            CLUSTER,
+            format!(
+                "the replicas of {} share a failure domain (as of {} UTC)",
+                pluralize(misplaced.chunks, "chunk"),
+                format_utc(misplaced.at_ns)
+            ),
+            "run `dfsctl rebalance start` to move them apart",
+        );
+    }
+}
+
+fn repair_next_step(status: &ClusterStatusResponse) -> &'static str {
+    let repair = status.repair.unwrap_or_default();
+    if writable_node_count(status) < status.detector.unwrap_or_default().replication {
+        "restart or add storage nodes: too few are in service to hold all replicas"
+    } else if repair.out_of_space {
+        "add storage nodes or delete files: no node has space for some of the missing replicas"
+    } else if repair.missing_replicas > 0 && status.repair_active == 0 {
+        "no repair is running; `dfsctl repair queue` shows why"
+    } else {
+        "run `dfsctl wait replicated` to wait for the repair"
+    }
+}
+
+fn check_writes(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let settings = status.detector.unwrap_or_default();
+    let writable = writable_node_count(status);
+    let nodes_are = pluralize_with_verb(writable.into(), "storage node");
+    let add_nodes = "restart or add storage nodes; see `dfsctl node list`";
+    if writable < settings.write_quorum {
+        checks.add(
+            CheckCode::NoWriteQuorum,
+            CLUSTER,
+            format!(
+                "writes fail: {nodes_are} alive and in service, but the write quorum is {}",
+                settings.write_quorum
+            ),
+            add_nodes,
+        );
+    } else if writable < settings.replication {
+        checks.add(
+            CheckCode::TooFewStorageNodes,
+            CLUSTER,
+            format!(
+                "only {nodes_are} alive, so new chunks cannot have {} replicas",
+                settings.replication
+            ),
+            add_nodes,
+        );
+    }
+    if !status.out_of_space.is_empty() {
+        let has_emptier_node = status.nodes.iter().any(|node| {
+            node.state() == NodeState::Alive && node.used_bytes < node.capacity_bytes / 5 * 4
+        });
+        let next_step = if has_emptier_node {
+            "run `dfsctl rebalance start` to move chunks off the full storage nodes"
+        } else {
+            "add storage nodes or delete files; see `dfsctl df`"
+        };
+        checks.add(
+            CheckCode::OutOfSpace,
+            CLUSTER,
+            format!("writes fail: {}", status.out_of_space),
+            next_step,
+        );
+    }
+}
+
+fn check_garbage_collection(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    if !status.gc_halted.is_empty() {
+        checks.add(
+            CheckCode::GcHalted,
+            CLUSTER,
+            format!("garbage collection is stopped: {}", status.gc_halted),
+            "this is a bug in dfs: report it and run `dfsctl fsck`; restoring a new metadata backup \
+             recomputes the reference counts",
+        );
+    }
+    if let Some(restored) = status.restored {
+        checks.add(
+            CheckCode::RestoreUnfinished,
+            CLUSTER,
+            format!(
+                "the metadata was restored to its state of {} UTC; garbage collection is suspended \
+                 and keeps {}",
+                format_utc(restored.as_of_ns),
+                pluralize(restored.orphan_chunks, "orphan replica")
+            ),
+            "check the files, then run `dfsctl meta restore-finish`",
+        );
+    }
+}
+
+fn check_storage_node(checks: &mut CheckList, status: &ClusterStatusResponse, node: &NodeStatus) {
+    let name = &node.name;
+    if node.state() == NodeState::Dead {
+        checks.add(
+            CheckCode::StorageNodeDead,
+            name,
+            format!(
+                "{name} is dead{}: {}",
+                format_since(node),
+                format_last_seen(node)
+            ),
+            format!("start dfs-storage on {name}, or run `dfsctl node remove {name}`"),
+        );
+    }
+    if !is_serving(node) {
+        return;
+    }
+    if is_unexpectedly_suspect(node) {
+        let cause = if node.last_seen_ms < status.detector.unwrap_or_default().suspect_ms {
+            // The leader still receives its heartbeats.
+            "it has just stopped, or other storage nodes cannot reach it".to_owned()
+        } else {
+            format_last_seen(node)
+        };
+        checks.add(
+            CheckCode::StorageNodeSuspect,
+            name,
+            format!("{name} is suspect{}: {cause}", format_since(node)),
+            format!("check that dfs-storage runs on {name} and is reachable"),
+        );
+    }
+    if node.rescan_pending {
+        checks.add(
+            CheckCode::RescanPending,
+            name,
+            format!(
+                "{name} has lost all or part of a disk and is being rescanned for missing replicas"
+            ),
+            "run `dfsctl wait replicated` to wait for the rescan and the repair",
+        );
+    }
+    check_clock(checks, name, node.clock_offset_ms);
+}
+
+fn check_admin_state(checks: &mut CheckList, status: &ClusterStatusResponse, node: &NodeStatus) {
+    let name = &node.name;
+    match node.admin() {
+        AdminState::Unspecified | AdminState::InService | AdminState::Decommissioned => {}
+        // No progress is possible until the node returns.
+        AdminState::Draining | AdminState::Drained if node.state() == NodeState::Dead => {}
+        AdminState::Draining => check_drain(checks, status, node),
+        AdminState::Drained => checks.add(
+            CheckCode::StorageNodeDrained,
+            name,
+            format!("{name} is drained"),
+            format!("run `dfsctl node remove {name}` to remove it from the cluster"),
+        ),
+        AdminState::Maintenance => {
+            let mut message = format!(
+                "{name} is in maintenance until {} UTC",
+                format_utc(node.maintenance_until_ns)
+            );
+            if node.state() == NodeState::Suspect {
+                message += &format!(" and was {}", format_last_seen(node));
+            }
+            checks.add(
+                CheckCode::StorageNodeInMaintenance,
+                name,
+                message,
+                format!("run `dfsctl node maintenance {name} --end` when the work is done"),
+            );
+        }
+    }
+}
+
+fn check_drain(checks: &mut CheckList, status: &ClusterStatusResponse, node: &NodeStatus) {
+    let name = &node.name;
+    let remaining = node.drain_remaining.unwrap_or_default();
+    let repair = status.repair.unwrap_or_default();
+    // A rate is never negative, and `as` saturates.
+    let bytes_per_s = repair.bytes_per_s as u64;
+    let mut message = format!(
+        "{name} is being drained: {} ({}) left to move at {}/s",
+        pluralize(remaining.chunks, "chunk"),
+        bytes(remaining.bytes),
+        bytes(bytes_per_s)
+    );
+    // Chunks on draining nodes are copied last, so the drain ends when the whole repair does.
+    // Chunks of unlinked-open files are not part of the repair totals and have no estimate.
+    if let Some(eta_ms) = repair.eta_ms
+        && remaining.chunks > 0
+        && repair.missing_replicas > 0
+    {
+        message += &format!(", done in {}", format_duration_ms(eta_ms));
+    }
+    let next_step = if remaining.chunks > 0 && status.repair_active == 0 && bytes_per_s == 0 {
+        format!("no repair is running; `dfsctl node drain {name} --dry-run` shows why")
+    } else {
+        format!("wait until it is drained, then run `dfsctl node remove {name}`")
+    };
+    checks.add(CheckCode::StorageNodeDraining, name, message, next_step);
+}
+
+fn check_disks(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let reclaimable_per_mille = reclaimable_per_mille(status);
+    let nodes = status.nodes.iter().filter(|node| is_serving(node));
+    let mut latencies_ms: Vec<u64> = nodes
+        .clone()
+        .flat_map(|node| &node.disks)
+        .filter(|disk| !disk.failed && disk.sync_latency_ms > 0)
+        .map(|disk| disk.sync_latency_ms)
+        .collect();
+    latencies_ms.sort_unstable();
+    // The lower median, so that one slow disk out of two is an outlier.
+    let typical_ms = latencies_ms
+        .get(latencies_ms.len().saturating_sub(1) / 2)
+        .copied()
+        .unwrap_or(0);
+
+    for node in nodes {
+        for disk in &node.disks {
+            let object = format!("{}:{}", node.name, disk.path);
+            if disk.failed {
+                checks.add(
+                    CheckCode::DiskFailed,
+                    &object,
+                    format!("disk {object} has failed: {}", disk.reason),
+                    "repair or replace the disk; its replicas are re-replicated automatically",
+                );
+                continue;
+            }
+            // A node that is being drained gets no new chunks.
+            if !matches!(node.admin(), AdminState::Draining | AdminState::Drained) {
+                check_disk_space(checks, &object, disk, reclaimable_per_mille);
+            }
+            let latency_ms = disk.sync_latency_ms;
+            let is_outlier =
+                latency_ms >= OUTLIER_SYNC_MS.max(typical_ms.saturating_mul(OUTLIER_FACTOR));
+            if is_outlier || latency_ms >= SLOW_SYNC_MS {
+                checks.add(
+                    CheckCode::DiskSlow,
+                    &object,
+                    format!(
+                        "disk {object} takes {latency_ms} ms per sync; the median of all disks is \
+                         {typical_ms} ms"
+                    ),
+                    "check the disk's SMART data and other load on it, and replace it if necessary",
+                );
+            }
+            if disk
+                .scrub
+                .is_some_and(|scrub| scrub.state() == ScrubState::Paused)
+            {
+                checks.add(
+                    CheckCode::ScrubPaused,
+                    &object,
+                    format!(
+                        "scrubbing of {object} is paused, so corrupt replicas are detected only \
+                         when read"
+                    ),
+                    "run `dfsctl scrub resume`",
+                );
+            }
+        }
+    }
+}
+
+fn check_disk_space(
+    checks: &mut CheckList,
+    object: &str,
+    disk: &DiskReport,
+    reclaimable_per_mille: u64,
+) {
+    let file_system = FileSystemUsage::from(disk.file_system.unwrap_or_default());
+    if is_low(
+        file_system.free_inodes,
+        file_system.total_inodes,
+        AMPLE_FREE_INODES,
+    ) {
+        checks.add(
+            CheckCode::DiskInodesLow,
+            object,
+            format!("disk {object} has {}", describe_inodes(file_system)),
+            "delete files, or recreate the disk's file system with more inodes",
+        );
+        // Free inodes limit the reported capacity, so a space check would name the wrong cause.
+        return;
+    }
+    let reclaimable_bytes = disk.used_bytes / 1000 * reclaimable_per_mille;
+    let free_bytes = disk.capacity_bytes.saturating_sub(disk.used_bytes);
+    // The capacity is the used plus the free space, so the first test does not detect a disk that
+    // is filled with other files.
+    let is_space_low = is_low(
+        free_bytes.saturating_add(reclaimable_bytes),
+        disk.capacity_bytes,
+        u64::MAX,
+    ) || is_low(
+        file_system.free_bytes.saturating_add(reclaimable_bytes),
+        file_system.total_bytes,
+        AMPLE_FREE_BYTES,
+    );
+    if is_space_low {
+        checks.add(
+            CheckCode::DiskSpaceLow,
+            object,
+            format!(
+                "disk {object} holds {} of chunks and has space for {} more",
+                bytes(disk.used_bytes),
+                bytes(free_bytes)
+            ),
+            "add disks or storage nodes and run `dfsctl rebalance start`, or delete files",
+        );
+    }
+}
+
+/// Returns whether `free` is below both [`LOW_PERCENT`] of `total` and `ample`.
+fn is_low(free: u64, total: u64, ample: u64) -> bool {
+    free < ample && u128::from(free) * 100 < u128::from(total) * u128::from(LOW_PERCENT)
+}
+
+/// Returns the cluster-wide share of trash and garbage in the used space, from 0 to 1000. That
+/// space is freed on demand.
+fn reclaimable_per_mille(status: &ClusterStatusResponse) -> u64 {
+    let used_bytes: u128 = status
+        .nodes
+        .iter()
+        .map(|node| u128::from(node.used_bytes))
+        .sum();
+    let reclaimable_bytes: u128 = status
+        .reclaimable
+        .iter()
+        .flat_map(|space| [space.trash, space.garbage])
+        .flatten()
+        .map(|usage| u128::from(usage.replica_bytes))
+        .sum();
+    let per_mille = (reclaimable_bytes * 1000)
+        .checked_div(used_bytes)
+        .unwrap_or(0);
+    u64::try_from(per_mille).unwrap_or(u64::MAX).min(1000)
+}
+
+/// Excludes new chunks that are still replicating, because there are always some during writes.
+fn under_replicated_count(status: &ClusterStatusResponse) -> u64 {
+    let chunks = status.chunks.unwrap_or_default();
+    chunks.under_replicated.saturating_sub(status.replicating)
+}
+
+/// Returns the number of storage nodes that accept new chunks.
+pub(crate) fn writable_node_count(status: &ClusterStatusResponse) -> u32 {
+    let nodes = status.nodes.iter().filter(|node| {
+        // The list of disks is empty until the first heartbeat.
+        let has_disk = node.disks.is_empty() || node.disks.iter().any(|disk| !disk.failed);
+        node.state() == NodeState::Alive && has_disk
+    });
+    u32::try_from(nodes.count()).unwrap_or(u32::MAX)
+}
+
+/// Returns whether the replicas on `node` count as live.
+fn is_serving(node: &NodeStatus) -> bool {
+    match node.state() {
+        NodeState::Alive | NodeState::Suspect | NodeState::Draining | NodeState::Maintenance => {
+            true
+        }
+        NodeState::Unspecified | NodeState::Dead | NodeState::Decommissioned => false,
+    }
+}
+
+fn is_unexpectedly_suspect(node: &NodeStatus) -> bool {
+    node.state() == NodeState::Suspect && node.maintenance_until_ns == 0
+}
+
+/// Returns whether replicas on `node` count as live although they may be lost.
+fn has_uncertain_replicas(node: &NodeStatus) -> bool {
+    (is_unexpectedly_suspect(node) && node.chunk_count > 0)
+        || (is_serving(node) && node.rescan_pending)
+}
+
+fn describe_inodes(usage: FileSystemUsage) -> String {
+    format!(
+        "{} free inodes of {}, with {} of space free",
+        usage.free_inodes,
+        usage.total_inodes,
+        bytes(usage.free_bytes)
+    )
+}
+
+fn format_last_seen(node: &NodeStatus) -> String {
+    format!("last seen {} ago", format_duration_ms(node.last_seen_ms))
+}
+
+/// Returns ` since TIME UTC` for the node's state, or an empty string if the time is unknown.
+fn format_since(node: &NodeStatus) -> String {
+    match node.since_ns {
+        0 => String::new(),
+        since_ns => format!(" since {} UTC", format_utc(since_ns)),
+    }
+}

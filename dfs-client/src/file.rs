@@ -628,7 +628,8 @@ impl ClusterFile {
         Ok(())
     }
 
-    fn complete_append(&self) {
+    /// Records that the last append does not continue, although it was [`AppendEnd::MayContinue`].
+    pub fn complete_append(&self) {
         if self.inner.incomplete_append.lock().take().is_some() {
             self.inner.changed.notify_waiters();
         }
@@ -1093,22 +1094,52 @@ impl ClusterFile {
     }
 
     /// Removes the name of a file that is not created yet. Returns false without doing anything if
-    /// the file is created.
+    /// the file is created, also if another client has just created it.
     ///
     /// # Errors
-    /// [`Error::Stalled`] if a commit in flight does not finish before the deadline.
+    /// The deadline expired.
     pub async fn drop_name(&self) -> Result<bool, Error> {
-        Ok(self
-            .change_uncreated(PendingInode::drop_name)
-            .await?
-            .is_some())
+        let Some(guard) = self.lock_if_uncreated().await? else {
+            return Ok(false);
+        };
+        // Other clients may share the reservation. Creating the inode without a name ends it for
+        // them too; otherwise the name would come back with this inode number.
+        if let Some(commit) = self.unlinked_creation() {
+            let shared = self.shared();
+            let session = self.state().session().clone();
+            let mut results =
+                send_commits(shared, &session, vec![commit], Retry::UntilDeadline).await;
+            if results.remove(0)?.attr.nlink > 0 {
+                drop(guard);
+                self.refresh().await?;
+                return Ok(false);
+            }
+        }
+        if let Some(pending) = self.state().pending_inode() {
+            pending.drop_name();
+        }
+        Ok(true)
+    }
+
+    /// Returns a commit that creates this file empty and unlinked, if it has a reserved name.
+    fn unlinked_creation(&self) -> Option<FileCommit> {
+        let mut state = self.checked_state().ok()?;
+        let pending = state.pending_inode().filter(|pending| pending.has_name())?;
+        let inode = NewInode {
+            link: NewLink::None,
+            ..pending.inode().clone()
+        };
+        Some(FileCommit {
+            create: Some(inode),
+            ..FileCommit::new(self.ino())
+        })
     }
 
     /// Makes the first commit put the file into the trash instead of its directory. Returns false
     /// without doing anything if the file is created.
     ///
     /// # Errors
-    /// Same as [`ClusterFile::drop_name`].
+    /// [`Error::Stalled`] if a commit in flight does not finish before the deadline.
     pub async fn send_to_trash(&self) -> Result<bool, Error> {
         Ok(self
             .change_uncreated(PendingInode::send_to_trash)

@@ -139,32 +139,6 @@ impl PosixAcl {
         self
     }
 
-    /// Whether the ACL grants the `wanted` permissions (read 4, write 2, execute 1) to a process
-    /// that is not the owner, whatever its supplementary groups are. `owning_gid` is the group of
-    /// the inode.
-    #[must_use]
-    pub fn always_grants(&self, wanted: u16, uid: u32, gid: u32, owning_gid: u32) -> bool {
-        let mask = self.permissions(AclTag::Mask).unwrap_or(0o7);
-        let mut is_group_member = false;
-        let mut all_groups_grant = true;
-        for entry in &self.entries {
-            let grants = entry.permissions & mask & wanted == wanted;
-            let entry_gid = match entry.tag {
-                AclTag::User if entry.id == uid => return grants,
-                AclTag::OwningGroup => owning_gid,
-                AclTag::Group => entry.id,
-                AclTag::Owner | AclTag::User | AclTag::Mask | AclTag::Other => continue,
-            };
-            if entry_gid == gid && grants {
-                return true;
-            }
-            is_group_member |= entry_gid == gid;
-            all_groups_grant &= grants;
-        }
-        let other = self.permissions(AclTag::Other).unwrap_or(0);
-        !is_group_member && all_groups_grant && other & wanted == wanted
-    }
-
     fn permissions(&self, tag: AclTag) -> Option<u16> {
         let entry = self.entries.iter().find(|entry| entry.tag == tag)?;
         Some(entry.permissions)
@@ -294,17 +268,5 @@ mod tests {
         let inherited = InitialPermissions::new(0o2666, 0o077, Some(&extended()));
         assert_eq!(inherited.mode, 0o2664);
         assert_eq!(inherited.access_acl, Some(extended().with_mode(0o664)));
-    }
-
-    #[test]
-    fn access_is_granted_only_if_no_supplementary_group_could_deny_it() {
-        let acl = extended();
-        assert!(acl.always_grants(6, 7, 100, 5));
-        assert!(!acl.clone().with_mode(0o744).always_grants(6, 7, 100, 5));
-        assert!(acl.always_grants(4, 8, 5, 5));
-        assert!(!acl.always_grants(2, 8, 5, 5));
-        assert!(acl.always_grants(2, 8, 9, 5));
-        // Others may read, but members of group 9 may not.
-        assert!(!acl.always_grants(4, 8, 100, 5));
     }
 }

@@ -419,15 +419,32 @@ impl FileSystem {
         self.change_attr(ino, change).await
     }
 
-    async fn change_attr(&self, ino: InodeId, change: SetAttr) -> Result<AttrReply, Error> {
-        if let Some(inode) = self.mount.open_inode(ino)
-            && inode.set_attr_with_commit(change).await?
-        {
-            return Ok(inode.attr_reply(inode.file().await?));
+    async fn change_attr(&self, ino: InodeId, mut change: SetAttr) -> Result<AttrReply, Error> {
+        if let Some(inode) = self.mount.open_inode(ino) {
+            // Other mounts can open the old content, so permissions cannot wait for the commit.
+            if inode.is_being_rewritten() && (change.mode.is_some() || change.changes_owner()) {
+                let permissions = SetAttr {
+                    atime: None,
+                    mtime: None,
+                    ..change
+                };
+                let attr = self.send_attr_change(ino, permissions).await?.attr;
+                // Only an earlier uncommitted change still has to be overridden by the commit.
+                change.mode.take_if(|mode| *mode == attr.mode);
+                change.uid.take_if(|uid| *uid == attr.uid);
+                change.gid.take_if(|gid| *gid == attr.gid);
+            }
+            if inode.set_attr_with_commit(change).await? {
+                return Ok(inode.attr_reply(inode.file().await?));
+            }
         }
         if change.mtime.is_some() {
             self.keep_directory_mtime(ino).await?;
         }
+        self.send_attr_change(ino, change).await
+    }
+
+    async fn send_attr_change(&self, ino: InodeId, change: SetAttr) -> Result<AttrReply, Error> {
         let seq = self.cache().change_seq();
         let attr = self.mount.client.setattr(ino, change).boxed().await?;
         let reply = self.mount.attr_reply(seq, attr.clone());
@@ -777,7 +794,7 @@ impl FileSystem {
         Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
     }
 
-    /// Adds a hard link. A file that was never committed is committed first.
+    /// Adds a hard link. A private file is committed first.
     pub async fn link(
         &self,
         ino: InodeId,
@@ -785,7 +802,9 @@ impl FileSystem {
         name: &[u8],
     ) -> Result<AttrReply, Error> {
         self.drain_close_queue().await?;
-        if let Some(inode) = self.mount.open_inode(ino).filter(|inode| inode.is_new()) {
+        if let Some(inode) = self.mount.open_inode(ino)
+            && (inode.is_new() || inode.is_being_rewritten())
+        {
             if inode.link_unnamed(parent, name).await? {
                 return inode.getattr().await;
             }
@@ -825,8 +844,8 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Renames atomically. `from` and `to` are `(directory, name)`. A file that was never committed
-    /// is committed before it moves.
+    /// Renames atomically. `from` and `to` are `(directory, name)`. A private file is committed
+    /// before it moves.
     pub async fn rename(
         &self,
         from: (InodeId, &[u8]),
@@ -834,16 +853,13 @@ impl FileSystem {
         flags: RenameFlags,
     ) -> Result<(), Error> {
         self.drain_close_queue().await?;
-        let source = self.uncommitted_file(from.0, from.1).await?;
-        let mut target = self.uncommitted_file(to.0, to.1).await?;
-        for moved in [source, target.take_if(|_| flags.exchange)]
-            .into_iter()
-            .flatten()
-        {
-            moved
-                .commit(FileEvent::Sync, None, StallPolicy::Fail)
-                .await?;
-        }
+        self.commit_before_move(from.0, from.1).await?;
+        let target = if flags.exchange {
+            self.commit_before_move(to.0, to.1).await?;
+            None
+        } else {
+            self.uncommitted_file(to.0, to.1).await?
+        };
         cancellation::check()?;
         let seq = self.cache().change_seq();
         let change = self
@@ -862,6 +878,23 @@ impl FileSystem {
             replaced.unlink_new().await?;
         }
         Ok(())
+    }
+
+    /// Commits the file under `name` if it is private, so that its new name shows its new content.
+    async fn commit_before_move(&self, dir: InodeId, name: &[u8]) -> Result<(), Error> {
+        let mut moved = self.uncommitted_file(dir, name).await?;
+        if moved.is_none() {
+            let mut rewritten = self.mount.open_inodes();
+            rewritten.retain(|inode| inode.is_being_rewritten());
+            if !rewritten.is_empty() {
+                let attr = self.mount.client.lookup(dir, name).boxed().await?;
+                moved = rewritten.into_iter().find(|inode| inode.ino() == attr.ino);
+            }
+        }
+        match moved {
+            Some(inode) => inode.commit(FileEvent::Sync, None, StallPolicy::Fail).await,
+            None => Ok(()),
+        }
     }
 
     // Directories
@@ -956,7 +989,7 @@ impl FileSystem {
     /// # Errors
     /// The kernel checks no permissions after this call. If another mount has just created the file
     /// and its mode may deny the access, the call fails with ESTALE, so that the kernel looks the
-    /// name up and decides, or with EACCES if that file is not committed yet.
+    /// name up and decides. If that file is not committed yet, other users than its owner get EACCES.
     pub async fn create(
         &self,
         parent: InodeId,
@@ -990,13 +1023,10 @@ impl FileSystem {
         {
             CreateOutcome::Created(file) => file,
             CreateOutcome::Joined(file) => {
+                // The reservation lacks later changes of the mode, so it grants others no access.
                 let attr = file.attr();
-                let acl = if attr.xattrs.has_access_acl {
-                    Some(decode_acl(&file.getxattr(ACCESS_ACL_XATTR).boxed().await?)?)
-                } else {
-                    None
-                };
-                if !permissions::may_open(&attr, acl.as_ref(), open, caller) {
+                let is_trusted = caller.uid == 0 || caller.uid == attr.uid;
+                if !is_trusted || !permissions::may_open(&attr, open, caller) {
                     return Err(Error::AccessDenied);
                 }
                 if open.modifies() {
@@ -1029,7 +1059,7 @@ impl FileSystem {
         mode: OpenMode,
         caller: Caller,
     ) -> Result<(AttrReply, OpenReply), Error> {
-        if attr.kind != FileKind::File || !permissions::may_open(attr, None, mode, caller) {
+        if attr.kind != FileKind::File || !permissions::may_open(attr, mode, caller) {
             return Err(Error::Stale(attr.ino));
         }
         if mode.modifies() {
@@ -1565,11 +1595,9 @@ impl FileSystem {
         event: FileEvent,
     ) -> Result<(), Error> {
         self.drain_close_queue().await?;
-        let outcome = open
-            .inode
+        open.inode
             .commit(event, Some(handle), StallPolicy::Fail)
-            .await;
-        outcome.and(self.mount.close_queue.take_error())
+            .await
     }
 
     // Takeover

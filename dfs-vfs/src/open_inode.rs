@@ -76,6 +76,8 @@ struct InodeState {
     checkpoint: Option<CheckpointEntry>,
     /// Number of changes of the content that are in progress.
     changes: usize,
+    /// The handle that began the latest change.
+    last_writer: Option<u64>,
     /// Number of failures so far. An operation that began before one cannot fail the file again.
     failures: u64,
 
@@ -160,6 +162,7 @@ impl OpenInode {
                 descriptors: BTreeMap::new(),
                 checkpoint: None,
                 changes: 0,
+                last_writer: None,
                 failures: 0,
                 notifications: 0,
                 refreshed_at: Instant::now(),
@@ -190,6 +193,11 @@ impl OpenInode {
     /// Whether the file has never been committed.
     pub(crate) fn is_new(&self) -> bool {
         self.file.get().is_some_and(|file| !file.is_created())
+    }
+
+    /// Whether `O_TRUNC` has emptied the file, and other mounts still see its old content.
+    pub(crate) fn is_being_rewritten(&self) -> bool {
+        self.state() == FileState::Private && !self.is_new()
     }
 
     /// The content. Needs an RPC only at the first use after a takeover.
@@ -440,6 +448,7 @@ impl OpenInode {
             return Err(Error::DataLost);
         }
         inner.changes += 1;
+        inner.last_writer = handle;
         Ok(ContentChange {
             inode: self,
             file,
@@ -559,12 +568,22 @@ impl OpenInode {
         if event == FileEvent::Tick {
             Ok(file.commit(CommitMode::Periodic).await?)
         } else if self.has_appender_other_than(handle) {
+            self.complete_append_of(handle, file);
             Ok(self
                 .mount
                 .with_deadline(file.commit(CommitMode::Periodic))
                 .await??)
         } else {
             Ok(file.commit(CommitMode::Foreground).await?)
+        }
+    }
+
+    /// Saves a commit through `handle` from waiting for that handle's own append to continue.
+    fn complete_append_of(&self, handle: Option<u64>, file: &ClusterFile) {
+        // Held, so that no append of another handle begins in between.
+        let inner = self.inner.lock();
+        if handle.is_some() && inner.last_writer == handle {
+            file.complete_append();
         }
     }
 

@@ -3,7 +3,7 @@
 //! A request does not carry the caller's supplementary groups. Where they would matter, these rules
 //! choose the more restrictive result, except when an ACL is set.
 
-use dfs_common::{Attr, FileKind, acl::PosixAcl};
+use dfs_common::{Attr, FileKind};
 
 use crate::{
     procfs,
@@ -11,26 +11,21 @@ use crate::{
 };
 
 /// Whether the permissions of an inode grant `mode` to `caller`, whatever its supplementary groups
-/// are. `acl` is the inode's access ACL, if it has one and that is known.
-pub(crate) fn may_open(
-    attr: &Attr,
-    acl: Option<&PosixAcl>,
-    mode: OpenMode,
-    caller: Caller,
-) -> bool {
-    let wanted = (u16::from(mode.reads()) << 2) | (u16::from(mode.modifies()) << 1);
+/// and the entries of the inode's ACL are.
+pub(crate) fn may_open(attr: &Attr, mode: OpenMode, caller: Caller) -> bool {
+    let wanted = (u32::from(mode.reads()) << 2) | (u32::from(mode.modifies()) << 1);
     let granted = if caller.uid == 0 {
         0o7
     } else if caller.uid == attr.uid {
         attr.mode >> 6
     } else if attr.xattrs.has_access_acl {
-        return acl.is_some_and(|acl| acl.always_grants(wanted, caller.uid, caller.gid, attr.gid));
+        0
     } else if caller.gid == attr.gid {
         attr.mode >> 3
     } else {
         (attr.mode >> 3) & attr.mode
     };
-    u32::from(wanted) & !granted == 0
+    wanted & !granted == 0
 }
 
 /// Whether an inode loses its set-group-id bit when `caller` sets its access ACL.

@@ -121,6 +121,8 @@ impl Sha256Cache {
             // Concurrent requests for the same version wait here.
             let mut hashed = hashed.lock().await;
             while hashed.bytes < attr.size {
+                // Reading a hole never waits, and must not starve the other requests of the mount.
+                tokio::task::yield_now().await;
                 crate::cancellation::check()?;
                 let pieces = reader.read_at(hashed.bytes, HASH_STEP).await?;
                 if file.attr().data_version != attr.data_version {

@@ -17,7 +17,7 @@ use dfs_client::{
     Client,
     transfer::{self, TreeEvent, TreeStats},
 };
-use dfs_common::ErrorCode;
+use dfs_common::{ErrorCode, SetAttr};
 use parking_lot::Mutex;
 
 use crate::{CHUNK, Cluster, pattern};
@@ -220,4 +220,26 @@ async fn download_does_not_write_through_links() {
             .mode(),
         0o100_755
     );
+}
+
+#[tokio::test]
+async fn upload_over_a_file_of_another_owner_clears_set_id_bits() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    let local = tempfile::tempdir().expect("a temporary directory");
+    let tool = local.path().join("tool");
+    fs::write(&tool, "old").expect("written");
+    upload(&dfs, local.path()).await;
+    let ino = dfs.resolve(b"a/tree/tool").await.expect("exists").ino;
+    let chown = SetAttr {
+        uid: Some(fs::metadata(&tool).expect("exists").uid() + 1),
+        ..SetAttr::default()
+    };
+    dfs.setattr(ino, chown).await.expect("changed");
+
+    fs::write(&tool, "changed").expect("written");
+    fs::set_permissions(&tool, Permissions::from_mode(0o6755)).expect("changed");
+    upload(&dfs, local.path()).await;
+    let attr = dfs.getattr(ino).await.expect("exists");
+    assert_eq!((attr.size, attr.mode), (7, 0o755));
 }

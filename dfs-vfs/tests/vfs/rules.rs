@@ -5,13 +5,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_client::RenameFlags;
-use dfs_common::{SetAttr, SetTime, Timestamp, lock::LockClass};
+use dfs_client::{LockRequest, RenameFlags};
+use dfs_common::{
+    SetAttr, SetTime, Timestamp,
+    lock::{LockClass, LockMode},
+};
 use dfs_local_cluster::{LocalCluster, wait_until};
 use dfs_vfs::{Caller, CloseMode, FallocateMode, MountOptions, Visibility, WriteOffset};
 use libc::{EIO, EPERM, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
-use crate::harness::{Mount, ROOT, ROOT_USER, errno, eventually, options};
+use crate::harness::{Mount, NOBODY, ROOT, ROOT_USER, errno, eventually, options};
 
 fn periodic() -> MountOptions {
     MountOptions {
@@ -231,6 +234,107 @@ async fn f4_ranges_and_appends_of_two_mounts_merge() {
         right.fsync().await.unwrap();
     }
     assert_eq!(a.cat("log").await.unwrap(), "ababab");
+}
+
+#[tokio::test]
+async fn f4_unlink_of_a_jointly_created_file_frees_the_name_on_all_mounts() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::unnotified(&cluster).await;
+    let b = Mount::new(&cluster).await;
+    let unlinked = a.file("f", O_CREAT | O_RDWR).await;
+    let joined = b.file("f", O_CREAT | O_RDWR).await;
+    a.unlink(ROOT, b"f").await.unwrap();
+    assert_ne!(a.put("f", "new").await, unlinked.ino);
+    joined.pwrite(0, "old").await.unwrap();
+    joined.close().await.unwrap();
+    assert_eq!(b.cat("f").await.unwrap(), "new");
+
+    // The other mount commits first.
+    let _unlinked = a.file("g", O_CREAT | O_RDWR).await;
+    b.put("g", "old").await;
+    a.unlink(ROOT, b"g").await.unwrap();
+    assert_eq!(b.cat("g").await, None);
+}
+
+#[tokio::test]
+async fn f4_other_users_cannot_join_an_uncommitted_file() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::new(&cluster).await;
+    let file = a.file("f", O_CREAT | O_EXCL | O_WRONLY).await;
+    a.setattr(file.ino, None, None, chmod(0o600), ROOT_USER)
+        .await
+        .unwrap();
+    let joined = b.create_as(ROOT, "f", 0o644, O_RDONLY, NOBODY).await;
+    assert_eq!(errno(joined), libc::EACCES);
+}
+
+#[tokio::test]
+async fn f3_permissions_of_a_rewritten_file_change_at_once() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::new(&cluster).await;
+    let ino = a.put("f", "old").await;
+    let file = a.file("f", O_WRONLY | O_TRUNC).await;
+    file.pwrite(0, "new").await.unwrap();
+    a.setattr(ino, None, None, chmod(0o600), ROOT_USER)
+        .await
+        .unwrap();
+    assert_eq!(b.stat("f").await.unwrap().mode, 0o600);
+    assert_eq!(b.cat("f").await.unwrap(), "old");
+    b.setattr(ino, None, None, chmod(0o400), ROOT_USER)
+        .await
+        .unwrap();
+    file.close().await.unwrap();
+    assert_eq!(b.stat("f").await.unwrap().mode, 0o400);
+}
+
+#[tokio::test]
+async fn f3_rename_and_link_commit_a_rewritten_file() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::new(&cluster).await;
+    let ino = a.put("tmp", "leftover").await;
+    let file = a.file("tmp", O_WRONLY | O_TRUNC).await;
+    file.pwrite(0, "renamed").await.unwrap();
+    a.rename((ROOT, b"tmp"), (ROOT, b"final"), RenameFlags::default())
+        .await
+        .unwrap();
+    assert_eq!(b.cat("final").await.unwrap(), "renamed");
+    let file = a.file("final", O_WRONLY | O_TRUNC).await;
+    file.pwrite(0, "linked").await.unwrap();
+    a.link(ino, ROOT, b"link").await.unwrap();
+    assert_eq!(b.cat("link").await.unwrap(), "linked");
+}
+
+#[tokio::test]
+async fn f4_fsync_does_not_wait_for_its_own_page_aligned_append() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let log = a.file("log", O_CREAT | O_APPEND | O_WRONLY).await;
+    let _idle = a.file("log", O_APPEND | O_WRONLY).await;
+    let mut fastest = Duration::MAX;
+    for _ in 0..10 {
+        log.append(&"x".repeat(4096)).await.unwrap();
+        let started = Instant::now();
+        log.fsync().await.unwrap();
+        fastest = fastest.min(started.elapsed());
+    }
+    // The wait for a continuation takes a second.
+    assert!(fastest < Duration::from_millis(500), "{fastest:?}");
+}
+
+#[tokio::test]
+async fn checksum_of_a_huge_hole_does_not_block_the_mount() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let file = a.file("sparse", O_CREAT | O_WRONLY).await;
+    let ino = file.ino;
+    file.pwrite(1 << 50, "x").await.unwrap();
+    file.close().await.unwrap();
+    let checksum = a.getxattr(ino, b"user.dfs.sha256");
+    let outcome = tokio::time::timeout(Duration::from_millis(500), checksum).await;
+    assert!(outcome.is_err());
 }
 
 #[tokio::test]
@@ -514,6 +618,16 @@ async fn f8_fsync_of_another_file_reports_a_failed_close() {
         .await
         .unwrap();
     file.close().await.unwrap();
+    // An unlock must not consume the error.
+    let lock = LockRequest {
+        class: LockClass::Flock,
+        owner: 1,
+        kind: LockMode::Shared,
+        start: 0,
+        end: i64::MAX as u64,
+        pid: 0,
+    };
+    a.unlock(other.handle, other.ino, lock).await.unwrap();
     assert_eq!(errno(other.fsync().await), libc::EEXIST);
     other.fsync().await.unwrap();
 }

@@ -27,6 +27,8 @@ use crate::{
     },
 };
 
+/// The set-user-id and set-group-id bits of a mode.
+const SET_ID_BITS: u32 = 0o6000;
 /// Maximum number of directory entries per batch.
 const BATCH_ENTRIES_MAX: usize = 256;
 /// A batch ends with the file that takes it to this size.
@@ -267,7 +269,13 @@ impl TreeUpload<'_> {
         self.ledger.record_bytes(size - offset);
         file.extend(size).await?;
         source.check_unchanged().await?;
-        file.set_attr(preserved_attrs(source.metadata()))?;
+        let mut attrs = preserved_attrs(source.metadata());
+        // An existing file keeps its owner, whose rights the new content must not get.
+        let owner = file.attr();
+        if (owner.uid, owner.gid) != (source.metadata().uid(), source.metadata().gid()) {
+            attrs.mode = attrs.mode.map(|mode| mode & !SET_ID_BITS);
+        }
+        file.set_attr(attrs)?;
         Ok(Remainder::Commit(file))
     }
 

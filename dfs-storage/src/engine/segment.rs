@@ -441,6 +441,7 @@ impl SegmentStore {
             });
             if let Err(error) = written {
                 tracing::warn!(path = %path.display(), %error, "cannot mark records as deleted; the segment will be sealed again");
+                self.close(name.number);
                 self.index.lock().transition(
                     name.number,
                     SegmentState::Sealed,

@@ -88,7 +88,7 @@ pub fn store(
     });
     drop(writes);
     if is_idle {
-        node.tasks().spawn(commit_until_idle(node.clone()));
+        CommitTask::spawn(node);
     }
     async move {
         receiver.await.unwrap_or_else(|_| {
@@ -100,7 +100,39 @@ pub fn store(
     }
 }
 
-async fn commit_until_idle(node: Arc<StorageNode>) {
+/// The task that empties the queue.
+struct CommitTask {
+    node: Arc<StorageNode>,
+    is_finished: bool,
+}
+
+impl CommitTask {
+    fn spawn(node: &Arc<StorageNode>) {
+        let task = Self {
+            node: node.clone(),
+            is_finished: false,
+        };
+        node.tasks().spawn(task.run());
+    }
+
+    async fn run(mut self) {
+        commit_until_idle(&self.node).await;
+        self.is_finished = true;
+    }
+}
+
+impl Drop for CommitTask {
+    /// Fails the queued writes if the task is cancelled. They refer to the node, and would keep it
+    /// and the locks on its directories alive.
+    fn drop(&mut self) {
+        if !self.is_finished {
+            let writes = self.node.commit_queue().writes.lock().take();
+            drop(writes);
+        }
+    }
+}
+
+async fn commit_until_idle(node: &Arc<StorageNode>) {
     while let Some(batch) = node.commit_queue().next_batch() {
         let chunks: Vec<WholeChunk> = batch.iter().map(|write| write.chunk.clone()).collect();
         let volumes = node.volumes().clone();
@@ -108,17 +140,17 @@ async fn commit_until_idle(node: Arc<StorageNode>) {
             Ok(outcomes) => outcomes,
             Err(error) => {
                 for write in batch {
-                    write.complete(&node, Err(error.clone()));
+                    write.complete(node, Err(error.clone()));
                 }
                 continue;
             }
         };
         for (write, outcome) in batch.into_iter().zip(outcomes) {
             match outcome {
-                PackOutcome::Packed(outcome) => write.complete(&node, Ok(outcome)),
+                PackOutcome::Packed(outcome) => write.complete(node, Ok(outcome)),
                 PackOutcome::Conflict => {
                     let error = node.to_rpc_error(EngineError::Conflict(write.chunk.info().id));
-                    write.complete(&node, Err(error));
+                    write.complete(node, Err(error));
                 }
                 // Each file needs its own syncs, which must not delay the next batch.
                 PackOutcome::NeedsFile => node.tasks().spawn(write_file(node.clone(), write)),

@@ -212,6 +212,21 @@ fn deletions_survive_a_restart_in_every_segment_state() {
 }
 
 #[test]
+fn deletion_that_cannot_be_marked_in_the_active_segment_is_sealed_later() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let engine = open(dir.path());
+    store(&engine, 0..4, 100);
+    let segment = segments(dir.path()).remove(0);
+    let hidden = dir.path().join("hidden");
+    fs::rename(&segment, &hidden).expect("renames");
+    delete(&engine, [0]);
+    fs::rename(&hidden, &segment).expect("renames");
+    settle(&engine);
+    drop(engine);
+    assert_stores(&open(dir.path()), 1..4);
+}
+
+#[test]
 fn startup_uses_the_footer_and_rebuilds_a_corrupt_one() {
     let tmp = tempfile::tempdir().expect("tmp");
     let engine = open(tmp.path());

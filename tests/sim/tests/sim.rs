@@ -54,12 +54,13 @@ fn guarantees_hold_under_faults() {
 ///   because its chunk was garbage or the delete command was lost in a failover.
 /// - 50007, 50020: A client was killed while it waited for a response. Its mutation took effect,
 ///   but the test had not recorded it.
+/// - 731656: A storage node that was stopped with queued small chunks kept its directory locked.
 /// - 920121, 930039: A metadata node could not start because it had purged its log. It had crashed
 ///   between renaming a snapshot and syncing the directory, or while reading a received snapshot.
 #[test]
 fn regression_seeds_pass() {
     for seed in [
-        "50001", "50007", "50020", "50034", "50074", "50096", "920121", "930039",
+        "50001", "50007", "50020", "50034", "50074", "50096", "731656", "920121", "930039",
     ] {
         let output = sim(&["--only", seed]);
         assert!(output.status.success(), "{}", text(&output));

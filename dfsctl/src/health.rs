@@ -29,7 +29,7 @@ const AMPLE_FREE_INODES: u64 = 100_000;
 const METADATA_FULL_BYTES: u64 = 1 << 20;
 /// Log entries by which a follower may lag. Far more than are in flight under load.
 const LAG_MAX_ENTRIES: u64 = 10_000;
-/// Tolerated clock offset. Smaller offsets cannot be told from delayed messages.
+/// Tolerated clock offset. Smaller offsets are indistinguishable from message latency.
 const CLOCK_SKEW_MAX_MS: u64 = 10_000;
 /// Median sync latency from which a disk is slow even if the other disks are no faster.
 const SLOW_SYNC_MS: u64 = 2_000;
